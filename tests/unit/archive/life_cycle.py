@@ -3,7 +3,8 @@
 Invariants:
   1. A restore returns exactly the model's state for its target, or fails for a reason that is true.
   2. A restore never chooses between stores.
-  3. After an inspection, the metric is 0 exactly if the present can be restored, and a working store gets there.
+  3. After an inspection, the lag metric is 0 exactly if the current state can be restored. With working storage, it
+     reaches 0.
   4. Cleanup deletes nothing that is foreign, or that a position within the retention period needs.
   5. Files contain no token, and a store that has encrypted never writes plaintext again.
   6. A store keeps its first ID through upgrades, returns of an old leader, key changes and retention. Every ID that the
@@ -40,6 +41,7 @@ HOUR_MS = 3_600_000
 TOKEN = "SECRETtokenABCDE"
 FOREIGN = {"postgres/dump.sql.part": b"data", "0123456789abcdef/notes.txt": b"data"}
 STEPS = 70
+# Each schedule draws the weight of each fault from these choices.
 FAULT_WEIGHTS = {
     "outage": (0, 3),
     "damage": (0, 3),
@@ -53,7 +55,8 @@ UPGRADE_WEIGHTS = {"upgrade": 8, "change_keys": 1, "damage": 0, "jump": 0, "new_
 
 
 def random_commands(rng, term=1):
-    """Yields the commands of one entry. Most make one revision, some none, and an expiry makes several."""
+    """Yields the commands of one entry. Most commands create one revision, some none, and a lease expiry can create
+    several."""
     keys = [b"a", b"b", b"c", *(b"k" * size for size in (500, 501, 2000)), b"k" * 501 + b"1"]
     for _ in range(rng.randint(1, 6)):
         kind, lease = rng.choice("pppdgle"), rng.randint(1, 3)
@@ -74,6 +77,12 @@ def is_format_1(path):
 
 
 class LifeCycle:
+    """One random schedule of writes, archiver work, faults and restores, with the checks of the invariants.
+
+    `actor` is the cluster whose archiver is running, or None during a restore. `while_reading` is a function that may
+    run once in the middle of a restore.
+    """
+
     def __init__(self, world):
         self.world, self.rng, self.files = world, world.rng, world.store.files
         self.files.update(FOREIGN)
@@ -84,9 +93,11 @@ class LifeCycle:
         self.key_of, self.written_at_ms, self.damaged = {}, {}, set()
         """The key ID and the true time of writing for each path, and the paths that were corrupted."""
         self.probes = []
-        """(cluster, wall-clock time, last index then) of moments between writes."""
+        """Moments between writes, as (cluster, wall-clock time, last index at that time). Restores use them as
+        targets."""
         self.bad_clock, self.copied, self.lost_files = set(), set(), set()
-        """Clusters whose times are unreliable, that share a data directory, and whose history has lost files."""
+        """Three sets of clusters: those with an unreliable clock, those that share a copied data directory, and those
+        whose history has lost files."""
         self.failure_rate, self.actor, self.while_reading = 0.0, None, None
         self.skews_ms = self.rng.choice([[0], [0], [0, 0, 0, None, HOUR_MS, -HOUR_MS]])
         self.is_upgrading = self.rng.random() < 0.25
@@ -101,7 +112,7 @@ class LifeCycle:
         if self.actor is not None and self.rng.random() < self.failure_rate:
             raise StoreFailed("503 Slow Down")
         if verb in ("write", "delete"):
-            assert self.actor is not None, "a restore changes nothing"
+            assert self.actor is not None, "a restore modified the archive"
         if verb == "delete":
             self.check_deletion(path)
         if verb == "open" and self.while_reading and self.rng.random() < 0.3:
@@ -119,7 +130,7 @@ class LifeCycle:
     def check_new_file(self, path):
         data = self.files[path]
         self.damaged.discard(path)
-        if is_format_1(path):  # An old leader wrote the file, and all of them have the same key.
+        if is_format_1(path):  # Only old leaders write format 1, and they all use the same key.
             self.key_of[path] = self.old_key_id
             self.written_at_ms[path] = self.world.now_ms
             return
@@ -136,10 +147,14 @@ class LifeCycle:
                 "an encrypted store continues in plaintext"
             )
         self.key_of[path], self.written_at_ms[path] = header.key_id, self.world.now_ms
-        at = 8  # Base snapshots are left out: here LMDB shares a heap with the tokens, but in a member it does not.
-        while not header.key_id and path.endswith(".log") and (size := LENGTH.unpack_from(data, at)[0]):
-            assert TOKEN.encode() not in zlib.decompress(data[at + 4 : at + 4 + size]), "a token was archived"
-            at += 4 + size
+        # Base snapshots are not searched for tokens. In this test LMDB shares a heap with the tokens, but in a member
+        # it does not. The first block starts after the 8 bytes of the magic number.
+        offset = 8
+        while not header.key_id and path.endswith(".log") and (size := LENGTH.unpack_from(data, offset)[0]):
+            assert TOKEN.encode() not in zlib.decompress(data[offset + 4 : offset + 4 + size]), (
+                "a token was archived"
+            )
+            offset += 4 + size
 
     def check_deletion(self, path):
         assert path not in FOREIGN, "a foreign file was deleted"
@@ -148,23 +163,26 @@ class LifeCycle:
             return
         self.counts["ancestor files deleted"] += 1
         assert history in self.ancestors(actor), "another store's file was deleted"
-        present = [each for each in self.files.keys() - FOREIGN.keys() if each.startswith(history)]
-        silent_ms = self.world.now_ms - max(self.written_at_ms[each] for each in present)
+        history_files = [other for other in self.files.keys() - FOREIGN.keys() if other.startswith(history)]
+        silent_ms = self.world.now_ms - max(self.written_at_ms[other] for other in history_files)
         for cluster in {actor, *self.writers(history)} - self.copied:
             assert 0 < cluster.task.retention_s * 1000 <= silent_ms, "an ancestor was deleted too early"
 
     def writers(self, history):
+        """Returns the clusters that have written to a history."""
         return [cluster for cluster in self.world.clusters if history in cluster.histories]
 
     def ancestors(self, cluster):
-        family = [each for each in self.world.clusters if each.task.data_ids == cluster.task.data_ids]
-        found = set().union(*(each.histories for each in family))
-        for parent in {each for member in family for each in self.writers(member.task.restored_from)}:
-            found |= self.ancestors(parent)
-        return found
+        """Returns the histories of the cluster, of its copies, and of the clusters that it was restored from."""
+        family = [other for other in self.world.clusters if other.task.data_ids == cluster.task.data_ids]
+        histories = set().union(*(other.histories for other in family))
+        for parent in {other for member in family for other in self.writers(member.task.restored_from)}:
+            histories |= self.ancestors(parent)
+        return histories
 
     def restorable(self, history, keys):
-        """Returns the indexes that usable files lead to, and the last index that any file mentions."""
+        """Returns the indexes that intact, decryptable files can restore, and the last index that any file mentions.
+        Also sets `replayable`."""
         known = {key_id(key) for key in keys} or {""}
         reached, segments, last = set(), [], 0
         self.replayable = set()
@@ -205,7 +223,7 @@ class LifeCycle:
         if self.is_upgrading:
             weights |= UPGRADE_WEIGHTS
         for step in self.rng.choices(list(weights), list(weights.values()), k=STEPS):
-            cluster = self.rng.choice([each for each in self.world.clusters if each.is_alive])
+            cluster = self.rng.choice([candidate for candidate in self.world.clusters if candidate.is_alive])
             self.trace.append((step, cluster.task.name, cluster.index))
             self.world.now_ms += 100
             if step == "restore":
@@ -266,10 +284,10 @@ class LifeCycle:
 
     def wait(self, cluster):
         self.world.now_ms += self.rng.choice([2_000, 40_000, HOUR_MS // 2, HOUR_MS * 2])
-        for each in self.world.clusters:
-            if each.is_alive:
-                with self.acting(each):
-                    self.upload(each)
+        for other in self.world.clusters:
+            if other.is_alive:
+                with self.acting(other):
+                    self.upload(other)
 
     def elect(self, cluster, **changes):
         for _ in range(self.rng.randrange(3)):
@@ -293,9 +311,12 @@ class LifeCycle:
 
     def lacks_key(self, cluster):
         """Returns whether the cluster's leader cannot decrypt the file that holds the last archived entry."""
-        found = layout.histories((path, 0) for path in self.files)
+        catalog = layout.histories((path, 0) for path in self.files)
         files = [
-            (file, each.id) for each in found.values() if each.id in cluster.histories for file in each.files
+            (file, listed.id)
+            for listed in catalog.values()
+            if listed.id in cluster.histories
+            for file in listed.files
         ]
         if not files:
             return False
@@ -320,19 +341,21 @@ class LifeCycle:
         paths = sorted(self.files.keys() - FOREIGN.keys())
         if not paths:
             return
-        path, how = self.rng.choice(paths), self.rng.choice(["lose", "lose", "flip", "flip", "cut", "swap"])
+        path, kind = self.rng.choice(paths), self.rng.choice(["lose", "lose", "flip", "flip", "cut", "swap"])
         data, other = bytearray(self.files[path]), self.rng.choice(paths)
         self.lost_files.update(self.writers(path.partition("/")[0]))
-        if how == "lose":
+        if kind == "lose":
             del self.files[path]
         elif (
             path not in self.damaged
             and data
-            and (how != "swap" or (other != path and other not in self.damaged))
+            and (kind != "swap" or (other != path and other not in self.damaged))
         ):
-            at = self.rng.randrange(len(data))
-            data[at] ^= 1 << self.rng.randrange(8)
-            self.files[path] = {"flip": bytes(data), "cut": bytes(data[:at]), "swap": self.files[other]}[how]
+            offset = self.rng.randrange(len(data))
+            data[offset] ^= 1 << self.rng.randrange(8)
+            self.files[path] = {"flip": bytes(data), "cut": bytes(data[:offset]), "swap": self.files[other]}[
+                kind
+            ]
             if not path.endswith(".heartbeat"):  # Only the name of a heartbeat matters to a restore.
                 self.damaged.add(path)
 
@@ -359,7 +382,8 @@ class LifeCycle:
     # Checks
 
     def read(self, moment):
-        """Returns (state, reached), or the error."""
+        """Restores a moment. Returns the state and a description of the position that was reached, or the NotArchived
+        error."""
         try:
             with replayed(moment, str(self.world.directory), lambda done, whole: None) as (machine, reached):
                 return state_of(machine), reached
@@ -370,7 +394,7 @@ class LifeCycle:
         with self.acting(cluster):
             self.elect(cluster, is_old=False)
 
-    def present(self, cluster):
+    def can_restore_current_state(self, cluster):
         result = cluster.history and self.read(Moment(self.world.archive(cluster.keys, cluster.history)))
         return isinstance(result, tuple) and (result[0], result[1].position.last) == (
             cluster.states[cluster.index],
@@ -378,6 +402,7 @@ class LifeCycle:
         )
 
     def check_metric(self, cluster):
+        """Checks invariant 3."""
         if cluster.is_old:
             self.elect_new_leader(cluster)
         rate, self.failure_rate = self.failure_rate, 0.0
@@ -386,7 +411,7 @@ class LifeCycle:
                 self.world.now_ms += 10
                 self.upload(cluster)
                 cluster.maintain("inspect")
-        is_restorable = self.present(cluster)
+        is_restorable = self.can_restore_current_state(cluster)
         # A leader that found an unarchived compaction distrusts the log until it has taken a base snapshot.
         session = cluster.archiver.writer.session
         distrusts = (
@@ -404,7 +429,9 @@ class LifeCycle:
             assert "is encrypted" in str(cluster.errors[-1]) and cluster.behind_s() > 0
             assert not cluster.keys or self.lacks_key(cluster) or cluster in self.copied | self.lost_files
         else:
-            assert cluster.behind_s() == 0 and self.present(cluster), "the archive was not repaired"
+            assert cluster.behind_s() == 0 and self.can_restore_current_state(cluster), (
+                "the archive was not repaired"
+            )
         self.failure_rate = rate
 
     def check_ids(self, cluster):
@@ -414,37 +441,37 @@ class LifeCycle:
         if cluster in self.copied | self.lost_files | self.bad_clock:
             return
         for keys in ((), self.all_keys):
-            found = [self.restorable(history, keys) for history in ids]
-            reached = set().union(*(indexes for indexes, _ in found))
+            coverage = [self.restorable(history, keys) for history in ids]
+            reached = set().union(*(indexes for indexes, _ in coverage))
             if not reached:
                 continue
-            name, last = rng.choice(ids), max(last for _, last in found)
+            name, last = rng.choice(ids), max(last for _, last in coverage)
             archive, index = self.world.archive(keys, name), rng.choice(sorted(reached))
             self.counts[
                 f"restores by the {'first' if name == ids[0] else 'later'} ID of {min(len(ids), 2)}"
             ] += 1
             result = self.read(Moment(archive, position=Position(name, index)))
             assert isinstance(result, tuple), result
-            assert result[0] == cluster.states[index], "a wrong state"
+            assert result[0] == cluster.states[index], "the restored state is wrong"
             assert result[1].position == Position(ids[0], index), "the store's ID has changed"
 
             result = self.read(Moment(archive))
             if isinstance(result, tuple):
                 assert result[0] == cluster.states[last], "an ID restores old data as the newest state"
             else:
-                ends = [(indexes, end) for indexes, end in found if end == last]
+                ends = [(indexes, end) for indexes, end in coverage if end == last]
                 assert not all(last in indexes for indexes, _ in ends), result
 
             # A target that only one history has is reached as if the archive had no other history.
-            probes = [at_ms for each, at_ms, _ in self.probes if each is cluster] or [0]
+            probes = [at_ms for owner, at_ms, _ in self.probes if owner is cluster] or [0]
             for target in ({"at_ms": rng.choice(probes)}, {"revision": cluster.states[index].revision}):
-                alone = [
+                isolated_results = [
                     self.read_alone(history, Moment(self.world.archive(keys), **target)) for history in ids
                 ]
-                states = [each[0] for each in alone if isinstance(each, tuple)]
+                states = [outcome[0] for outcome in isolated_results if isinstance(outcome, tuple)]
                 result = self.read(Moment(archive, **target))
                 if states and isinstance(result, tuple):
-                    assert result[0] in states or cluster.unstamped, "a wrong state"
+                    assert result[0] in states or cluster.unstamped, "the restored state is wrong"
                 elif states:
                     assert "encrypted" in str(result) or cluster.unstamped, result
 
@@ -454,6 +481,7 @@ class LifeCycle:
             return self.read(moment)
 
     def restore(self):
+        """Restores a random target from a random history, and checks the result against the model."""
         rng = self.rng
         histories = sorted({path.partition("/")[0] for path in self.files.keys() - FOREIGN.keys()})
         if not histories:
@@ -493,8 +521,8 @@ class LifeCycle:
         if isinstance(result, tuple):
             state, position = result[0], result[1].position
             if position.revision is None:
-                assert state in [each.states.get(position.last) for each in self.writers(history)], (
-                    "a wrong state"
+                assert state in [writer.states.get(position.last) for writer in self.writers(history)], (
+                    "the restored state is wrong"
                 )
             if rng.random() < 0.15:
                 with mock.patch.object(self.world.store, "visible", history):
@@ -517,6 +545,7 @@ class LifeCycle:
             cluster.maintain("inspect", "tidy")
 
     def restore_unspecified(self, histories):
+        """Restores without naming a history, and checks invariant 2."""
         result = self.read(Moment(self.world.archive()))
         if len(self.world.clusters) == 1 and not self.lost_files | self.bad_clock:
             keys = self.all_keys if any(self.key_of.values()) else ()
@@ -530,6 +559,7 @@ class LifeCycle:
             assert "--history" in str(result) or "nothing that can be restored" in str(result)
 
     def check_reason(self, reason, history, keys, cluster):
+        """Asserts that the reason for a failed restore is true."""
         paths = [path for path in self.files if path.startswith(history)]
         known = {key_id(key) for key in keys} or {""}
         if "encrypted" in reason and "corrupt" not in reason:
@@ -539,7 +569,7 @@ class LifeCycle:
         assert "two copies" not in reason and "could be meant" not in reason
 
     def check_position(self, history, moment, position):
-        """The printed position gives the same file, even from another base snapshot."""
+        """Asserts that restoring the printed position gives an identical file, even from another base snapshot."""
         first, second = str(self.world.path()), str(self.world.path())
         save(moment, first)
         usable = [path for path in self.files if path.startswith(history) and path.endswith(".base")]
@@ -565,11 +595,10 @@ class LifeCycle:
         assert state.revision == revision
         if is_complete:
             assert position.last == last + (position.revision is not None), (
-                "not the last state of the revision"
+                "the restore did not reach the last state of the revision"
             )
-        if (
-            position.revision is not None
-        ):  # The model has no states inside an entry, but the keys follow from it.
+        # The model has no state for a revision inside an entry, but the states around the entry constrain its keys.
+        if position.revision is not None:
             assert {key for key in state.keys if key[2] <= states[last].revision} <= set(states[last].keys)
             assert {key for key in states[last + 1].keys if key[2] <= revision} <= set(state.keys)
 

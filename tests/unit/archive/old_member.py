@@ -17,6 +17,7 @@ from kvstore.member.wal.format import encode_entries
 
 
 def encode(header, blocks, key):
+    """Returns the bytes of an archive file in format 1."""
     data = FORMAT_1_ENCRYPTED if key else FORMAT_1_PLAIN
     for number, block in enumerate([json.dumps(header).encode(), *blocks], 1):
         content = zlib.compress(block, 1)
@@ -46,28 +47,32 @@ class OldWriter:
         pass
 
     def write(self, is_final=False):
-        cluster, seen = self.cluster, self.seen[-1]
+        cluster, latest = self.cluster, self.seen[-1]
         if self.session is None and cluster.archiver.writer is self:
             self._open()
-        if self.session is None or seen.last <= self.session.written:
+        if self.session is None or latest.last <= self.session.written:
             return False
         first = self.session.written + 1
-        entries = [entry for entry in cluster.entries if first <= entry.index <= seen.last]
-        marks = [(each.last, each.revision, each.time_ms) for each in self.seen if each.last >= first]
-        name = f"{first:016x}-{seen.last:016x}-{seen.revision:x}-{seen.time_ms:x}-0.log"
+        entries = [entry for entry in cluster.entries if first <= entry.index <= latest.last]
+        marks = [
+            (observation.last, observation.revision, observation.time_ms)
+            for observation in self.seen
+            if observation.last >= first
+        ]
+        name = f"{first:016x}-{latest.last:016x}-{latest.revision:x}-{latest.time_ms:x}-0.log"
         self._store(self.session.history_id, name, {"marks": marks}, b"".join(encode_entries(entries)))
-        self.session.written = seen.last
+        self.session.written = latest.last
         return False
 
     def _open(self):
         cluster = self.cluster
-        own = [
-            each
-            for each in histories(cluster.world.store.list()).values()
-            if each.is_format_1 and each.id in cluster.histories
+        own_histories = [
+            history
+            for history in histories(cluster.world.store.list()).values()
+            if history.is_format_1 and history.id in cluster.histories
         ]
-        if own and self._reaches(own[-1].last):
-            self.session = SimpleNamespace(history_id=own[-1].id, written=own[-1].last)
+        if own_histories and self._reaches(own_histories[-1].last):
+            self.session = SimpleNamespace(history_id=own_histories[-1].id, written=own_histories[-1].last)
             return
         cluster.world.now_ms += 1000  # The names of directories have a resolution of a second.
         began = datetime.fromtimestamp(cluster.wall_ms // 1000, UTC)
@@ -81,6 +86,7 @@ class OldWriter:
         self.session = SimpleNamespace(history_id=history_id, written=index)
 
     def _reaches(self, index):
+        """Returns whether the log still contains the entry at this index."""
         try:
             return (
                 read_log(self.cluster.task.log, index - 1, self.cluster.index, self.cluster.term) is not None

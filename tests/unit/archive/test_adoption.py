@@ -45,9 +45,9 @@ def contents(directory):
             rows = [dict(reader.table(number)) for number in range(records.META, records.CHANGES + 1)]
     del rows[0][SUMS_KEY]
     machine = open_machine(directory / "member/db")
-    found = rows, readable(machine), hash_kv(machine)
+    state = rows, readable(machine), hash_kv(machine)
     machine.abandon()
-    return found
+    return state
 
 
 @pytest.mark.parametrize("seed", range(scaled(8)))
@@ -69,8 +69,8 @@ def test_same_state_as_through_a_snapshot(world, seed):
     snapshot, converted, adopted = world.path(), world.path(), world.path()
     save(moment, str(snapshot))
     expected = restore(str(snapshot), settings_for(converted), choices)
-    made = restore(moment, settings_for(adopted), choices)
-    assert replace(made.loaded, finished_compaction=0) == replace(expected.loaded, finished_compaction=0)
+    result = restore(moment, settings_for(adopted), choices)
+    assert replace(result.loaded, finished_compaction=0) == replace(expected.loaded, finished_compaction=0)
     assert contents(adopted) == contents(converted)
 
 

@@ -1,4 +1,5 @@
-"""An archive file is read as it was written, and every change to it is noticed and named correctly."""
+"""An archive file is read back as it was written. Every modification is detected, and reported as the right kind of
+error."""
 
 import hashlib
 import io
@@ -27,7 +28,7 @@ HEADER = Header(Identity("n1@host", (1, 2), 1000, 60.0, Parent("p", "restore", 5
 BLOCKS = [b"first secret", b"second", b"third"]
 
 
-def written(key, path="h/a.log"):
+def encoded(key, path="h/a.log"):
     return b"".join(encode(path, HEADER, BLOCKS, key))
 
 
@@ -35,32 +36,37 @@ def read(data, keys, path="h/a.log"):
     return list(decode(io.BytesIO(data).read, path, keys)[1])
 
 
-def contents(data):
-    found, at = [], len(MAGIC)
-    while size := LENGTH.unpack_from(data, at)[0]:
-        found.append(data[at + 4 : at + 4 + size])
-        at += 4 + size
-    return found
+def raw_blocks(data):
+    """Splits a file into its stored blocks, without decompressing or decrypting them."""
+    blocks, offset = [], len(MAGIC)
+    while size := LENGTH.unpack_from(data, offset)[0]:
+        blocks.append(data[offset + 4 : offset + 4 + size])
+        offset += 4 + size
+    return blocks
 
 
 def reassembled(blocks):
-    """Returns a file with a valid checksum, which needs no key."""
+    """Builds a file from stored blocks. Its checksum is valid, because computing that requires no key."""
     data = MAGIC + b"".join(LENGTH.pack(len(block)) + block for block in blocks) + LENGTH.pack(0)
     return data + hashlib.sha256(data).digest()
 
 
 @pytest.mark.parametrize("keys", [(), (KEY,)])
 def test_every_flipped_bit_and_truncation_is_corruption(keys):
-    data = written(*keys or [None])
+    data = encoded(*keys or [None])
     assert read(data, keys) == BLOCKS
-    for at in range(len(data)):
-        for changed in (data[:at], data[:at] + bytes([data[at] ^ 1 << at % 8]) + data[at + 1 :], data + b"x"):
+    for offset in range(len(data)):
+        for changed in (
+            data[:offset],
+            data[:offset] + bytes([data[offset] ^ 1 << offset % 8]) + data[offset + 1 :],
+            data + b"x",
+        ):
             with pytest.raises(Corrupt):
                 read(changed, keys)
 
 
 def test_the_header_needs_no_key():
-    header, _ = decode(io.BytesIO(written(KEY)).read, "h/a.log", ())
+    header, _ = decode(io.BytesIO(encoded(KEY)).read, "h/a.log", ())
     assert (header.identity, header.key_count) == (HEADER.identity, 7) and header.key_id
 
 
@@ -71,23 +77,23 @@ def test_checkpoints_need_the_key_and_earlier_releases_can_read_the_identity():
     with_key, without = (decode(io.BytesIO(data).read, "h/a.log", keys)[0] for keys in ([KEY], []))
     assert (with_key.identity, with_key.checkpoints) == (identity, header.checkpoints)
     assert (without.identity, without.checkpoints) == (identity, ())
-    head = zlib.decompress(contents(data)[0])
+    head = zlib.decompress(raw_blocks(data)[0])
     assert b"c0ffee" not in head
     released = {"name", "data_ids", "created_ms", "retention_s", "parent", "ancestors"}
     assert json.loads(head)["identity"].keys() == released
 
 
 def test_any_of_several_keys_decrypts():
-    assert read(written(KEY), (OTHER_KEY, KEY)) == BLOCKS
+    assert read(encoded(KEY), (OTHER_KEY, KEY)) == BLOCKS
     with pytest.raises(WrongKey, match="another key"):
-        read(written(KEY), (OTHER_KEY,))
+        read(encoded(KEY), (OTHER_KEY,))
     with pytest.raises(WrongKey, match="--archive-key-file"):
-        read(written(KEY), ())
+        read(encoded(KEY), ())
 
 
 def test_an_encrypted_file_cannot_be_rearranged_even_with_a_valid_checksum():
-    head, first, second, third, end = contents(written(KEY))
-    foreign = contents(written(KEY))
+    head, first, second, third, end = raw_blocks(encoded(KEY))
+    foreign = raw_blocks(encoded(KEY))
     assert read(reassembled([head, first, second, third, end]), (KEY,)) == BLOCKS
     for blocks in (
         [head, second, first, third, end],
@@ -103,12 +109,12 @@ def test_an_encrypted_file_cannot_be_rearranged_even_with_a_valid_checksum():
 
 def test_a_file_cannot_stand_in_for_another():
     with pytest.raises(Corrupt, match="written as h/b"):
-        read(written(KEY, "h/b.log"), (KEY,))
+        read(encoded(KEY, "h/b.log"), (KEY,))
     with pytest.raises(Corrupt, match="not encrypted"):
-        read(written(None), (KEY,))
+        read(encoded(None), (KEY,))
 
 
-def test_key_files_as_people_save_them(tmp_path):
+def test_key_files_may_have_a_bom_upper_case_and_crlf(tmp_path):
     path = tmp_path / "key"
     path.write_bytes(b"\xef\xbb\xbf" + KEY.hex().upper().encode() + b"\r\n\r\n" + OTHER_KEY.hex().encode())
     assert read_keys(["", str(path)]) == (KEY, OTHER_KEY)

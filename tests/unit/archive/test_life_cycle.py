@@ -14,13 +14,18 @@ def test_every_restore_matches_the_model(seed):
     assert run(seed)["metric 0"] > 0
 
 
+# Each of these functions seeds one bug, using `patch` to replace an attribute of the product.
+
+
 def restore_takes_the_newest_history(patch):
     patch(point_in_time, "choose", lambda catalog, **target: [*catalog.values()][-1])
 
 
 def retention_deletes_other_stores(patch):
     def expired(catalog, identity, age_ms):
-        return [each.history for each in catalog.values() if each.identity.name != identity.name]
+        return [
+            described.history for described in catalog.values() if described.identity.name != identity.name
+        ]
 
     patch(retention, "expired_ancestors", expired)
 
@@ -38,10 +43,10 @@ def revision_stops_at_its_first_entry(patch):
     apply = archive_replay.Replay.apply
 
     def apply_until(self, stamped, last, revision):
-        for each in stamped:
+        for entry in stamped:
             self.has_stopped |= self.machine.revision == revision
             if not self.has_stopped:
-                apply(self, [each], last, revision)
+                apply(self, [entry], last, revision)
 
     patch(archive_replay.Replay, "apply", apply_until)
 
@@ -89,11 +94,15 @@ def a_wrong_key_is_accepted(patch):
 
 
 def an_id_names_only_its_directory(patch):
-    patch(store_ids, "_claims", lambda each: [])
+    patch(store_ids, "_claims", lambda described: [])
 
 
 def an_old_leader_splits_the_store(patch):
-    patch(store_ids, "_may_continue", lambda each, earlier: earlier.age_ms <= each.identity.parent.age_ms)
+    patch(
+        store_ids,
+        "_may_continue",
+        lambda described, earlier: earlier.age_ms <= described.identity.parent.age_ms,
+    )
 
 
 @pytest.mark.deep

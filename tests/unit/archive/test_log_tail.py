@@ -1,4 +1,8 @@
-"""LogTail follows a write-ahead log that another process writes."""
+"""LogTail follows a write-ahead log that another process writes.
+
+log.append(first, last) writes that range of entries. tail.take(index, term) returns the new entries up to that one, or
+None if the log does not contain it yet.
+"""
 
 import pytest
 
@@ -9,9 +13,9 @@ from tests.support.fixtures.archived_log import Log
 
 @pytest.fixture
 def log(tmp_path):
-    made = Log(tmp_path)
-    yield made
-    made.wal.close()
+    log = Log(tmp_path)
+    yield log
+    log.wal.close()
 
 
 def test_entries_are_returned_as_they_are_written(log):
@@ -20,7 +24,7 @@ def test_entries_are_returned_as_they_are_written(log):
     written = log.append(1, 3)
     assert tail.take(2, 1) == written[:2]
     assert tail.take(4, 1) is None
-    written += log.append(4, 60)  # in several segments
+    written += log.append(4, 60)  # spans several segments
     written += log.append(61, 120)
     assert tail.take(120, 1) == written[2:]
     assert tail.take(120, 1) == tail.take(5, 1) == []
@@ -29,20 +33,20 @@ def test_entries_are_returned_as_they_are_written(log):
     tail.close()
 
 
-def test_entries_that_were_replaced_are_not_taken(log):
+def test_entries_that_a_later_term_replaced_are_not_returned(log):
     kept = log.append(1, 2)
     log.append(3, 40)
     tail = LogTail(log.directory, 0)
-    assert tail.take(40, 2) is None, "that entry is not written yet"
+    assert tail.take(40, 2) is None, "entry 40 of term 2 has not been written yet"
     kept += log.append(3, 40, term=2)
     assert tail.take(40, 2) == kept
     tail.close()
-    late = LogTail(log.directory, 20)
-    assert late.take(40, 2) == kept[20:]
-    late.close()
+    new_tail = LogTail(log.directory, 20)
+    assert new_tail.take(40, 2) == kept[20:]
+    new_tail.close()
 
 
-def test_a_tail_begins_anywhere_in_the_log(log):
+def test_a_tail_can_start_at_any_index(log):
     written = [entry for first in range(1, 300, 10) for entry in log.append(first, first + 9)]
     for last in range(0, 300, 17):
         tail = LogTail(log.directory, last)

@@ -28,12 +28,12 @@ def replay_wrongly(monkeypatch, rule):
     """Makes the replay apply the commands that `rule` returns for each command."""
     apply = archive_replay.Replay._apply
 
-    def wrongly(self, entry):
+    def apply_wrongly(self, entry):
         if entry.data:
             entry = with_commands(entry, [new for old in decode_commands(entry.data) for new in rule(*old)])
         return apply(self, entry)
 
-    monkeypatch.setattr(archive_replay.Replay, "_apply", wrongly)
+    monkeypatch.setattr(archive_replay.Replay, "_apply", apply_wrongly)
 
 
 def ignoring(ignored):
@@ -63,7 +63,7 @@ def workload(cluster):
     return cluster
 
 
-def bases(world):
+def base_count(world):
     return sum(path.endswith(".base") for path in world.store.files)
 
 
@@ -112,15 +112,14 @@ def test_an_election_takes_no_base_snapshot(world):
     put(cluster, b"not archived yet")
     cluster.elect(restart=True)
     cluster.settle()
-    assert bases(world) == 1 and cluster.behind_s() == 0
+    assert base_count(world) == 1 and cluster.behind_s() == 0
 
 
 def test_a_state_that_changed_outside_the_log_gets_a_base_snapshot(world):
     cluster = workload(world.start())
     before = Position(cluster.history, cluster.index)
-    cluster.machine.keyspace.compact_revision = (
-        cluster.machine.revision
-    )  # as a repair that drops the history does
+    # This simulates a repair that discards the history.
+    cluster.machine.keyspace.compact_revision = cluster.machine.revision
     for _ in range(2):  # The first leader stops before it has taken the base snapshot.
         cluster.elect(restart=True)
         cluster.upload()
@@ -135,7 +134,7 @@ def test_a_state_that_changed_outside_the_log_gets_a_base_snapshot(world):
     with pytest.raises(NotArchived, match="does not reproduce"):
         restored_state(Moment(world.archive()))
     cluster.settle()
-    assert bases(world) == 2 and cluster.behind_s() == 0
+    assert base_count(world) == 2 and cluster.behind_s() == 0
     assert restored_state(Moment(world.archive())) == cluster.states[cluster.index]
     assert restored_state(Moment(world.archive(), position=before)) == cluster.states[before.last]
 

@@ -46,6 +46,7 @@ def read(store, path=PATH):
 
 
 def failure(action, *arguments):
+    """Calls an action that must raise StoreFailed, and returns the error's one-line message."""
     with pytest.raises(StoreFailed) as raised:
         action(*arguments)
     assert not isinstance(raised.value, NotFound)
@@ -53,15 +54,16 @@ def failure(action, *arguments):
     return str(raised.value)
 
 
-def first(*faults, of=None):
-    """Returns a fault function that applies each fault once, to the next request or the next operation `of`."""
-    left = iter(faults)
-    return lambda request: next(left, None) if of in (None, request.operation) else None
+def faults_in_order(*faults, operation=None):
+    """Returns a fault function that applies the faults in order, one per request. If `operation` is given, other
+    requests are not affected."""
+    remaining = iter(faults)
+    return lambda request: next(remaining, None) if operation in (None, request.operation) else None
 
 
 @pytest.mark.parametrize("seed", range(scaled(8)))
 def test_transient_failures_never_change_a_result(server, seed):
-    rng, dice = random.Random(seed), random.Random(seed)
+    rng, fault_rng = random.Random(seed), random.Random(seed)
     store, model = open_store(server.url), {PATH: DATA}
     store.list()
     server.page_size = 2
@@ -71,8 +73,8 @@ def test_transient_failures_never_change_a_result(server, seed):
         if request.operation not in ("create", "complete"):  # these two are not idempotent
             faults.append(Cut(None))
         if request.operation in ("get", "list"):
-            faults += [Cut(dice.randrange(100)), Cut(dice.randrange(len(DATA)))]
-        return dice.choice(faults) if dice.random() < 0.3 else None
+            faults += [Cut(fault_rng.randrange(100)), Cut(fault_rng.randrange(len(DATA)))]
+        return fault_rng.choice(faults) if fault_rng.random() < 0.3 else None
 
     server.fault = fault
     for _ in range(8):
@@ -108,19 +110,19 @@ def test_request_counts(server):
 def test_reading_a_header_requests_only_the_first_range(server):
     with open_store(server.url).open(PATH) as file:
         assert file.read(300) == DATA[:300]
-    assert [each.headers["Range"] for each in server.requests] == ["bytes=0-262143"]
+    assert [request.headers["Range"] for request in server.requests] == ["bytes=0-262143"]
 
 
 def test_a_stalled_download_resumes_where_it_stopped(server, monkeypatch):
     monkeypatch.setattr(s3, "STALL_S", 0.5)
-    server.fault, reasons = first(Cut(1000, stall=True), Cut(500)), []
+    server.fault, reasons = faults_in_order(Cut(1000, stall=True), Cut(500)), []
     assert read(open_store(server.url, on_retry=reasons.append)) == DATA
-    assert [each.headers["Range"] for each in server.requests] == [
+    assert [request.headers["Range"] for request in server.requests] == [
         "bytes=0-262143",
         "bytes=1000-",
         "bytes=1500-",
     ]
-    assert [each.rpartition(": ")[2] for each in reasons] == [
+    assert [reason.rpartition(": ")[2] for reason in reasons] == [
         "the connection timed out",
         "the server closed the connection",
     ]
@@ -129,9 +131,9 @@ def test_a_stalled_download_resumes_where_it_stopped(server, monkeypatch):
 def test_transfers_may_take_longer_than_the_stall_timeout(server, monkeypatch):
     monkeypatch.setattr(s3, "STALL_S", 0.7)
     store = open_store(server.url, retry_s=0)
-    server.fault = first(None, Slow(1))
+    server.fault = faults_in_order(None, Slow(1))
     assert read(store) == DATA
-    server.fault = first(Slow(1), of="part")
+    server.fault = faults_in_order(Slow(1), operation="part")
     store.write("a/slow", [DATA])
     assert server.objects["kv/a/slow"] == DATA
 
@@ -171,7 +173,7 @@ def test_an_upload_reads_only_a_few_parts_ahead(server):
 
     def parts():
         for _ in range(30):
-            ahead.append(next(numbers) - sum(each.operation == "part" for each in server.requests))
+            ahead.append(next(numbers) - sum(request.operation == "part" for request in server.requests))
             yield bytes(PART)
 
     server.fault = lambda request: Slow(0.005)
@@ -252,9 +254,11 @@ def test_odd_foreign_keys_do_not_break_a_listing(server, odd):
 
 
 @pytest.mark.parametrize("honors_start_after", [True, False])
-@pytest.mark.parametrize("more", [f"{HISTORY}/1{{}}", f"{HISTORY[:-1]}{{}}/0"], ids=["files", "histories"])
-def test_a_truncated_listing_is_an_error(server, more, honors_start_after):
-    server.objects |= {f"kv/{more.format(number)}": b"" for number in range(4)}
+@pytest.mark.parametrize(
+    "key_pattern", [f"{HISTORY}/1{{}}", f"{HISTORY[:-1]}{{}}/0"], ids=["files", "histories"]
+)
+def test_a_truncated_listing_is_an_error(server, key_pattern, honors_start_after):
+    server.objects |= {f"kv/{key_pattern.format(number)}": b"" for number in range(4)}
     server.page_size, server.sends_tokens, server.honors_start_after = 3, False, honors_start_after
     assert "the listing is incomplete" in failure(open_store(server.url).list)
 
@@ -299,8 +303,8 @@ def test_credentials_are_stripped_and_may_be_in_the_url(server):
     open_store(server.url).list("a")
     open_store(f"{server.url}&AWS_ACCESS_KEY_ID=two&secret_access_key=s&token=a+b%2F==").list("a")
     sent = [
-        (each.headers["Authorization"].split("=")[1][:3], each.headers["x-amz-security-token"])
-        for each in server.requests
+        (request.headers["Authorization"].split("=")[1][:3], request.headers["x-amz-security-token"])
+        for request in server.requests
     ]
     assert sent == [("one", "t"), ("two", "a+b/==")]
 
@@ -329,7 +333,7 @@ def test_invalid_settings_are_named(server, capfd, options, variables, expected)
 
 
 @pytest.mark.parametrize("variable", ["AWS_CA_BUNDLE", "SSL_CERT_FILE"])
-def test_a_private_ca(server, tmp_path, variable):
+def test_a_private_ca_is_trusted_only_if_configured(server, tmp_path, variable):
     pair = Authority(tmp_path).issue("server", hosts=["127.0.0.1"])
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(pair.cert, pair.key)
@@ -343,7 +347,7 @@ def test_a_private_ca(server, tmp_path, variable):
 
 @pytest.mark.deep
 @pytest.mark.parametrize("options", ["", "&checksum_algorithm=SHA256"])
-def test_a_real_server(tmp_path, options):
+def test_transfers_and_errors_with_a_real_s3_server(tmp_path, options):
     with running_bucket_server(tmp_path / "buckets") as url_of:
         url = url_of("backup/kv") + options
         store = open_store(url)

@@ -21,7 +21,7 @@ def directories(world):
     return {path.partition("/")[0] for path in world.store.files}
 
 
-def lead(cluster, **changes):
+def elect_and_write(cluster, **changes):
     """Elects a leader that archives one write, and returns the directory that it wrote to."""
     cluster.world.now_ms += 60_000
     cluster.elect(**changes)
@@ -36,7 +36,7 @@ def lead(cluster, **changes):
 def test_ids_survive_a_rolling_upgrade_and_the_deletion_of_their_directories(world, keys, is_trimmed):
     cluster, ids = world.start(is_old=True, keys=keys, retention_s=3600.0), []
     for is_old in (True, False, True, False):
-        ids.append(lead(cluster, is_old=is_old))
+        ids.append(elect_and_write(cluster, is_old=is_old))
         for name in ("", *ids):
             assert restored_state(Moment(world.archive(keys, name))) == cluster.states[cluster.index]
         if is_trimmed:
@@ -47,16 +47,18 @@ def test_ids_survive_a_rolling_upgrade_and_the_deletion_of_their_directories(wor
         world.now_ms += 7_200_000
     assert directories(world) == {cluster.history}
     for name in ids:
-        assert [each.store_id for each in world.archive(keys, name).open()[1].values()] == ids[:1]
+        assert [
+            described_history.store_id for described_history in world.archive(keys, name).open()[1].values()
+        ] == ids[:1]
 
 
 @pytest.mark.parametrize("is_old", [True, False], ids=["upgraded", "encrypted"])
 def test_a_copy_that_claims_to_continue_a_running_store_is_another_store(world, is_old):
     original, keys = world.start(is_old=is_old), () if is_old else (KEY,)
-    original_id = lead(original)
+    original_id = elect_and_write(original)
     copy = world.start_copy(original, keys=keys)
-    copy_id = lead(copy)
-    lead(copy)
+    copy_id = elect_and_write(copy)
+    elect_and_write(copy)
     put(original, b"later")
     original.settle()
     assert restored_state(Moment(world.archive((), original_id))) == original.states[original.index]
@@ -68,20 +70,20 @@ def test_a_copy_that_claims_to_continue_a_running_store_is_another_store(world, 
 @pytest.mark.parametrize("is_old", [True, False], ids=["format 1", "format 2"])
 def test_a_member_with_another_key_refuses_to_append(world, is_old):
     cluster = world.start(keys=[KEY], is_old=is_old)
-    store_id, files = lead(cluster), dict(world.store.files)
-    lead(cluster, keys=[OTHER_KEY], is_old=False)
+    store_id, files = elect_and_write(cluster), dict(world.store.files)
+    elect_and_write(cluster, keys=[OTHER_KEY], is_old=False)
     assert world.store.files == files and cluster.behind_s() > 0
     assert f"history {store_id} is encrypted with another key" in str(cluster.errors[-1])
-    lead(cluster, keys=[KEY])
+    elect_and_write(cluster, keys=[KEY])
     assert restored_state(Moment(world.archive([KEY], store_id))) == cluster.states[cluster.index]
 
 
 def test_a_restored_cluster_may_use_another_key_and_names_the_original_store(world):
     original = world.start()
-    store_id = lead(original)
-    lead(original, keys=[KEY])
+    store_id = elect_and_write(original)
+    elect_and_write(original, keys=[KEY])
     restored = world.start_restored(Moment(world.archive([KEY])), keys=[OTHER_KEY])
-    [described] = world.archive((), lead(restored)).open()[1].values()
+    [described] = world.archive((), elect_and_write(restored)).open()[1].values()
     assert restored.behind_s() == 0 and (described.origin.id, described.origin.reason) == (
         store_id,
         "restore",

@@ -29,14 +29,14 @@ def root(tmp_path):
 
 
 @pytest.fixture
-def folder(root):
+def directory_store(root):
     return open_store(root.as_uri())
 
 
 @pytest.fixture(params=["directory", "bucket"])
-def store(request, root, folder, monkeypatch):
+def store(request, root, directory_store, monkeypatch):
     if request.param == "directory":
-        yield folder
+        yield directory_store
         assert not list(root.rglob("*.part"))
     else:
         monkeypatch.setattr(s3, "PART_BYTES", 1000)
@@ -97,35 +97,35 @@ def test_exceptions_of_the_caller_pass_through(store, size, problem):
     assert (store.list(), read(store, PATH)) == ([(PATH, 3)], b"old")
 
 
-def test_concurrent_writers_do_not_share_a_temporary_file(folder):
+def test_concurrent_writers_do_not_share_a_temporary_file(directory_store):
     def parts():
         yield b"first "
-        assert folder.list() == []
-        folder.write(PATH, [b"another writer"])
+        assert directory_store.list() == []
+        directory_store.write(PATH, [b"another writer"])
         yield b"writer"
 
-    folder.write(PATH, parts())
-    assert read(folder, PATH) == b"first writer"
+    directory_store.write(PATH, parts())
+    assert read(directory_store, PATH) == b"first writer"
 
 
-def test_only_old_temporary_files_of_kvstore_are_removed(root, folder):
-    ours = ["00000000000003e8-4a1-19b.base.4711.part", "x.heartbeat.kvstore-0123456789abcdef.part"]
+def test_only_old_temporary_files_of_kvstore_are_removed(root, directory_store):
+    kvstore_names = ["00000000000003e8-4a1-19b.base.4711.part", "x.heartbeat.kvstore-0123456789abcdef.part"]
     foreign = ["dump.sql.part", "dump.sql.1.part", "db.log.1.part", "1.log.2.part"]
     recent = "y.log.kvstore-0123456789abcdef.part"
     directory = root / HISTORY
     directory.mkdir()
-    for name in ours + foreign:
+    for name in kvstore_names + foreign:
         (directory / name).touch()
         os.utime(directory / name, (0, 0))
     (directory / recent).touch()
-    assert sorted(folder.list()) == sorted((f"{HISTORY}/{name}", 0) for name in foreign)
-    assert sorted(os.listdir(directory)) == sorted([*ours, *foreign, recent])
-    folder.remove_unfinished(HISTORY)
+    assert sorted(directory_store.list()) == sorted((f"{HISTORY}/{name}", 0) for name in foreign)
+    assert sorted(os.listdir(directory)) == sorted([*kvstore_names, *foreign, recent])
+    directory_store.remove_unfinished(HISTORY)
     assert sorted(os.listdir(directory)) == sorted([*foreign, recent])
 
 
-def test_foreign_content_is_skipped_but_an_unreadable_history_is_an_error(root, folder, monkeypatch):
-    folder.write(PATH, [b"x"])
+def test_foreign_content_is_skipped_but_an_unreadable_history_is_an_error(root, directory_store, monkeypatch):
+    directory_store.write(PATH, [b"x"])
     (root / "lost+found").mkdir()
     (root / HISTORY / "deep").mkdir()
     for directory in (root, root / HISTORY):
@@ -135,35 +135,35 @@ def test_foreign_content_is_skipped_but_an_unreadable_history_is_an_error(root, 
     (root / "README").touch()
     unreadable, listdir = {"lost+found"}, os.listdir
 
-    def restricted(path):  # permissions do not apply to root
+    def restricted(path):  # simulated, because file modes do not restrict root
         if os.path.basename(path) in unreadable:
             raise PermissionError(errno.EACCES, "Permission denied")
         return listdir(path)
 
     monkeypatch.setattr(os, "listdir", restricted)
-    assert folder.list() == [(PATH, 1)]
+    assert directory_store.list() == [(PATH, 1)]
     unreadable.add(HISTORY)
     with pytest.raises(StoreFailed, match=f"{HISTORY}: Permission denied"):
-        folder.list()
+        directory_store.list()
 
 
-def test_a_missing_history_is_created_again_but_a_missing_root_is_not(root, folder):
-    folder.write(PATH, [b"x"])
+def test_a_missing_history_is_created_again_but_a_missing_root_is_not(root, directory_store):
+    directory_store.write(PATH, [b"x"])
     shutil.rmtree(root / HISTORY)
-    folder.write(PATH, [b"x"])
+    directory_store.write(PATH, [b"x"])
     shutil.rmtree(root)
     for action in (
-        folder.list,
-        lambda: folder.list(HISTORY),
-        lambda: folder.write(PATH, []),
-        lambda: folder.delete(PATH),
-        lambda: read(folder, PATH),
+        directory_store.list,
+        lambda: directory_store.list(HISTORY),
+        lambda: directory_store.write(PATH, []),
+        lambda: directory_store.delete(PATH),
+        lambda: read(directory_store, PATH),
     ):
         with pytest.raises(StoreFailed, match="is its disk mounted") as raised:
             action()
         assert not isinstance(raised.value, NotFound)
     root.mkdir()
-    folder.write(PATH, [b"x"])
+    directory_store.write(PATH, [b"x"])
 
 
 @pytest.mark.parametrize(

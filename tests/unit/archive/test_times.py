@@ -103,14 +103,14 @@ def test_a_clock_that_was_ahead_for_a_while_spoils_only_that_period(cluster, wit
 
 def test_a_time_that_occurred_twice_is_rejected_with_both_positions(cluster):
     first = put(cluster, "a")
-    twice = put(cluster, "b")
+    ambiguous = put(cluster, "b")
     put(cluster, "c")
     cluster.offset_ms = -2 * MINUTE_MS
     for key in "def":
         last = put(cluster, key)
     assert (keys_at(cluster, first), keys_at(cluster, last)) == ("a", "abcdef")
     with pytest.raises(NotArchived, match=r"--position \S+ or --position"):
-        keys_at(cluster, twice)
+        keys_at(cluster, ambiguous)
 
 
 def test_a_clock_that_jumps_ahead_expires_nothing(cluster):

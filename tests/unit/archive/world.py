@@ -11,7 +11,7 @@ import tempfile
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from kvstore.backup import archive as reading
+from kvstore.backup import archive as archive_module
 from kvstore.backup.archive import Archive
 from kvstore.backup.point_in_time import Moment, replayed
 from kvstore.backup.restore import Choices, restore
@@ -38,10 +38,13 @@ START_MS = 1_797_775_390_000  # 2026-12-20T14:03:10Z
 
 
 class MemoryStore:
+    """An archive store in memory, with a hook for injecting faults."""
+
     def __init__(self):
         self.files = {}
         self.before_request = lambda verb, path: None
-        """May raise StoreFailed, or change the archive as if the request were slow."""
+        """This hook runs before each request. It may raise StoreFailed, or change the archive as if the request were
+        slow."""
         self.visible = ""
         """A listing of the whole archive has only the paths with this prefix."""
 
@@ -83,8 +86,8 @@ class State:
 
 
 def state_of(machine):
-    found = RangeResponse.FromString(machine.range(RangeRequest(key=b"\0", range_end=b"\0"))[1])
-    keys = tuple((kv.key, kv.value, kv.mod_revision, kv.lease) for kv in found.kvs)
+    response = RangeResponse.FromString(machine.range(RangeRequest(key=b"\0", range_end=b"\0"))[1])
+    keys = tuple((kv.key, kv.value, kv.mod_revision, kv.lease) for kv in response.kvs)
     leases = tuple(lease for lease in range(1, 4) if machine.lessor.get(lease) is not None)
     return State(machine.revision, keys, leases, tuple(sorted(machine.auth.users)))
 
@@ -114,10 +117,12 @@ class World:
         self._names = 0
 
     def path(self):
+        """Returns an unused path in the world's directory."""
         self._names += 1
         return self.directory / str(self._names)
 
     def archive(self, keys=(), history=""):
+        """Returns the archive as a restore sees it, with these encryption keys and an optional history ID."""
         files = []
         for key in keys:
             files.append(str(self.directory / f"{key.hex()}.key"))
@@ -126,13 +131,14 @@ class World:
 
     @contextlib.contextmanager
     def running(self):
-        open_store = reading.open_store
+        """Makes restores read the world's store, and destroys all clusters on exit."""
+        open_store = archive_module.open_store
         if isinstance(self.store, MemoryStore):
-            reading.open_store = lambda url, **options: self.store
+            archive_module.open_store = lambda url, **options: self.store
         try:
             yield self
         finally:
-            reading.open_store = open_store
+            archive_module.open_store = open_store
             for cluster in self.clusters:
                 cluster.destroy()
 
@@ -180,6 +186,8 @@ class Archiver:
 
 
 class Cluster:
+    """A simulated cluster: one state machine and log, and the archivers of its current and its deposed leader."""
+
     def __init__(
         self,
         world,
@@ -251,6 +259,7 @@ class Cluster:
         return self.tracker.behind_s(self.index, self.world.now_ms / 1000)
 
     def copy(self, path):
+        """Writes a base snapshot. Returns its index, term, revision and number of keys."""
         return *self.machine.snapshot_to(path), len(self.states[self.machine.durable_index].keys)
 
     def _append(self, data):
@@ -263,7 +272,8 @@ class Cluster:
         self.applied_at_ms[entry.index] = self.world.now_ms
 
     def write(self, *commands, author_skew_ms=0, observed=True):
-        """Commits one entry. With an author skew of None, the entry has no proposal time."""
+        """Commits one entry. `author_skew_ms` shifts its proposal time, and None omits that time. Unless `observed` is
+        true, the archiver is not told about the entry."""
         if observed:
             self.tick()
         self.world.now_ms += 10
@@ -332,6 +342,7 @@ class Cluster:
             self.errors.append(error)
 
     def upload(self, archiver=None, *, is_final=False):
+        """Runs an archiver's writer until it has nothing more to upload. Failures are added to `errors`."""
         writer = (archiver or self.archiver).writer
         with self._failures():
             while writer.write(is_final=is_final):
@@ -347,7 +358,7 @@ class Cluster:
                 getattr(self.archiver.maintenance, step)(session)
 
     def settle(self):
-        """Gives the archiver the time to finish everything that it can."""
+        """Runs the archiver until it has finished all the work that it can do."""
         self.machine.flush()
         for _ in range(3):
             self.world.now_ms += 10

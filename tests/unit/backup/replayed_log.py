@@ -12,11 +12,11 @@ class Log:
         self.index = 0
 
     def __call__(self, name, message, user="", revision=None):
-        """Returns the store's revision after the entry. revision: the auth revision in the request; None: the
-        current."""
+        """Applies a request, and returns the store's revision. `name` is the request's field in etcd's log entry.
+        `revision` is the auth revision in its header, and defaults to the current one."""
         self.index += 1
-        shown = self.machine.auth.revision if revision is None else revision
-        header = RequestHeader(username=user, auth_revision=shown if user else 0)
+        auth_revision = self.machine.auth.revision if revision is None else revision
+        header = RequestHeader(username=user, auth_revision=auth_revision if user else 0)
         request = Request(header=header, **{name: message.SerializeToString()})
         entry = Entry(index=self.index, term=1, data=request.SerializeToString())
         self.machine.apply(self.index, 1, translate(entry, 2).data)

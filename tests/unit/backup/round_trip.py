@@ -17,9 +17,11 @@ from kvstore.pb.mvccpb_pb2 import KeyValue
 from tests.unit.state.harness import MAP_BYTES, open_machine
 
 UNCHANGED = Choices(bump_revisions=0, mark_compacted=False, skip_hash_check=True)
+"""The restore options that preserve the snapshot's revisions and history."""
 
 
 def version(main, key, **fields):
+    """Returns the (key, value) entry of etcd's key bucket for a key that was created at revision `main`."""
     kv = KeyValue(key=key, create_revision=main, mod_revision=main, version=1, value=b"v")
     for name, value in fields.items():
         setattr(kv, name, value)
@@ -27,6 +29,7 @@ def version(main, key, **fields):
 
 
 def etcd_file(path, *versions, leases=(), meta=(), auth=(), roles=(), users=()):
+    """Writes a snapshot in etcd's format with these bucket entries and a digest. Returns its path."""
     with path.open("wb") as file:
         write_database(
             file,
@@ -45,12 +48,12 @@ def etcd_file(path, *versions, leases=(), meta=(), auth=(), roles=(), users=()):
 
 
 def readable(machine):
-    """The whole store at every revision that is not compacted."""
-    found = []
+    """Returns the contents of the store at every revision that is not compacted."""
+    responses = []
     for revision in range(max(machine.compact_revision, 1), machine.revision + 1):
         request = RangeRequest(key=b"\0", range_end=b"\0", revision=revision)
-        found.append(RangeResponse.FromString(machine.range(request)[1]))
-    return found
+        responses.append(RangeResponse.FromString(machine.range(request)[1]))
+    return responses
 
 
 def export(replica, path):
@@ -62,10 +65,10 @@ def export(replica, path):
 
 
 def database_hash(replica):
-    answers = []
+    outputs = []
     with tempfile.TemporaryDirectory() as folder:
-        run(["hash", _copy(replica, folder), str(MAP_BYTES)], -1, answers.append)
-    return int(NUMBER.unpack(answers[0])[0])
+        run(["hash", _copy(replica, folder), str(MAP_BYTES)], -1, outputs.append)
+    return int(NUMBER.unpack(outputs[0])[0])
 
 
 def _copy(replica, folder):
@@ -76,11 +79,12 @@ def _copy(replica, folder):
 
 def settings_for(target, **flags):
     """Returns the settings of a member that is restored into this directory."""
-    usual = {"name": "default", "initial_cluster": "", "token": "t", "peer_urls": "http://127.0.0.1:2380"}
-    return configuration(data_dir=str(target), **{**usual, **flags})
+    defaults = {"name": "default", "initial_cluster": "", "token": "t", "peer_urls": "http://127.0.0.1:2380"}
+    return configuration(data_dir=str(target), **{**defaults, **flags})
 
 
 def restore_file(source, target, choices=UNCHANGED):
-    """source: a file, or a moment in an archive."""
-    made = restore(str(source) if isinstance(source, Path) else source, settings_for(target), choices)
-    return made, open_machine(str(target / "member" / "db"))
+    """Restores a snapshot file, or a moment in an archive. Returns the restore's result and the opened state
+    machine."""
+    result = restore(str(source) if isinstance(source, Path) else source, settings_for(target), choices)
+    return result, open_machine(str(target / "member" / "db"))

@@ -65,11 +65,11 @@ def rows(directory):
     with env:
         tables = open_tables(env, create=False)
         with env.begin() as txn:
-            found = [
+            entries = [
                 list(whole_entries(txn, tables, number)) for number in (HISTORY, CHECKS, KEYS, LEASE_KEYS)
             ]
         open_tables(env, create=True)
-    return found
+    return entries
 
 
 def assert_same_after_restore(tmp_path, seed):
@@ -80,18 +80,18 @@ def assert_same_after_restore(tmp_path, seed):
     expected = hash_kv(replica.machine), replica.machine.keyspace.key_count
     replica.machine.flush_and_close()
     reported = []
-    made = restore(
+    result = restore(
         str(snapshot), settings_for(tmp_path / "to"), UNCHANGED, lambda *step: reported.append(step)
     )
     tables = rows(replica.directory)
     assert rows(tmp_path / "to" / "member" / "db") == tables
-    assert (made.loaded.versions, made.loaded.attached) == (len(tables[0]), len(tables[3]))
+    assert (result.loaded.versions, result.loaded.attached) == (len(tables[0]), len(tables[3]))
     restored = Replica(str(tmp_path / "to" / "member" / "db"))
-    assert (hash_kv(restored.machine), made.loaded.keys) == expected
+    assert (hash_kv(restored.machine), result.loaded.keys) == expected
     restored.machine.abandon()
-    done = [done / whole for step, done, whole in reported if step == "load"]
-    assert done == sorted(done)
-    assert done[-1] == 1
+    fractions = [done / total for step, done, total in reported if step == "load"]
+    assert fractions == sorted(fractions)
+    assert fractions[-1] == 1
 
 
 @pytest.mark.parametrize("seed", range(scaled(4)))
@@ -113,8 +113,8 @@ def test_key_that_is_not_the_first_field_is_moved_there(tmp_path):
     assert rows(tmp_path / "one" / "member" / "db") == rows(tmp_path / "other" / "member" / "db")
 
 
-def many_versions(path, *more):
-    return etcd_file(path, *(version(main, b"%d" % main) for main in range(2, 2_000)), *more)
+def many_versions(path, *extra_versions):
+    return etcd_file(path, *(version(main, b"%d" % main) for main in range(2, 2_000)), *extra_versions)
 
 
 def assert_fails(source, text, progress=lambda *step: None):
@@ -135,15 +135,18 @@ def test_leaf_that_two_batches_share_is_rejected(tmp_path, monkeypatch):
     monkeypatch.setattr(plan, "_worker_count", lambda size: 0)
     path = many_versions(tmp_path / "x.db")
     data = bytearray(path.read_bytes())
-    at = next(at for at in range(0, len(data), PAGE_BYTES) if HEADER.unpack_from(data, at)[1] == BRANCH)
-    data[at + 40 : at + 48] = data[at + 24 : at + 32]  # the second child is the first one again
+    offset = next(
+        offset for offset in range(0, len(data), PAGE_BYTES) if HEADER.unpack_from(data, offset)[1] == BRANCH
+    )
+    # makes the second child pointer equal the first
+    data[offset + 40 : offset + 48] = data[offset + 24 : offset + 32]
     path.write_bytes(data)
     assert_fails(path, "do not ascend")
 
 
 def test_killed_worker_fails_the_restore(tmp_path, children):
-    def kill(step, done, whole):
-        if step == "load" and done > whole / 2:
+    def kill(step, done, total):
+        if step == "load" and done > total / 2:
             children[0].popen.send_signal(signal.SIGKILL)
 
     assert_fails(
@@ -155,7 +158,7 @@ def test_file_that_changes_after_its_validation_is_rejected(tmp_path):
     path = many_versions(tmp_path / "x.db")
     os.utime(path, (0, 0))
 
-    def overwrite(step, done, whole):
+    def overwrite(step, done, total):
         if step == "load":
             with path.open("r+b") as file:
                 file.write(path.read_bytes().replace(b"\x2a\x01v", b"\x2a\x01w"))

@@ -45,7 +45,7 @@ class Follower:
             applied=3,
             random=Random(1),
         )
-        members = {each: MemberRecord(member=Member(ID=each)) for each in MEMBERS}
+        members = {member_id: MemberRecord(member=Member(ID=member_id)) for member_id in MEMBERS}
         self.machine = SimpleNamespace(
             applied_index=3, revision=1, cluster=SimpleNamespace(members=members, removed=set())
         )
@@ -70,11 +70,13 @@ class Follower:
 
 
 def put(index, term, value=b""):
+    """Returns an entry of etcd's log that puts a value, which defaults to the index."""
     payload = PutRequest(key=b"k", value=value or b"%d" % index).SerializeToString()
     return Entry(index=index, term=term, data=Request(put=payload).SerializeToString())
 
 
 def value(data):
+    """Returns the value that a translated entry puts, or b"" for an empty entry."""
     if not data:
         return b""
     [(_, payload)] = decode_commands(data)
@@ -82,11 +84,11 @@ def value(data):
 
 
 class Host:
-    """The data directory of one of three etcd members, and the starts of kvstore in it."""
+    """The data directory of one of three etcd members, in which kvstore can be started repeatedly."""
 
     def __init__(self, folder):
         self.folder, self.driver = folder, Follower()
-        self.records = [change(index, ADD, each) for index, each in enumerate(MEMBERS, 1)]
+        self.records = [change(index, ADD, member_id) for index, member_id in enumerate(MEMBERS, 1)]
         database(folder, applied=3)
         self.etcd_logs(HardState(term=1, commit=3))
 
@@ -96,6 +98,7 @@ class Host:
         return record.phase if record else Phase.ABSENT
 
     def etcd_logs(self, *records):
+        """Appends records to etcd's write-ahead log."""
         self.records += records
         Writer(self.folder / "member" / "wal", member_id=7).file(0, self.records)
 
@@ -129,6 +132,7 @@ class Host:
                     os.close(lock)
 
     def reach(self, phase):
+        """Runs kvstore until the takeover is in this phase."""
         shutil.copy(self.folder / "member" / "snap" / "db", self.folder / "snapshot.db")
         if phase is not Phase.ABSENT:
             self.start(etcd_runs=phase is Phase.FOLLOWING, has_leader=phase is Phase.SERVING)
@@ -212,10 +216,8 @@ def test_an_entry_that_another_leader_replaced_is_never_committed(host):
     host.etcd_logs(put(4, 1, b"lost"), put(4, 2), put(5, 2), put(6, 2), HardState(term=2, commit=5))
     host.start()
     assert host.driver.committed == [(4, 2, b"4"), (5, 2, b"5")]
-    assert (host.driver.node.last_index, host.driver.node.term) == (
-        6,
-        3,
-    )  # the election decides about entry 6
+    # Entry 6 stays in the log, and the next election decides whether it is committed.
+    assert (host.driver.node.last_index, host.driver.node.term) == (6, 3)
 
 
 def test_a_replaced_membership_change_is_forgotten(host):
@@ -228,7 +230,7 @@ def test_a_replaced_membership_change_is_forgotten(host):
     assert host.driver.node.conf.voters == (6, 7, 8, 9)
 
 
-BREAKS = {
+DISCONTINUITIES = {
     "gap": [put(7, 2), HardState(term=2, commit=7)],
     "snapshot in place of the tail": [SnapshotMark(index=4, term=2), HardState(term=2, commit=4)],
     "forced new cluster": [put(4, 1, b"rewritten"), HardState(term=1, commit=4)],
@@ -236,7 +238,7 @@ BREAKS = {
 
 
 @pytest.mark.parametrize("etcd_runs", [True, False])
-@pytest.mark.parametrize("records", BREAKS.values(), ids=BREAKS)
+@pytest.mark.parametrize("records", DISCONTINUITIES.values(), ids=DISCONTINUITIES)
 def test_a_copy_that_etcds_log_does_not_continue_is_discarded(host, records, etcd_runs):
     host.etcd_logs(put(4, 1, b"never committed"))
     host.reach(Phase.FOLLOWING)

@@ -1,4 +1,5 @@
-"""A live migration: its cutover, its progress in a file, and transactions within etcd's limits."""
+"""Tests the cutover of a live migration, its progress file, and the packing of changes into transactions within etcd's
+limits."""
 
 import asyncio
 import contextlib
@@ -30,11 +31,15 @@ from kvstore.client.errors import may_pass
     ("caught_up_s", "growth", "rounds"),
     [(math.inf, 0.5, 1), (0.0, 0.5, live.CATCH_UP_ROUNDS), (0.0, 1.2, 2)],
 )
-async def test_a_cluster_that_is_away_for_a_moment_ends_no_cutover(monkeypatch, caught_up_s, growth, rounds):
-    """Before that the target catches up, until that takes no time, or there is ever more to follow."""
+async def test_a_temporary_outage_does_not_abort_a_cutover(monkeypatch, caught_up_s, growth, rounds):
+    """Before the source becomes read-only, the target catches up in rounds until a round is fast or the backlog stops
+    shrinking.
 
-    async def done(*_, **__):
-        """At once."""
+    `events` records the calls. True and False are the arguments of set_read_only().
+    """
+
+    async def succeed(*_, **__):
+        """Does nothing."""
 
     async def equal(self):
         return Comparison()
@@ -46,42 +51,44 @@ async def test_a_cluster_that_is_away_for_a_moment_ends_no_cutover(monkeypatch, 
         return []
 
     async def renew_short():
-        if (problem := next(answers)) is not None:
+        if (problem := next(renewal_errors)) is not None:
             raise problem
 
-    answers = iter((Unreachable("away"), None))
-    states = []
+    renewal_errors = iter((Unreachable("away"), None))
+    events = []
 
     async def set_read_only(wanted):
-        states.append(wanted)
+        events.append(wanted)
 
     async def verify_successor(*_):
         return True
 
     async def forward_clients():
-        states.append("lead on")
-        if states.count("lead on") == 1:
+        events.append("forward")
+        if events.count("forward") == 1:
             raise Unreachable("the outcome is unknown, so no earlier step may be repeated")
 
     async def follow(self, *_, **__):
-        behind = int(1e9 * growth ** len(states))
-        self._journal.note(revision=self._journal.revision + behind)
-        states.append("follow")
+        backlog = int(1e9 * growth ** len(events))
+        self._journal.note(revision=self._journal.revision + backlog)
+        events.append("follow")
 
     monkeypatch.setattr(live, "CAUGHT_UP_S", caught_up_s)
     monkeypatch.setattr(Migration, "_follow", follow)
-    monkeypatch.setattr(Migration, "_copy", done)
+    monkeypatch.setattr(Migration, "_copy", succeed)
     monkeypatch.setattr(Migration, "_compare", equal)
-    monkeypatch.setattr(live, "copy_auth", done)
-    for made in (auth_version, compare_auth, verify_successor):
-        monkeypatch.setattr(live, made.__name__, made)
-    leases = SimpleNamespace(is_lost=False, copied=contextlib.nullcontext, copy=done, renew_short=renew_short)
+    monkeypatch.setattr(live, "copy_auth", succeed)
+    for fake in (auth_version, compare_auth, verify_successor):
+        monkeypatch.setattr(live, fake.__name__, fake)
+    leases = SimpleNamespace(
+        is_lost=False, copied=contextlib.nullcontext, copy=succeed, renew_short=renew_short
+    )
     source = SimpleNamespace(set_read_only=set_read_only, forward_clients=forward_clients)
     migration = Migration(source, None, leases, Journal("", 1, 2), print)
     migration.following = True  # as after the first copy
     assert (await migration.run(asyncio.Event(), follow=False, cutover=True)).equal
-    behind = ["follow"] * (1 + rounds)
-    assert states == [*behind, True, "follow", False, *behind, True, "follow", "lead on", "lead on"]
+    catch_up = ["follow"] * (1 + rounds)
+    assert events == [*catch_up, True, "follow", False, *catch_up, True, "follow", "forward", "forward"]
 
 
 async def test_a_password_that_changes_after_the_comparison_aborts_the_cutover(monkeypatch):
@@ -97,7 +104,7 @@ async def test_a_password_that_changes_after_the_comparison_aborts_the_cutover(m
     assert source.mock_calls == [call.set_read_only(True), call.set_read_only(False)]
 
 
-async def test_users_that_cannot_be_read_are_not_taken_for_equal():
+async def test_users_that_cannot_be_read_are_not_assumed_equal():
     store = SimpleNamespace(client=SimpleNamespace(users=AsyncMock(side_effect=PermissionDenied())))
     with pytest.raises(MigrationFailed, match="were not compared"):
         await live.compare_auth(store, store)
@@ -107,13 +114,13 @@ async def test_users_that_cannot_be_read_are_not_taken_for_equal():
 @pytest.mark.parametrize("reordered", [0.0, 0.1, 0.5, 1.0])
 async def test_few_requests_are_wasted_on_a_target_that_reorders_them(seed, reordered):
     """Each transaction costs the target a log entry, even if it is overtaken and changes nothing."""
-    chance, applied, sent, most_in_flight, in_flight = random.Random(seed), [1], 0, 0, 0
+    rng, applied, sent, most_in_flight, in_flight = random.Random(seed), [1], 0, 0, 0
 
     async def write_revision(number, changes, after):
         nonlocal sent, in_flight, most_in_flight
         sent, in_flight = sent + 1, in_flight + 1
         most_in_flight = max(most_in_flight, in_flight)
-        for _ in range(1 + (chance.randrange(20) if chance.random() < reordered else 0)):
+        for _ in range(1 + (rng.randrange(20) if rng.random() < reordered else 0)):
             await asyncio.sleep(0)
         in_flight -= 1
         if after and applied[-1] != number - 1:
@@ -152,8 +159,13 @@ def test_following_continues_if_the_file_cannot_be_written(tmp_path):
 def test_an_interrupted_copy_resumes(tmp_path):
     path = tmp_path / "state.json"
     Journal(str(path), 1, 2).note(revision=7, next_key=b"\xff\0key")
-    again = Journal(str(path), 1, 2)
-    assert (again.resumed, again.revision, again.next_key, again.copied) == (True, 7, b"\xff\0key", False)
+    reloaded = Journal(str(path), 1, 2)
+    assert (reloaded.resumed, reloaded.revision, reloaded.next_key, reloaded.copied) == (
+        True,
+        7,
+        b"\xff\0key",
+        False,
+    )
     for content in ("nonsense", "[]", '{"source":"1"}', path.read_text().replace("/wBrZXk=", "?")):
         path.write_text(content)
         with pytest.raises(BadJournal, match="is not a migration state file"):
@@ -164,32 +176,34 @@ keys = st.sampled_from([b"%d" % number for number in range(12)])
 values = st.one_of(
     st.none(), st.sampled_from([b"", b"v", b"x" * (MAX_TXN_BYTES // 3), b"x" * (2 * MAX_TXN_BYTES)])
 )
-# A revision has a key once.
+# A key appears at most once in a revision.
 revisions = st.lists(
     st.dictionaries(keys, values, min_size=1, max_size=6).map(
-        lambda each: [Change(key, value) for key, value in each.items()]
+        lambda values_by_key: [Change(key, value) for key, value in values_by_key.items()]
     ),
     max_size=12,
 )
 
 
-@given(made=revisions)
-def test_transactions_keep_the_order_and_whole_revisions(made):
-    packs = packed(made)
-    assert [change for pack in packs for change in pack] == [change for part in made for change in part]
+@given(change_lists=revisions)
+def test_transactions_keep_the_order_and_whole_revisions(change_lists):
+    packs = packed(change_lists)
+    assert [change for pack in packs for change in pack] == [
+        change for revision in change_lists for change in revision
+    ]
     for pack in packs:
         assert 0 < len({change.key for change in pack}) == len(pack) <= MAX_TXN_OPS
         assert sum(change.size for change in pack) <= MAX_TXN_BYTES or len(pack) == 1
-    for part in made:
-        if sum(change.size for change in part) <= MAX_TXN_BYTES:
-            assert any(all(change in pack for change in part) for pack in packs)
+    for revision in change_lists:
+        if sum(change.size for change in revision) <= MAX_TXN_BYTES:
+            assert any(all(change in pack for change in revision) for pack in packs)
 
 
 def test_small_revisions_share_transactions():
-    large = [Change(b"%d" % number, b"v") for number in range(300)]
-    assert [len(pack) for pack in packed([[change] for change in large])] == [128, 128, 44]
+    changes = [Change(b"%d" % number, b"v") for number in range(300)]
+    assert [len(pack) for pack in packed([[change] for change in changes])] == [128, 128, 44]
 
 
-def test_a_changed_password_ends_no_copy_that_has_worked():
+def test_authentication_and_connection_errors_count_as_temporary():
     assert may_pass(AuthenticationFailed()) and may_pass(Unreachable("no answer"))
     assert not may_pass(PermissionDenied())

@@ -41,7 +41,7 @@ def test_a_password_in_the_log_is_hashed_by_all_members_alike(tmp_path):
 
 
 def test_membership_changes_that_etcd_rejects_have_no_effect():
-    known = Membership()
+    members = Membership()
     for index, (kind, member, context, expected) in enumerate(
         (
             (wal.ADD, 1, {"peerURLs": ["a"]}, ((1,), ())),
@@ -62,14 +62,14 @@ def test_membership_changes_that_etcd_rejects_have_no_effect():
         ),
         1,
     ):
-        before = known
-        made, known = translate_change(change(index, kind, member, **context), before, 1)
+        before = members
+        entry, members = translate_change(change(index, kind, member, **context), before, 1)
         if expected is None:
-            assert (made.kind, made.data, known) == (EntryKind.NORMAL, b"", before), index
+            assert (entry.kind, entry.data, members) == (EntryKind.NORMAL, b"", before), index
             continue
-        conf, data = membership.decode(made.data)
+        conf, data = membership.decode(entry.data)
         assert (conf.voters, conf.learners) == expected
-        added = [url for one in ConfigContext.FromString(data).added for url in one.member.peerURLs]
+        added = [url for record in ConfigContext.FromString(data).added for url in record.member.peerURLs]
         assert added == context.get("peerURLs", [])
 
 
@@ -78,16 +78,17 @@ def test_requests_without_permission_have_no_effect(log):
         log("auth_user_add", pb.AuthUserAddRequest(name=name, password="p"))
         log("auth_role_add", pb.AuthRoleAddRequest(name=role))
         log("auth_user_grant_role", pb.AuthUserGrantRoleRequest(user=name, role=role))
-    writes = Permission(permType=Permission.WRITE, key=b"a")
-    log("auth_role_grant_permission", pb.AuthRoleGrantPermissionRequest(name="r", perm=writes))
+    write_permission = Permission(permType=Permission.WRITE, key=b"a")
+    log("auth_role_grant_permission", pb.AuthRoleGrantPermissionRequest(name="r", perm=write_permission))
     log("auth_enable", pb.AuthEnableRequest())
     put, other = pb.PutRequest(key=b"a", value=b"1"), pb.PutRequest(key=b"b", value=b"1")
-    reads = pb.PutRequest(key=b"a", value=b"1", prev_kv=True)
-    assert log("put", put) == log("put", other, "u") == log("put", reads, "u") == 1
+    put_with_prev_kv = pb.PutRequest(key=b"a", value=b"1", prev_kv=True)
+    assert log("put", put) == log("put", other, "u") == log("put", put_with_prev_kv, "u") == 1
     assert log("put", put, "u") == 2
-    assert log("put", put, "u", log.machine.auth.revision - 1) == 2  # etcd has the client ask again
-    in_txn = pb.TxnRequest(success=[pb.RequestOp(request_put=reads)])
-    assert log("txn", in_txn, "u") == 3  # where etcd does not ask whether the user may read
+    assert log("put", put, "u", log.machine.auth.revision - 1) == 2  # etcd rejects an outdated auth revision
+    in_txn = pb.TxnRequest(success=[pb.RequestOp(request_put=put_with_prev_kv)])
+    # In a transaction, etcd does not check the read permission for prev_kv.
+    assert log("txn", in_txn, "u") == 3
     assert log("delete_range", pb.DeleteRangeRequest(key=b"a", range_end=b"c"), "u") == 3
     log("auth_user_delete", pb.AuthUserDeleteRequest(name="u"), "u")
     assert "u" in log.machine.auth.users
@@ -104,8 +105,9 @@ def test_entries_without_effect_and_unknown_entries():
         decode(Entry(index=1, data=b"\xfa\xff\x03\x00"))
 
 
-def test_what_only_the_log_tells_is_equal_on_members_that_came_later(log):
-    """These have it from etcd's database, which knows no log index of a lease, and no revision of a user."""
+def test_replayed_state_equals_that_of_a_member_that_copied_the_database(log):
+    """A member that starts later copies etcd's database, which has neither the log index of a lease nor the revision at
+    which a user changed. A replay must therefore not keep those values either."""
     log("lease_grant", pb.LeaseGrantRequest(ID=7, TTL=9))
     log("auth_user_add", pb.AuthUserAddRequest(name="u", password="p"))
     log("auth_role_add", pb.AuthRoleAddRequest(name="r"))

@@ -1,4 +1,4 @@
-"""Restoring a snapshot: an atomic result, a new cluster id, and a revision above all that clients have seen."""
+"""A restore is atomic, and gives the cluster a new ID and a revision above any that clients have seen."""
 
 import fcntl
 import gzip
@@ -30,22 +30,23 @@ def snapshot(tmp_path):
 
 
 def test_cluster_and_member_ids_of_restored_members(snapshot, tmp_path):
-    def made(name, url, folder, choices):
+    def restored_ids(name, url, folder, choices):
+        """Restores the snapshot, and returns (cluster ID, member ID)."""
         config = settings_for(tmp_path / folder, name=name, initial_cluster=CLUSTER, peer_urls=url)
-        done = restore(str(snapshot), config, choices)
-        return done.cluster_id, done.member_id
+        result = restore(str(snapshot), config, choices)
+        return result.cluster_id, result.member_id
 
-    one = made("n1", "http://127.0.0.1:1", "1", Choices())
-    other = made("n2", "http://127.0.0.1:2", "2", Choices())
-    assert one[0] == other[0]
-    assert one[1] != other[1]
-    assert made("n2", "http://127.0.0.1:2", "3", Choices(bump_revisions=5))[0] != one[0]
-    founded = made("n2", "http://127.0.0.1:2", "4", Choices(new_cluster_id=False))
-    assert founded[0] != one[0]
-    assert founded[1] == other[1]
+    first = restored_ids("n1", "http://127.0.0.1:1", "1", Choices())
+    second = restored_ids("n2", "http://127.0.0.1:2", "2", Choices())
+    assert first[0] == second[0]
+    assert first[1] != second[1]
+    assert restored_ids("n2", "http://127.0.0.1:2", "3", Choices(bump_revisions=5))[0] != first[0]
+    without_new_id = restored_ids("n2", "http://127.0.0.1:2", "4", Choices(new_cluster_id=False))
+    assert without_new_id[0] != first[0]
+    assert without_new_id[1] == second[1]
 
 
-def test_what_is_refused(snapshot, tmp_path):
+def test_invalid_snapshots_and_targets_are_rejected(snapshot, tmp_path):
     config = settings_for(tmp_path / "to")
     data = snapshot.read_bytes()
     for content, text in (
@@ -66,12 +67,12 @@ def test_what_is_refused(snapshot, tmp_path):
         restore(str(snapshot), config, UNCHANGED)
     with pytest.raises(RestoreFailed, match="No such file"):
         restore(str(tmp_path / "nowhere.db"), config, Choices())
-    for source in (tmp_path, snapshot):  # a directory is made into a snapshot first
+    for source in (tmp_path, snapshot):  # a source directory is first converted to a snapshot
         with pytest.raises(RestoreFailed, match="Not a directory"):
             restore(str(source), replace(config, data_dir=f"{snapshot}/below/a/file"), Choices())
     with pytest.raises(RestoreFailed, match="couldn't find local name"):
         settings_for("d", name="x", initial_cluster=CLUSTER)
-    assert [path.name for path in tmp_path.iterdir()] == ["x.db"], "nothing half done is left"
+    assert [path.name for path in tmp_path.iterdir()] == ["x.db"], "a failed restore left files behind"
     (tmp_path / "to").mkdir()
     (tmp_path / "to" / "something").touch()
     with pytest.raises(RestoreFailed, match="not empty"):
@@ -123,20 +124,20 @@ def test_users_and_roles_round_trip(tmp_path):
     ]
     auth = [(schema.AUTH_ENABLED, b"\1"), (schema.AUTH_REVISION, schema.U64.pack(9))]
     path = etcd_file(tmp_path / "x.db", auth=auth, roles=roles, users=users)
-    made, machine = restore_file(path, tmp_path / "to")
-    assert (made.loaded.users, made.loaded.roles) == (["root", long], ["reader", "root"])
-    assert made.loaded.auth_enabled is True
+    result, machine = restore_file(path, tmp_path / "to")
+    assert (result.loaded.users, result.loaded.roles) == (["root", long], ["reader", "root"])
+    assert result.loaded.auth_enabled is True
     assert (machine.auth.enabled, machine.auth.revision) == (True, 9)
     assert machine.auth.users[long].user.password == b"$2a$10$hash"
     access = machine.auth.access(long)
     assert not access.is_root
     assert access.roles == {"reader"}
     machine.flush_and_close()
-    again = Replica(str(tmp_path / "to" / "member" / "db"))
-    with Database(str(path)) as before, Database(str(export(again, tmp_path / "again.db"))) as after:
+    reopened = Replica(str(tmp_path / "to" / "member" / "db"))
+    with Database(str(path)) as before, Database(str(export(reopened, tmp_path / "again.db"))) as after:
         for name in (schema.AUTH, schema.AUTH_ROLES, schema.AUTH_USERS):
             assert list(before.values(name)) == list(after.values(name))
-    again.machine.abandon()
+    reopened.machine.abandon()
     for key, name in ((b"a", b"b"), (b"\xff", b"\xff")):
         wrong = etcd_file(tmp_path / "wrong.db", users=[(key, User(name=name).SerializeToString())])
         with pytest.raises(RestoreFailed, match=r"is stored as|is not a valid name"):
@@ -144,8 +145,8 @@ def test_users_and_roles_round_trip(tmp_path):
 
 
 def test_states_that_only_etcd_produces(tmp_path):
-    """An unfinished compaction, a key whose lease does not exist, and the empty revision that etcdutl 3.6 adds to
-    bump."""
+    """Covers an unfinished compaction, a key whose lease does not exist, and the empty entry that etcdutl 3.6 adds to
+    bump the revision."""
     meta = [
         (schema.FINISHED_COMPACT, schema.encode_revision(2, 0)),
         (schema.SCHEDULED_COMPACT, schema.encode_revision(3, 0)),
@@ -159,31 +160,31 @@ def test_states_that_only_etcd_produces(tmp_path):
         leases=[(schema.U64.pack(5), Lease(ID=5, TTL=60, RemainingTTL=7).SerializeToString())],
         meta=meta,
     )
-    made, machine = restore_file(path, tmp_path / "to")
+    result, machine = restore_file(path, tmp_path / "to")
     assert (machine.revision, machine.compact_revision, machine.physical_compact_revision) == (1000, 3, 2)
     assert machine.lessor.leases() == [5]
     assert machine.lessor.keys(5) == []
-    assert (made.loaded.keys, made.loaded.versions, made.loaded.attached) == (2, 3, 0)
+    assert (result.loaded.keys, result.loaded.versions, result.loaded.attached) == (2, 3, 0)
     for _ in range(10):
         machine.turn()
     assert machine.physical_compact_revision == 3
     machine.flush_and_close()
-    again = open_machine(str(tmp_path / "to" / "member" / "db"))
-    assert again.revision == 1000
-    again.abandon()
+    reopened = open_machine(str(tmp_path / "to" / "member" / "db"))
+    assert reopened.revision == 1000
+    reopened.abandon()
 
 
 def test_bump_without_compaction_keeps_old_revisions(snapshot, tmp_path):
-    made, machine = restore_file(snapshot, tmp_path / "to", replace(UNCHANGED, bump_revisions=10))
-    assert (made.revision, made.compact_revision) == (13, 0)
+    result, machine = restore_file(snapshot, tmp_path / "to", replace(UNCHANGED, bump_revisions=10))
+    assert (result.revision, result.compact_revision) == (13, 0)
     machine.abandon()
 
 
 def test_mount_point_is_restored_into_and_not_replaced(snapshot, tmp_path):
-    """A directory that something is mounted at cannot be replaced."""
+    """A mount point cannot be replaced by a rename, so the restore must keep the directory."""
     target = tmp_path / "to"
     (target / "lost+found").mkdir(parents=True)
-    (target / ".restoring-1").mkdir()  # of a restore that was killed
+    (target / ".restoring-1").mkdir()  # left by a restore that was killed
     inode = target.stat().st_ino
     _, machine = restore_file(snapshot, target)
     machine.abandon()
@@ -254,14 +255,16 @@ def test_failed_restore_leaves_no_log_that_blocks_the_retry(snapshot, tmp_path, 
     assert restore(str(snapshot), config, Choices()).loaded.keys == 2
 
 
-def test_what_root_restores_belongs_to_the_owner_of_the_directory_around_it(snapshot, tmp_path, monkeypatch):
-    around, log = tmp_path / "state", tmp_path / "log"
-    around.mkdir()
+def test_files_restored_by_root_belong_to_the_owner_of_the_parent_directory(snapshot, tmp_path, monkeypatch):
+    parent, log = tmp_path / "state", tmp_path / "log"
+    parent.mkdir()
     if os.geteuid() == 0:
-        os.chown(around, 65534, 65534)
-    owner, given = around.stat(), {}
+        os.chown(parent, 65534, 65534)
+    owner, chowned = parent.stat(), {}
     monkeypatch.setattr(os, "geteuid", lambda: 0)
-    monkeypatch.setattr(os, "chown", lambda path, *ids, follow_symlinks: given.update({Path(path).name: ids}))
-    restore(str(snapshot), settings_for(around / "n1.etcd", wal_dir=str(log)), Choices())
-    assert {"member", "state.mdb", "snap", "log", "0000000000000001.wal"} <= given.keys()
-    assert set(given.values()) == {(owner.st_uid, owner.st_gid)}
+    monkeypatch.setattr(
+        os, "chown", lambda path, *ids, follow_symlinks: chowned.update({Path(path).name: ids})
+    )
+    restore(str(snapshot), settings_for(parent / "n1.etcd", wal_dir=str(log)), Choices())
+    assert {"member", "state.mdb", "snap", "log", "0000000000000001.wal"} <= chowned.keys()
+    assert set(chowned.values()) == {(owner.st_uid, owner.st_gid)}

@@ -1,4 +1,5 @@
-"""A state that is exported as an etcd snapshot and restored is the same, whatever the progress of compaction."""
+"""Exporting a state as an etcd snapshot and restoring it gives the same state, however far a compaction has
+progressed."""
 
 import random
 
@@ -20,24 +21,24 @@ from tests.unit.state.harness import Replica, hash_kv
 
 
 def leases(machine):
-    found = {}
+    by_id = {}
     for lease_id in machine.lessor.leases():
         lease = machine.lessor.get(lease_id)
-        found[lease_id] = (lease.ttl_ms, sorted(lease.keys))
-    return found
+        by_id[lease_id] = (lease.ttl_ms, sorted(lease.keys))
+    return by_id
 
 
 def bucket(path, name):
     with Database(str(path)) as database:
-        found = database.bucket(name)
-        return {key: value for key, value in found if isinstance(value, bytes)}
+        entries = database.bucket(name)
+        return {key: value for key, value in entries if isinstance(value, bytes)}
 
 
 @pytest.fixture
 def replica(tmp_path):
-    made = Replica(tmp_path / "from")
-    yield made
-    made.machine.abandon()
+    replica = Replica(tmp_path / "from")
+    yield replica
+    replica.machine.abandon()
 
 
 @pytest.mark.parametrize("seed", range(scaled(40)))
@@ -52,22 +53,22 @@ def test_any_history_round_trip(replica, tmp_path, seed):
         if rng.random() < 0.2:
             replica.turns()
     path = export(replica, folder / "one.db")
-    made, machine = restore_file(path, folder / "to")
+    result, machine = restore_file(path, folder / "to")
     assert machine.revision == replica.machine.revision
     assert machine.compact_revision == replica.machine.compact_revision
     assert readable(machine) == readable(replica.machine)
     assert leases(machine) == leases(replica.machine)
     assert hash_kv(machine) == hash_kv(replica.machine)
-    assert made.loaded.keys == len(readable(machine)[-1].kvs)
+    assert result.loaded.keys == len(readable(machine)[-1].kvs)
     machine.flush_and_close()
-    again = Replica(str(folder / "to" / "member" / "db"))
+    restored = Replica(str(folder / "to" / "member" / "db"))
     for name in (schema.KEY, schema.LEASE):
-        assert bucket(export(again, folder / f"{name.decode()}.db"), name) == bucket(path, name)
-    again.machine.abandon()
+        assert bucket(export(restored, folder / f"{name.decode()}.db"), name) == bucket(path, name)
+    restored.machine.abandon()
 
 
 def test_snapshots_do_not_depend_on_the_progress_of_compaction(tmp_path):
-    """Of three members, one has finished a compaction, one a part of it, and one has not begun."""
+    """One of three members has finished a compaction, one is in the middle of it, and one has not started."""
     random_ = random.Random(3)
     replicas = [Replica(tmp_path / str(number)) for number in range(3)]
     for number in range(1500):
@@ -85,7 +86,7 @@ def test_snapshots_do_not_depend_on_the_progress_of_compaction(tmp_path):
     progress = [replica.machine.physical_compact_revision for replica in replicas]
     assert progress[0] > progress[1] > progress[2] == 0
     one, *others = [
-        export(replica, tmp_path / f"{at}.db").read_bytes() for at, replica in enumerate(replicas)
+        export(replica, tmp_path / f"{number}.db").read_bytes() for number, replica in enumerate(replicas)
     ]
     assert others == [one, one]
     assert len({database_hash(replica) for replica in replicas}) == 1
@@ -94,7 +95,8 @@ def test_snapshots_do_not_depend_on_the_progress_of_compaction(tmp_path):
 
 
 def test_few_large_values_are_in_memory_simultaneously(replica):
-    """A run stops after some versions, however large they are."""
+    """The export limits the number of versions in each run (one leaf page), so that large values do not accumulate in
+    memory."""
     for number in range(3 * RUN_SLACK_VERSIONS):
         replica.put(b"k%d" % number, bytes(RUN_BYTES))
     replica.machine.flush()
@@ -109,7 +111,7 @@ def test_long_version_chains_round_trip(replica, tmp_path):
     _, machine = restore_file(export(replica, tmp_path / "x.db"), tmp_path / "to")
     machine.flush_and_close()
     after = Replica(str(tmp_path / "to" / "member" / "db"))
-    after.log = [b""]  # the restored directory stands at index 1
+    after.log = [b""]  # a restored directory starts at index 1
     for number in range(300, 400):
         after.put(b"k", b"%d" % number)
     for number in range(400):
@@ -149,8 +151,11 @@ def test_milliseconds_and_sessions_of_leases_round_trip(replica, tmp_path):
     replica.do(Kind.ANNOUNCE, announced)
     replica.grant(6, 60)
     path = export(replica, tmp_path / "x.db")
-    found = [Lease.FromString(value) for value in bucket(path, schema.LEASE).values()]
-    assert [(lease.ID, lease.TTL, bool(lease.kvstore)) for lease in found] == [(5, 2, True), (6, 60, False)]
+    stored_leases = [Lease.FromString(value) for value in bucket(path, schema.LEASE).values()]
+    assert [(lease.ID, lease.TTL, bool(lease.kvstore)) for lease in stored_leases] == [
+        (5, 2, True),
+        (6, 60, False),
+    ]
     _, machine = restore_file(path, tmp_path / "to")
     lease = machine.lessor.get(5)
     assert (lease.ttl_ms, lease.session, list(lease.keys)) == (1500, 9, [b"services/web/1"])
@@ -165,13 +170,13 @@ def test_quotas_round_trip_and_usage_is_recounted(replica, tmp_path):
     replica.put(b"pq", b"")
     path = export(replica, tmp_path / "x.db")
     assert set(bucket(path, schema.QUOTAS)) == {b"p", b"p/"}
-    made, machine = restore_file(path, tmp_path / "to")
-    assert made.loaded.quotas == 2
-    found = [quota.record() for quota in machine.quotas.all()]
-    assert found == [quota.record() for quota in replica.machine.quotas.all()]
-    assert [(each.used_keys, each.used_bytes) for each in found] == [(2, 9), (1, 7)]
+    result, machine = restore_file(path, tmp_path / "to")
+    assert result.loaded.quotas == 2
+    records = [quota.record() for quota in machine.quotas.all()]
+    assert records == [quota.record() for quota in replica.machine.quotas.all()]
+    assert [(record.used_keys, record.used_bytes) for record in records] == [(2, 9), (1, 7)]
     replica.do(Kind.QUOTA_REMOVE, QuotaRemoveRequest(prefix=b"p"))
     replica.do(Kind.QUOTA_REMOVE, QuotaRemoveRequest(prefix=b"p/"))
     with Database(str(export(replica, tmp_path / "y.db"))) as database:
-        assert database.bucket(schema.QUOTAS) is None, "a file without quotas is etcd's, bucket by bucket"
+        assert database.bucket(schema.QUOTAS) is None, "without quotas, a file must have only etcd's buckets"
     machine.abandon()

@@ -39,12 +39,14 @@ def log(tmp_path):
 
 
 def exported(machine):
+    """Returns the buckets that a snapshot of the state machine would contain, as {bucket: {key: value}}."""
     machine.flush()
     reader = machine.storage.reader
     return {name: dict(items) for name, items in buckets(reader, History(reader))}
 
 
 def difference(machine, contents, folder):
+    """Writes the buckets as an etcd database. Returns how the state machine differs from it, or ""."""
     with (folder / "etcd.db").open("wb") as file:
         write_database(file, [(name, sorted(items.items())) for name, items in sorted(contents.items())])
     with Database(str(folder / "etcd.db")) as database:
@@ -52,6 +54,7 @@ def difference(machine, contents, folder):
 
 
 def changed(kind, value, **fields):
+    """Returns a serialized message of the type `kind` with these fields merged into it."""
     message = kind.FromString(value)
     message.MergeFrom(kind(**fields))
     return message.SerializeToString()
@@ -70,6 +73,7 @@ def test_a_version_matters_exactly_if_a_client_can_read_it(log, tmp_path, seed):
     compacted = random.randint(2, machine.revision)
     log("compaction", pb.CompactionRequest(revision=compacted))
     contents = exported(machine)
+    # The revision of a tombstone ends with "t". No client can read a tombstone at or below the compaction point.
     at_compaction = schema.encode_revision(compacted + 1, 0)
     readable = {
         revision: value
@@ -83,7 +87,9 @@ def test_a_version_matters_exactly_if_a_client_can_read_it(log, tmp_path, seed):
     for versions in (contents[schema.KEY], readable, every_version):  # etcd's compaction may be unfinished
         assert compared(versions) == ""
         for revision in random.sample(sorted(readable), min(4, len(readable))):
-            assert compared({each: value for each, value in versions.items() if each != revision})
+            assert compared(
+                {entry_key: value for entry_key, value in versions.items() if entry_key != revision}
+            )
             assert compared(versions | {revision: changed(KeyValue, versions[revision], lease=7)})
     for main in (2, compacted, machine.revision):
         extra = {schema.encode_revision(main, 99): KeyValue(key=b"extra").SerializeToString()}
@@ -109,7 +115,9 @@ def test_everything_but_the_keys_is_compared_too(log, tmp_path):
         (schema.AUTH_ROLES, b"r", changed(Role, role, keyPermission=[{"key": b"c"}]), "permissions of role"),
     ):
         items = {
-            each: stored for each, stored in (contents[bucket] | {key: value}).items() if stored is not None
+            entry_key: stored
+            for entry_key, stored in (contents[bucket] | {key: value}).items()
+            if stored is not None
         }
         assert expected in difference(log.machine, contents | {bucket: items}, tmp_path)
 
@@ -123,6 +131,8 @@ def nested(*operations):
 
 
 def first_doubt(log, requests):
+    """Describes the first of these (name, message, user) requests whose result is uncertain, or returns "". The entries
+    are numbered from 101."""
     entries = []
     for index, (name, message, user) in enumerate(requests, 101):
         header = RequestHeader(username=user, auth_revision=log.machine.auth.revision)
@@ -156,7 +166,7 @@ UNCERTAIN = {
 
 
 @pytest.mark.parametrize("name", [*CERTAIN, *UNCERTAIN])
-def test_a_request_that_releases_of_etcd_treat_differently_is_doubted(log, name):
+def test_a_request_that_etcd_releases_treat_differently_is_reported_as_uncertain(log, name):
     log("auth_enable", pb.AuthEnableRequest())
     if name in CERTAIN:
         assert first_doubt(log, CERTAIN[name]) == ""

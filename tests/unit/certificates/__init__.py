@@ -1,1 +1,1 @@
-"""The records, schedule and selection of the certificates of sites."""
+"""Tests the records, the renewal schedule and the selection of site certificates."""

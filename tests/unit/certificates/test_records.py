@@ -1,4 +1,4 @@
-"""The keys and values of certificates, and the choice among several for one host."""
+"""Tests how certificates are stored as keys and values, and which of several certificates is chosen for a host."""
 
 import json
 
@@ -21,6 +21,7 @@ from kvstore.services.certificates.records import (
 )
 from kvstore.services.certificates.secret import create_secret, read_secret
 
+# Each record is paired with its stored encoding in version 1.
 STORED = [
     (
         Certificate("PEM", "a2V5", "0123", 1000, 86_401_000, 2500, "a.b"),
@@ -58,19 +59,19 @@ def test_a_value_with_a_changed_field_is_rejected_or_can_be_written_again(stored
 
 def test_the_best_certificate_is_unexpired_supplied_exact_and_new():
     records, site = Records(), Site("a.shop.example", "ca")
-    best_last = [
+    worst_to_best = [
         (site._replace(authority="staging").key("issued"), "staging"),
         (site.key("issued"), "ca"),
         (supplied_key("*.shop.example"), "supplied"),
         (supplied_key("a.shop.example"), "supplied"),
     ]
-    for number, (key, source) in enumerate(best_last, 1):
+    for number, (key, source) in enumerate(worst_to_best, 1):
         records.put(key, encode(Certificate("PEM", not_after_ms=9000 - number, obtained_ms=number)), number)
         assert records.status(site.name, 0) == Status(source, 0, 9000 - number, "", 0)
     assert records.status(site.name, 8997).source == "ca"
     for host in ("shop.example", "b.a.shop.example", ".shop.example"):
         assert records.candidates(host, 0) == []
-    for key, _ in best_last:
+    for key, _ in worst_to_best:
         records.delete(key)
     assert records == Records()
 

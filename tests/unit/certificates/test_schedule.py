@@ -1,4 +1,4 @@
-"""When certificates are ordered, renewed and retried."""
+"""Tests when certificates are ordered, renewed and retried."""
 
 import random
 from dataclasses import replace
@@ -33,21 +33,21 @@ def test_a_clock_that_is_a_year_ahead_does_not_renew_continuously():
 def test_renewal_times_are_spread_over_the_suggested_window_and_do_not_move():
     window, days = Window(NOW + 70 * DAY, NOW + 80 * DAY), set()
     for number in range(200):
-        each = certificate(renewal_id=f"issuer.{number}")
-        order = schedule.checked(Order(), each, window, NOW)
-        assert next_step(each, order, NOW) == Step(Action.CHECK, NOW + 6 * HOUR)
-        assert schedule.checked(order, each, window, NOW + DAY).renew_ms == order.renew_ms
-        assert schedule.checked(order, each, None, NOW + DAY).renew_ms == order.renew_ms
-        assert next_step(each, order, order.renew_ms) == Step(Action.ORDER, order.renew_ms)
+        issued = certificate(renewal_id=f"issuer.{number}")
+        order = schedule.checked(Order(), issued, window, NOW)
+        assert next_step(issued, order, NOW) == Step(Action.CHECK, NOW + 6 * HOUR)
+        assert schedule.checked(order, issued, window, NOW + DAY).renew_ms == order.renew_ms
+        assert schedule.checked(order, issued, None, NOW + DAY).renew_ms == order.renew_ms
+        assert next_step(issued, order, order.renew_ms) == Step(Action.ORDER, order.renew_ms)
         days.add((order.renew_ms - NOW) // DAY)
     assert days == set(range(70, 80))
 
 
 def test_a_window_that_is_empty_or_after_the_expiry_cannot_prevent_renewal():
-    each = certificate(100 * DAY, renewal_id="a.b")
-    assert schedule.checked(Order(), each, Window(NOW + DAY, NOW + DAY), NOW).renew_ms == 0
-    late = schedule.checked(Order(), each, Window(NOW + 200 * DAY, NOW + 201 * DAY), NOW)
-    assert schedule.renewal_time(each, late) == NOW + 95 * DAY
+    issued = certificate(100 * DAY, renewal_id="a.b")
+    assert schedule.checked(Order(), issued, Window(NOW + DAY, NOW + DAY), NOW).renew_ms == 0
+    late = schedule.checked(Order(), issued, Window(NOW + 200 * DAY, NOW + 201 * DAY), NOW)
+    assert schedule.renewal_time(issued, late) == NOW + 95 * DAY
 
 
 @pytest.mark.parametrize(("retry_after", "expected"), [(1, MINUTE), (HOUR, HOUR), (365 * DAY, DAY)])

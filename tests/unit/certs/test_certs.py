@@ -35,7 +35,8 @@ def certs(words):
 
 
 def listed(words=""):
-    return {each["name"]: each for each in json.loads(certs(f"list -w json {words}"))}
+    """Returns the rows of `kvctl certs list`, by name."""
+    return {row["name"]: row for row in json.loads(certs(f"list -w json {words}"))}
 
 
 def contents():
@@ -43,6 +44,7 @@ def contents():
 
 
 def changed_by(words):
+    """Runs a `kvctl certs` command, and returns the files that it changed, except issued.json."""
     before = contents()
     certs(words)
     return {path for path, content in contents().items() if before.get(path) != content} - {
@@ -151,17 +153,17 @@ def test_a_certificate_from_another_ca_is_not_renewed():
     certs("init --dir other a")
     shutil.copytree("other/clients/root", "certs/clients/alice")
     assert "was not issued by the CA" in kvctl(["certs", "renew"])[2]
-    assert "unknown CA" in [each["status"] for each in json.loads(certs("list -w json"))]
+    assert "unknown CA" in [row["status"] for row in json.loads(certs("list -w json"))]
 
 
 def test_list_reports_problems():
     certs("create-client soon damaged mixed --valid-for 29d")
     Path("certs/clients/damaged/client.crt").write_text("x")
     shutil.copy("certs/clients/root/client.key", "certs/clients/mixed")
-    found = {
-        name: each["status"].partition(":")[0] for name, each in listed().items() if each["kind"] == "client"
+    statuses = {
+        name: row["status"].partition(":")[0] for name, row in listed().items() if row["kind"] == "client"
     }
-    assert found == {
+    assert statuses == {
         "root": "ok",
         "soon": "expires soon",
         "damaged": "unreadable",
@@ -173,7 +175,7 @@ def test_list_reports_problems():
 def test_no_certificate_outlives_the_ca():
     status, _, err = kvctl(["certs", "renew", "--valid-for", "9999d"])
     assert status == 0 and "Warning: the CA expires" in err
-    assert len({each["expires"] for each in listed().values()}) == 1
+    assert len({row["expires"] for row in listed().values()}) == 1
 
 
 def test_an_expired_ca_issues_nothing_but_can_be_rotated():
@@ -182,7 +184,7 @@ def test_an_expired_ca_issues_nothing_but_can_be_rotated():
     for stage in STAGES:
         certs(f"rotate-ca {stage} --dir old")
     certs("create-client a --dir old")
-    assert [each["status"] for each in listed("--dir old").values()] == ["ok", "ok"]
+    assert [row["status"] for row in listed("--dir old").values()] == ["ok", "ok"]
 
 
 def test_hosts_that_are_one_stage_apart_accept_each_other():
@@ -204,7 +206,7 @@ def test_stages_cannot_be_skipped_and_include_new_users():
     assert "not finished" in kvctl("certs rotate-ca start".split())[2]
     certs("create-client late")
     certs("rotate-ca finish")
-    assert [each["status"] for each in listed().values()] == ["ok"] * 5
+    assert [row["status"] for row in listed().values()] == ["ok"] * 5
 
 
 @pytest.mark.parametrize(("stage", "writes"), [("start", 4), ("reissue", 5), ("finish", 3)])
@@ -258,10 +260,10 @@ def test_only_a_renewal_by_name_extends_a_short_term_certificate():
 
 @pytest.mark.parametrize("seed", range(3))
 def test_a_revocation_covers_exactly_the_earlier_certificates(seed):
-    choices, directory = random.Random(seed), Directory(Path("certs"))
+    rng, directory = random.Random(seed), Directory(Path("certs"))
     holder, revoked, valid = directory.holder("client", "web"), [], []
     for _ in range(15):
-        step = choices.choice(["renew web", "renew web --new-key", "delete", "revoke"])
+        step = rng.choice(["renew web", "renew web --new-key", "delete", "revoke"])
         if step == "revoke" and valid:
             planned = revocation.plan(directory, ["web"], keeps_current=False)
             revocation.record(directory, planned, keeps_current=False)
@@ -272,7 +274,9 @@ def test_a_revocation_covers_exactly_the_earlier_certificates(seed):
             certs(step if holder.path.exists() else "create-client web")
             valid.append(holder.certificate())
         recorded = directory.ledger().revocations()
-        assert [each for each in revoked + valid if revocation.is_revoked(each, recorded)] == revoked
+        assert [
+            certificate for certificate in revoked + valid if revocation.is_revoked(certificate, recorded)
+        ] == revoked
 
 
 @pytest.mark.parametrize("chain", ["issuing.crt root.crt", "root.crt issuing.crt", "issuing.crt"])

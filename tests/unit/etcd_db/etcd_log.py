@@ -1,4 +1,4 @@
-"""etcd's write-ahead log, written byte by byte as its format says."""
+"""Writes files in the format of etcd's write-ahead log."""
 
 import google_crc32c
 
@@ -7,7 +7,7 @@ from kvstore.pb.etcdlog_pb2 import Entry, HardState, Metadata, Record, SnapshotM
 
 
 class Writer:
-    """Files of one log, one after the other."""
+    """Writes the consecutive segment files of one log."""
 
     def __init__(self, directory, member_id=1):
         self.member_id = member_id
@@ -16,12 +16,16 @@ class Writer:
         self.count = 0
 
     def file(self, first_index, entries, *, term=0):
-        """term: the member's current one; 0: that of the last entry, unless the states are given among the entries."""
+        """Writes the next segment, and returns its path. `entries` may also contain hard states and snapshot marks.
+
+        A hard state is appended if the last record is an entry, or if `term` is given. `term` is the member's current
+        term, and defaults to that of the last entry.
+        """
         path = self.directory / f"{self.count:016x}-{first_index:016x}.wal"
         self.count += 1
         records = [(METADATA, Metadata(node_id=self.member_id, cluster_id=2).SerializeToString())]
         kinds = {Entry: ENTRY, HardState: STATE, SnapshotMark: SNAPSHOT}
-        records += [(kinds[type(each)], each.SerializeToString()) for each in entries]
+        records += [(kinds[type(record)], record.SerializeToString()) for record in entries]
         last = entries[-1] if entries else None
         if isinstance(last, Entry) or term:
             records.append((STATE, HardState(term=term or last.term, commit=1).SerializeToString()))
@@ -34,6 +38,7 @@ class Writer:
 
 
 def frame(record):
+    """Returns a record with its length prefix, padded to a multiple of 8 bytes."""
     content = record.SerializeToString()
     padding = -len(content) % 8
     length = len(content) | (0x80 | padding) << 56 if padding else len(content)

@@ -1,4 +1,4 @@
-"""Files in bbolt's format: writing, reading, and detecting damage."""
+"""Tests writing and reading files in bbolt's format, and the detection of corruption."""
 
 import io
 import random
@@ -22,15 +22,17 @@ trees = st.dictionaries(
 
 
 def items(tree):
+    """Converts nested dictionaries to the sorted pairs that write_database() takes."""
     return [(key, value if isinstance(value, bytes) else items(value)) for key, value in sorted(tree.items())]
 
 
 def tree(bucket):
-    found = {}
+    """Reads a bucket into nested dictionaries, and asserts that its keys are sorted."""
+    contents = {}
     for key, element in bucket:
-        found[key] = element if isinstance(element, bytes) else tree(element)
-    assert list(found) == sorted(found)
-    return found
+        contents[key] = element if isinstance(element, bytes) else tree(element)
+    assert list(contents) == sorted(contents)
+    return contents
 
 
 def written(path, content):
@@ -42,44 +44,45 @@ def written(path, content):
 def read(path):
     with Database(str(path)) as database:
         database.begin_verify()
-        found = tree(database.root)
+        contents = tree(database.root)
         database.end_verify()
         assert database.size == path.stat().st_size
-        return found
+        return contents
 
 
 @settings(max_examples=scaled(40))
-@given(made=trees)
-def test_any_tree_round_trip(tmp_path, made):
+@given(expected=trees)
+def test_any_tree_round_trip(tmp_path, expected):
     """Trees have nested buckets, inline or not, and values that span many pages. Every page is used exactly once."""
-    assert read(written(tmp_path / "x.db", items(made))) == made
+    assert read(written(tmp_path / "x.db", items(expected))) == expected
 
 
 @pytest.mark.parametrize(
     ("count", "size"), [(0, 0), (1, 9), (100, 9), (101, 9), (12_100, 5), (24_300, 5), (43, 70_000)]
 )
 def test_layout_is_known_before_the_largest_bucket_is_read(tmp_path, count, size):
-    """Each run is one leaf, of as many pages as announced. Some counts need one or two levels of branches, or leave a
-    single child for the last one. Small buckets are inline, others are not."""
-    made = {b"%017d" % number: b"%d" % number + b"v" * size for number in range(count)}
-    names = list(made)
+    """Each run becomes one leaf with the declared number of pages. Some counts need one or two levels of branch pages,
+    or leave a single child for the last branch. Only small buckets are inline."""
+    expected = {b"%017d" % number: b"%d" % number + b"v" * size for number in range(count)}
+    names = list(expected)
     runs = [
-        names[at : at + 100 if size < 9 else at + 3] for at in range(0, max(count, 1), 100 if size < 9 else 3)
+        names[start : start + 100 if size < 9 else start + 3]
+        for start in range(0, max(count, 1), 100 if size < 9 else 3)
     ]
-    sizes = [40 + sum(16 + 18 + len(made[name]) for name in run) for run in runs]
+    sizes = [40 + sum(16 + 18 + len(expected[name]) for name in run) for run in runs]
     others = {b"a": {b"k": b"v"}, b"z": {b"%05d" % number: b"v" * 30 for number in range(3000)}}
     layout = Layout([(name, items(content)) for name, content in others.items()], b"key", sizes, 18)
     path = tmp_path / "x.db"
     with path.open("wb") as file:
         layout.write(
             lambda parts, size: file.write(b"".join(parts)),
-            ((run, [made[name] for name in run]) for run in runs),
+            ((run, [expected[name] for name in run]) for run in runs),
         )
     assert path.stat().st_size == layout.size
-    assert read(path) == {**others, b"key": made}
+    assert read(path) == {**others, b"key": expected}
 
 
-def test_runs_that_were_not_announced_are_refused():
+def test_runs_that_differ_from_the_declared_sizes_are_rejected():
     for sizes, runs in (
         ([50], [([b"k"], [bytes(PAGE_BYTES)])]),
         ([50, 50], [([b"k"], [b""])]),
@@ -93,17 +96,17 @@ def test_every_branch_has_two_children(tmp_path):
     """bbolt expects at least two. Long keys make pages with few elements."""
     random_ = random.Random(1)
     for count in range(2, 40):
-        made = sorted(
+        expected = sorted(
             {random_.randbytes(random_.choice([20, 1500, 4000])): b"" for _ in range(count)}.items()
         )
-        path = written(tmp_path / "x.db", [(b"key", made)])
-        assert read(path) == {b"key": dict(made)}
+        path = written(tmp_path / "x.db", [(b"key", expected)])
+        assert read(path) == {b"key": dict(expected)}
         data = path.read_bytes()
-        at = 0
-        while at < len(data):
-            _, kind, elements, overflow = HEADER.unpack_from(data, at)
-            assert kind != 1 or elements >= 2
-            at += PAGE_BYTES * (1 + overflow)
+        offset = 0
+        while offset < len(data):
+            _, kind, elements, overflow = HEADER.unpack_from(data, offset)
+            assert kind != 1 or elements >= 2  # 1 marks a branch page
+            offset += PAGE_BYTES * (1 + overflow)
 
 
 @pytest.mark.parametrize("wrong", [[b"b", b"a"], [b"a", b"a"], [b""], [b"k" * 40_000]])
@@ -115,7 +118,7 @@ def test_unordered_and_too_long_keys_are_refused(wrong):
             Layout([], b"key", [PAGE_BYTES * 20] * len(runs), 18).write(lambda parts, size: None, runs)
 
 
-def test_the_newer_valid_meta_counts(tmp_path):
+def test_the_newest_valid_meta_page_is_used(tmp_path):
     path = written(tmp_path / "x.db", [(b"key", [(b"a", b"1")])])
     data = bytearray(path.read_bytes())
     first = decode_meta(bytes(data[:META_BYTES]))
@@ -135,7 +138,10 @@ def test_cycle_of_pages_is_detected(tmp_path):
     """The root branch refers to its first child twice, so the keys do not ascend."""
     path = written(tmp_path / "x.db", [(b"key", [(b"%05d" % number, b"v" * 50) for number in range(500)])])
     data = bytearray(path.read_bytes())
-    branch = next(at for at in range(0, len(data), PAGE_BYTES) if HEADER.unpack_from(data, at)[1] == 1)
+    branch = next(
+        offset for offset in range(0, len(data), PAGE_BYTES) if HEADER.unpack_from(data, offset)[1] == 1
+    )
+    # The page header and each element take 16 bytes. The last 8 bytes of an element are its child's page ID.
     data[branch + 16 + 16 + 8 : branch + 16 + 32] = data[branch + 16 + 8 : branch + 16 + 16]
     path.write_bytes(data)
     with Database(str(path)) as database:

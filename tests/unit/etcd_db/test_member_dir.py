@@ -1,4 +1,4 @@
-"""The identity and the members of an etcd data directory, from its database, snapshots and log."""
+"""Tests reading the identity and the membership of an etcd data directory from its database, snapshots and log."""
 
 import fcntl
 import json
@@ -44,41 +44,48 @@ def read(folder):
 def test_members_from_a_complete_log(tmp_path):
     assert member_dir.find(str(tmp_path)) is None
     database(tmp_path, applied=5)
-    told = V2Request(method=b"PUT", path=b"/0/members/1/attributes")
-    told.val = json.dumps({"name": "n1", "clientURLs": ["http://c"]}).encode()
+    attributes_request = V2Request(method=b"PUT", path=b"/0/members/1/attributes")
+    attributes_request.val = json.dumps({"name": "n1", "clientURLs": ["http://c"]}).encode()
     entries = [
         change(1, ADD, 1, peerURLs=["http://p"]),
         change(2, ADD, 9),
         change(3, LEARNER, 3),
-        request(4, told.SerializeToString()),
+        request(4, attributes_request.SerializeToString()),
         change(5, REMOVE, 9),
         request(6),
         change(7, UPDATE, 1, peerURLs=["http://q"]),
     ]
     Writer(tmp_path / "member" / "wal").file(0, entries)
-    found = read(tmp_path)
-    assert (found.member_id, found.cluster_id, found.applied, found.last_index) == (1, 2, 5, 7)
-    assert [entry.index for entry in found.entries] == [6, 7]
-    assert [member.ID for member in found.members] == [1, 3]
-    own = found.members[0]
-    assert (own.name, list(own.peerURLs), list(own.clientURLs)) == ("n1", ["http://q"], ["http://c"])
+    directory = read(tmp_path)
+    assert (directory.member_id, directory.cluster_id, directory.applied, directory.last_index) == (
+        1,
+        2,
+        5,
+        7,
+    )
+    assert [entry.index for entry in directory.entries] == [6, 7]
+    assert [member.ID for member in directory.members] == [1, 3]
+    first = directory.members[0]
+    assert (first.name, list(first.peerURLs), list(first.clientURLs)) == ("n1", ["http://q"], ["http://c"])
 
 
 def test_the_log_ends_in_the_term_of_its_last_entry(tmp_path):
-    """Not in the member's current term, which an election without a leader increases."""
+    """The member's current term may be higher, because even a failed election increases it."""
     database(tmp_path, applied=1)
     path = Writer(tmp_path / "member" / "wal").file(0, [change(1, ADD, 1), request(2)], term=7)
     assert read(tmp_path).log_end == "term 1, entry 2"
     path.unlink()
     snapshot(tmp_path, 1, [1])
-    Writer(tmp_path / "member" / "wal").file(2, [], term=7)  # nothing since the snapshot
+    Writer(tmp_path / "member" / "wal").file(2, [], term=7)  # no entries after the snapshot
     assert read(tmp_path).log_end == "term 1, entry 1"
 
 
 def test_keys_of_the_v2_api_are_detected(tmp_path):
     database(tmp_path, applied=2)
-    own = Request(put=PutRequest(key=b"/1/attributes", value=b"\xff").SerializeToString()).SerializeToString()
-    entries = [change(1, ADD, 1), request(2, own)]
+    v3_put = Request(
+        put=PutRequest(key=b"/1/attributes", value=b"\xff").SerializeToString()
+    ).SerializeToString()
+    entries = [change(1, ADD, 1), request(2, v3_put)]
     path = Writer(tmp_path / "member" / "wal").file(0, entries)
     assert not read(tmp_path).has_v2_keys
     path.unlink()
@@ -88,7 +95,7 @@ def test_keys_of_the_v2_api_are_detected(tmp_path):
 
 
 def test_members_from_a_snapshot_and_the_log_after_it(tmp_path, monkeypatch):
-    """Also if etcd deletes what is before it at this moment."""
+    """Reading succeeds even if etcd concurrently deletes the segment before the snapshot."""
     database(tmp_path, applied=12)
     attributes = {"Path": f"/0/members/{1:x}/attributes", "Value": json.dumps({"name": "n1"})}
     members = {"Children": {"1": {"Children": {"attributes": attributes}}}}
@@ -98,10 +105,10 @@ def test_members_from_a_snapshot_and_the_log_after_it(tmp_path, monkeypatch):
     old = writer.file(0, [change(1, ADD, 1), *map(request, range(2, 9))])
     writer.file(9, [*map(request, (9, 10, 11)), change(12, REMOVE, 2), request(13)])
     read_log = wal.read
-    monkeypatch.setattr(wal, "read", lambda *how: old.unlink(missing_ok=True) or read_log(*how))
-    found = read(tmp_path)
-    assert [(member.ID, member.name) for member in found.members] == [(1, "n1")]
-    assert [entry.index for entry in found.entries] == [13]
+    monkeypatch.setattr(wal, "read", lambda *args: old.unlink(missing_ok=True) or read_log(*args))
+    directory = read(tmp_path)
+    assert [(member.ID, member.name) for member in directory.members] == [(1, "n1")]
+    assert [entry.index for entry in directory.entries] == [13]
 
 
 def test_members_from_the_database_if_there_is_no_snapshot(tmp_path):
@@ -114,7 +121,7 @@ def test_members_from_the_database_if_there_is_no_snapshot(tmp_path):
 def test_exclusive_lock_excludes_readers(tmp_path):
     database(tmp_path, applied=1)
     files = member_dir.find(str(tmp_path))
-    handles = [files.lock(), files.lock()]  # programs that read
+    handles = [files.lock(), files.lock()]  # two shared locks
     with pytest.raises(EtcdIsRunning):
         files.lock(alone=True)
     for handle in handles:
@@ -126,16 +133,16 @@ def test_a_member_that_joined_by_snapshot_has_a_first_segment_without_the_first_
     database(tmp_path, applied=11)
     snapshot(tmp_path, 10, [1, 2])
     Writer(tmp_path / "member" / "wal").file(0, [SnapshotMark(index=10, term=1), request(11), request(12)])
-    found = read(tmp_path)
-    assert (found.applied_membership.voters, found.last_index) == ({1, 2}, 12)
+    directory = read(tmp_path)
+    assert (directory.applied_membership.voters, directory.last_index) == ({1, 2}, 12)
 
 
 def test_a_snapshot_that_is_newer_than_the_database_is_not_used(tmp_path):
     database(tmp_path, applied=2)
     snapshot(tmp_path, 3, [1, 2])
     Writer(tmp_path / "member" / "wal").file(0, [change(1, ADD, 1), request(2), change(3, ADD, 2)])
-    found = read(tmp_path)
-    assert (found.applied_membership.voters, len(found.members)) == ({1}, 2)
+    directory = read(tmp_path)
+    assert (directory.applied_membership.voters, len(directory.members)) == ({1}, 2)
 
 
 def test_etcd_is_running_while_it_replaces_its_database(tmp_path):

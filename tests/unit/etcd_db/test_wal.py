@@ -1,4 +1,4 @@
-"""Reading etcd's write-ahead log, also an incomplete or damaged one."""
+"""Tests reading etcd's write-ahead log, including incomplete and corrupt logs."""
 
 import pytest
 
@@ -24,8 +24,8 @@ def test_log_in_several_files(tmp_path):
     assert indexes(log) == [(index, 1) for index in range(1, 10)]
     assert (log.metadata.node_id, log.metadata.cluster_id) == (1, 2)
     assert [entry.data for entry in read(str(tmp_path), 6).entries] == [b"7", b"8", b"9"]
-    wanted = read(str(tmp_path), 6, lambda entry: entry.index > 8)
-    assert [entry.data for entry in wanted.entries] == [b"", b"", b"9"]
+    filtered = read(str(tmp_path), 6, lambda entry: entry.index > 8)
+    assert [entry.data for entry in filtered.entries] == [b"", b"", b"9"]
 
 
 def test_entries_of_a_later_term_replace_earlier_ones(tmp_path):
@@ -37,30 +37,31 @@ def test_incomplete_last_record_is_ignored(tmp_path):
     writer = Writer(tmp_path)
     path = writer.file(0, [*entries(1, 2), Entry(index=3, term=1, data=b"x" * 3000)])
     data = path.read_bytes()
-    at = data.index(b"x" * 3000) + 1000
-    path.write_bytes(data[:at] + bytes(len(data) - at))
+    offset = data.index(b"x" * 3000) + 1000
+    path.write_bytes(data[:offset] + bytes(len(data) - offset))
     assert indexes(read(str(tmp_path), 0)) == [(1, 1), (2, 1)]
-    path.write_bytes(data[:at])
+    path.write_bytes(data[:offset])
     assert indexes(read(str(tmp_path), 0)) == [(1, 1), (2, 1)]
 
 
-def test_a_log_that_etcd_writes(tmp_path):
+def test_a_growing_log_is_read_incrementally(tmp_path):
     writer = Writer(tmp_path)
     path = writer.file(0, entries(1, 3))
     data = path.read_bytes()
-    path.write_bytes(data[: data.index(b"\x22\x013") + 2])  # the last entry is written in part
+    # The last entry is only partly written. b"\x22\x013" is the encoding of its data field, b"3".
+    path.write_bytes(data[: data.index(b"\x22\x013") + 2])
     reader = wal.LogReader(str(tmp_path), 0)
 
-    def more():
-        found = reader.records(is_growing=True)
-        return [Entry.FromString(record.data).index for record in found if record.type == wal.ENTRY]
+    def new_indexes():
+        records = reader.records(is_growing=True)
+        return [Entry.FromString(record.data).index for record in records if record.type == wal.ENTRY]
 
-    assert more() == [1, 2]
+    assert new_indexes() == [1, 2]
     path.write_bytes(data)
-    assert more() == [3]
+    assert new_indexes() == [3]
     writer.file(4, entries(4, 5))
-    assert more() == [4, 5]
-    assert more() == []
+    assert new_indexes() == [4, 5]
+    assert new_indexes() == []
 
 
 def test_damaged_log_is_reported(tmp_path):
@@ -71,7 +72,7 @@ def test_damaged_log_is_reported(tmp_path):
     with pytest.raises(BadLog, match="fails its checksum"):
         read(str(tmp_path), 0)
     writer.file(6, entries(6, 6))
-    first.write_bytes(good[: good.index(b"\x22\x014")])  # cut off, with another file behind it
+    first.write_bytes(good[: good.index(b"\x22\x014")])  # a truncated segment that is not the last
     with pytest.raises(BadLog, match="does not follow"):
         read(str(tmp_path), 0)
 
