@@ -34,7 +34,7 @@ ADDED = (
     "up, certs revoke, certs status, host add, host replace, host move, "
     "certs rotate-ca start, certs rotate-ca reissue, certs rotate-ca finish"
 )
-# Command -> (SAME, OURS, or the version of etcdctl that added it; differences).
+# Maps each command to (SAME, OURS or the version of etcdctl that added it, notes on the differences).
 COMPARISON: dict[str, tuple[str, str]] = {
     **dict.fromkeys(ALIKE.split(", "), (SAME, "")),
     **dict.fromkeys(ADDED.split(", "), (OURS, "")),
@@ -162,8 +162,8 @@ def page() -> str:
     lines += ["", "A flag overrides its variable, and `KVCTL_*` overrides `ETCDCTL_*`.", ""]
     lines += ["## Commands", "", "| kvctl command | In etcdctl | Notes |", "|---|---|---|"]
     for name, _, _ in commands:
-        theirs, notes = COMPARISON[name]
-        lines.append(f"| [`{name}`](#{name.replace(' ', '-')}) | {theirs} | {notes} |")
+        in_etcdctl, notes = COMPARISON[name]
+        lines.append(f"| [`{name}`](#{name.replace(' ', '-')}) | {in_etcdctl} | {notes} |")
     missing = COMPARISON.keys() - {name for name, _, _ in commands}
     lines += [f"| absent | `{name}` | {COMPARISON[name][1]} |" for name in sorted(missing)]
     for name, command, context in commands:
@@ -184,9 +184,9 @@ def verbs() -> Iterator[tuple[str, click.Command, click.Context]]:
                 yield from walk(reserved, click.Context(reserved, info_name=word, parent=context.parent))
             return
         for name in command.list_commands(context):
-            inner = command.get_command(context, name)
-            assert inner is not None
-            yield from walk(inner, click.Context(inner, info_name=name, parent=context))
+            subcommand = command.get_command(context, name)
+            assert subcommand is not None
+            yield from walk(subcommand, click.Context(subcommand, info_name=name, parent=context))
 
     return walk(root, click.Context(root, info_name="kvctl"))
 
@@ -196,10 +196,10 @@ def _section(command: click.Command, context: click.Context) -> Iterator[str]:
     yield f"    {context.command_path} {pieces}".rstrip()
     yield ""
     yield " ".join((command.help or "").split())
-    options = [each for each in command.params if isinstance(each, click.Option) and not each.hidden]
+    options = [option for option in command.params if isinstance(option, click.Option) and not option.hidden]
     if options:
         yield from ("", "| Flag | Description |", "|---|---|")
-        yield from (f"| {_spelling(each)} | {_help(each)} |" for each in options)
+        yield from (f"| {_spelling(option)} | {_help(option)} |" for option in options)
     yield ""
     fenced = False
     for line in re.sub("\b\n?", "", command.epilog or "").splitlines():
@@ -217,12 +217,12 @@ def _language(line: str) -> str:
 
 
 def _common_flags() -> Iterator[tuple[str, click.Option]]:
-    options = {each.name: each for each in root.params if isinstance(each, click.Option)}
+    options = {option.name: option for option in root.params if isinstance(option, click.Option)}
     return ((name, options[name]) for name in NAMES)
 
 
 def _spelling(option: click.Option) -> str:
-    spellings = ", ".join(f"`{each}`" for each in [*option.opts, *option.secondary_opts])
+    spellings = ", ".join(f"`{spelling}`" for spelling in [*option.opts, *option.secondary_opts])
     metavar = option.make_metavar(click.Context(root)).replace("|", "\\|")
     return spellings if option.is_flag else f"{spellings} {metavar}"
 

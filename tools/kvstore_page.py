@@ -93,11 +93,11 @@ def page() -> str:
 
 def _reasons(flags: Mapping[str, EtcdFlag]) -> Iterator[str]:
     """Yields a table that groups the flags by reason."""
-    named: dict[str, list[str]] = {}
+    flags_by_reason: dict[str, list[str]] = {}
     for name, flag in flags.items():
-        named.setdefault(flag.reason, []).append(f"`--{name}`")
+        flags_by_reason.setdefault(flag.reason, []).append(f"`--{name}`")
     yield from ("| Flag | Reason |", "|---|---|")
-    yield from (f"| {', '.join(names)} | {_cell(reason)} |" for reason, names in named.items())
+    yield from (f"| {', '.join(names)} | {_cell(reason)} |" for reason, names in flags_by_reason.items())
 
 
 def _variable(name: str) -> str:

@@ -60,14 +60,14 @@ def page() -> str:
     member += _collected(ProcessCollector(registry=None))
     lines = [HEAD]
     for title in MEMBER_SECTIONS:
-        lines += [f"### {title}", "", *_table(each for each in member if _section(each) == title), ""]
+        lines += [f"### {title}", "", *_table(metric for metric in member if _section(metric) == title), ""]
     faults = ", ".join(f"`{fault.value}`" for fault in Fault)
     lines += [
         "## gRPC proxy",
         "",
         "The [gRPC proxy](../how-to/relay.md) serves `/metrics` on `--listen-addr` and on `--metrics-addr`.",
         "",
-        *_table(Metric(each.name, each.kind, (), each.text) for each in RELAY_METRICS),
+        *_table(Metric(metric.name, metric.kind, (), metric.text) for metric in RELAY_METRICS),
         "",
         "## Built-in proxy",
         "",

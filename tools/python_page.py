@@ -139,11 +139,11 @@ SECTIONS = [
         ["quota_set", "quota", "quotas", "quota_remove"],
     ),
 ]
-MADE = {sync.Client, discovery.announce, discovery.Instances}
+INSTANTIATED = {sync.Client, discovery.announce, discovery.Instances}
 """The classes that applications instantiate directly. The client's methods create all others."""
 _LINKS = {"Leased": "#leased-objects", "OutgoingCall": "#outgoingcall", "srv_endpoints()": "#srv_endpoints"}
 _LINKED = re.compile("|".join(map(re.escape, _LINKS)))
-NOT_FOR_PROGRAMS = {"caller", "reconcile"}  # public only for other parts of kvstore
+INTERNAL_METHODS = {"caller", "reconcile"}  # public only for other parts of kvstore
 RESULTS = [
     getattr(public, name)
     for name in (
@@ -156,100 +156,106 @@ RESULTS = [
 def page() -> str:
     listed = [name for section in SECTIONS for name in section.methods]
     existing = [
-        name for name in dir(sync.Client) if not name.startswith("_") and name not in NOT_FOR_PROGRAMS
+        name for name in dir(sync.Client) if not name.startswith("_") and name not in INTERNAL_METHODS
     ]
     if sorted(listed) != sorted(existing):
         raise SystemExit(
             f"each method must be in exactly one section: {sorted(set(existing) ^ set(listed)) or listed}"
         )
-    lines = [markdown(HEAD) + "\n", *(line for section in SECTIONS for line in of_section(section)), *ends()]
+    lines = [
+        markdown(HEAD) + "\n",
+        *(line for section in SECTIONS for line in section_lines(section)),
+        *results_and_errors(),
+    ]
     # Signatures use two internal names: the alias of kvstore.client in sync.py, and the protocol of lease objects.
     return re.sub(r"\baio\.", "", "\n".join(lines)).replace("HasId", "Lease | LeaseSession")
 
 
-def of_section(section: Section) -> Iterator[str]:
+def section_lines(section: Section) -> Iterator[str]:
     yield f"## {section.title}\n"
     if section.text:
         yield f"{section.text}\n"
     if sync.Client in section.others:
-        yield from of_object(sync.Client)
+        yield from object_lines(sync.Client)
     for name in section.methods:
         value = getattr(sync.Client, name)
         yield f"### {name}\n"
-        yield code(f"client.{name}{types(value)}")
+        yield code_block(f"client.{name}{type_or_signature(value)}")
         yield markdown(documentation(value)) + "\n"
-    for each in section.others:
-        if each is not sync.Client:
-            yield from of_object(each)
+    for documented in section.others:
+        if documented is not sync.Client:
+            yield from object_lines(documented)
 
 
-def of_object(each: Any) -> Iterator[str]:
+def object_lines(documented: Any) -> Iterator[str]:
     """Yields the documentation of a function, or of a class and its public members."""
-    is_called = each in MADE or not inspect.isclass(each)
-    if is_called or (dataclasses.is_dataclass(each) and each not in (public.Compare, public.Op)):
-        yield f"### {each.__name__}\n"
-        yield code(f"{each.__name__}{arguments(each)}")
+    is_called_directly = documented in INSTANTIATED or not inspect.isclass(documented)
+    if is_called_directly or (
+        dataclasses.is_dataclass(documented) and documented not in (public.Compare, public.Op)
+    ):
+        yield f"### {documented.__name__}\n"
+        yield code_block(f"{documented.__name__}{format_signature(documented)}")
     else:
-        yield f"### {each.__name__} objects\n"
-    yield markdown(documentation(each)) + "\n"
-    if not inspect.isclass(each) or each is sync.Client:
+        yield f"### {documented.__name__} objects\n"
+    yield markdown(documentation(documented)) + "\n"
+    if not inspect.isclass(documented) or documented is sync.Client:
         return
-    own = [
+    members = [
         name
-        for name, value in vars(each).items()
+        for name, value in vars(documented).items()
         if not name.startswith("_")
-        and name not in NOT_FOR_PROGRAMS
+        and name not in INTERNAL_METHODS
         and (callable(value) or isinstance(value, property | staticmethod))
     ]
-    for name in own:
-        value = getattr(each, name)
-        shown = types(value)
+    for name in members:
+        value = getattr(documented, name)
+        shown = type_or_signature(value)
         if "\n" in shown:
             shown = "(…)"
         text = " ".join((inspect.getdoc(value) or "").split())
         yield f"- `{name}{shown}`{': ' if text else ''}{text}"
-    if own:
+    if members:
         yield ""
 
 
-def ends() -> Iterator[str]:
+def results_and_errors() -> Iterator[str]:
     yield "## Results\n"
     yield "| Class | Fields | Description |\n|---|---|---|"
     for kind in RESULTS:
-        fields = ", ".join(f"`{each.name}`" for each in dataclasses.fields(kind))
+        fields = ", ".join(f"`{field.name}`" for field in dataclasses.fields(kind))
         text = " ".join((kind.__doc__ or "").split())
         yield f"| `{kind.__name__}` | {fields} | {'' if text.startswith(kind.__name__) else cell(text)} |"
     yield "\n## Errors\n"
     yield markdown(ERRORS) + "\n"
     yield "| Exception | Meaning | Had no effect |\n|---|---|---|"
-    yield from of_errors(errors.ClientError, 0)
+    yield from error_rows(errors.ClientError, 0)
 
 
-def of_errors(kind: type[errors.ClientError], depth: int) -> Iterator[str]:
+def error_rows(kind: type[errors.ClientError], depth: int) -> Iterator[str]:
     """Yields a table row for the class and for each of its subclasses, in the order of their definition."""
     text = " ".join((inspect.cleandoc(vars(kind)["__doc__"] or "")).split())
     if not text:
         raise SystemExit(f"{kind.__name__} has no docstring")
     yield f"| {'· ' * depth}`{kind.__name__}` | {cell(text)} | {'yes' if kind.definite else 'unknown'} |"
-    for each in kind.__subclasses__():
-        if each.__module__ == errors.__name__:
-            yield from of_errors(each, depth + 1)
+    for subclass in kind.__subclasses__():
+        if subclass.__module__ == errors.__name__:
+            yield from error_rows(subclass, depth + 1)
 
 
 def cell(text: str) -> str:
     return text.replace("|", "\\|")
 
 
-def code(signature: str) -> str:
+def code_block(signature: str) -> str:
     return f"```py\n{signature}\n```\n"
 
 
-def types(member: Any) -> str:
+def type_or_signature(member: Any) -> str:
     """Returns the type of a property, or the signature of a method."""
-    return f": {returned(member.fget)}" if isinstance(member, property) else arguments(member)
+    return f": {return_type(member.fget)}" if isinstance(member, property) else format_signature(member)
 
 
-def arguments(function: Any) -> str:
+def format_signature(function: Any) -> str:
     """Returns the signature with types and defaults, split into several lines if it is long."""
     signature = inspect.signature(function)
     parts, seen_star = [], False
@@ -263,7 +269,7 @@ def arguments(function: Any) -> str:
         parts.append(
             str(parameter).replace("'", "", 2) if isinstance(parameter.annotation, str) else str(parameter)
         )
-    returns = returned(function)
+    returns = return_type(function)
     end = f") -> {returns}" if returns and not inspect.isclass(function) else ")"
     line = f"({', '.join(parts)}{end}"
     if len(line) <= WIDTH:
@@ -271,20 +277,20 @@ def arguments(function: Any) -> str:
     return "(\n" + textwrap.indent(",\n".join(parts), "    ") + f",\n{end}"
 
 
-def returned(function: Any) -> str:
+def return_type(function: Any) -> str:
     annotation = inspect.signature(function).return_annotation
     return "" if annotation is inspect.Signature.empty else str(annotation)
 
 
-def documentation(each: Any) -> str:
-    text = inspect.getdoc(each)
+def documentation(documented: Any) -> str:
+    text = inspect.getdoc(documented)
     if not text:
-        raise SystemExit(f"{getattr(each, '__qualname__', each)} has no docstring")
+        raise SystemExit(f"{getattr(documented, '__qualname__', documented)} has no docstring")
     return text
 
 
 def _linked(text: str) -> str:
-    return _LINKED.sub(lambda found: f"[{found[0]}]({_LINKS[found[0]]})", text)
+    return _LINKED.sub(lambda match: f"[{match[0]}]({_LINKS[match[0]]})", text)
 
 
 def markdown(text: str) -> str:

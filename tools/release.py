@@ -1,6 +1,6 @@
-"""python -m tools.release VERSION [FOLDER]: whether this tree can be released as that version.
+"""Checks that the working tree can be released as a version: python -m tools.release VERSION [DIRECTORY]
 
-FOLDER: of the release. The checksums of its files, and what is in each, are written beside them.
+If DIRECTORY is given, it must contain the release's files. SHA256SUMS and CONTENTS are then written into it.
 """
 
 from __future__ import annotations
@@ -20,45 +20,48 @@ ROOT = Path(__file__).parents[1]
 
 
 def check(version: str) -> None:
-    """Ends the program unless this tree is that version."""
+    """Exits with an error unless kvstore/version.py and CHANGELOG.md have this version, and the working tree is
+    clean."""
     if version != VERSION:
         sys.exit(
             f"kvstore/version.py says {VERSION}, not {version or 'nothing'}: make release VERSION={VERSION}"
         )
     if not re.search(rf"^## {re.escape(version)}\b", (ROOT / "CHANGELOG.md").read_text(), re.MULTILINE):
-        sys.exit(f"CHANGELOG.md does not say what users get with {version}")
+        sys.exit(f"CHANGELOG.md has no section for {version}")
     changed = subprocess.run(
         ["git", "status", "--porcelain"], cwd=ROOT, capture_output=True, text=True, check=True
     )
     if changed.stdout:
-        sys.exit(f"a release is made of a commit, and these files differ from it:\n{changed.stdout}")
+        sys.exit(f"cannot release with uncommitted changes:\n{changed.stdout}")
 
 
 def describe(folder: Path) -> None:
-    """Writes SHA256SUMS and CONTENTS."""
-    made = sorted(folder.iterdir())
-    if wrong := [path.name for path in made if not re.search(rf"[-_]{re.escape(VERSION)}[-_.]", path.name)]:
-        sys.exit(f"not of version {VERSION}: {', '.join(wrong)}")
-    sums = [f"{hashlib.sha256(path.read_bytes()).hexdigest()}  {path.name}\n" for path in made]
+    """Writes SHA256SUMS, and CONTENTS, which lists the files inside each artifact."""
+    artifacts = sorted(folder.iterdir())
+    if wrong := [
+        path.name for path in artifacts if not re.search(rf"[-_]{re.escape(VERSION)}[-_.]", path.name)
+    ]:
+        sys.exit(f"these file names do not contain the version {VERSION}: {', '.join(wrong)}")
+    sums = [f"{hashlib.sha256(path.read_bytes()).hexdigest()}  {path.name}\n" for path in artifacts]
     (folder / "SHA256SUMS").write_text("".join(sums))
-    (folder / "CONTENTS").write_text("\n".join(f"{path.name}\n{contents(path)}" for path in made))
+    (folder / "CONTENTS").write_text("\n".join(f"{path.name}\n{contents(path)}" for path in artifacts))
     print(f"{folder}: {', '.join(path.name for path in sorted(folder.iterdir()))}")
 
 
 def contents(path: Path) -> str:
-    """The files in it with their sizes in bytes, one a line."""
+    """Returns one line for each file in a wheel, source archive or Debian package, with the file's size in bytes."""
     if path.suffix == ".whl":
         with zipfile.ZipFile(path) as wheel:
-            found = {each.filename: each.file_size for each in wheel.infolist()}
+            sizes = {entry.filename: entry.file_size for entry in wheel.infolist()}
     else:
         unpack = ["dpkg-deb", "--fsys-tarfile"] if path.suffix == ".deb" else ["cat"]
         unpacked = subprocess.run([*unpack, path], capture_output=True, check=True).stdout
         with tarfile.open(fileobj=io.BytesIO(unpacked)) as archive:
-            found = {each.name: each.size for each in archive if not each.isdir()}
-    return "".join(f"{size:>11,}  {name}\n" for name, size in sorted(found.items()))
+            sizes = {entry.name: entry.size for entry in archive if not entry.isdir()}
+    return "".join(f"{size:>11,}  {name}\n" for name, size in sorted(sizes.items()))
 
 
 if __name__ == "__main__":
     check(sys.argv[1])
-    for each in sys.argv[2:]:
-        describe(Path(each))
+    for directory in sys.argv[2:]:
+        describe(Path(directory))

@@ -45,10 +45,10 @@ ZONES = ("eu-1a", "eu-1b", "eu-1c")
 def instances(random: Random, services: Mapping[str, int] | None = None) -> Iterator[tuple[bytes, bytes]]:
     """Yields the key and value of each instance. Some instances are not ready."""
     now_ms = time.time_ns() // 1_000_000
-    for at, (service, count) in enumerate((services or SERVICES).items()):
+    for service_index, (service, count) in enumerate((services or SERVICES).items()):
         version = f"v{random.randrange(1, 9)}.{random.randrange(20)}.{random.randrange(5)}"
         for number in range(count):
-            address = f"10.{at % 200 + 1}.{number // 200}.{number % 200 + 10}:8080"
+            address = f"10.{service_index % 200 + 1}.{number // 200}.{number % 200 + 10}:8080"
             state, answer, held_until_ms = State.READY, f"passed in {random.uniform(0.6, 4):.1f} ms", 0
             age_ms = int(random.lognormvariate(15 if number % 5 else 10, 1.4))
             if (service, number) in (("search", 4), ("mailer", 1)):
@@ -69,7 +69,7 @@ def instances(random: Random, services: Mapping[str, int] | None = None) -> Iter
                 answer=answer,
                 held_until_ms=held_until_ms,
                 since_ms=now_ms - age_ms,
-                host=f"node-{(at * 7 + number) % 24 + 1:02}",
+                host=f"node-{(service_index * 7 + number) % 24 + 1:02}",
             )
             yield instance.key, encode(instance)
 

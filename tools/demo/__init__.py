@@ -1,7 +1,10 @@
-"""Web servers are announced, proxies route to them, the leader is killed, and no acknowledged write is lost.
+"""The demo announces web servers, routes to them through proxies, kills the leader, and checks that no acknowledged
+write is lost.
 
-python -m tools.demo [--keep] [--server PROGRAM]
+    python -m tools.demo [--keep] [--server PROGRAM]
 
-scenario.py   the steps, and a table of what was checked     proxies.py  the builtin proxy, and installed ones
-hops.py       the time of each hop                           load.py     requests and writes, counted
+scenario.py  runs the steps, and collects their results
+proxies.py   starts the built-in proxy and any other installed proxies
+hops.py      measures how long an instance takes to reach each proxy
+load.py      generates and counts HTTP requests and writes
 """

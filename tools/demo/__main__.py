@@ -1,4 +1,4 @@
-"""python -m tools.demo: see the package. Exits with status 0 if all checks passed."""
+"""The command line of the demo: python -m tools.demo. Exits with status 0 if all checks passed."""
 
 from __future__ import annotations
 
@@ -51,16 +51,16 @@ def main(keep: bool, server: str) -> None:
 
 
 async def _main(console: Console, keep: bool, server: str) -> int:
-    say = EventPrinter(console)
+    report = EventPrinter(console)
     task = asyncio.current_task()
     assert task is not None
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
     with tempfile.TemporaryDirectory(prefix="kvstore-demo-") as folder:
         async with Programs() as programs:
             cluster = await new_cluster(Path(folder), server=server).start(programs)
-            say(f"three members of {Path(server).name} serve on {', '.join(cluster.endpoints)}")
+            report(f"three members of {Path(server).name} serve on {', '.join(cluster.endpoints)}")
             async with Client(cluster.endpoints) as client:
-                demo = Demo(cluster, Path(folder), programs, client, say)
+                demo = Demo(cluster, Path(folder), programs, client, report)
                 await demo.run()
                 has_passed = _print_tables(console, demo)
                 if keep:
@@ -70,7 +70,7 @@ async def _main(console: Console, keep: bool, server: str) -> int:
 
 
 def _print_tables(console: Console, demo: Demo) -> bool:
-    """Returns whether all checks passed."""
+    """Prints the results, and returns whether all checks passed."""
     hops = Table(title=f"from ready to the first response, median of {len(demo.instances)}")
     for name in ("proxy", *HOPS):
         hops.add_column(name)
@@ -82,7 +82,7 @@ def _print_tables(console: Console, demo: Demo) -> bool:
         table.add_column(name)
     marks = {None: "", True: "[green]yes[/green]", False: "[red]NO[/red]"}
     for row in demo.rows:
-        table.add_row(row.what, row.figure, marks[row.passed])
+        table.add_row(row.label, row.figure, marks[row.passed])
     console.print(table)
     return all(row.passed is not False for row in demo.rows)
 

@@ -1,4 +1,4 @@
-"""Measures each hop from "ready" to the first answer, for each proxy.
+"""Measures, for each proxy, every hop from an instance becoming ready to its first response.
 
 The times come from the log lines of the programs and from the client's clock. All run on the same machine.
 """
@@ -14,11 +14,12 @@ from kvstore.services.readiness.console import parse_line
 from tools.demo.proxies import Proxy
 from tools.launcher.process import Program
 
-HOPS = ("announce acknowledged", "watch event at the router", "proxy configured", "first answer")
+HOPS = ("announce acknowledged", "watch event at the router", "proxy configured", "first response")
 
 
 async def time_of_line(program: Program, pattern: str, start: int = 0) -> float:
-    """Waits for a line with the pattern, and returns the Unix time in it. start: number of the first line to search."""
+    """Waits for a log line that matches the pattern, and returns its timestamp as Unix time. The search begins at line
+    number `start`."""
     line = (await program.wait_line(f"Z .*{pattern}|Z {pattern}", start=start)).string
     parsed = parse_line(line)
     assert parsed is not None
@@ -27,7 +28,8 @@ async def time_of_line(program: Program, pattern: str, start: int = 0) -> float:
 
 @dataclass(slots=True)
 class Hops:
-    """Milliseconds since ready, by proxy: a list for each of HOPS."""
+    """The measurements. `took_ms` has, for each proxy, one list per entry of HOPS, with the milliseconds since each
+    instance became ready."""
 
     took_ms: dict[str, list[list[float]]] = field(default_factory=dict)
 
@@ -36,17 +38,17 @@ class Hops:
         announcer: Program,
         name: str,
         address: str,
-        answered_at: Mapping[str, float],
+        responded_at: Mapping[str, float],
         proxies: list[Proxy],
     ) -> None:
-        """Adds the times of one instance that has answered through each proxy."""
+        """Adds the times of one instance that has responded through every proxy."""
         ready_at = await time_of_line(announcer, "ready after")
         announced_at = await time_of_line(announcer, "announced ")
         for proxy in proxies:
             seen_at = configured_at = await time_of_line(proxy.router, rf" \+{name}\b")
             if proxy.configured:
                 configured_at = await time_of_line(proxy.router, proxy.configured % re.escape(address))
-            times = (announced_at, seen_at, configured_at, answered_at[proxy.name])
+            times = (announced_at, seen_at, configured_at, responded_at[proxy.name])
             columns = self.took_ms.setdefault(proxy.name, [[] for _ in HOPS])
             for column, at in zip(columns, times):
                 column.append((at - ready_at) * 1e3)

@@ -30,9 +30,9 @@ class RequestLoad:
     host: str = ""  # replaces the host of the URL in the Host header
     ok_count: int = 0
     failures: list[str] = field(default_factory=list)
-    first_answers: dict[str, float] = field(default_factory=dict)  # instance -> Unix time
+    first_responses: dict[str, float] = field(default_factory=dict)  # the Unix time by instance
     _is_counting: bool = False
-    _answered: asyncio.Event = field(default_factory=asyncio.Event)
+    _responded: asyncio.Event = field(default_factory=asyncio.Event)
 
     @contextmanager
     def counting(self) -> Iterator[None]:
@@ -48,12 +48,12 @@ class RequestLoad:
         async with aiohttp.ClientSession(connector=connector, timeout=timeout) as session:
             await asyncio.gather(*(self._one_client(session) for _ in range(self.client_count)))
 
-    async def first_answer(self, name: str, timeout_s: float = 10.0) -> float:
+    async def first_response(self, name: str, timeout_s: float = 10.0) -> float:
         async with asyncio.timeout(timeout_s):
-            while name not in self.first_answers:
-                self._answered.clear()
-                await self._answered.wait()
-        return self.first_answers[name]
+            while name not in self.first_responses:
+                self._responded.clear()
+                await self._responded.wait()
+        return self.first_responses[name]
 
     async def _one_client(self, session: aiohttp.ClientSession) -> None:
         while True:
@@ -68,9 +68,9 @@ class RequestLoad:
                         failure = f"status {response.status}: {name}"
             except (aiohttp.ClientError, OSError, TimeoutError) as problem:
                 failure = f"{type(problem).__name__}: {problem}"
-            if not failure and name not in self.first_answers:
-                self.first_answers[name] = time()
-                self._answered.set()
+            if not failure and name not in self.first_responses:
+                self.first_responses[name] = time()
+                self._responded.set()
             if is_counted and failure:
                 self.failures.append(failure)
             elif is_counted:
@@ -80,14 +80,14 @@ class RequestLoad:
 
 @dataclass(slots=True)
 class WriteLoad:
-    """Several writers that put each key once. A write that had no effect is repeated with the same key; one whose
+    """Several writers that put each key once. A write that certainly had no effect is retried, but a write whose
     outcome is unknown is not."""
 
     client: Client
     writer_count: int = 4
     acknowledged: dict[str, str] = field(default_factory=dict)  # key -> value
     unknown: dict[str, str] = field(default_factory=dict)  # key -> value, for writes of unknown outcome
-    refused_count: int = 0
+    rejected_count: int = 0
     _acknowledged_at: list[tuple[float, float]] = field(default_factory=list)  # (sent at, acknowledged at)
     _acknowledgement: asyncio.Event = field(default_factory=asyncio.Event)
 
@@ -110,7 +110,7 @@ class WriteLoad:
         except OutcomeUnknown:
             self.unknown[key] = value
         except ClientError:
-            self.refused_count += 1
+            self.rejected_count += 1
             return False
         else:
             self.acknowledged[key] = value
@@ -120,13 +120,15 @@ class WriteLoad:
 
     async def first_after(self, moment: float, timeout_s: float) -> float | None:
         """Returns the seconds from `moment` to the first acknowledgement of a write that was sent after it. Starts
-        another write every PROBE_INTERVAL_S, because all writers may be waiting for answers of a dead leader."""
+        another write every PROBE_INTERVAL_S, because all writers may be waiting for responses from a dead leader."""
         probes: set[asyncio.Task[bool]] = set()
         try:
             for number in range(int(timeout_s / PROBE_INTERVAL_S)):
-                after = [done - moment for sent, done in self._acknowledged_at if sent >= moment]
-                if after:
-                    return min(after)
+                delays = [
+                    acknowledged - moment for sent, acknowledged in self._acknowledged_at if sent >= moment
+                ]
+                if delays:
+                    return min(delays)
                 probes.add(asyncio.ensure_future(self._write(f"{WRITES}probe/{number:06d}", "probe")))
                 self._acknowledgement.clear()
                 with contextlib.suppress(TimeoutError):
@@ -139,6 +141,6 @@ class WriteLoad:
 
 
 async def stored_writes(client: Client, *, serializable: bool = False) -> dict[str, str]:
-    """Reads all written keys. serializable: as the client's one endpoint has them, without asking the leader."""
-    found = await client.get(WRITES, prefix=True, serializable=serializable)
-    return {kv.key.decode(): kv.value.decode() for kv in found.kvs}
+    """Reads all written keys. With `serializable`, they come from the local state of the client's member."""
+    response = await client.get(WRITES, prefix=True, serializable=serializable)
+    return {kv.key.decode(): kv.value.decode() for kv in response.kvs}

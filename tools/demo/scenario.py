@@ -29,15 +29,15 @@ from tools.launcher.programs import KVCTL
 
 WEB_COUNT = 4
 SECOND_SITE = "blog.example"
-START_DELAY_S = 0.3  # until a web server of the demo is ready
-WRITE_TIMEOUT_S = 1.0  # then the outcome of a write is unknown
+START_DELAY_S = 0.3  # how long a web server takes to become ready
+WRITE_TIMEOUT_S = 1.0  # after this time, the outcome of a write is unknown
 
 
 @dataclass(slots=True)
 class Row:
-    """One line of the results. passed: None if there is nothing to check."""
+    """One row of the results table. `passed` is None if the row is only a measurement."""
 
-    what: str
+    label: str
     figure: str
     passed: bool | None = None
 
@@ -46,7 +46,7 @@ class Row:
 class WebInstance:
     name: str
     announcer: Program
-    pid: int  # of the web server, which the announcer has started
+    pid: int  # the PID of the web server, which is the announcer's child
     address: str
 
 
@@ -56,7 +56,7 @@ class Demo:
     folder: Path
     programs: Programs
     client: Client
-    say: Callable[[str], None]
+    report: Callable[[str], None]
     rows: list[Row] = field(default_factory=list)
     instances: list[WebInstance] = field(default_factory=list)
     proxies: list[Proxy] = field(default_factory=list)
@@ -64,7 +64,7 @@ class Demo:
 
     @property
     def url(self) -> str:
-        """URL of the builtin proxy."""
+        """The URL of the built-in proxy."""
         return self.proxies[0].url
 
     async def run(self) -> None:
@@ -79,10 +79,10 @@ class Demo:
 
     async def _start_proxies(self) -> None:
         self.proxies = await start_all(self.programs, self._environment(), self.folder)
-        self.say(f"a proxy listens on {self.url}; it has no routes yet, so it responds with 404")
+        self.report(f"a proxy listens on {self.url}; it has no routes yet, so it responds with 404")
         for other in self.proxies[1:]:
-            self.say(f"{other.name} on {other.url} is driven from the same store")
-        self.say(
+            self.report(f"{other.name} on {other.url} is driven from the same store")
+        self.report(
             f"four web servers follow; each takes {START_DELAY_S * 1e3:.0f} ms until it accepts connections"
         )
 
@@ -99,17 +99,17 @@ class Demo:
         """Measures the time from an instance being ready to its first response through the proxy."""
         for number in range(1, WEB_COUNT + 1):
             web = await self._announce(f"web-{number}")
-            answered = {
-                proxy.name: await one.first_answer(web.name) for proxy, one in zip(self.proxies, requests)
+            responded_at = {
+                proxy.name: await load.first_response(web.name) for proxy, load in zip(self.proxies, requests)
             }
-            await self.hops.add(web.announcer, web.name, web.address, answered, self.proxies)
-            announced_ms, *_, answered_ms = self.hops.took_ms[self.proxies[0].name]
-            self.say(
+            await self.hops.add(web.announcer, web.name, web.address, responded_at, self.proxies)
+            announced_ms, *_, responded_ms = self.hops.took_ms[self.proxies[0].name]
+            self.report(
                 f"{web.name}: ready → put acknowledged {announced_ms[-1]:.1f} ms"
-                f" → first response through the proxy {answered_ms[-1]:.1f} ms"
+                f" → first response through the proxy {responded_ms[-1]:.1f} ms"
             )
-        figure = ", ".join(f"{one:.1f}" for one in answered_ms) + " ms"
-        self.rows.append(Row(f"ready → first request answered by it, {WEB_COUNT} times", figure))
+        figure = ", ".join(f"{ms:.1f}" for ms in responded_ms) + " ms"
+        self.rows.append(Row(f"ready → first response, for each of {WEB_COUNT} instances", figure))
 
     async def _add_site(self, requests: list[RequestLoad]) -> None:
         """Starts a second site behind the built-in proxy, which is neither edited nor restarted."""
@@ -117,32 +117,32 @@ class Demo:
             blog = await self._announce("blog-1", service="blog", route=SECOND_SITE)
             self.instances.remove(blog)  # it is not an instance of the first service
             async with _running(RequestLoad(self.url, 1, host=SECOND_SITE)) as visitor:
-                await visitor.first_answer(blog.name)
+                await visitor.first_response(blog.name)
         sites = f"{ROUTE} → {SERVICE}, {SECOND_SITE} → blog"
-        self.say(f"{blog.name} announced the route {SECOND_SITE}; the same proxy now serves {sites}")
+        self.report(f"{blog.name} announced the route {SECOND_SITE}; the same proxy now serves {sites}")
         is_separate = (
-            visitor.first_answers.keys() == {blog.name} and blog.name not in requests[0].first_answers
+            visitor.first_responses.keys() == {blog.name} and blog.name not in requests[0].first_responses
         )
         self.rows.append(Row("two sites behind one proxy", sites, is_separate))
         self._add_failures("  requests that failed meanwhile", requests)
 
     async def _deploy(self, requests: list[RequestLoad]) -> None:
-        """Gives all requests to a new version, and takes it back."""
+        """Shifts all traffic to a new version, and then back."""
         key, router, took_ms = share_key(SERVICE), self.proxies[0].router, []
         await self.client.put(key, encode_share(Share("v2", 0), 0))
         new = await self._announce("web-v2", "--tag=v2")
         await new.announcer.wait_line("announced .*ready")
-        self.say("version 2 is ready alongside the others, and gets no requests yet")
+        self.report("version 2 is ready alongside the others, and gets no requests yet")
         with _counting(requests):
             for percent in (100, 0):
                 seen, put_at = len(router.lines), time()
                 await self.client.put(key, encode_share(Share("v2", percent), 0))
                 took_ms.append((await time_of_line(router, f"{percent}% for", seen) - put_at) * 1e3)
                 if percent:
-                    await asyncio.gather(*(one.first_answer(new.name) for one in requests))
+                    await asyncio.gather(*(load.first_response(new.name) for load in requests))
                 await asyncio.sleep(0.3)
         figure = f"{took_ms[0]:.1f} ms, {took_ms[1]:.1f} ms"
-        self.say(f"kvctl services shift: all requests to version 2, and back: {figure}")
+        self.report(f"kvctl services shift: all requests to version 2, and back: {figure}")
         self.rows.append(Row("all requests to a new version, and back", figure))
         self._add_failures("  requests that failed meanwhile", requests)
         await self.client.delete(key)
@@ -179,16 +179,16 @@ class Demo:
             killed_at = time()
             with contextlib.suppress(ProcessLookupError):
                 os.kill(web.pid, signal.SIGKILL)
-            self.say(
+            self.report(
                 f"{web.name} (pid {web.pid}) gets SIGKILL while {requests[0].client_count} clients send requests"
             )
             gone_at = await time_of_line(router, f" -{web.name} ", seen)
             await asyncio.sleep(0.5)
         took_ms = (gone_at - killed_at) * 1e3
         self.rows.append(Row("SIGKILL of a web server → no longer routed to", f"{took_ms:.1f} ms"))
-        counts = [f"{one.ok_count} answered, {len(one.failures)} failed" for one in requests]
+        counts = [f"{load.ok_count} succeeded, {len(load.failures)} failed" for load in requests]
         others = [f"; {proxy.name}: {count}" for proxy, count in zip(self.proxies[1:], counts[1:])]
-        self.say(f"{web.name}: removed after {took_ms:.1f} ms; {counts[0]}{''.join(others)}")
+        self.report(f"{web.name}: removed after {took_ms:.1f} ms; {counts[0]}{''.join(others)}")
         self._add_failures("  requests that failed meanwhile", requests)
         status = await web.announcer.wait_exit()
         self.rows.append(Row("  exit status passed on by its announcer", str(status), status == 128 + 9))
@@ -200,12 +200,12 @@ class Demo:
             with _counting(requests):
                 await asyncio.sleep(0.5)
                 leader = await asyncio.to_thread(self.cluster.leader)
-                self.say(f"{leader.name} (pid {leader.pid}), the leader, gets SIGKILL under load")
+                self.report(f"{leader.name} (pid {leader.pid}), the leader, gets SIGKILL under load")
                 killed_at = time()
                 await Program(leader).kill()
                 first_s = await writes.first_after(killed_at, 10.0)
                 text = "none within 10 s" if first_s is None else f"{first_s * 1e3:.0f} ms"
-                self.say(f"first write acknowledged after the kill: {text}")
+                self.report(f"first write acknowledged after the kill: {text}")
                 self.rows.append(Row("leader killed → first write acknowledged", text, first_s is not None))
                 await asyncio.sleep(0.5)
                 await self._restart(leader)
@@ -213,29 +213,29 @@ class Demo:
         self._add_failures("  HTTP requests that failed meanwhile", requests)
         await self._check_writes(writes, leader)
 
-    def _add_failures(self, what: str, requests: list[RequestLoad]) -> None:
-        for proxy, one in zip(self.proxies, requests):
-            which = "" if proxy is self.proxies[0] else f" ({proxy.name})"
-            failed = len(one.failures)
-            example = f": {one.failures[0]}" if failed else ""
-            figure = f"{failed} of {one.ok_count + failed}{example}"
-            self.rows.append(Row(f"{what}{which}", figure, failed == 0))
+    def _add_failures(self, label: str, requests: list[RequestLoad]) -> None:
+        for proxy, load in zip(self.proxies, requests):
+            proxy_suffix = "" if proxy is self.proxies[0] else f" ({proxy.name})"
+            failed = len(load.failures)
+            example = f": {load.failures[0]}" if failed else ""
+            figure = f"{failed} of {load.ok_count + failed}{example}"
+            self.rows.append(Row(f"{label}{proxy_suffix}", figure, failed == 0))
 
     async def _restart(self, member: Member) -> None:
         started = time()
         member.start()
         await member.until_ready()
-        goal = (await self.client.get("demo/", limit=1)).revision
-        caught_up_s = await _caught_up(member, goal, 10.0)
+        target_revision = (await self.client.get("demo/", limit=1)).revision
+        caught_up_s = await _caught_up(member, target_revision, 10.0)
         text = "not within 10 s" if caught_up_s is None else f"{(caught_up_s - started) * 1e3:.0f} ms"
-        self.say(f"{member.name} is started again; caught up with revision {goal}: {text}")
+        self.report(f"{member.name} is started again; caught up with revision {target_revision}: {text}")
         self.rows.append(Row("killed member started again → caught up", text, caught_up_s is not None))
 
     async def _check_writes(self, writes: WriteLoad, restarted: Member) -> None:
         stored = await stored_writes(self.client)
         lost = [key for key, value in writes.acknowledged.items() if stored.get(key) != value]
         applied = sum(key in stored for key in writes.unknown)
-        self.say(f"{len(writes.acknowledged)} writes acknowledged, {len(lost)} of them lost")
+        self.report(f"{len(writes.acknowledged)} writes acknowledged, {len(lost)} of them lost")
         self.rows.append(
             Row("acknowledged writes lost", f"{len(lost)} of {len(writes.acknowledged)}", not lost)
         )
@@ -266,13 +266,13 @@ async def _running(load: Load) -> AsyncIterator[Load]:
 @contextmanager
 def _counting(requests: list[RequestLoad]) -> Iterator[None]:
     with ExitStack() as stack:
-        for one in requests:
-            stack.enter_context(one.counting())
+        for load in requests:
+            stack.enter_context(load.counting())
         yield
 
 
 async def _caught_up(member: Member, revision: int, timeout_s: float) -> float | None:
-    """Returns the Unix time at which the member itself has the revision, or None after timeout_s."""
+    """Returns the Unix time at which the member has applied the revision locally, or None after `timeout_s`."""
     async with Client(member.endpoint) as client:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):

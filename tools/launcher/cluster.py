@@ -31,7 +31,7 @@ BARRIER = pb.DeleteRangeRequest(key=b"/kvstore-test/barrier")
 
 @dataclass(eq=False)
 class Member(Process):
-    """A member's process. `endpoint` is its address for clients. The methods that send requests need plaintext."""
+    """A member's process. `endpoint` is its address for clients. The methods that send requests do not support TLS."""
 
     @cached_property
     def calls(self) -> Calls:

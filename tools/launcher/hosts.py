@@ -35,7 +35,8 @@ def require_namespaces() -> None:
 
 
 def isolate(module: str) -> None:
-    """Restarts this program, `python -m module`, in namespaces of its own, and returns there. Exits unless root."""
+    """Re-executes this program, `python -m module`, in new namespaces. The call returns only in the re-executed
+    program. Exits if the user is not root."""
     if os.environ.pop(ISOLATED, None):
         return
     if os.geteuid():

@@ -1,7 +1,7 @@
 """Runs processes whose output goes to log files.
 
-Process is the synchronous interface, and Program the asyncio interface to a Process. A file never blocks its writer,
-survives restarts, and does not wake a benchmark while it measures; a pipe would do none of that.
+Process is the synchronous interface, and Program the asyncio interface to a Process. Unlike a pipe, a file never blocks
+its writer, survives restarts, and does not wake a benchmark while it measures.
 """
 
 from __future__ import annotations

@@ -64,7 +64,9 @@ class Proxy:
     async def route(self, *options: str) -> Program:
         """Starts a router, and returns it. A router that was started earlier keeps running."""
         self._router_options = options
-        service = [] if any("--service" in each for each in options) else [f"--service={self.env.service}"]
+        service = (
+            [] if any("--service" in argument for argument in options) else [f"--service={self.env.service}"]
+        )
         words = [*self.route_arguments(), *service, *options]
         self.router = await self.env.kvctl(f"route {self.name}", "route", *words)
         return self.router
@@ -177,10 +179,10 @@ class ControlPlane(Proxy):
     async def bootstrap(self, client: str, *flags: str) -> Path:
         """Returns the path of a new bootstrap file."""
         path = self.folder / f"{client}-{self.port}.json"
-        servers = [] if any("--server" in each for each in flags) else [f"--server={self.server}"]
-        printing = await self.env.kvctl("bootstrap", "route", "xds-bootstrap", client, *servers, *flags)
-        assert await printing.wait_exit() == 0, printing.tail()
-        path.write_text("\n".join(printing.lines))
+        servers = [] if any("--server" in argument for argument in flags) else [f"--server={self.server}"]
+        kvctl = await self.env.kvctl("bootstrap", "route", "xds-bootstrap", client, *servers, *flags)
+        assert await kvctl.wait_exit() == 0, kvctl.tail()
+        path.write_text("\n".join(kvctl.lines))
         return path
 
 
@@ -199,7 +201,7 @@ class Envoy(ControlPlane):
         self.options: Sequence[str] = ()  # additional options for Envoy
 
     async def route(self, *options: str) -> Program:
-        if not any("--envoy-listener" in each for each in options):
+        if not any("--envoy-listener" in argument for argument in options):
             options = (f"--envoy-listener={self.env.service}={self.address}", *options)
         return await super().route(*options)
 
@@ -325,7 +327,7 @@ class Nginx(Proxy):
         self.running.signal(signal.SIGHUP)
 
     def has_settled(self) -> bool:
-        """Workers with an earlier configuration accept requests until they handle the signal to exit."""
+        """Returns whether only one worker is left. Old workers accept requests until they handle the signal to exit."""
         pid = self.running.pid
         workers = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
         return len(workers) == 1

@@ -1,1 +1,1 @@
-"""The documentation as a web site, from the same files that are read in the tree."""
+"""Builds the documentation website from the Markdown files in the repository."""

@@ -1,8 +1,8 @@
-"""python -m tools.site FOLDER: writes into FOLDER what zensical builds the site from: site-pages/ and a configuration.
+"""Writes the input for zensical, site-pages/ and a configuration file: python -m tools.site DIRECTORY
 
-The pages are README.md, docs/ and what they link to. A file of the source that a page links to becomes a page, too, so
-that every link works without another host. Markdown is written here as GitHub reads it; what zensical reads otherwise
-is changed on the way.
+The pages are README.md, docs/ and every file that they link to. A linked source file becomes a page too, so that no
+link depends on another host. The repository's Markdown is written for GitHub, and is converted where zensical would
+render it differently.
 """
 
 from __future__ import annotations
@@ -25,35 +25,38 @@ def main(folder: Path) -> None:
     pages = folder / "site-pages"
     shutil.rmtree(pages, ignore_errors=True)
     written: set[PurePosixPath] = set()
-    left = [
+    pending = [
         PurePosixPath(path.relative_to(ROOT)) for path in (*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"))
     ]
-    while left:
-        path = left.pop()
+    while pending:
+        path = pending.pop()
         if path in written:
             continue
         written.add(path)
         target = pages / place(path)
         target.parent.mkdir(parents=True, exist_ok=True)
         if target.suffix == ".md":
-            target.write_text(page(path, left.append))
+            target.write_text(page(path, pending.append))
         else:
             shutil.copy(ROOT / path, target)
     for file in (HERE / "site.css", ICON):
         shutil.copy(file, pages)
     shutil.copy(HERE / "zensical.toml", folder)
-    named = set(re.findall(r'"([\w/-]+\.md)"', (HERE / "zensical.toml").read_text()))
-    ours = {str(page) for page in map(place, written) if page.suffix == ".md" and page.parts[0] != "source"}
-    ours = {page for page in ours if "/decisions/" not in page and not page.endswith("/index.md")}
-    wrong = named ^ (ours | {"explanation/decisions/index.md"})
-    if wrong:
+    in_navigation = set(re.findall(r'"([\w/-]+\.md)"', (HERE / "zensical.toml").read_text()))
+    expected = {
+        str(page) for page in map(place, written) if page.suffix == ".md" and page.parts[0] != "source"
+    }
+    expected = {page for page in expected if "/decisions/" not in page and not page.endswith("/index.md")}
+    mismatched = in_navigation ^ (expected | {"explanation/decisions/index.md"})
+    if mismatched:
         sys.exit(
-            f"tools/site/zensical.toml: the navigation lacks a page, or has one too many: {', '.join(wrong)}"
+            f"tools/site/zensical.toml: the navigation is missing these pages, or lists them although they do not "
+            f"exist: {', '.join(mismatched)}"
         )
 
 
 def place(path: PurePosixPath) -> PurePosixPath:
-    """Where a file of the tree is in the site."""
+    """Returns the path in the site for a path in the repository."""
     if str(path) == "README.md":
         return PurePosixPath("index.md")
     if path.parts[0] == "docs":
@@ -67,11 +70,12 @@ def place(path: PurePosixPath) -> PurePosixPath:
     return source if path.suffix == ".md" else source.with_name(f"{path.name}.md")
 
 
-def page(path: PurePosixPath, found: Callable[[PurePosixPath], None]) -> str:
-    """The Markdown of a page. found: is told of every file that it links to."""
+def page(path: PurePosixPath, on_link: Callable[[PurePosixPath], None]) -> str:
+    """Returns the Markdown of the page for a file or directory. `on_link` is called with each path that the page links
+    to."""
     file = ROOT / path
     if file.is_dir():
-        names = sorted(each.name for each in file.iterdir() if not each.name.startswith("__"))
+        names = sorted(child.name for child in file.iterdir() if not child.name.startswith("__"))
         text = f"# {path.name}\n\n" + "".join(f"- [{title(file / name)}]({name})\n" for name in names)
         folder = path
     elif path.suffix == ".md":
@@ -80,24 +84,24 @@ def page(path: PurePosixPath, found: Callable[[PurePosixPath], None]) -> str:
         language = LANGUAGES.get(path.suffix, path.suffix.lstrip("."))
         return f"---\nsearch:\n  exclude: true\n---\n# {path}\n\n`````{language}\n{file.read_text()}`````\n"
 
-    def linked(match: re.Match[str]) -> str:
+    def rewrite_link(match: re.Match[str]) -> str:
         target, anchor = match[1], match[2] or ""
         if "://" in target:
             return match[0]
-        there = PurePosixPath(os.path.normpath(folder / target))
-        found(there)
-        return f"]({os.path.relpath(place(there), place(path).parent)}{anchor})"
+        linked_path = PurePosixPath(os.path.normpath(folder / target))
+        on_link(linked_path)
+        return f"]({os.path.relpath(place(linked_path), place(path).parent)}{anchor})"
 
-    return "\n".join(lines(text, lambda line: LINK.sub(linked, line))) + "\n"
+    return "\n".join(lines(text, lambda line: LINK.sub(rewrite_link, line))) + "\n"
 
 
 def title(path: Path) -> str:
     return path.read_text().partition("\n")[0].lstrip("# ") if path.suffix == ".md" else path.name
 
 
-def lines(text: str, change: Callable[[str], str]) -> Iterator[str]:
-    """The lines of a page as zensical reads them. change: for those outside of code."""
-    fence, before = "", ""
+def lines(text: str, transform: Callable[[str], str]) -> Iterator[str]:
+    """Yields the lines of a page, converted for zensical. `transform` is applied to each line outside code blocks."""
+    fence, previous = "", ""
     for line in text.splitlines():
         mark = re.match(r"(`{3,})(\w*) ?(.*)", line)
         if fence:
@@ -105,14 +109,19 @@ def lines(text: str, change: Callable[[str], str]) -> Iterator[str]:
             yield line
         elif mark:
             fence = mark[1]
-            # After the language stands the name of a file, or a label for tests/support/pages.py.
+            # The word after the language is a file name, or a label for tests/support/pages.py.
             name = f' title="{mark[3]}"' if "." in mark[3] else ""
             yield f"{mark[1]}{mark[2]}{name}"
         else:
-            if re.match(r"([-*]|\d+\.) |\|", line) and before and line[0] != before[0] and before[0] != " ":
-                yield ""
-            yield change(line)
-        before = line
+            if (
+                re.match(r"([-*]|\d+\.) |\|", line)
+                and previous
+                and line[0] != previous[0]
+                and previous[0] != " "
+            ):
+                yield ""  # unlike GitHub, zensical needs a blank line before a list or a table
+            yield transform(line)
+        previous = line
 
 
 if __name__ == "__main__":
