@@ -48,11 +48,11 @@ class Authority:
             user_agent=f"kvstore/{VERSION}",
             timeout=TIMEOUT_S,
         )
-        self._network.session.hooks["response"].append(self._note_response)
+        self._network.session.hooks["response"].append(self._record_response)
         self._directory: messages.Directory | None = None
         self._account = ""  # the account that is logged in
-        self._status = 0  # of the last response
-        self._retry_after_ms = 0  # of the last response
+        self._status = 0  # the HTTP status of the last response
+        self._retry_after_ms = 0  # the Retry-After header of the last response
 
     def new_key(self) -> str:
         return keys.new_key(self._secret)
@@ -77,20 +77,24 @@ class Authority:
         status = order.status.name
         if status in ("pending", "invalid"):
             authorization = self._post(account, order.authorizations[0]).json()
-            offered = [each for each in authorization.get("challenges", ()) if each["type"] == "http-01"]
+            http_challenges = [
+                offer for offer in authorization.get("challenges", ()) if offer["type"] == "http-01"
+            ]
             if status == "invalid" or authorization["status"] not in ("pending", "valid"):
-                problems = [messages.Error.from_json(each["error"]) for each in offered if "error" in each]
+                problems = [
+                    messages.Error.from_json(offer["error"]) for offer in http_challenges if "error" in offer
+                ]
                 problem = problems[0] if problems else order.error
                 raise AuthorityError(
                     _describe(problem) if problem else "the order has expired", is_final=True
                 )
             if authorization["status"] == "pending":
-                if not offered:
+                if not http_challenges:
                     raise AuthorityError("the CA offers no HTTP challenge for this name", is_final=True)
-                if offered[0]["status"] == "pending":
-                    challenge = challenges.HTTP01.from_json(offered[0])
+                if http_challenges[0]["status"] == "pending":
+                    challenge = challenges.HTTP01.from_json(http_challenges[0])
                     response = challenge.validation(self._network.key)
-                    return Progress("challenged", offered[0]["url"], response, self._retry_after_ms)
+                    return Progress("challenged", http_challenges[0]["url"], response, self._retry_after_ms)
         return Progress(status, "", "", self._retry_after_ms)
 
     def answer(self, account: str, challenge_url: str) -> None:
@@ -102,11 +106,12 @@ class Authority:
         self._post(account, self._order(account, url).finalize, messages.CertificateRequest(csr=request))
 
     def download(self, account: str, url: str, key: str) -> dict[str, Any]:
-        """Returns the fields of the Certificate of a valid order."""
+        """Downloads the certificate of a valid order, and returns the fields of its Certificate record."""
         chain = self._post(account, self._order(account, url).certificate).content
         try:
             now_ms = time.time_ns() // 10**6
-            return asdict(keys.describe(chain, keys.decrypt(key, self._secret), self._secret, now_ms)[1])
+            _, certificate = keys.describe(chain, keys.decrypt(key, self._secret), self._secret, now_ms)
+            return asdict(certificate)
         except ValueError as error:
             raise AuthorityError(f"the CA's certificate is unusable: {error}", is_final=True) from None
 
@@ -169,8 +174,8 @@ class Authority:
         network.account = messages.RegistrationResource(body=messages.Registration(), uri=uri)
         self._account = account
 
-    def _note_response(self, response: requests.Response, **_: object) -> None:
-        """Records what the library's exceptions omit."""
+    def _record_response(self, response: requests.Response, **_: object) -> None:
+        """Records the status and the Retry-After header, which the library's exceptions omit."""
         self._status, self._retry_after_ms = response.status_code, 0
         value = response.headers.get("Retry-After", "")
         with contextlib.suppress(ValueError):

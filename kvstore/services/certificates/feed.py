@@ -38,9 +38,9 @@ class Mirror:
     def accepts(self, secret_id: str) -> bool:
         """Returns whether a proxy with this secret may add keys. It must not if only other secrets are in use, because
         the other proxies could not serve its certificates."""
-        used = {each.record.secret_id for each in self.records.accounts.values()}
-        used |= {each.record.secret_id for each in self.records.supplied.values()}
-        return secret_id in used or used <= {""}
+        secret_ids = {stored.record.secret_id for stored in self.records.accounts.values()}
+        secret_ids |= {stored.record.secret_id for stored in self.records.supplied.values()}
+        return secret_id in secret_ids or secret_ids <= {""}
 
     async def challenge_response(self, host: str, token: str) -> str:
         """Returns the response to a host's HTTP challenge, or "" if no order has that token."""

@@ -1,7 +1,7 @@
 """Obtains and renews a certificate for every routed host.
 
-Every proxy that has an ACME contact runs an Issuer. When a site's next step is due (schedule.py), they race for the
-site's lock. The winner stores its progress after each step, and only while it holds the lock. If it dies, the lock
+Every proxy that has an ACME contact runs an Issuer. When a site's next step is due (schedule.py), the proxies race for
+the site's lock. The winner stores its progress after each step, and only while it holds the lock. If it dies, the lock
 expires and another proxy resumes the same order, so the CA issues one certificate however often that happens.
 """
 
@@ -78,8 +78,8 @@ class Issuer:
         self._is_supplied = is_supplied
         self._clock_ms = clock_ms
         self._sites: set[Site] | None = None  # None until the routes are known
-        self._active: set[Site] = set()
-        self._failed_here: set[Site] = set()
+        self._active: set[Site] = set()  # sites that a task of this proxy is working on
+        self._failed_sites: set[Site] = set()  # sites whose last order by this proxy failed
         self._wake = asyncio.Event()
         mirror.listeners.append(self._wake.set)
 
@@ -94,7 +94,7 @@ class Issuer:
         async with asyncio.TaskGroup() as group:
             while True:
                 self._wake.clear()
-                due, sleep_s = self._due()
+                due, sleep_s = self._due_steps()
                 for site, action in due:
                     self._active.add(site)
                     group.create_task(self._work_on(client, site, action), name=f"certificate {site.name}")
@@ -102,7 +102,7 @@ class Issuer:
                     async with asyncio.timeout(sleep_s):
                         await self._wake.wait()
 
-    def _due(self) -> tuple[list[tuple[Site, Action | None]], float]:
+    def _due_steps(self) -> tuple[list[tuple[Site, Action | None]], float]:
         """Returns the steps that are due, and the seconds until the next one. None stands for deleting a site."""
         records, now_ms, sleep_s = self._mirror.records, self._clock_ms(), MAX_SLEEP_S
         due: list[tuple[Site, Action | None]] = []
@@ -121,7 +121,7 @@ class Issuer:
                     due.append((site, None))
                 continue
             action, at_ms = schedule.next_step(certificate, order, now_ms)
-            left_s = (at_ms - now_ms) / 1000 + (PAUSE_S if site in self._failed_here else 0)
+            left_s = (at_ms - now_ms) / 1000 + (PAUSE_S if site in self._failed_sites else 0)
             if left_s <= 0:
                 due.append((site, action))
             else:
@@ -129,7 +129,7 @@ class Issuer:
         return due, sleep_s
 
     async def _work_on(self, client: Client, site: Site, action: Action | None) -> None:
-        """Performs one step, unless another proxy does or the site's records have changed."""
+        """Performs one step, unless another proxy holds the site's lock or the site's records have changed."""
         records = self._mirror.records
         certificate, order = records.certificate(site), records.order(site)
         unchanged = [
@@ -137,7 +137,7 @@ class Issuer:
             Compare.mod_revision(site.key("issued")) == certificate.revision,
             Compare.mod_revision(site.key("orders")) == order.revision,
         ]
-        self._failed_here.discard(site)
+        self._failed_sites.discard(site)
         try:
             if action is None:
                 await client.txn(unchanged, [Op.delete(site.key("issued")), Op.delete(site.key("orders"))])
@@ -149,7 +149,7 @@ class Issuer:
                         if action is Action.CHECK:
                             await attempt.check(certificate.record)
                         elif not await attempt.order(certificate.record, self._secret_id):
-                            self._failed_here.add(site)
+                            self._failed_sites.add(site)
         except (ClientError, LockLost) as error:
             log.warning("%s: the work on its certificate was interrupted: %s", site.name, error)
         except Exception:
@@ -205,10 +205,10 @@ class Attempt:
                 await self._store(replace(self._order, url=url, key=key, secret_id=secret_id))
             certificate = await self._complete(account)
         except AuthorityError as error:
-            record = schedule.rejected if error.is_final else schedule.postponed
-            await self._store(record(self._order, str(error), self._clock_ms(), error.retry_after_ms))
-            retry = format_time(self._order.retry_ms)
-            log.warning("%s: cannot obtain a certificate: %s; next attempt at %s", name, error, retry)
+            next_state = schedule.rejected if error.is_final else schedule.postponed
+            await self._store(next_state(self._order, str(error), self._clock_ms(), error.retry_after_ms))
+            retry_time = format_time(self._order.retry_ms)
+            log.warning("%s: cannot obtain a certificate: %s; next attempt at %s", name, error, retry_time)
             return False
         issued = Op.put(self._site.key("issued"), encode(certificate))
         await self._store(schedule.succeeded(self._order, certificate, self._clock_ms()), issued)
@@ -218,15 +218,15 @@ class Attempt:
     async def _account(self, secret_id: str) -> str:
         """Returns the encrypted key of the CA's account, after creating it if no proxy has. Raises AuthorityError."""
         key = account_key(self._site.authority)
-        if not (found := await self._client.get(key)).kvs:
-            new = encode(Account(await self._worker.call("new_key"), secret_id))
+        if not (stored := await self._client.get(key)).kvs:
+            value = encode(Account(await self._worker.call("new_key"), secret_id))
             result = await self._client.txn(
-                [Compare.version(key) == 0], [Op.put(key, new), Op.get(key)], [Op.get(key)]
+                [Compare.version(key) == 0], [Op.put(key, value), Op.get(key)], [Op.get(key)]
             )
             assert isinstance(result.responses[-1], RangeResult)
-            found = result.responses[-1]
+            stored = result.responses[-1]
         try:
-            account = decode(Account, found.kvs[0].value)
+            account = decode(Account, stored.kvs[0].value)
         except ValueError as error:
             raise AuthorityError(f"{key.decode()} is invalid: {error}; delete it") from None
         if account.secret_id != secret_id:
@@ -270,10 +270,11 @@ class Attempt:
             return error
         return None
 
-    async def _store(self, order: Order, *more: Op) -> None:
+    async def _store(self, order: Order, *other_writes: Op) -> None:
+        """Writes the order and `other_writes` atomically, provided that the lock is still held."""
         order = replace(order, updated_ms=self._clock_ms())
         is_locked = Compare.lease(self._site.key("locks")) == self._lease_id
-        writes = [Op.put(self._site.key("orders"), encode(order)), *more]
+        writes = [Op.put(self._site.key("orders"), encode(order)), *other_writes]
         if not (await self._client.txn([is_locked], writes)).succeeded:
             raise LockLost("its lock has expired")
         self._order = order

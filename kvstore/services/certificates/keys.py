@@ -61,7 +61,9 @@ def describe(
         alternatives = leaf.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         names = [name.lower() for name in alternatives.get_values_for_type(x509.DNSName)]
     return names, Certificate(
-        chain=b"".join(each.public_bytes(serialization.Encoding.PEM) for each in chain).decode(),
+        chain=b"".join(
+            certificate.public_bytes(serialization.Encoding.PEM) for certificate in chain
+        ).decode(),
         key=encrypt(key, secret),
         secret_id=secret.id,
         not_before_ms=int(leaf.not_valid_before_utc.timestamp() * 1000),

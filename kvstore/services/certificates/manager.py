@@ -73,10 +73,8 @@ class CertificateManager:
         stored = self.mirror.records if self.mirror.listed.is_set() else None
         if self.served.update(stored, self._supplied.by_name):
             self.on_change()
-        had_wrong_secret, self.has_wrong_secret = (
-            self.has_wrong_secret,
-            not self.mirror.accepts(self._secret.id),
-        )
+        had_wrong_secret = self.has_wrong_secret
+        self.has_wrong_secret = not self.mirror.accepts(self._secret.id)
         if self.has_wrong_secret and not had_wrong_secret:
             log.error(WRONG_SECRET)
 

@@ -50,7 +50,7 @@ class Certificate:
 class Order:
     """The state of obtaining and renewing one certificate. Times are in milliseconds of Unix time."""
 
-    url: str = ""  # of the ACME order in progress, which any proxy can resume
+    url: str = ""  # the URL of the ACME order in progress, which any proxy can resume
     key: str = ""  # the private key for that order
     secret_id: str = ""
     challenge: str = ""  # the response to its HTTP challenge: TOKEN.THUMBPRINT
@@ -117,12 +117,12 @@ def covering_names(host: str) -> tuple[str, ...]:
 def encode(record: Record) -> bytes:
     """Returns a record's value in the store."""
     stored: dict[str, Any] = {"version": VERSION}
-    for each in fields(record):
-        value: Any = getattr(record, each.name)
-        if value != each.default:
-            if each.name.endswith("_ms"):
+    for attribute in fields(record):
+        value: Any = getattr(record, attribute.name)
+        if value != attribute.default:
+            if attribute.name.endswith("_ms"):
                 value = [*map(format_time, value)] if isinstance(value, tuple) else format_time(value)
-            stored[each.name.removesuffix("_ms")] = value
+            stored[attribute.name.removesuffix("_ms")] = value
     return json.dumps(stored, separators=(",", ":")).encode()
 
 
@@ -134,16 +134,16 @@ def decode(kind: type[Record], value: bytes) -> Record:
         raise ValueError("the value is not JSON") from None
     if not isinstance(stored, dict) or "version" not in stored:
         raise ValueError("the value is not a JSON object with a version")
-    found: dict[str, Any] = {}
-    for each in fields(kind):
-        if (name := each.name.removesuffix("_ms")) in stored:
+    arguments: dict[str, Any] = {}
+    for attribute in fields(kind):
+        if (name := attribute.name.removesuffix("_ms")) in stored:
             item = stored[name]
-            if name != each.name:
+            if name != attribute.name:
                 item = tuple(map(_parse_time, item)) if isinstance(item, list) else _parse_time(item)
-            if type(item) is not type(each.default) or (isinstance(item, int) and item < 0):
+            if type(item) is not type(attribute.default) or (isinstance(item, int) and item < 0):
                 raise ValueError(f"the field {name} is invalid")
-            found[each.name] = item
-    return kind(**found)
+            arguments[attribute.name] = item
+    return kind(**arguments)
 
 
 def _parse_time(text: object) -> int:
@@ -159,8 +159,15 @@ class Stored(NamedTuple, Generic[Record]):
     revision: int
 
 
+class Candidate(NamedTuple):
+    """A certificate that could be served for a host."""
+
+    source: str  # "supplied", or the name of the CA
+    certificate: Certificate
+
+
 class Status(NamedTuple):
-    """What operators are shown about a host's certificate. Times are in milliseconds of Unix time."""
+    """The status of a host's certificate, as shown to operators. Times are in milliseconds of Unix time."""
 
     source: str  # "supplied", the name of the CA, or "" if the host has no certificate
     not_before_ms: int
@@ -222,21 +229,25 @@ class Records:
     def order(self, site: Site) -> Stored[Order]:
         return self.orders.get(site.name, {}).get(site.authority) or Stored(Order(), 0)
 
-    def candidates(self, host: str, now_ms: int) -> list[tuple[str, Certificate]]:
+    def candidates(self, host: str, now_ms: int) -> list[Candidate]:
         """Returns the certificates for a host with their sources, the best first: unexpired before expired, supplied
         before issued, an exact name before a wildcard, and newer before older."""
-        issued = [(authority, each.record) for authority, each in self.issued.get(host, {}).items()]
-        issued.sort(key=lambda each: each[1].obtained_ms, reverse=True)
-        supplied = [
-            ("supplied", self.supplied[name].record) for name in covering_names(host) if name in self.supplied
+        issued = [
+            Candidate(authority, stored.record) for authority, stored in self.issued.get(host, {}).items()
         ]
-        found = [each for each in supplied + issued if each[1].chain]
-        return sorted(found, key=lambda each: each[1].not_after_ms <= now_ms)
+        issued.sort(key=lambda candidate: candidate.certificate.obtained_ms, reverse=True)
+        supplied = [
+            Candidate("supplied", self.supplied[name].record)
+            for name in covering_names(host)
+            if name in self.supplied
+        ]
+        usable = [candidate for candidate in supplied + issued if candidate.certificate.chain]
+        return sorted(usable, key=lambda candidate: candidate.certificate.not_after_ms <= now_ms)
 
     def status(self, host: str, now_ms: int) -> Status:
         """Returns the status of a route's host, which may be a wildcard."""
         source, best = next(iter(self.candidates(host, now_ms)), ("", Certificate()))
-        orders = [each.record for each in self.orders.get(host, {}).values()]
+        orders = [stored.record for stored in self.orders.get(host, {}).values()]
         latest = max(orders, key=lambda order: order.updated_ms, default=Order())
         if not latest.error or (source == "supplied" and now_ms < best.not_after_ms):
             latest = Order()

@@ -28,7 +28,7 @@ OUTAGE_DELAYS = (2 * SECOND, 5 * SECOND, 15 * SECOND, MINUTE, 5 * MINUTE, 10 * M
 """The delays after consecutive attempts on which the CA was unavailable. The last one repeats."""
 MAX_RETRY_AFTER = 7 * DAY
 CHECK_INTERVAL = 6 * HOUR
-"""The time between two requests for renewal information, unless the CA asks for another."""
+"""The time between two requests for renewal information, unless the CA asks for another interval."""
 
 
 class Action(Enum):
@@ -49,7 +49,8 @@ class Window(NamedTuple):
 
 
 def next_step(certificate: Certificate, order: Order, now_ms: int) -> Step:
-    """Returns what to do next for a site, and when. A certificate without a chain stands for none."""
+    """Returns what to do next for a site, and when. A certificate without a chain means that the site has no
+    certificate."""
     due_ms = renewal_time(certificate, order) if certificate.chain and not order.url else 0
     if certificate.renewal_id and max(now_ms, order.check_ms) < due_ms:
         return Step(Action.CHECK, order.check_ms)
@@ -66,7 +67,8 @@ def renewal_time(certificate: Certificate, order: Order) -> int:
 
 
 def succeeded(order: Order, certificate: Certificate, now_ms: int) -> Order:
-    """Returns the state after a certificate was obtained. The pause limits renewals if the CA always asks for one."""
+    """Returns the state after a certificate was obtained. The pause limits the rate of renewals if the CA always
+    suggests renewing immediately."""
     pause = min((certificate.not_after_ms - certificate.not_before_ms) // 10, HOUR)
     retry_ms = max(now_ms + pause, _within_hourly_limit(order.rejected_ms))
     return Order(rejected_ms=order.rejected_ms, retry_ms=retry_ms)
@@ -99,7 +101,8 @@ def checked(
     check_ms = now_ms + min(max(retry_after_ms or CHECK_INTERVAL, MINUTE), DAY)
     if window is None or window.end_ms <= window.start_ms:
         return replace(order, check_ms=check_ms)
-    # The position in the window is uniformly distributed over certificates, and the same at every check.
+    # CRC-32 / 2**32 is a fraction of the window. It is uniformly distributed over certificates, and the same at every
+    # check.
     offset = (window.end_ms - window.start_ms) * zlib.crc32(certificate.renewal_id.encode()) >> 32
     return replace(order, renew_ms=max(window.start_ms + offset, 1), check_ms=check_ms)
 

@@ -46,6 +46,7 @@ class ServedCertificates:
         host name. Returns whether anything has changed."""
         before, now_ms, secret_id = self.records, time.time_ns() // 10**6, self._secret.id
         after, stored = Records(), stored or before
+        # Certificates that were served so far are kept until they expire. Stored ones count even if they have expired.
         for records, min_not_after_ms in ((before, now_ms), (stored, 1)):
             for name, by_authority in records.issued.items():
                 for authority, (certificate, _) in by_authority.items():
@@ -53,15 +54,17 @@ class ServedCertificates:
                         kept = after.certificate(Site(name, authority)).record
                         if certificate.recency >= kept.recency:
                             after.issued.setdefault(name, {})[authority] = Stored(certificate, 0)
-        supplied = [*((name, each.record) for name, each in stored.supplied.items()), *files.items()]
-        for name, certificate in sorted(supplied, key=lambda each: each[1].recency):
+        supplied = [*((name, entry.record) for name, entry in stored.supplied.items()), *files.items()]
+        for name, certificate in sorted(supplied, key=lambda entry: entry[1].recency):
             if certificate.secret_id == secret_id:
                 after.supplied[name] = Stored(certificate, 0)
         if after == before:
             return False
         self.records = after
         used = {certificate for _, certificate in self._by_key()}
-        self._contexts = {each: context for each, context in self._contexts.items() if each in used}
+        self._contexts = {
+            certificate: context for certificate, context in self._contexts.items() if certificate in used
+        }
         return True
 
     def dump(self) -> dict[str, str]:

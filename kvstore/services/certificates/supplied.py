@@ -48,7 +48,7 @@ class SuppliedCertificates:
             await asyncio.sleep(POLL_S)
 
     def _current(self) -> dict[str, Certificate]:
-        loaded = sorted((file.current() for file in self._files), key=lambda each: each[1].recency)
+        loaded = sorted((file.current() for file in self._files), key=lambda pair: pair[1].recency)
         return {name: certificate for names, certificate in loaded for name in names}
 
     async def _publish(self, client: Client, mirror: Mirror) -> None:

@@ -50,7 +50,7 @@ class WorkerProcess:
     """Passes calls to the worker. run() must be running, and continues until it is canceled."""
 
     def __init__(self, settings: AuthoritySettings, secret: Secret) -> None:
-        self._greeting = [settings, secret.password]
+        self._first_message = [settings, secret.password]
         self._ids = itertools.count()
         self._unsent: asyncio.Queue[list[Any]] = asyncio.Queue()
         self._replies: dict[int, asyncio.Future[Any]] = {}
@@ -67,9 +67,9 @@ class WorkerProcess:
 
     async def run(self) -> None:
         while True:
-            first = await self._unsent.get()
+            first_call = await self._unsent.get()
             try:
-                await self._run_process(first)
+                await self._run_process(first_call)
             except* (OSError, ValueError) as errors:
                 failure = AuthorityError(f"the ACME worker process has failed: {errors.exceptions[0]}")
                 for reply in self._replies.values():
@@ -77,7 +77,7 @@ class WorkerProcess:
                         reply.set_exception(failure)
                 self._unsent = asyncio.Queue()
 
-    async def _run_process(self, first: list[Any]) -> None:
+    async def _run_process(self, first_call: list[Any]) -> None:
         """Runs one process until it is idle. Raises OSError if it fails."""
         process = await asyncio.create_subprocess_exec(
             *(sys.executable, "-P", "-m", "kvstore.services.certificates.worker"),
@@ -90,7 +90,7 @@ class WorkerProcess:
         try:
             async with asyncio.TaskGroup() as group:
                 receiving = group.create_task(self._receive(process.stdout))
-                self._unsent.put_nowait(first)
+                self._unsent.put_nowait(first_call)
                 await self._send(process.stdin)
                 receiving.cancel()
         finally:
@@ -100,7 +100,7 @@ class WorkerProcess:
 
     async def _send(self, pipe: asyncio.StreamWriter) -> None:
         """Sends calls, and returns when none has been made for IDLE_S and all have been answered."""
-        message = self._greeting
+        message = self._first_message
         while True:
             if pipe.is_closing():
                 raise BrokenPipeError("it has exited")

@@ -121,10 +121,11 @@ class Announcer:
         self._children = children
         self._shutdown = shutdown
         self._manager = manager
-        self._registration: Registration | None = None  # this and the next two are set while announcing
+        # The registration, the task group and the checking task are set only while _announce() runs.
+        self._registration: Registration | None = None
         self._group: asyncio.TaskGroup | None = None
         self._checking: asyncio.Task[None] | None = None
-        self._shown: Instance | None = None  # the value last passed to the registration
+        self._published: Instance | None = None  # the value last passed to the registration
         self._state = State.STARTING
 
     async def run(
@@ -163,7 +164,7 @@ class Announcer:
             status = await self._stop(child)
             if status is not None:
                 return status
-            assert self._shutdown.signal is not None, "without a signal, _stop() returns a status"
+            assert self._shutdown.signal is not None, "_stop() returns None only after a signal"
             log.warning(
                 "the command is still running after %s: announcing it again; use --stop-signal TERM to forward %s "
                 "without withdrawing",
@@ -185,12 +186,12 @@ class Announcer:
             registration = self._registration = Registration(
                 client, plan.ttl_ms, grace_ms=plan.grace_ms, on_lease=on_lease, take_over=plan.take_over
             )
-            registration.on_host = self._moved
+            registration.on_host = self._on_host_changed
             self._shutdown.on_reason = registration.withdraw_now
-            self._shown, self._state = None, State.STARTING
+            self._published, self._state = None, State.STARTING
             try:
                 async with asyncio.TaskGroup() as self._group:
-                    self._check_with(probe)
+                    self._start_checking(probe)
                     registering = self._group.create_task(registration.run(), name="registration")
                     reason = await self._shutdown.reason
                     if not registration.is_lingering:
@@ -206,7 +207,7 @@ class Announcer:
         before = self._plan
         if plan == before:
             return True
-        same = replace(
+        updated_in_place = replace(
             before,
             instance=plan.instance,
             check=plan.check,
@@ -214,12 +215,12 @@ class Announcer:
             verify_check=plan.verify_check,
             policy=plan.policy,
         )
-        if same != plan or plan.traefik is not None or "notify" in (before.check, plan.check):
+        if updated_in_place != plan or plan.traefik is not None or "notify" in (before.check, plan.check):
             return False
         if plan.instance.key != before.instance.key:
             return False
         self._plan = plan
-        self._begin_again(has_moved=plan.instance.address != before.instance.address)
+        self._restart_checks(has_moved=plan.instance.address != before.instance.address)
         return True
 
     def linger(self, linger_ms: int) -> None:
@@ -227,35 +228,35 @@ class Announcer:
         if self._registration is not None:
             self._registration.linger(linger_ms)
 
-    def _moved(self, host: str) -> None:
+    def _on_host_changed(self, host: str) -> None:
         """Handles a newly detected or changed host address. The instance must pass its check at the new address."""
         has_moved = host != self._host and self._plan.instance.address.startswith(":")
         self._host = host
         if has_moved and is_at_address(self._plan.check):
-            self._begin_again(has_moved=True)
+            self._restart_checks(has_moved=True)
 
-    def _begin_again(self, *, has_moved: bool) -> None:
+    def _restart_checks(self, *, has_moved: bool) -> None:
         """Restarts checking. If `has_moved` is true, the current state applied to the old address and is discarded."""
         if self._registration is None or self._shutdown.reason.done():
             return
         if has_moved:
             self._state = State.STARTING
             self._registration.want(None)
-            self._shown = None
-        elif self._shown is not None and self._plan.check and self._plan.instance.is_ready:
-            self._show(self._state, self._shown.answer)
-        self._check_with(_make_probe(self._plan, self._host, self._children))
+            self._published = None
+        elif self._published is not None and self._plan.check and self._plan.instance.is_ready:
+            self._publish(self._state, self._published.answer)
+        self._start_checking(_make_probe(self._plan, self._host, self._children))
 
-    def _check_with(self, probe: Probe) -> None:
+    def _start_checking(self, probe: Probe) -> None:
         self._stop_checking()
         plan = self._plan
         if not plan.check or not plan.instance.is_ready:
-            self._changed(plan.instance.state, plan.instance.answer)
+            self._on_state_changed(plan.instance.state, plan.instance.answer)
             return
-        if self._shown is None and plan.show_unready:
-            self._show(State.STARTING)
-        assert self._group is not None, "only while it is announced"
-        checking = keep_checking(probe, plan.policy, self._changed, self._state)
+        if self._published is None and plan.show_unready:
+            self._publish(State.STARTING)
+        assert self._group is not None, "the announcer is not announcing"
+        checking = keep_checking(probe, plan.policy, self._on_state_changed, self._state)
         self._checking = self._group.create_task(checking, name="check")
 
     def _stop_checking(self) -> None:
@@ -263,25 +264,25 @@ class Announcer:
             self._checking.cancel()
             self._checking = None
 
-    def _changed(self, state: State, answer: str = "", held_s: float = 0.0) -> None:
-        """Called when the state changes, or the reason for not being ready: see keep_checking()."""
+    def _on_state_changed(self, state: State, answer: str = "", held_s: float = 0.0) -> None:
+        """Called when the state or the reason for not being ready changes. See keep_checking()."""
         if self._shutdown.reason.done() or self._registration is None:
             return  # the instance is being withdrawn
         self._state = state
         if state is State.READY or self._plan.show_unready:
-            self._show(state, answer, held_s)
+            self._publish(state, answer, held_s)
         else:
-            self._shown = None
+            self._published = None
             self._registration.want(None)
         if state is State.READY and self._plan.check != "notify":  # "notify" forwards the command's READY=1
             self._manager.notify(b"READY=1")
 
-    def _show(self, state: State, answer: str = "", held_s: float = 0.0) -> None:
+    def _publish(self, state: State, answer: str = "", held_s: float = 0.0) -> None:
         """Registers the instance in this state."""
         since_ms = time.time_ns() // 1_000_000
-        if self._shown is not None and self._shown.state is state:
-            since_ms = self._shown.since_ms  # only the reason has changed
-        self._shown = replace(
+        if self._published is not None and self._published.state is state:
+            since_ms = self._published.since_ms  # only the reason has changed
+        self._published = replace(
             with_sticky_salt(self._plan.instance),
             state=state,
             since_ms=since_ms,
@@ -289,8 +290,8 @@ class Announcer:
             answer=answer,
             held_until_ms=since_ms + round(1000 * held_s) if held_s else 0,
         )
-        assert self._registration is not None, "only while it is announced"
-        self._registration.want(self._shown)
+        assert self._registration is not None, "the announcer is not announcing"
+        self._registration.want(self._published)
 
     async def _stop(self, child: Child) -> int | None:
         """Waits for `drain_s`, then stops the command. Returns the command's exit status, or None if the command

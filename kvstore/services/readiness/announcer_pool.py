@@ -71,12 +71,13 @@ class AnnouncerPool:
             self._remove(key)
         for key, plan in sorted(plans.items(), key=lambda item: item[0]):
             if key in self._services:
-                if self._services[key][0].update(plan):
+                running, _ = self._services[key]
+                if running.update(plan):
                     continue
                 self._remove(key)
             service = _Service(plan, self._make_client, self._children)
             task = asyncio.create_task(service.run(self._withdrawing.get(key)), name=key.decode())
-            task.add_done_callback(lambda done, key=key: self._ended(key, done))  # type: ignore[misc]
+            task.add_done_callback(lambda done, key=key: self._on_task_done(key, done))  # type: ignore[misc]
             self._services[key] = service, task
 
     def linger(self, linger_ms: int) -> None:
@@ -90,7 +91,7 @@ class AnnouncerPool:
         task.cancel()
         self._withdrawing[key] = task
 
-    def _ended(self, key: bytes, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, key: bytes, task: asyncio.Task[None]) -> None:
         if self._withdrawing.get(key) is task:
             del self._withdrawing[key]
         if not task.cancelled() and (error := task.exception()) is not None:
@@ -108,9 +109,9 @@ class _Service:
         environment = {name: value for name, value in os.environ.items() if name != "NOTIFY_SOCKET"}
         self._manager = ServiceManager(environment)
         self._is_stopped = asyncio.Event()
-        self._begin()
+        self._create_announcer()
 
-    def _begin(self) -> None:
+    def _create_announcer(self) -> None:
         self._shutdown = Shutdown(self._plan.stop_signal, has_terminal=False)
         self._announcer = Announcer(
             self._plan, self._make_client, self._children, self._shutdown, self._manager
@@ -168,4 +169,4 @@ class _Service:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(pause_s):
                     await self._is_stopped.wait()
-            self._begin()
+            self._create_announcer()

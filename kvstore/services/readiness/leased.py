@@ -25,14 +25,15 @@ from kvstore.services.readiness.taken_names import FreeName, SharedName, holder,
 from kvstore.services.readiness.terms import LINGERING, WITHDRAW_TIMEOUT_S, Terms, log_announced
 from kvstore.shared.instance import Instance, encode
 
-RECONNECTED_S = 10.0
+RECONNECT_CHECK_S = 10.0
+"""Seconds between calls of `on_connected`, because the client does not report when it reconnects."""
 
 log = logging.getLogger(__name__)
 
 
 class LeaseRegistration:
     """Keeps the instance registered under a lease. `terms.on_connected` is awaited after each new lease is granted, and
-    every RECONNECTED_S."""
+    every RECONNECT_CHECK_S."""
 
     def __init__(self, client: Client, terms: Terms) -> None:
         self._client = client
@@ -43,7 +44,7 @@ class LeaseRegistration:
         self._may_be_stored = False  # whether a key may exist under the current lease
         self._stored_key = b""
         self._changed = asyncio.Event()
-        self._following: asyncio.Task[None] | None = None
+        self._watching: asyncio.Task[None] | None = None
         self._take_over = terms.take_over
         self.linger_ms = 0  # how long the instance stays in the store after run() is cancelled
         # False once the store has denied reading the key: a user may only have write permission.
@@ -59,7 +60,7 @@ class LeaseRegistration:
         """Runs until canceled, and then withdraws the instance."""
         while True:
             try:
-                async with self._client.lease(-(-self._terms.ttl_ms // 1000)) as lease:
+                async with self._client.lease(_seconds_rounded_up(self._terms.ttl_ms)) as lease:
                     self._backoff.reached()
                     try:
                         await self._terms.on_connected(self._client.caller.choice.pinned)
@@ -99,19 +100,19 @@ class LeaseRegistration:
 
     async def _put(self, instance: Instance, lease: LeaseSession) -> None:
         self._may_be_stored, self._stored_key = True, instance.key
-        self._stop_following()
+        self._stop_watching()
         try:
             revision = await self._put_if_free(instance, lease)
         except InstanceTaken:
             self._may_be_stored = False
             raise
         self.announced, self._take_over = instance, False
-        self._following = asyncio.create_task(self._follow(instance), name="deletion")
+        self._watching = asyncio.create_task(self._watch_deletion(instance), name="deletion")
         self._backoff.succeeded()
         log_announced(instance, revision)
         self._terms.on_lease(lease.id, instance)
 
-    async def _follow(self, instance: Instance) -> None:
+    async def _watch_deletion(self, instance: Instance) -> None:
         """Triggers a new announcement when the key is deleted. That happens if another process on this host announced
         the same address, replaced the key and then exited."""
         with contextlib.suppress(ClientError):
@@ -119,9 +120,9 @@ class LeaseRegistration:
             self.announced = None
             self._changed.set()
 
-    def _stop_following(self) -> None:
-        if self._following is not None:
-            self._following.cancel()
+    def _stop_watching(self) -> None:
+        if self._watching is not None:
+            self._watching.cancel()
 
     async def _put_if_free(self, instance: Instance, lease: LeaseSession) -> int:
         """Returns the revision of the put. Raises InstanceTaken."""
@@ -131,29 +132,31 @@ class LeaseRegistration:
         condition = Compare.version(key) == 0 if self.announced is None else Compare.lease(key) == lease.id
         while self._may_read:
             try:
-                done = await self._client.txn([condition], [put], [Op.get(key)])
+                result = await self._client.txn([condition], [put], [Op.get(key)])
             except PermissionDenied:
                 self._may_read = False
                 break
-            if done.succeeded:
-                return done.revision
-            (get_result,) = done.responses
+            if result.succeeded:
+                return result.revision
+            (get_result,) = result.responses
             assert isinstance(get_result, RangeResult), "the operation was a get"
             if not get_result.kvs:
                 condition = Compare.version(key) == 0
                 continue
             existing = get_result.kvs[0]
             if existing.lease != lease.id and not self._take_over:
-                _refuse_taken(instance, existing.value)
+                _raise_if_taken(instance, existing.value)
             condition = Compare.mod_revision(key) == existing.mod_revision
         return (await self._client.put(key, value, lease=lease.id)).revision
 
     async def _wait(self, lease: LeaseSession) -> bool:
-        """Waits for a change or the loss of the lease. Returns False after RECONNECTED_S without either, because the
-        client may have reconnected in that time."""
+        """Waits for a change or the loss of the lease. Returns False after RECONNECT_CHECK_S without either, because
+        the client may have reconnected in that time."""
         waits = [asyncio.ensure_future(self._changed.wait()), asyncio.ensure_future(lease.lost.wait())]
         try:
-            done, _ = await asyncio.wait(waits, timeout=RECONNECTED_S, return_when=asyncio.FIRST_COMPLETED)
+            done, _ = await asyncio.wait(
+                waits, timeout=RECONNECT_CHECK_S, return_when=asyncio.FIRST_COMPLETED
+            )
             return bool(done)
         finally:
             for wait in waits:
@@ -164,8 +167,8 @@ class LeaseRegistration:
         successor has replaced."""
 
         async def move() -> None:
-            lasting = await self._client.lease_grant(-(-self.linger_ms // 1000))
-            put = Op.put(instance.key, encode(replace(instance, answer=LINGERING)), lease=lasting.id)
+            linger_lease = await self._client.lease_grant(_seconds_rounded_up(self.linger_ms))
+            put = Op.put(instance.key, encode(replace(instance, answer=LINGERING)), lease=linger_lease.id)
             await self._client.txn([Compare.lease(instance.key) == lease.id] if self._may_read else [], [put])
 
         try:
@@ -177,7 +180,7 @@ class LeaseRegistration:
         """Revokes the lease if the key may exist under it. Sets `lease.lost`, so that the session does not revoke the
         lease again."""
         may_be_stored, self._may_be_stored, self.announced = self._may_be_stored, False, None
-        self._stop_following()
+        self._stop_watching()
         self._terms.on_lease(0, None)
         if not may_be_stored or lease.lost.is_set() or self._caller.closed:  # closed in a forked process
             return
@@ -194,7 +197,11 @@ class LeaseRegistration:
         log.info("withdrawn")
 
 
-def _refuse_taken(instance: Instance, value: bytes) -> None:
+def _seconds_rounded_up(milliseconds: int) -> int:
+    return -(-milliseconds // 1000)
+
+
+def _raise_if_taken(instance: Instance, value: bytes) -> None:
     """Raises InstanceTaken unless the existing key may be replaced.
 
     An earlier run of the same instance is indistinguishable from another process on this host. A key from either is

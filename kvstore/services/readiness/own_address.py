@@ -39,10 +39,10 @@ def is_own_address(ip: str) -> bool:
 async def resolve(host: str) -> list[str]:
     """Returns the IP addresses of a host; none if its name cannot be resolved."""
     try:
-        found = await asyncio.get_running_loop().getaddrinfo(host, None, type=socket.SOCK_DGRAM)
+        results = await asyncio.get_running_loop().getaddrinfo(host, None, type=socket.SOCK_DGRAM)
     except (OSError, ValueError):
         return []
-    return [str(each[4][0]) for each in found if each[4][0] not in ("0.0.0.0", "::")]
+    return [str(address[0]) for *_, address in results if address[0] not in ("0.0.0.0", "::")]
 
 
 async def store_addresses(urls: Iterable[str]) -> tuple[str, ...]:

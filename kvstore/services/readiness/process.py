@@ -93,7 +93,7 @@ class Children:
             try:
                 waited_pid, status = os.waitpid(pid, os.WNOHANG | os.WUNTRACED)
             except ChildProcessError:  # other code has reaped it, so its status is lost
-                waited_pid, status = pid, 255 << 8
+                waited_pid, status = pid, 255 << 8  # the wait status for exit status 255
             if waited_pid and os.WIFSTOPPED(status):
                 child.on_stopped(os.WSTOPSIG(status))
             elif waited_pid:

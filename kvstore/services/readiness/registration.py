@@ -37,11 +37,11 @@ log = logging.getLogger(__name__)
 async def advertised_urls(client: Client, endpoint: Endpoint) -> list[str]:
     """Returns the members' client URLs, starting with those of the member at the endpoint. Raises ClientError."""
     try:
-        answer = await client.caller.at(endpoint, MEMBER_LIST, MemberListRequest())
-    except (PermissionDenied, Unimplemented) as refusal:
-        log.warning("cannot get the member list from %s: %s", endpoint.name, refusal)
+        response = await client.caller.at(endpoint, MEMBER_LIST, MemberListRequest())
+    except (PermissionDenied, Unimplemented) as error:
+        log.warning("cannot get the member list from %s: %s", endpoint.name, error)
         return []
-    members = sorted(answer.members, key=lambda member: member.ID != answer.header.member_id)
+    members = sorted(response.members, key=lambda member: member.ID != response.header.member_id)
     return [url for member in members for url in member.clientURLs]
 
 
@@ -62,16 +62,16 @@ class Registration:
         self._client = client
         self._on_lease = on_lease
         self._claims = RouteClaims(client)
-        self._terms = Terms(ttl_ms, grace_ms, take_over, self._connected, self._stored, on_shared)
+        self._terms = Terms(ttl_ms, grace_ms, take_over, self._on_connected, self._on_stored, on_shared)
         # Called when this host's address is detected or changes, before anything is announced at that address.
         self.on_host: Callable[[str], None] = lambda host: None
         self._host = ""
         self._has_warned = False
         self._backend: StreamRegistration | LeaseRegistration = StreamRegistration(client, self._terms)
         self._wanted: Instance | None = None
-        self._given: Instance | None = None  # the value last passed to the backend
-        self._given_at = 0.0
-        self._later: asyncio.TimerHandle | None = None  # timer for a delayed update of the backend
+        self._submitted: Instance | None = None  # the value last passed to the backend
+        self._submitted_at = 0.0
+        self._submit_timer: asyncio.TimerHandle | None = None  # timer for a delayed update of the backend
 
     @property
     def announced(self) -> Instance | None:
@@ -87,31 +87,31 @@ class Registration:
         if self.is_lingering:
             return
         self._wanted = instance
-        given = self._given
-        if instance is None or instance.is_serving or (given is not None and given.is_serving):
-            self._give()
-        elif self._later is None:
+        submitted = self._submitted
+        if instance is None or instance.is_serving or (submitted is not None and submitted.is_serving):
+            self._submit()
+        elif self._submit_timer is None:
             loop = asyncio.get_running_loop()
-            pause_s = UNREADY_SHOWN_AFTER_S if given is None else UNREADY_SHOWN_EVERY_S
-            started_at = loop.time() if given is None else self._given_at
-            self._later = loop.call_at(started_at + pause_s, self._give)
+            pause_s = UNREADY_SHOWN_AFTER_S if submitted is None else UNREADY_SHOWN_EVERY_S
+            started_at = loop.time() if submitted is None else self._submitted_at
+            self._submit_timer = loop.call_at(started_at + pause_s, self._submit)
 
-    def _give(self) -> None:
-        if self._later is not None:
-            self._later.cancel()
-            self._later = None
+    def _submit(self) -> None:
+        if self._submit_timer is not None:
+            self._submit_timer.cancel()
+            self._submit_timer = None
         instance = self._wanted
         if instance is not None:
-            self._given_at = asyncio.get_running_loop().time()
+            self._submitted_at = asyncio.get_running_loop().time()
             instance = at_host(instance, self._host or LOOPBACK)
-        self._given = instance
+        self._submitted = instance
         self._backend.hold(instance)
         if instance is not None:  # warn last, so as not to delay the announcement
             self._warn_of_loopback(instance)
 
     def linger(self, linger_ms: int) -> None:
         """Makes cancelling run() leave a serving instance in the store for this long, for a successor to take over."""
-        if self._given is not None and self._given.is_serving:
+        if self._submitted is not None and self._submitted.is_serving:
             self._backend.linger_ms = linger_ms
 
     def withdraw_now(self) -> None:
@@ -130,8 +130,8 @@ class Registration:
                     await backoff.failed(error)
         finally:
             claiming.cancel()
-            if self._later is not None:
-                self._later.cancel()
+            if self._submit_timer is not None:
+                self._submit_timer.cancel()
 
     async def _run(self) -> None:
         # The leader handles announcements fastest, and there is time to find it while the instance is starting.
@@ -140,21 +140,21 @@ class Registration:
             await self._backend.run()
         except Unimplemented:
             self._backend = LeaseRegistration(self._client, self._terms)
-            self._backend.hold(self._given)
+            self._backend.hold(self._submitted)
             await self._backend.run()
 
-    def _stored(self, lease_id: int, instance: Instance | None) -> None:
+    def _on_stored(self, lease_id: int, instance: Instance | None) -> None:
         self._claims.set_instance(instance)
         self._on_lease(lease_id, instance)
 
-    async def _connected(self, endpoint: Endpoint) -> None:
+    async def _on_connected(self, endpoint: Endpoint) -> None:
         """Called on each new connection, before anything is announced on it. Raises ClientError."""
         host = await own_host(endpoint.name, lambda: advertised_urls(self._client, endpoint))
         if host != self._host:
             self._host = host
             self.on_host(host)
-            if self._given is not None:
-                self._give()
+            if self._submitted is not None:
+                self._submit()
 
     def _warn_of_loopback(self, instance: Instance) -> None:
         """Warns once if the instance has a loopback address although the cluster spans several hosts."""

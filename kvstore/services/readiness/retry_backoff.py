@@ -11,7 +11,7 @@ from kvstore.shared.backoff import Backoff
 
 FIRST_PAUSE_S = 0.05
 MAX_PAUSE_S = 0.5
-MAX_PAUSE_OF_MANY_S = 10.0
+MAX_PAUSE_FOR_LONG_TTL_S = 10.0
 LOG_INTERVAL_S = 10.0
 
 log = logging.getLogger(__name__)
@@ -23,7 +23,7 @@ def store_backoff(ttl_s: float = 0.0) -> Backoff:
     The store grants long TTLs if very many hosts depend on it (kvstore/member/api/services/readiness.py). Those hosts
     then have time to spread their attempts, and do not flood a store that has just recovered.
     """
-    return Backoff(FIRST_PAUSE_S, max(MAX_PAUSE_S, min(ttl_s / 10, MAX_PAUSE_OF_MANY_S)))
+    return Backoff(FIRST_PAUSE_S, max(MAX_PAUSE_S, min(ttl_s / 10, MAX_PAUSE_FOR_LONG_TTL_S)))
 
 
 class RetryBackoff:
@@ -49,10 +49,10 @@ class RetryBackoff:
         if self._logged_at == 0.0 or now - self._logged_at >= LOG_INTERVAL_S:
             self._logged_at = now
             is_unreachable = isinstance(problem, Unreachable | ConnectionLost | RequestTimeout)
-            what = "the store cannot be reached" if is_unreachable else "the store returned an error"
+            summary = "the store cannot be reached" if is_unreachable else "the store returned an error"
             if isinstance(problem, ClientError):
                 text = str(problem) if problem.advice else problem.message or type(problem).__name__
-                log.warning("%s; %s", text if is_name_taken else f"{what}: {text}", self._meanwhile)
+                log.warning("%s; %s", text if is_name_taken else f"{summary}: {text}", self._meanwhile)
             else:
                 log.error("internal error; %s", self._meanwhile, exc_info=problem)
         await asyncio.sleep(self._pauses.next_s())
@@ -66,6 +66,6 @@ class RetryBackoff:
         """Logs the recovery if requests were failing, and resets the backoff."""
         if self._failing_since is not None:
             failing_s = asyncio.get_running_loop().time() - self._failing_since
-            what = "the name is free" if self._is_name_taken else "the store is available again"
+            summary = "the name is free" if self._is_name_taken else "the store is available again"
             self._failing_since, self._is_name_taken, self._logged_at = None, False, 0.0
-            log.info("%s after %.1f s", what, failing_s)
+            log.info("%s after %.1f s", summary, failing_s)

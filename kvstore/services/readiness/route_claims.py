@@ -36,8 +36,8 @@ RENEW_S = 30.0
 UNLISTED_S = 3.0
 """The pause before unlisted claims are deleted. It lets the other instances return after a failure of the store."""
 YIELD_S = 5.0
-"""The pause before a service claims a route again that another service owned. If the store has lost all claims, the
-owner's announcer thus comes first."""
+"""The pause before a service creates a new claim to a route that another service owned. If the store has lost all
+claims, the owner's announcer thus comes first."""
 
 log = logging.getLogger(__name__)
 
@@ -51,8 +51,8 @@ class RouteClaims:
         self._routes: list[Route] = []
         self._is_ready = False
         self._changed = asyncio.Event()
-        self._foreign: set[Route] = set()  # the instance's routes that another service owns
-        self._checked: list[Route] = []  # the instance's routes when _foreign was determined
+        self._foreign_routes: set[Route] = set()  # the instance's routes that another service owns
+        self._checked_routes: list[Route] = []  # the instance's routes when _foreign_routes was determined
         self._reported: set[str] = set()  # warnings that are not repeated
 
     def set_instance(self, instance: Instance | None) -> None:
@@ -96,19 +96,19 @@ class RouteClaims:
         result = await self._client.get(own_prefix, prefix=True)
         stored = {kv.key: kv for kv in result.kvs}
         missing = [
-            one
-            for one in self._routes
-            if not await self._renew(stored.pop(claim_key(self._service, one), None))
+            route
+            for route in self._routes
+            if not await self._renew(stored.pop(claim_key(self._service, route), None))
         ]
         if missing and self._is_ready:
-            await self._claim([route for route in missing if route not in self._foreign])
-            if contested := [route for route in missing if route in self._foreign]:
+            await self._claim([route for route in missing if route not in self._foreign_routes])
+            if contested := [route for route in missing if route in self._foreign_routes]:
                 await asyncio.sleep(YIELD_S)
                 await self._claim(contested)
         backoff.succeeded()
         # Reporting conflicts and cleaning up need more permissions than claiming, and are optional.
         with contextlib.suppress(PermissionDenied):
-            if missing or self._foreign or self._routes != self._checked:
+            if missing or self._foreign_routes or self._routes != self._checked_routes:
                 await self._find_conflicts()
         await race(
             wait_event(self._client, "ANY", own_prefix, result.revision + 1, prefix=True),
@@ -151,8 +151,8 @@ class RouteClaims:
                 instances = sorted(table, key=lambda _: random.random())
                 listed_by = {
                     claims_prefix(service) + f"{route}/".encode(): key
-                    for key, one in instances
-                    for route in one.routes
+                    for key, instance in instances
+                    for route in instance.routes
                 }
                 if unlisted := [key for key in claims if key not in listed_by][:MAX_ROUTES]:
                     # An instance that is announced in the meantime may rely on the claim.
@@ -170,9 +170,9 @@ class RouteClaims:
 
     async def _find_conflicts(self) -> None:
         service, owners = self._service, (await load_routes(self._client)).owners
-        self._checked = self._routes
-        self._foreign = {route for route in self._routes if owners.get(route, service) != service}
-        for route in self._foreign:
+        self._checked_routes = self._routes
+        self._foreign_routes = {route for route in self._routes if owners.get(route, service) != service}
+        for route in self._foreign_routes:
             self._warn(
                 f"the route {route} belongs to the service {owners[route]}, so {service} does not receive its "
                 f"requests; to hand it over, run `kvctl services release '{route}' --to {service}`"

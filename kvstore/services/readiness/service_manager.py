@@ -35,7 +35,7 @@ class ServiceManager:
         self.watchdog_s = int(microseconds) / 1e6 if path and is_ours and microseconds.isdigit() else 0.0
 
     def command_environment(self) -> dict[str, str]:
-        """The environment for the command, without the watchdog variables, which are meant for this process."""
+        """Returns the environment for the command, without the watchdog variables, which are meant for this process."""
         return {
             name: value
             for name, value in self._environment.items()

@@ -73,25 +73,25 @@ class Shutdown:
         if signal.getsignal(signal.SIGHUP) == signal.SIG_IGN:
             handled.remove(signal.SIGHUP)  # nohup(1) started this process, and the command ignores SIGHUP too
         for number in handled:
-            loop.add_signal_handler(number, self._received, number)
+            loop.add_signal_handler(number, self._on_signal, number)
         try:
             yield
         finally:
             for number in handled:
                 loop.remove_signal_handler(number)
 
-    def _received(self, number: Signals) -> None:
+    def _on_signal(self, number: Signals) -> None:
         has_command = self._child is not None
         if means_stop(number, self._stop_signal, has_command=has_command, has_terminal=self.has_terminal):
             # A second stop signal is forwarded immediately, without waiting for the drain time to end.
             if self.reason.done():
-                self._pass_on(number)
+                self._forward(number)
             self.signal = number
             self.end(f"{number.name} received")
         else:
-            self._pass_on(number)
+            self._forward(number)
 
-    def _pass_on(self, number: Signals) -> None:
+    def _forward(self, number: Signals) -> None:
         if self._child is not None:
             self._child.signal(number)
 

@@ -53,9 +53,9 @@ class StreamRegistration:
         lease_id = random.SystemRandom().getrandbits(63) | 1
         self._machine = StreamMachine(lease_id, terms.ttl_ms, terms.grace_ms, take_over=terms.take_over)
         self._stream: AnnounceStream | None = None
-        self._wants_another = asyncio.Event()
+        self._wanted_changed = asyncio.Event()
         self._backoff = RetryBackoff("retrying")
-        self._conflict: Conflict | None = None  # the latest one since the last announcement
+        self._conflict: Conflict | None = None  # the latest conflict since the last announcement
         self._has_old_login = False  # the user's password has changed since the login
         self.linger_ms = 0  # how long the instance stays in the store after run() is cancelled
 
@@ -68,7 +68,7 @@ class StreamRegistration:
         """Sets the instance to register, or None to withdraw it. If the stream is idle, the request is sent
         immediately, because waking the task would take half a millisecond on a busy event loop."""
         self._send(self._machine.want(instance))
-        self._wants_another.set()
+        self._wanted_changed.set()
 
     async def run(self) -> None:
         """Runs until canceled, and then withdraws the instance."""
@@ -87,7 +87,7 @@ class StreamRegistration:
                     await self._resolve_conflict(error)
         except asyncio.CancelledError:
             if self._machine.stored_key is not None and not self.linger_ms:
-                await self._revoke_at_the_end()
+                await self._revoke_on_exit()
             raise
 
     async def _use_stream(self, endpoint: Endpoint) -> None:
@@ -98,10 +98,12 @@ class StreamRegistration:
         try:
             self._send(machine.opened())
             while True:
-                pause_s = renewal_pause_s(machine.granted_ttl_ms / 3000, asyncio.get_running_loop().time())
+                interval_s = machine.granted_ttl_ms / 3000  # a third of the TTL
+                pause_s = renewal_pause_s(interval_s, asyncio.get_running_loop().time())
                 if machine.state is State.REVOKING:
                     await self._revoke()
-                elif machine.awaits_response or await stream.wait(pause_s):  # or the stream has ended
+                # wait() also returns True if the stream has ended, in which case the read raises the error.
+                elif machine.awaits_response or await stream.wait(pause_s):
                     self._receive(await self._read(stream))
                 else:
                     self._send(machine.renewal_due())
@@ -127,7 +129,8 @@ class StreamRegistration:
     async def _read(self, stream: AnnounceStream) -> AnnounceResponse:
         machine = self._machine
         if machine.announced is not None:
-            # The member or the network may hang. Fail over to another member before the lease expires.
+            # The member or the network may hang. Fail over to another member before the lease expires: wait a sixth of
+            # the TTL for the response, and another sixth for the ping.
             await _ping_if_silent(stream, machine.granted_ttl_ms / 6000 * machine.patience)
         timeout_s = max(self._terms.ttl_ms / 1000, self._caller.settings.timeout_s)
         return await stream.read(timeout_s * machine.patience)
@@ -189,14 +192,14 @@ class StreamRegistration:
 
     async def _stored_value(self, instance: Instance) -> bytes | None:
         with contextlib.suppress(ClientError):
-            found = await self._client.get(instance.key)
-            return found.kvs[0].value if found.kvs else None
+            result = await self._client.get(instance.key)
+            return result.kvs[0].value if result.kvs else None
         return None
 
     async def _wait_for_name(self, timeout_s: float | None) -> None:
         """Waits until the name is free, hold() is called, or the timeout expires."""
-        self._wants_another.clear()
-        waits: list[asyncio.Task[Any]] = [asyncio.create_task(self._wants_another.wait())]
+        self._wanted_changed.clear()
+        waits: list[asyncio.Task[Any]] = [asyncio.create_task(self._wanted_changed.wait())]
         if (wanted := self._machine.wanted) is not None:
             waits.append(asyncio.create_task(until_free(self._client, wanted)))
         try:
@@ -224,7 +227,7 @@ class StreamRegistration:
             if machine.state is State.LINGERING:
                 log.warning("the store has not confirmed that the instance stays registered: %s", error)
 
-    async def _revoke_at_the_end(self) -> None:
+    async def _revoke_on_exit(self) -> None:
         try:  # before Python 3.11.3, asyncio.timeout() does not work in a task that is being cancelled
             await asyncio.wait_for(self._revoke(), WITHDRAW_TIMEOUT_S / 2)
         except (ClientError, TimeoutError) as error:
@@ -240,7 +243,7 @@ async def _ping_if_silent(stream: AnnounceStream, limit_s: float) -> None:
         await stream.ping_or_abort(limit_s)
 
 
-def renewal_pause_s(every_s: float, now: float, phase: float = RENEWAL_PHASE) -> float:
-    """Returns the seconds until the next renewal, which are between 0.1 and 1.1 times `every_s`."""
-    pause_s = every_s - (now + phase * every_s) % every_s
-    return pause_s if pause_s >= every_s / 10 else pause_s + every_s
+def renewal_pause_s(interval_s: float, now: float, phase: float = RENEWAL_PHASE) -> float:
+    """Returns the seconds until the next renewal, which are between 0.1 and 1.1 times `interval_s`."""
+    pause_s = interval_s - (now + phase * interval_s) % interval_s
+    return pause_s if pause_s >= interval_s / 10 else pause_s + interval_s

@@ -82,16 +82,19 @@ class TraefikKeys:
     async def _write(self, lease_id: int, weight: int) -> None:
         """Writes all keys in one revision, or nothing if they are up to date."""
         service = self._instance.service
-        own, shared = server_keys(replace(self._instance, weight=weight)), shared_keys(service, self._route)
+        server, shared = (
+            server_keys(replace(self._instance, weight=weight)),
+            shared_keys(service, self._route),
+        )
         entrypoints = f"{ROOT}/routers/{traefik_name(service)}/entrypoints/"
         stale = ranges_between(entrypoints, [key for key in shared if key.startswith(entrypoints)])
-        unchanged = [Compare.value(key) == value for key, value in (own | shared).items()]
-        unchanged += [Compare.lease(key) == lease_id for key in own]
+        unchanged = [Compare.value(key) == value for key, value in (server | shared).items()]
+        unchanged += [Compare.lease(key) == lease_id for key in server]
         unchanged += [Compare.create_revision(first, range_end=end) == 0 for first, end in stale]
-        changes = _puts(own, lease_id) + _puts(shared, 0)
+        changes = _puts(server, lease_id) + _puts(shared, 0)
         changes += [Op.delete(first, range_end=end) for first, end in stale]
-        done = await self._client.txn(unchanged, [], changes)
-        if not done.succeeded:
+        result = await self._client.txn(unchanged, [], changes)
+        if not result.succeeded:
             log.info("Traefik: added to service %s with the rule %s", service, self._route.rule)
 
     def _update(self) -> None:

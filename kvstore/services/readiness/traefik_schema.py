@@ -44,14 +44,14 @@ def server_prefix(instance: Instance) -> str:
 
 
 def server_keys(instance: Instance) -> dict[str, str]:
-    """The keys of one instance. Its protocol must be one of SCHEMES."""
+    """Returns the keys of one instance. Its protocol must be one of SCHEMES."""
     prefix = server_prefix(instance)
     url = f"{instance.protocol}://{instance.address}"
     return {f"{prefix}url": url, f"{prefix}weight": str(instance.weight)}
 
 
 def shared_keys(service: str, route: Route) -> dict[str, str]:
-    """The keys that all instances of the service share."""
+    """Returns the keys that all instances of the service share."""
     service = traefik_name(service)
     router = f"{ROOT}/routers/{service}"
     keys = {
@@ -66,6 +66,7 @@ def shared_keys(service: str, route: Route) -> dict[str, str]:
 
 def ranges_between(prefix: str, keys: list[str]) -> list[tuple[str, str]]:
     """Returns half-open ranges that cover every key under `prefix` except `keys`. `prefix` must end with a slash."""
+    # "0" is the character after "/", so the last edge is the end of the prefix's range.
     edges = [prefix, *(edge for key in sorted(keys) for edge in (key, f"{key}\0")), prefix[:-1] + "0"]
     pairs = zip(edges[::2], edges[1::2])
     return [(first, end) for first, end in pairs if first != end]

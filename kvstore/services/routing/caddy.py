@@ -44,7 +44,7 @@ log = logging.getLogger(__name__)
 def updated_upstreams(current: Sequence[Any], instances: Sequence[Instance]) -> list[Any]:
     """Returns the desired "upstreams" list. Remaining upstreams keep their position and their other settings. Caddy has
     no weights, but instances with weight 0 are left out."""
-    dials = {one.address for one in instances if one.is_ready and one.weight}
+    dials = {instance.address for instance in instances if instance.is_ready and instance.weight}
     kept = []
     for upstream in current:
         dial = upstream.get("dial") if isinstance(upstream, dict) else None
@@ -58,8 +58,8 @@ class CaddyUpdater(ProxyUpdater):
     """Keeps one reverse_proxy handler of a running Caddy in sync with a service's instances."""
 
     retry_max_s = 1.0
-    usual_failures = 1  # the admin API is unavailable while Caddy applies a change
-    works_again = "Caddy can be updated again"
+    unlogged_failures = 1  # the admin API is unavailable while Caddy applies a change
+    recovery_message = "Caddy can be updated again"
 
     def __init__(self, service: str, admin: str, name: str, *, interval: float = 0.25) -> None:
         """`admin` is http://HOST:PORT or unix:///PATH, `name` is the "@id" of a reverse_proxy handler, and `interval`
@@ -95,14 +95,14 @@ class CaddyUpdater(ProxyUpdater):
         handler = await self._request("GET", self._url)
         if not isinstance(handler, dict) or handler.get("handler") != "reverse_proxy":
             raise ProxyError(f"{self._url}: {str(handler)[:MAX_LOGGED_CHARACTERS]!r} is not a reverse_proxy")
-        if handler.get("dynamic_upstreams"):  # no settled(): only Caddy knows when it does its lookups
+        if handler.get("dynamic_upstreams"):  # settled() is skipped, because Caddy decides when it looks up
             await self._serve_lookups(handler["dynamic_upstreams"], directory)
         else:
             await self._update_list(handler.get("upstreams"), directory.instances)
             self.settled()
         self.warnings.limitations = _limitations(handler)
         self.warnings.update(directory)
-        self.all_is_well()
+        self.reset_warnings()
         return self.interval_s
 
     async def _serve_lookups(self, source: dict[str, Any], directory: Directory) -> None:
@@ -121,7 +121,7 @@ class CaddyUpdater(ProxyUpdater):
         if current is None or target != current:
             method = "POST" if current is None else "PATCH"
             await self._request(method, f"{self._url}/upstreams", target)
-            log.info("Caddy: %s", " ".join(str(one["dial"]) for one in target) or "no upstreams")
+            log.info("Caddy: %s", " ".join(str(upstream["dial"]) for upstream in target) or "no upstreams")
 
     async def _request(self, method: str, url: str, body: Any = None) -> Any:
         """Returns the parsed response to a GET, and None for other methods. Raises ProxyError."""

@@ -59,7 +59,7 @@ class CaddyLookups:
             reason = ", ".join(problems) or 'its "resolver" has no "addresses"'
             raise UnsupportedLookup(f"Caddy's lookups cannot be answered: {reason}")
         self._source = source
-        log.info("answering Caddy's lookups at %s", " and ".join(each.address for each in self._servers))
+        log.info("answering Caddy's lookups at %s", " and ".join(server.address for server in self._servers))
 
     async def stop(self) -> None:
         servers, self._servers, self._source = self._servers, [], {}

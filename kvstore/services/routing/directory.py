@@ -37,7 +37,7 @@ class Directory:
     @property
     def instances(self) -> list[Instance]:
         """The instances of all services."""
-        return [one for instances in self.services.values() for one in instances]
+        return [instance for instances in self.services.values() for instance in instances]
 
 
 DirectoryUpdate = Callable[[Directory, Set[str]], None]
@@ -68,8 +68,10 @@ class DirectoryWatcher:
         self._delayed: set[str] = set()  # services whose filter has not delivered their latest instances
         self._unlisted = {prefix(service) for service in only} or {ROOT.encode()}
         self._services = [
-            ServicesFollower(client, each, keep_s, self._update_for, partial(self._set_listed, each))
-            for each in self._unlisted
+            ServicesFollower(
+                client, key_prefix, keep_s, self._update_for, partial(self._set_listed, key_prefix)
+            )
+            for key_prefix in self._unlisted
         ]
         self._routes = None if only else RouteFeed(client, keep_s, self._is_listed_by, self._set_routes)
         self._latest_routes = self._directory.routes if only else None
@@ -105,7 +107,7 @@ class DirectoryWatcher:
             self._routes.service_changed(service)
 
     def _is_listed_by(self, route: Route, service: str) -> bool:
-        return any(str(route) in one.routes for one in self._directory.services.get(service, ()))
+        return any(str(route) in instance.routes for instance in self._directory.services.get(service, ()))
 
     def _set_routes(self, routes: RouteTable) -> None:
         self._latest_routes = routes

@@ -37,6 +37,7 @@ class DirectoryZone(Zone):
         super().__init__(origin, only, ttl_s=ttl_s, random=random)
         try:
             if not only:
+                # Checks that the longest possible identifier fits into this zone.
                 self.add(longest := identifier("x" * 128) + ID_SUFFIX)
                 self.remove(longest)
         except ValueError:
@@ -90,9 +91,11 @@ class DirectoryZone(Zone):
     def _set_instances(
         self, service: str, instances: Sequence[Instance], resolved: Mapping[str, str]
     ) -> None:
-        addresses = ((one, numeric(one.address) or resolved.get(one.address)) for one in instances)
+        addresses = (
+            (instance, numeric(instance.address) or resolved.get(instance.address)) for instance in instances
+        )
         self.services[identifier(service) + ID_SUFFIX].update(
-            [replace(one, address=address) for one, address in addresses if address]
+            [replace(instance, address=address) for instance, address in addresses if address]
         )
         self._spellings[service.lower()][service] = instances, resolved
         self._publish(service.lower())

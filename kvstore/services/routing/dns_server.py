@@ -7,6 +7,7 @@ import contextlib
 import socket
 import struct
 from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 from kvstore.services.routing.host_names import canonical_ip
 from kvstore.shared.instance import join_address
@@ -15,6 +16,7 @@ IDLE_TIMEOUT_S = 10.0  # a TCP connection is closed after this long without a qu
 MAX_CONNECTIONS = 256
 DATAGRAMS_PER_TURN = 64  # datagrams handled before yielding to other tasks
 MAX_QUERY_BYTES = 4096  # over UDP
+MAX_CONTROL_BYTES = 128  # room for the control message of a datagram
 PORT_ATTEMPTS = 10
 _LENGTH = struct.Struct(">H")
 
@@ -22,11 +24,20 @@ _LENGTH = struct.Struct(">H")
 Answer = Callable[[bytes, str, bool], bytes | None]
 
 IP_PKTINFO = 8  # missing in the socket module
-# The socket option that makes Linux report a datagram's destination in a control message, and the offset of the IP
-# address in that message. Sent with a reply, the same message sets the source address. See ip(7) and ipv6(7).
+
+
+class _PacketInfo(NamedTuple):
+    """The socket option that makes Linux report a datagram's destination in a control message, and the position of the
+    IP address in that message. Sent with a reply, the same message sets the source address. See ip(7) and ipv6(7)."""
+
+    level: int
+    option: int
+    ip_slice: slice
+
+
 _PACKET_INFO = {
-    socket.AF_INET: (socket.IPPROTO_IP, IP_PKTINFO, slice(4, 8)),
-    socket.AF_INET6: (socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, slice(0, 16)),
+    socket.AF_INET: _PacketInfo(socket.IPPROTO_IP, IP_PKTINFO, slice(4, 8)),
+    socket.AF_INET6: _PacketInfo(socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, slice(0, 16)),
 }
 
 
@@ -47,8 +58,8 @@ class DnsServer:
         addresses = list(dict.fromkeys((family, str(address[0])) for family, _, _, _, address in resolved))
         tcp, udp = _bind(addresses, self._port)
         self._port = tcp[0].getsockname()[1]
-        self._tcp = [await asyncio.start_server(self._serve, sock=each) for each in tcp]
-        self._udp = [_UdpSocket(self._answer, each) for each in udp]
+        self._tcp = [await asyncio.start_server(self._serve, sock=sock) for sock in tcp]
+        self._udp = [_UdpSocket(self._answer, sock) for sock in udp]
 
     @property
     def address(self) -> str:
@@ -67,14 +78,14 @@ class DnsServer:
             writer.close()
             return
         self._connections.add(writer)
-        asked_ip = canonical_ip(writer.get_extra_info("sockname")[0])
+        local_ip = canonical_ip(writer.get_extra_info("sockname")[0])
         try:
             with contextlib.suppress(asyncio.IncompleteReadError, ConnectionError, TimeoutError):
                 while True:
                     async with asyncio.timeout(IDLE_TIMEOUT_S):
                         (size,) = _LENGTH.unpack(await reader.readexactly(_LENGTH.size))
                         packet = await reader.readexactly(size)
-                    reply = self._answer(packet, asked_ip, True)
+                    reply = self._answer(packet, local_ip, True)
                     if reply is None:
                         return
                     writer.write(_LENGTH.pack(len(reply)) + reply)
@@ -92,7 +103,7 @@ class _UdpSocket:
     def __init__(self, answer: Answer, bound: socket.socket) -> None:
         self._answer = answer
         self._socket = bound
-        self._address = _PACKET_INFO[bound.family][2]
+        self._ip_slice = _PACKET_INFO[bound.family].ip_slice
         asyncio.get_running_loop().add_reader(bound, self._read)
 
     def close(self) -> None:
@@ -102,16 +113,17 @@ class _UdpSocket:
     def _read(self) -> None:
         for _ in range(DATAGRAMS_PER_TURN):
             try:
-                packet, control, _, client = self._socket.recvmsg(MAX_QUERY_BYTES, 128)
+                packet, control, _, client = self._socket.recvmsg(MAX_QUERY_BYTES, MAX_CONTROL_BYTES)
             except OSError:  # no more datagrams, or an ICMP error for an earlier reply
                 return
-            ((level, kind, sent_to),) = control
-            address = sent_to[self._address]
-            asked_ip = canonical_ip(socket.inet_ntop(self._socket.family, address))
-            reply = self._answer(packet, asked_ip, False)
+            ((level, kind, packet_info),) = control
+            address = packet_info[self._ip_slice]
+            local_ip = canonical_ip(socket.inet_ntop(self._socket.family, address))
+            reply = self._answer(packet, local_ip, False)
             if reply is not None:
-                source = bytearray(len(sent_to))  # the interface stays 0, so that the routing table decides
-                source[self._address] = address
+                # The interface stays 0, so that the routing table decides.
+                source = bytearray(len(packet_info))
+                source[self._ip_slice] = address
                 with contextlib.suppress(OSError):  # the client will retry the query
                     self._socket.sendmsg([reply], [(level, kind, source)], 0, client)
 
@@ -122,7 +134,7 @@ def _bind(
     """Returns the TCP sockets and the UDP sockets, all bound to the same port. Raises OSError."""
     for attempt in range(PORT_ATTEMPTS):
         sockets: list[socket.socket] = []
-        own_port = port
+        bound_port = port
         try:
             for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM):
                 for family, ip in addresses:
@@ -131,11 +143,12 @@ def _bind(
                     if kind == socket.SOCK_STREAM:
                         sockets[-1].setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
                     else:  # must be set before the first datagram can arrive
-                        sockets[-1].setsockopt(*_PACKET_INFO[family][:2], 1)
+                        info = _PACKET_INFO[family]
+                        sockets[-1].setsockopt(info.level, info.option, 1)
                     if family == socket.AF_INET6:  # [::] stands for all addresses, IPv4 included
                         sockets[-1].setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, int(ip != "::"))
-                    sockets[-1].bind((ip, own_port))
-                    own_port = own_port or sockets[-1].getsockname()[1]
+                    sockets[-1].bind((ip, bound_port))
+                    bound_port = bound_port or sockets[-1].getsockname()[1]
         except OSError:
             for sock in sockets:
                 sock.close()

@@ -20,6 +20,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from random import Random
+from typing import NamedTuple
 
 import dns.exception
 import dns.flags
@@ -47,13 +48,20 @@ Answer = tuple[Sequence[RRset], Sequence[RRset]]  # answer section, additional s
 NO_DATA: Answer = ((), ())
 
 
+class AddressRecords(NamedTuple):
+    """The A or AAAA record of one instance, under each of its two names."""
+
+    of_service: RRset  # SERVICE.zone
+    of_target: RRset  # ADDRESS.SERVICE.zone
+
+
 @dataclass(frozen=True, slots=True, eq=False)
 class Records:
     """The records of one instance. The address records are missing while the instance's host name is unresolved."""
 
     srv: RRset
     label: bytes = b""  # ADDRESS in the target's name, ADDRESS.SERVICE.zone
-    addresses: tuple[RRset, RRset] | None = None  # (record of SERVICE.zone, record of ADDRESS.SERVICE.zone)
+    addresses: AddressRecords | None = None
     has_host_name: bool = False  # if so, that name is the SRV target
 
 
@@ -65,29 +73,38 @@ class ServiceRecords:
         self._name = name
         self._srv_name = srv_name
         self._records: dict[tuple[str, int, str], Records] = {}  # by announced address, weight and IP:PORT
-        self._addresses: dict[bytes, tuple[RRset, RRset]] = {}  # by label
+        self._addresses: dict[bytes, AddressRecords] = {}  # by label
 
     def update(self, instances: Sequence[Instance], resolved: Mapping[str, str] | None = None) -> None:
         """Replaces the instances. `resolved` maps announced HOST:PORT addresses to IP:PORT."""
-        ready = [one for one in instances if one.is_ready and one.weight > 0]
-        keys = [(one.address, one.weight, (resolved or {}).get(one.address, "")) for one in ready]
+        ready = [instance for instance in instances if instance.is_ready and instance.weight > 0]
+        keys = [
+            (instance.address, instance.weight, (resolved or {}).get(instance.address, ""))
+            for instance in ready
+        ]
         self._records = {key: self._records.get(key) or self._make(*key) for key in keys}
-        self._addresses = {one.label: one.addresses for one in self._records.values() if one.addresses}
+        self._addresses = {
+            records.label: records.addresses for records in self._records.values() if records.addresses
+        }
         self._zone.serial += 1
         self._zone.is_known = True
 
     def address_answer(self, kind: dns.rdatatype.RdataType) -> Answer:
-        """The answer for the name SERVICE.zone, whose type is A or AAAA."""
-        found = [address for address, _ in self._addresses.values() if kind in (address.rdtype, ANY)]
-        return self._zone.shuffled(found), ()
+        """Returns the answer to an A or AAAA query for SERVICE.zone."""
+        records = [address for address, _ in self._addresses.values() if kind in (address.rdtype, ANY)]
+        return self._zone.shuffled(records), ()
 
     def srv_answer(self, kind: dns.rdatatype.RdataType) -> Answer:
-        """The answer for the name _SERVICE._tcp.zone, whose type is SRV."""
+        """Returns the answer to an SRV query for _SERVICE._tcp.zone."""
         if kind not in (SRV, ANY):
             return NO_DATA
-        found = self._zone.chosen({records: weight for (_, weight, _), records in self._records.items()})
-        addresses = [one.addresses[1] for one in found if one.addresses and not one.has_host_name]
-        return self._zone.shuffled([one.srv for one in found]), addresses
+        chosen = self._zone.chosen({records: weight for (_, weight, _), records in self._records.items()})
+        addresses = [
+            records.addresses.of_target
+            for records in chosen
+            if records.addresses and not records.has_host_name
+        ]
+        return self._zone.shuffled([records.srv for records in chosen]), addresses
 
     def target_answer(self, label: bytes, kind: dns.rdatatype.RdataType) -> Answer | None:
         """Returns the answer for ADDRESS.SERVICE.zone, an SRV target, or None if there is no such instance."""
@@ -105,7 +122,7 @@ class ServiceRecords:
         srv = self._zone.record(self._srv_name, SRV, f"0 {weight} {port} {target.to_text()}")
         if not ip:
             return Records(srv)
-        addresses = self._zone.address(self._name, ip), self._zone.address(name, ip)
+        addresses = AddressRecords(self._zone.address(self._name, ip), self._zone.address(name, ip))
         return Records(srv, name.labels[0], addresses, has_host_name)
 
 
@@ -124,7 +141,7 @@ class Zone:
     ) -> None:
         """If `for_client_without_weights` is true and the weights differ, each SRV answer contains one instance, chosen
         by weight. Raises ValueError if the zone's name or a service's name is not valid in DNS."""
-        self._chooses = for_client_without_weights
+        self._picks_by_weight = for_client_without_weights
         try:
             self.origin = dns.name.from_text(origin)
         except dns.exception.DNSException as error:
@@ -191,7 +208,7 @@ class Zone:
 
     def chosen(self, weights: Mapping[Records, int]) -> list[Records]:
         """Returns the instances to include in an SRV answer, given the weights of all instances."""
-        if self._chooses and len(set(weights.values())) > 1:
+        if self._picks_by_weight and len(set(weights.values())) > 1:
             return self._random.choices(list(weights), list(weights.values()))
         return list(weights)
 
@@ -214,11 +231,11 @@ class Zone:
             # The instances are not known yet, and resolvers would cache an empty answer.
             return dns.rcode.SERVFAIL
         reply.flags |= dns.flags.AA
-        found = self._find(question.name, question.rdtype, asked_ip)
-        reply.answer, reply.additional = map(list, found or NO_DATA)
+        answer = self._find(question.name, question.rdtype, asked_ip)
+        reply.answer, reply.additional = map(list, answer or NO_DATA)
         if not reply.answer:
             reply.authority = [self._soa()]
-        return dns.rcode.NXDOMAIN if found is None else dns.rcode.NOERROR
+        return dns.rcode.NXDOMAIN if answer is None else dns.rcode.NOERROR
 
     def _find(self, name: dns.name.Name, kind: dns.rdatatype.RdataType, asked_ip: str) -> Answer | None:
         """Returns the answer for a name, or None if the name does not exist."""
@@ -229,11 +246,12 @@ class Zone:
             return ([address], ()) if kind in (address.rdtype, ANY) else NO_DATA
         # SRV targets come first, so that a service named 10-0-0-5.web cannot take the traffic of web.
         service = self._by_name.get(name.parent())
-        if service is not None and (found := service.target_answer(name.labels[0], kind)) is not None:
-            return found
+        if service is not None and (answer := service.target_answer(name.labels[0], kind)) is not None:
+            return answer
         if name in self._by_name and kind == SRV:
-            located, addresses = self._by_name[name].srv_answer(kind)
-            return [dns.rrset.from_rdata_list(name, one.ttl, [*one]) for one in located], addresses
+            srv_records, addresses = self._by_name[name].srv_answer(kind)
+            renamed = [dns.rrset.from_rdata_list(name, record.ttl, [*record]) for record in srv_records]
+            return renamed, addresses
         if name in self._by_name:
             return self._by_name[name].address_answer(kind)
         if name in self._by_srv_name:
@@ -263,7 +281,7 @@ class Zone:
         return self._name(service), srv_name
 
     def _name_server_label(self) -> str:
-        return next(each for each in ("ns", "ns1", "ns2") if each not in self.services)
+        return next(label for label in ("ns", "ns1", "ns2") if label not in self.services)
 
     def _parents(self, name: dns.name.Name) -> Iterable[dns.name.Name]:
         """Yields the ancestors of a name, excluding the zone's origin."""
@@ -272,7 +290,7 @@ class Zone:
 
 
 def _label(ip: str) -> str:
-    """An IP address as a DNS label: dashes for dots and colons, and a 0 where a dash would be first or last."""
+    """Returns an IP address as a DNS label: dashes for dots and colons, and a 0 where a dash would be first or last."""
     label = str(ipaddress.ip_address(ip)).replace(".", "-").replace(":", "-")
     return f"{'0' if label.startswith('-') else ''}{label}{'0' if label.endswith('-') else ''}"
 
@@ -283,7 +301,7 @@ def _encoded(reply: dns.message.Message, query: dns.message.Message, *, is_tcp: 
     selection of records."""
     if is_tcp:
         data = bytearray(reply.to_wire(max_size=TCP_MAX_BYTES, prefer_truncation=True))
-        data[2] &= ~(dns.flags.TC >> 8) & 0xFF
+        data[2] &= ~(dns.flags.TC >> 8) & 0xFF  # byte 2 of the header is the high byte of the flags
         return bytes(data)
     size = min(query.payload, UDP_MAX_BYTES) if query.edns >= 0 else NO_EDNS_BYTES
     return reply.to_wire(max_size=max(NO_EDNS_BYTES, size), prefer_truncation=True)

@@ -54,8 +54,10 @@ def with_ip_addresses(
 
     def resolve(instances: Sequence[Instance], names: HostNames) -> None:
         nonlocal is_first
-        resolved = [convert(one, address) for one in instances if (address := names.ip_address(one))]
-        if not names.is_waiting or (not is_first and any(one.is_ready for one in resolved)):
+        resolved = [
+            convert(instance, address) for instance in instances if (address := names.ip_address(instance))
+        ]
+        if not names.is_waiting or (not is_first and any(instance.is_ready for instance in resolved)):
             is_first = False
             pass_on(resolved)
 
@@ -67,18 +69,18 @@ def with_resolved(
 ) -> Update:
     """Returns an update function that immediately calls `pass_on` with the unchanged instances and a mapping from each
     resolved HOST:PORT to its IP:PORT. `pass_on` is called again whenever a lookup changes the mapping."""
-    return HostNames(lambda instances, names: pass_on(instances, names.found), look_up).update
+    return HostNames(lambda instances, names: pass_on(instances, names.ip_by_address), look_up).update
 
 
 class HostNames:
-    """Keeps the IP addresses of one service's host names up to date. Calls changed() when the instances, `found` or
-    is_waiting have changed."""
+    """Keeps the IP addresses of one service's host names up to date. Calls changed() when the instances,
+    `ip_by_address` or is_waiting have changed."""
 
     def __init__(
         self, changed: Callable[[Sequence[Instance], HostNames], None], look_up: LookUp | None
     ) -> None:
         self._instances: Sequence[Instance] = ()
-        self.found: dict[str, str] = {}  # announced HOST:PORT -> IP:PORT, without names that have no address
+        self.ip_by_address: dict[str, str] = {}  # announced HOST:PORT -> IP:PORT, for resolved names only
         self._changed = changed
         self._look_up = look_up or ip_addresses
         self._tasks: dict[str, asyncio.Task[None]] = {}
@@ -94,14 +96,17 @@ class HostNames:
 
     def ip_address(self, instance: Instance) -> str | None:
         """Returns the instance's IP:PORT, or None if its host name has not been resolved."""
-        return numeric(instance.address) or self.found.get(instance.address)
+        return numeric(instance.address) or self.ip_by_address.get(instance.address)
 
     def update(self, instances: Sequence[Instance]) -> None:
         """Resolves the host names of these instances, and stops resolving all others."""
-        self._instances, wanted = instances, {one.address for one in instances if not numeric(one.address)}
+        self._instances, wanted = (
+            instances,
+            {instance.address for instance in instances if not numeric(instance.address)},
+        )
         for address in self._tasks.keys() - wanted:
             self._tasks.pop(address).cancel()
-            self.found.pop(address, None)
+            self.ip_by_address.pop(address, None)
             self._first_lookups.discard(address)
         for address in sorted(wanted - self._tasks.keys()):
             self._first_lookups.add(address)
@@ -126,13 +131,13 @@ class HostNames:
         if not lookup.done():
             self._failed(address, f"no response within {LOOKUP_TIMEOUT_S:g} s")
             await asyncio.wait([lookup])
-        answer = lookup.result()
-        if isinstance(answer, Exception):
-            raise answer
+        result = lookup.result()
+        if isinstance(result, Exception):
+            raise result
         self._logged.pop(host, None)
-        found = await _reachable(answer, port, self.found.get(address, ""))
-        if self.found.get(address) != found or address in self._first_lookups:
-            self.found[address] = found
+        ip_address = await _reachable(result, port, self.ip_by_address.get(address, ""))
+        if self.ip_by_address.get(address) != ip_address or address in self._first_lookups:
+            self.ip_by_address[address] = ip_address
             self._end_first_lookup(address)
 
     def _start_lookup(self, host: str) -> asyncio.Future[list[str] | Exception]:
@@ -140,16 +145,16 @@ class HostNames:
         cancelled. In the event loop's small thread pool, hanging lookups would block all other lookups and keep the
         process from exiting."""
         if host not in self._lookups:
-            answer: concurrent.futures.Future[list[str] | Exception] = concurrent.futures.Future()
+            result: concurrent.futures.Future[list[str] | Exception] = concurrent.futures.Future()
 
             def run() -> None:
                 try:
-                    answer.set_result(self._look_up(host))
+                    result.set_result(self._look_up(host))
                 except Exception as error:  # _follow logs it
-                    answer.set_result(error)
+                    result.set_result(error)
 
             threading.Thread(target=run, name=f"lookup of {host}", daemon=True).start()
-            self._lookups[host] = asyncio.wrap_future(answer)
+            self._lookups[host] = asyncio.wrap_future(result)
             self._lookups[host].add_done_callback(lambda _: self._lookups.pop(host))
         return self._lookups[host]
 
@@ -157,9 +162,9 @@ class HostNames:
         host = split_address(address)[0]
         if problem not in self._logged.setdefault(host, set()):
             self._logged[host].add(problem)
-            last = self.found.get(address)
-            then = f"still routing to {last}" if last else "not routing to it until it resolves"
-            log.warning("%s cannot be resolved: %s; %s", host, problem, then)
+            last = self.ip_by_address.get(address)
+            consequence = f"still routing to {last}" if last else "not routing to it until it resolves"
+            log.warning("%s cannot be resolved: %s; %s", host, problem, consequence)
         if address in self._first_lookups:
             self._end_first_lookup(address)
 
@@ -185,7 +190,7 @@ def identifier(service: str) -> str:
 
 @lru_cache(maxsize=8192)
 def numeric(address: str) -> str:
-    """An announced IP:PORT in canonical form; "" if the host is a name."""
+    """Returns an announced IP:PORT in canonical form, or "" if the host is a name."""
     host, port = split_address(address)
     ip = canonical_ip(host)
     return join_address(ip, port) if ip else ""
@@ -206,15 +211,13 @@ def canonical_ip(host: str) -> str:
 
 
 def ip_addresses(host: str) -> list[str]:
-    """The IP addresses of a host name, IPv4 first. Link-local ones are left out, because they are valid only together
-    with an interface. Raises OSError or UnicodeError."""
-    answers = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
-    found = dict.fromkeys(
-        canonical_ip(str(answer[4][0])) for answer in answers if "%" not in str(answer[4][0])
-    )
-    if not found:
+    """Returns the IP addresses of a host name, IPv4 first. Link-local ones are left out, because they are valid only
+    together with an interface. Raises OSError or UnicodeError."""
+    ips = [str(address[0]) for *_, address in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)]
+    usable = dict.fromkeys(canonical_ip(ip) for ip in ips if "%" not in ip)
+    if not usable:
         raise OSError("it has only link-local addresses")
-    return sorted(found, key=lambda ip: ":" in ip)
+    return sorted(usable, key=lambda ip: ":" in ip)
 
 
 async def _reachable(ips: Sequence[str], port: int, last: str) -> str:

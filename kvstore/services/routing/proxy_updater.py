@@ -21,12 +21,12 @@ log = logging.getLogger(__name__)
 def in_zone(instances: Sequence[Instance], zone: str) -> list[Instance]:
     """Returns the zone's instances if one of them is ready with a weight above 0, and otherwise all instances.
 
-    The zone's total weight is ignored, so its last instance gets all of its traffic. Draining instances are always
-    included, because they get no new requests.
+    The zone's total weight is ignored, so its last instance gets all of the zone's traffic. Draining instances are
+    always included, because they get no new requests.
     """
-    if not any(one.zone == zone and one.is_ready and one.weight for one in instances):
+    if not any(instance.zone == zone and instance.is_ready and instance.weight for instance in instances):
         return list(instances)
-    return [one for one in instances if one.zone == zone or not one.is_ready]
+    return [instance for instance in instances if instance.zone == zone or not instance.is_ready]
 
 
 class ProxyError(Exception):
@@ -41,9 +41,9 @@ class ProxyUpdater:
     """
 
     retry_max_s = 2.0
-    look_s = math.inf  # seconds between calls of is_outdated() during a pause
-    usual_failures = 0  # number of consecutive failures that are not logged
-    works_again = ""  # the log message on recovery
+    outdated_check_s = math.inf  # seconds between calls of is_outdated() during a pause
+    unlogged_failures = 0  # number of consecutive failures that are not logged
+    recovery_message = ""  # the log message on recovery
 
     def __init__(self, interval_s: float) -> None:
         self.interval_s = interval_s
@@ -54,7 +54,7 @@ class ProxyUpdater:
         self.on_settled: Callable[[float | None], None] = lambda at: None  # see settled()
         self.warnings = SettingWarnings(NO_ROUTE_OPTIONS)
         self.failures = 0  # consecutive failures
-        self._warned: set[str] = set()  # warnings that are suppressed until all_is_well()
+        self._warned: set[str] = set()  # warnings that are suppressed until reset_warnings()
 
     def update(self, directory: Directory, changed: Set[str]) -> None:
         self.directory = directory
@@ -73,12 +73,12 @@ class ProxyUpdater:
                 except ProxyError as error:
                     pause_s = delay_s(FIRST_RETRY_S, self.retry_max_s, self.failures)
                     self.failures += 1
-                    if self.failures > self.usual_failures:
+                    if self.failures > self.unlogged_failures:
                         failing_since = failing_since or loop.time()
                         self.warn_once(f"{error}; trying again")
                 else:
                     if failing_since:
-                        log.info("%s after %.1f s", self.works_again, loop.time() - failing_since)
+                        log.info("%s after %.1f s", self.recovery_message, loop.time() - failing_since)
                     failing_since, self.failures = 0.0, 0
             await self.wait(pause_s)
 
@@ -104,16 +104,16 @@ class ProxyUpdater:
         deadline = loop.time() + pause_s
         while (left_s := deadline - loop.time()) > 0 and not self.changed.is_set():
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(min(left_s, self.look_s)):
+                async with asyncio.timeout(min(left_s, self.outdated_check_s)):
                     await self.changed.wait()
             if self.is_outdated():
                 return
 
     def warn_once(self, text: str) -> None:
-        """Does not repeat a warning until all_is_well()."""
+        """Logs a warning, and suppresses repetitions of it until reset_warnings()."""
         if text not in self._warned:
             self._warned.add(text)
             log.warning("%s", text)
 
-    def all_is_well(self) -> None:
+    def reset_warnings(self) -> None:
         self._warned.clear()

@@ -68,7 +68,9 @@ class RouteFeed(PrefixFollower):
         claimed = {claim.route for claim in self._claims.values()}
         lost = {Claim(owner, route, 0) for route, owner in before.owners.items() if route not in claimed}
         kept = {
-            one for one in lost - {expired} if self._keep_s and self._is_listed_by(one.route, one.service)
+            claim
+            for claim in lost - {expired}
+            if self._keep_s and self._is_listed_by(claim.route, claim.service)
         }
         for claim in self._kept.keys() - kept:
             self._kept.pop(claim).cancel()

@@ -37,7 +37,7 @@ class RoutedReporter:
     def __init__(self) -> None:
         # When the current instances became ready, by service and key; None before the first update.
         self._since_ms: dict[str, dict[bytes, int]] | None = None
-        self._pending: deque[Instance] = deque(maxlen=MAX_INSTANCES)  # the proxy does not have them yet
+        self._pending: deque[Instance] = deque(maxlen=MAX_INSTANCES)  # not yet applied by the proxy
         self._unreported: deque[RoutedInstance] = deque(maxlen=MAX_INSTANCES)
         self._added = asyncio.Event()
 
@@ -48,10 +48,12 @@ class RoutedReporter:
         for service in changed:
             before, instances = known.pop(service, {}), directory.services.get(service, ())
             if instances:
-                known[service] = {one.key: one.since_ms for one in instances}
+                known[service] = {instance.key: instance.since_ms for instance in instances}
             if not is_first:
                 self._pending.extend(
-                    one for one in instances if one.is_ready and before.get(one.key) != one.since_ms
+                    instance
+                    for instance in instances
+                    if instance.is_ready and before.get(instance.key) != instance.since_ms
                 )
 
     def settled(self, at: float | None = None) -> None:

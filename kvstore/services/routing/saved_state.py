@@ -52,7 +52,7 @@ class SavedFile:
             log.warning("ignoring %s: %s", self._path, error)
 
     async def run(self) -> None:
-        """Writes the file after changes until it is canceled, and once more then."""
+        """Writes the file after changes until it is canceled. Unsaved changes are written on cancellation."""
         loop, is_failing = asyncio.get_running_loop(), False
         try:
             while await self._changed.wait():
@@ -112,7 +112,7 @@ class SavedDirectory:
             "boot": _boot_id(),
             "routes": {str(route): owner for route, owner in self._current.routes.owners.items()},
             "instances": {
-                each.key.decode(): instance.encode(each).decode() for each in self._current.instances
+                current.key.decode(): instance.encode(current).decode() for current in self._current.instances
             },
         }
 
@@ -121,8 +121,8 @@ class SavedDirectory:
         stale_host = None if saved["boot"] == _boot_id() else socket.gethostname()
         services: dict[str, list[instance.Instance]] = {}
         for key, value in saved["instances"].items():
-            if (each := instance.decode(key.encode(), value.encode())).host != stale_host:
-                services.setdefault(each.service, []).append(each)
+            if (decoded := instance.decode(key.encode(), value.encode())).host != stale_host:
+                services.setdefault(decoded.service, []).append(decoded)
         routes = RouteTable(Claim(owner, parse_route(route), 0) for route, owner in saved["routes"].items())
         self._restored = frozenset(services)
         self._pass_on(Directory({**services}, routes), self._restored)

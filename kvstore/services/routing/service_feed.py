@@ -30,7 +30,7 @@ with a weight above 0; draining ones finish their requests in progress.
 The function receives the full set rather than a delta, so a proxy that missed an update is correct after the next one.
 It must not block: an implementation that has to wait for its proxy stores the set and applies it in a separate task."""
 
-UPDATE_UNNOTICED_S = 0.001  # updates that take no longer than this are not rate-limited
+CHEAP_UPDATE_S = 0.001  # updates that take no longer than this are not rate-limited
 
 log = logging.getLogger(__name__)
 
@@ -57,16 +57,16 @@ class ServicesFollower(PrefixFollower):
         by_service: dict[str, list[KeyValue]] = {service: [] for service in self._feeds}
         for kv in kvs:
             by_service.setdefault(service_from_key(kv.key), []).append(kv)
-        for service, own in by_service.items():
-            self._feed(service).load(own, revision, is_replaced=self.is_store_replaced)
+        for service, service_kvs in by_service.items():
+            self._feed(service).load(service_kvs, revision, is_replaced=self.is_store_replaced)
         self._on_loaded()
 
     def apply(self, events: Sequence[Event], revision: int) -> None:
         by_service: dict[str, list[Event]] = {}
         for event in events:
             by_service.setdefault(service_from_key(event.kv.key), []).append(event)
-        for service, own in by_service.items():
-            self._feed(service).apply(own, revision)
+        for service, service_events in by_service.items():
+            self._feed(service).apply(service_events, revision)
 
     async def while_watching(self) -> None:
         await receive_hints(self.client, self.prefix, self._on_hint)
@@ -97,11 +97,11 @@ class ServiceFeed:
         self._pass_on = pass_on
         self._on_empty = on_empty
         self._log_prefix = log_prefix
-        self._last_set: Sequence[Instance] | None = None  # as it was passed on
+        self._last_set: Sequence[Instance] | None = None  # the set that was last passed on
         self._last_share: Share | None = None
         self._reported: dict[bytes, str] = {}  # the view's invalid keys that were logged
-        self._timer: asyncio.TimerHandle | None = None  # calls _expire
-        self._updating: asyncio.TimerHandle | None = None  # calls _update_now
+        self._expiry_timer: asyncio.TimerHandle | None = None  # calls _expire
+        self._update_timer: asyncio.TimerHandle | None = None  # calls _update_now
         self._update_not_before = 0.0
 
     def load(self, kvs: Iterable[KeyValue], revision: int, *, is_replaced: bool) -> None:
@@ -115,7 +115,7 @@ class ServiceFeed:
         self._update()
 
     def close(self) -> None:
-        for timer in (self._timer, self._updating):
+        for timer in (self._expiry_timer, self._update_timer):
             if timer is not None:
                 timer.cancel()
 
@@ -129,22 +129,22 @@ class ServiceFeed:
 
     def _update(self) -> None:
         """Passes changes on as soon as possible, while spending at most a fifth of the time on updates."""
-        if self._updating is not None:
+        if self._update_timer is not None:
             return
         wait_s = self._update_not_before - self._now()
         if wait_s > 0:
-            self._updating = asyncio.get_running_loop().call_later(wait_s, self._update_now)
+            self._update_timer = asyncio.get_running_loop().call_later(wait_s, self._update_now)
         else:
             self._update_now()
 
     def _update_now(self) -> None:
-        if self._updating is not None:
-            self._updating.cancel()
-            self._updating = None
+        if self._update_timer is not None:
+            self._update_timer.cancel()
+            self._update_timer = None
         started = time.perf_counter()
         self._pass_on_changes()
         took_s = time.perf_counter() - started
-        if took_s > UPDATE_UNNOTICED_S:  # the event loop's clock does not advance during the update
+        if took_s > CHEAP_UPDATE_S:  # the event loop's clock does not advance during the update
             self._update_not_before = self._now() + 5 * took_s
 
     def _pass_on_changes(self) -> None:
@@ -158,11 +158,11 @@ class ServiceFeed:
             if self._reported.get(key) != reason:
                 log.warning("%s is not routed to: %s", key.decode(errors="replace"), reason)
         self._reported = dict(self._view.invalid)
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+        if self._expiry_timer is not None:
+            self._expiry_timer.cancel()
+            self._expiry_timer = None
         if (deadline := self._view.next_deadline) is not None:
-            self._timer = asyncio.get_running_loop().call_at(deadline, self._expire)
+            self._expiry_timer = asyncio.get_running_loop().call_at(deadline, self._expire)
         elif self._view.is_empty:
             self._on_empty()
 
@@ -174,9 +174,12 @@ class ServiceFeed:
         if self._view.share != self._last_share:
             self._last_share = self._view.share
             log.info("%sshare of the requests: %s", self._log_prefix, self._last_share or "by weight alone")
-        old, new = ({one.id: one.address for one in set_ if one.is_ready} for set_ in (before, after))
-        added = [f"+{id_}" for id_ in new if new[id_] != old.get(id_)]
-        removed = [f"-{id_}" for id_ in old if id_ not in new]
+        old, new = (
+            {instance.id: instance.address for instance in instances if instance.is_ready}
+            for instances in (before, after)
+        )
+        added = [f"+{instance_id}" for instance_id in new if new[instance_id] != old.get(instance_id)]
+        removed = [f"-{instance_id}" for instance_id in old if instance_id not in new]
         if added or removed:
             log.info(
                 "%s%d ready: %s (revision %d)",

@@ -63,15 +63,15 @@ class SettingWarnings:
 
 
 def _settings(instances: Sequence[Instance]) -> Iterator[Setting]:
-    used = [one for one in instances if one.is_ready and one.weight]
+    routed = [instance for instance in instances if instance.is_ready and instance.weight]
     for setting, name in ROUTE_OPTIONS.items():
-        if any(getattr(one, name) for one in used):
+        if any(getattr(instance, name) for instance in routed):
             yield setting
-    if len({one.weight for one in used}) > 1:
+    if len({instance.weight for instance in routed}) > 1:
         yield Setting.WEIGHTS
-    if any(one.protocol.lower() == "https" for one in used):
+    if any(instance.protocol.lower() == "https" for instance in routed):
         yield Setting.TLS
-    if any(one.is_http2 for one in used):
+    if any(instance.is_http2 for instance in routed):
         yield Setting.HTTP2
-        if not all(one.is_http2 for one in used):
+        if not all(instance.is_http2 for instance in routed):
             yield Setting.MIXED_PROTOCOLS

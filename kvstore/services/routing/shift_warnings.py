@@ -22,9 +22,9 @@ def shift_warnings(instances: Sequence[Instance], before: Share | None, after: S
         )
     if after is not None:
         warnings += _without_effect(instances, after)
-    now = parts(instances, after)
+    new_parts = parts(instances, after)
     for version, members in _released(instances, before, after).items():
-        percent = 100 * sum(now.get(one.key, 0) for one in members)
+        percent = 100 * sum(new_parts.get(instance.key, 0) for instance in members)
         amount = f"now receive {percent:.3g}%" if percent else "will receive requests when they are ready"
         warnings.append(
             f"instances {version} were excluded from traffic and {amount}; "
@@ -34,11 +34,12 @@ def shift_warnings(instances: Sequence[Instance], before: Share | None, after: S
 
 
 def _without_effect(instances: Sequence[Instance], share: Share) -> list[str]:
-    if not any(share.tag in one.tags for one in instances):
-        known = ", ".join(sorted({tag for one in instances for tag in one.tags})) or "none"
+    """Returns a warning if the split cannot take effect with these instances."""
+    if not any(share.tag in instance.tags for instance in instances):
+        known = ", ".join(sorted({tag for instance in instances for tag in instance.tags})) or "none"
         return [f"no instance has the tag {share.tag} (tags in use: {known})"]
-    sides = {share.tag in one.tags for one in instances if one.is_ready and one.weight}
-    if sides == {True} and share.percent < 100:
+    has_tag = {share.tag in instance.tags for instance in instances if instance.is_ready and instance.weight}
+    if has_tag == {True} and share.percent < 100:
         return [f"{share.tag} still receives all requests, because no other instance is ready"]
     return []
 
@@ -49,12 +50,11 @@ def _released(
     """Returns the instances that are no longer excluded from traffic, grouped by a description of their tags."""
     released: dict[str, list[Instance]] = {}
     # A version that was rolled back is often crashing, and receives requests again as soon as it recovers.
-    recovered = [replace(one, state=State.READY) for one in instances]
-    outcomes = [(parts(each, before), parts(each, after)) for each in (instances, recovered)]
-    for one in instances:
-        is_named = after is not None and after.tag in one.tags
-        if not is_named and any(old.get(one.key) == 0 and new[one.key] for old, new in outcomes):
-            released.setdefault(f"tagged {' '.join(one.tags)}" if one.tags else "without tags", []).append(
-                one
-            )
+    recovered = [replace(instance, state=State.READY) for instance in instances]
+    outcomes = [(parts(group, before), parts(group, after)) for group in (instances, recovered)]
+    for instance in instances:
+        is_named = after is not None and after.tag in instance.tags
+        if not is_named and any(old.get(instance.key) == 0 and new[instance.key] for old, new in outcomes):
+            description = f"tagged {' '.join(instance.tags)}" if instance.tags else "without tags"
+            released.setdefault(description, []).append(instance)
     return released

@@ -24,6 +24,7 @@ import math
 import os
 import shlex
 import shutil
+import signal
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence, Set
 
@@ -50,8 +51,8 @@ class TemplateUpdater(ProxyUpdater):
     """Keeps a configuration file up to date from a template. The instances must be TemplateInstances."""
 
     retry_max_s = 30.0
-    look_s = 1.0
-    works_again = "the file is up to date again"
+    outdated_check_s = 1.0
+    recovery_message = "the file is up to date again"
 
     def __init__(
         self,
@@ -73,7 +74,7 @@ class TemplateUpdater(ProxyUpdater):
         """
         super().__init__(math.inf)  # the file needs no periodic rewrite
         self._path = template
-        self._shown_output = output
+        self._output_name = output
         self._output = os.path.realpath(output)  # a symbolic link is kept, and its target replaced
         self._only = only
         self._prefixes = prefixes
@@ -108,7 +109,7 @@ class TemplateUpdater(ProxyUpdater):
 
     def render(self) -> str:
         """Renders the template, without instances if they are not known yet. Raises TemplateFailed."""
-        keys = {key: value for found in self._keys.values() for key, value in found.items()}
+        keys = {key: value for by_key in self._keys.values() for key, value in by_key.items()}
         try:
             return self._template.render(variables(self.directory or self._empty, self._only), keys=keys)
         except Exception as error:  # a template can call methods, which may raise anything
@@ -126,7 +127,7 @@ class TemplateUpdater(ProxyUpdater):
     async def run(self) -> None:
         if self.directory is None and not self._prefixes and not os.path.exists(self._output):
             log.warning(
-                "%s does not exist; writing it without instances until they are known", self._shown_output
+                "%s does not exist; writing it without instances until they are known", self._output_name
             )
             self.directory = self._empty  # many proxies do not start without the file
         await super().run()
@@ -139,7 +140,7 @@ class TemplateUpdater(ProxyUpdater):
             self._next_write_at = loop.time() + self._debounce_s
             self.changed.clear()
             await self._write()
-            self.all_is_well()
+            self.reset_warnings()
             self.warnings.update(directory)
             if self._uses_instances:  # otherwise the proxy learns of instances in another way
                 self.settled()
@@ -163,8 +164,8 @@ class TemplateUpdater(ProxyUpdater):
             return False
         try:
             self._load()
-        except TemplateFailed as mistake:
-            self.warn_once(f"{mistake}; continuing with the previous template")
+        except TemplateFailed as error:
+            self.warn_once(f"{error}; continuing with the previous template")
             return False
         return True
 
@@ -185,10 +186,10 @@ class TemplateUpdater(ProxyUpdater):
 
     async def _write_checked(self, content: bytes) -> None:
         check, old = self._check, _read(self._output)
-        with _file_beside(self._output, content) as new:
+        with _file_beside(self._output, content) as temporary:
             if "{}" in check:
-                await self._shell(check.replace("{}", shlex.quote(new)), "check")
-            _replace(self._output, new)
+                await self._shell(check.replace("{}", shlex.quote(temporary)), "check")
+            _replace(self._output, temporary)
         if check and "{}" not in check:
             try:
                 await self._shell(check, "check")
@@ -196,13 +197,13 @@ class TemplateUpdater(ProxyUpdater):
                 if old is None:
                     os.unlink(self._output)
                 else:
-                    with _file_beside(self._output, old) as new:
-                        _replace(self._output, new)
+                    with _file_beside(self._output, old) as temporary:
+                        _replace(self._output, temporary)
                 raise
-        log.info("wrote %s", self._shown_output)
+        log.info("wrote %s", self._output_name)
 
-    async def _shell(self, command: str, what: str, output: int | None = asyncio.subprocess.PIPE) -> None:
-        """Runs a shell command. If it fails, raises ProxyError with its output, labeled with `what` ("check" or
+    async def _shell(self, command: str, label: str, output: int | None = asyncio.subprocess.PIPE) -> None:
+        """Runs a shell command. If it fails, raises ProxyError with its output, labeled with `label` ("check" or
         "reload"). If `output` is None, the command inherits the output of this process."""
         process = await asyncio.create_subprocess_shell(
             command,
@@ -215,15 +216,15 @@ class TemplateUpdater(ProxyUpdater):
             async with asyncio.timeout(COMMAND_S):
                 captured, _ = await process.communicate()
         except TimeoutError:
-            raise ProxyError(f"{what} {command!r} did not exit within {COMMAND_S:g} s") from None
+            raise ProxyError(f"{label} {command!r} did not exit within {COMMAND_S:g} s") from None
         finally:
             if process.returncode is None:
                 with contextlib.suppress(ProcessLookupError):
-                    os.killpg(process.pid, 9)
+                    os.killpg(process.pid, signal.SIGKILL)
         if process.returncode != 0:
             text = " / ".join((captured or b"").decode(errors="replace").split("\n")).strip(" /")
             reason = f": {text[-MAX_LOGGED_CHARACTERS:]}" if text else ""
-            raise ProxyError(f"{what} {command!r} failed with status {process.returncode}{reason}")
+            raise ProxyError(f"{label} {command!r} failed with status {process.returncode}{reason}")
 
 
 def _read(path: str) -> bytes | None:
@@ -240,9 +241,9 @@ def _file_beside(path: str, content: bytes) -> Iterator[str]:
     has the owner, group and mode of the file at `path`, as far as this process is allowed to set them."""
     directory, name = os.path.split(path)
     try:
-        descriptor, new = tempfile.mkstemp(prefix=f".{name}.", dir=directory)
+        descriptor, temporary = tempfile.mkstemp(prefix=f".{name}.", dir=directory)
     except OSError:
-        descriptor, new = tempfile.mkstemp(prefix=f"{name}.")
+        descriptor, temporary = tempfile.mkstemp(prefix=f"{name}.")
     try:
         with os.fdopen(descriptor, "wb") as file:
             file.write(content)
@@ -250,18 +251,18 @@ def _file_beside(path: str, content: bytes) -> Iterator[str]:
             os.fsync(file.fileno())
         if os.path.exists(path):
             old = os.stat(path)
-            for owner in (old.st_uid, -1):
+            for owner in (old.st_uid, -1):  # -1 changes only the group
                 with contextlib.suppress(PermissionError):
-                    os.chown(new, owner, old.st_gid)
+                    os.chown(temporary, owner, old.st_gid)
                     break
-            shutil.copystat(path, new)  # after chown, which may clear mode bits
-            os.utime(new)
+            shutil.copystat(path, temporary)  # after chown, which may clear mode bits
+            os.utime(temporary)
         else:
-            os.chmod(new, 0o644)
-        yield new
+            os.chmod(temporary, 0o644)
+        yield temporary
     finally:
         with contextlib.suppress(FileNotFoundError):
-            os.unlink(new)
+            os.unlink(temporary)
 
 
 def _replace(path: str, new: str) -> None:

@@ -43,7 +43,9 @@ class TemplateRoute(Route):
 def as_template_instances(pass_on: Update) -> Update:
     """Returns an update function that passes the instances on as TemplateInstances. Instances whose host name cannot be
     resolved are left out, because many proxies reject the entire file for one such name."""
-    return with_ip_addresses(pass_on, convert=lambda one, ip: TemplateInstance(**asdict(one), ip_address=ip))
+    return with_ip_addresses(
+        pass_on, convert=lambda instance, ip: TemplateInstance(**asdict(instance), ip_address=ip)
+    )
 
 
 class _Loader(jinja2.FileSystemLoader):
@@ -62,9 +64,9 @@ class _Loader(jinja2.FileSystemLoader):
 
 def load(path: str) -> jinja2.Template:
     """Reads and compiles the template. Raises TemplateFailed."""
-    folder, name = os.path.split(os.path.abspath(path))
+    directory_path, name = os.path.split(os.path.abspath(path))
     environment = jinja2.Environment(
-        loader=_Loader(folder, encoding="latin-1"),  # never fails, so _Loader gets to decode the file
+        loader=_Loader(directory_path, encoding="latin-1"),  # never fails, so _Loader gets to decode the file
         undefined=jinja2.StrictUndefined,
         keep_trailing_newline=True,
         trim_blocks=True,
@@ -77,8 +79,8 @@ def load(path: str) -> jinja2.Template:
     try:
         return environment.get_template(name)
     except jinja2.TemplateNotFound:
-        what = "is a directory" if os.path.isdir(path) else "no such file"
-        raise TemplateFailed(f"{path}: {what}") from None
+        reason = "is a directory" if os.path.isdir(path) else "no such file"
+        raise TemplateFailed(f"{path}: {reason}") from None
     except jinja2.TemplateSyntaxError as error:
         raise TemplateFailed(f"{path}, line {error.lineno}: {error.message}") from None
     except OSError as error:
@@ -116,10 +118,14 @@ def variables(directory: Directory, only: Sequence[str]) -> dict[str, Any]:
     owners = directory.routes.owners
     names = only or sorted({*directory.services, *owners.values()})
     serving = {name: directory.services.get(name, ()) for name in names}
-    ready = {name: [one for one in own if one.is_ready] for name, own in serving.items()}
+    ready = {
+        name: [instance for instance in members if instance.is_ready] for name, members in serving.items()
+    }
     common = {
-        "instances": [one for own in ready.values() for one in own],
-        "draining": [one for own in serving.values() for one in own if not one.is_ready],
+        "instances": [instance for members in ready.values() for instance in members],
+        "draining": [
+            instance for members in serving.values() for instance in members if not instance.is_ready
+        ],
     }
     if directory.is_restricted:
         hint = "is defined only for all services: omit --service, and add --all-services to --keys"

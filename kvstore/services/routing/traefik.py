@@ -32,12 +32,11 @@ from kvstore.services.routing.traefik_plan import (
 from kvstore.shared.routes import RouteTable
 
 WRITER_TTL_S = 5  # how long changes are delayed after the writer has crashed
-RENEW_S = 1.0  # between renewals of the lease, and between attempts to become the writer
-COMPARE_ALL_S = 10.0  # between comparisons of all keys, which repair manual changes
+RENEW_S = 1.0  # the time between renewals of the lease, and between attempts to become the writer
+COMPARE_ALL_S = 10.0  # the time between comparisons of all keys, which repair manual changes
 RESIGN_TIMEOUT_S = 1.0
-MAX_TXN_OPS = (
-    128  # the default of --max-txn-ops; halved whenever the store rejects a transaction as too large
-)
+# The default of --max-txn-ops. The limit is halved whenever the store rejects a transaction as too large.
+MAX_TXN_OPS = 128
 
 log = logging.getLogger(__name__)
 
@@ -45,7 +44,7 @@ log = logging.getLogger(__name__)
 class TraefikUpdater(ProxyUpdater):
     """Writes Traefik's keys. use_client() must run concurrently with run()."""
 
-    works_again = "Traefik's keys can be written again"
+    recovery_message = "Traefik's keys can be written again"
 
     def __init__(self, entrypoints: Sequence[str] = ()) -> None:
         super().__init__(RENEW_S)
@@ -99,7 +98,7 @@ class TraefikUpdater(ProxyUpdater):
         except ClientError as error:
             raise ProxyError(f"cannot write Traefik's keys: {error}") from None
         self._routes = routes
-        self.all_is_well()
+        self.reset_warnings()
         self.settled()
         return self._renew_at - loop.time()
 

@@ -36,8 +36,9 @@ _MIDDLEWARES, _SERVICES, _ROUTERS = PREFIXES
 WILDCARD_PRIORITY, EXACT_PRIORITY = 1000, 2000
 _SCHEMES = {"https": "https", "h2c": "h2c", "h2": "h2c", "http2": "h2c", "grpc": "h2c"}  # otherwise http
 # The headers that Traefik accepts from any client. It checks the others against the entry point's trusted addresses.
-_PASSED_ON = ("Forwarded", "X-Forwarded-Protocol", "X-Forwarded-Scheme", "X-Forwarded-Ssl")
-_OWN_KEY = re.compile(
+_UNCHECKED_HEADERS = ("Forwarded", "X-Forwarded-Protocol", "X-Forwarded-Scheme", "X-Forwarded-Ssl")
+# Matches the keys that this module writes. The group that matches is the key prefix of the object.
+_MANAGED_KEY = re.compile(
     rf"({_MIDDLEWARES}retry/)retry/attempts"
     rf"|({_MIDDLEWARES}headers/)headers/customrequestheaders/[^/]+"
     rf"|({_SERVICES}[^/]+/)loadbalancer/passhostheader"
@@ -61,9 +62,11 @@ def service_objects(service: str, instances: Iterable[Instance]) -> Objects:
     """Returns a service and its servers. Traefik cannot drain a server, so draining instances are left out."""
     prefix = service_prefix(service)
     weights: Counter[str] = Counter()
-    for one in instances:
-        if one.is_ready and one.weight:
-            weights[f"{_SCHEMES.get(one.protocol.lower(), 'http')}://{one.address}"] += one.weight
+    for instance in instances:
+        if instance.is_ready and instance.weight:
+            weights[f"{_SCHEMES.get(instance.protocol.lower(), 'http')}://{instance.address}"] += (
+                instance.weight
+            )
     objects = {prefix: {f"{prefix}loadbalancer/passhostheader": "true"}}
     for url, weight in weights.items():
         server = f"{prefix}loadbalancer/servers/{safe_name(url)}/"
@@ -76,7 +79,7 @@ def all_objects(services: Mapping[str, Objects], routes: RouteTable, entrypoints
     that it refers to, and routers are in order of precedence."""
     objects = {f"{_MIDDLEWARES}retry/": {f"{_MIDDLEWARES}retry/retry/attempts": str(ATTEMPTS)}}
     headers = f"{_MIDDLEWARES}headers/"  # An empty value removes a header.
-    objects[headers] = {f"{headers}headers/customrequestheaders/{name}": "" for name in _PASSED_ON}
+    objects[headers] = {f"{headers}headers/customrequestheaders/{name}": "" for name in _UNCHECKED_HEADERS}
     for service in sorted(services):
         objects |= services[service]
     for route, service in routes.owners.items():
@@ -101,8 +104,8 @@ def stored_objects(keys: Iterable[tuple[str, str]]) -> Objects:
     """Groups stored keys and values into objects, and leaves out the keys that belong to the user."""
     objects: Objects = {}
     for key, value in keys:
-        if found := _OWN_KEY.fullmatch(key):
-            objects.setdefault(found[found.lastindex or 0], {})[key] = value
+        if match := _MANAGED_KEY.fullmatch(key):
+            objects.setdefault(match[match.lastindex or 0], {})[key] = value
     return objects
 
 

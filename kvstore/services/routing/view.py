@@ -42,16 +42,16 @@ class View:
     """
 
     keep_s: float = DEFAULT_KEEP_S
-    revision: int = 0  # of the last list or batch that was applied; 0 before the first list
+    revision: int = 0  # the revision of the last list or batch that was applied; 0 before the first list
     _stored: InstanceTable = field(default_factory=InstanceTable)
     _kept: dict[bytes, Instance] = field(default_factory=dict)  # vanished in a mass loss
     _kept_until: float = 0.0
     _hinted: dict[bytes, Hinted] = field(default_factory=dict)
 
     def serving(self) -> Sequence[Instance]:
-        """The instances that are ready or draining, ordered by id, so that all routers have the same order."""
-        found = [one for one in self._instances() if one.is_serving]
-        return weighted(sorted(found, key=lambda instance: instance.id), self.share)
+        """Returns the instances that are ready or draining, ordered by id, so that all routers have the same order."""
+        instances = [instance for instance in self._instances() if instance.is_serving]
+        return weighted(sorted(instances, key=lambda instance: instance.id), self.share)
 
     @property
     def share(self) -> Share | None:
@@ -65,9 +65,9 @@ class View:
                 if key not in hinted:
                     yield instance
         for key, hint in hinted.items():
-            if (coming := hint.instance) is not None:
-                is_draining = coming.is_ready and key in drained
-                yield replace(coming, state=State.DRAINING) if is_draining else coming
+            if (announced := hint.instance) is not None:
+                is_draining = announced.is_ready and key in drained
+                yield replace(announced, state=State.DRAINING) if is_draining else announced
 
     @property
     def invalid(self) -> dict[bytes, str]:
@@ -105,8 +105,10 @@ class View:
         if revision <= self.revision:
             return
         changes = list(items)
-        found = {item.key: self._stored.get(item.key) for item in changes}  # no others can vanish
-        before = {key: one for key, one in found.items() if one is not None and one.is_ready}
+        previous = {item.key: self._stored.get(item.key) for item in changes}  # no others can vanish
+        before = {
+            key: instance for key, instance in previous.items() if instance is not None and instance.is_ready
+        }
         for item in changes:
             hint = self._hinted.get(item.key)
             if hint is not None and hint.revision < revision:
@@ -153,6 +155,6 @@ class View:
         vanished = {key: instance for key, instance in before.items() if key not in stored}
         if not vanished or self.keep_s <= 0:
             return
-        if is_replaced or (len(vanished) >= MASS_LOSS_MIN and not any(one.is_ready for _, one in stored)):
+        if is_replaced or (len(vanished) >= MASS_LOSS_MIN and not any(other.is_ready for _, other in stored)):
             self._kept.update(vanished)
             self._kept_until = now + self.keep_s

@@ -28,31 +28,31 @@ async def keep_checking(probe: Probe, policy: CheckPolicy, on_change: OnChange, 
     not delay it. `on_change` is also called with an unchanged state when the reason for not being ready changes.
     """
     health = Health(probe.policy(policy), time.monotonic(), random.Random(), state)
-    last_logged, asked_at, recorded = "", 0.0, None
+    last_logged, probed_at, last_recorded = "", 0.0, None
 
     def record(answer: Answer) -> None:
-        nonlocal last_logged, recorded
+        nonlocal last_logged, last_recorded
         has_changed = health.record(answer.ok, time.monotonic())
         if has_changed and health.state is State.READY:
-            on_change(State.READY, f"passed in {1000 * (time.monotonic() - asked_at):.1f} ms", 0.0)
+            on_change(State.READY, f"passed in {1000 * (time.monotonic() - probed_at):.1f} ms", 0.0)
             log.info("ready after %.1f ms", health.took_s * 1e3)
         # A reason that differs only in numbers, such as a time or a process id, is not logged again.
-        text = _NUMBERS.sub("", answer.reason or answer.note)
+        comparable_reason = _NUMBERS.sub("", answer.reason or answer.note)
         if has_changed and health.state is State.FAILED:
             on_change(State.FAILED, answer.reason[:ANSWER_CHARACTERS_MAX], health.held_s)
             log.warning("check failed: %s: withdrawing", answer.reason)
             if health.held_s:
                 log.warning("the instance is flapping: withdrawn and not checked for %g s", health.held_s)
-        elif text and text != last_logged:
+        elif comparable_reason and comparable_reason != last_logged:
             if answer.reason and health.state is not State.READY:
                 on_change(health.state, answer.reason[:ANSWER_CHARACTERS_MAX], 0.0)
             log.info("%s", f"not ready: {answer.reason}" if answer.reason else answer.note)
-        last_logged, recorded = text, answer
+        last_logged, last_recorded = comparable_reason, answer
 
-    probe.heard = record
+    probe.on_answer = record
     while True:
         await asyncio.sleep(max(0.0, health.next_probe_at - time.monotonic()))
-        asked_at = time.monotonic()
+        probed_at = time.monotonic()
         answer = await probe.ask()
-        if answer is not recorded:
+        if answer is not last_recorded:  # an event-driven probe has already passed it to record()
             record(answer)

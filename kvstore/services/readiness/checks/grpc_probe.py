@@ -32,12 +32,12 @@ class GrpcProbe(NetworkProbe):
                 response_deserializer=HealthCheckResponse.FromString,
             )
             try:
-                answer = await check(HealthCheckRequest(service=self._service), timeout=self._timeout_s)
+                response = await check(HealthCheckRequest(service=self._service), timeout=self._timeout_s)
             except grpc.aio.AioRpcError as failure:
                 raise NotReady(await self._reason(failure)) from None
-        if answer.status == HealthCheckResponse.SERVING:
+        if response.status == HealthCheckResponse.SERVING:
             return Answer(True)
-        return Answer(False, f"gRPC health is {HealthCheckResponse.ServingStatus.Name(answer.status)}")
+        return Answer(False, f"gRPC health is {HealthCheckResponse.ServingStatus.Name(response.status)}")
 
     def _timeout_reason(self) -> str:
         return f"no response within {self._timeout_s:g} s"  # gRPC does not report whether it was connected

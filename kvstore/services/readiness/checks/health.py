@@ -60,19 +60,17 @@ class Health:
         self._policy = policy
         self._random = random
         self.state = state
-        self.took_s = (
-            0.0  # how long the instance last took to become ready, since the first check or the failure
-        )
+        # How long the instance last took to become ready, counted from the first check or the failure.
+        self.took_s = 0.0
         self.held_s = 0.0  # how long flap damping holds the instance in FAILED; 0 if it is not flapping
         self.next_probe_at = now  # on the clock of `now`
-        self._since = now
-        self._successes = 0  # in a row
-        self._failures = 0  # in a row
+        self._state_since = now
+        self._successes = 0  # consecutive successes
+        self._failures = 0  # consecutive failures
         self._start_pause_s = FIRST_PAUSE_S
         self._flips: deque[float] = deque()
-        self._hold_s = (
-            0.0  # hold time of the last flip; reset once the instance has been ready for flip_window_s
-        )
+        # The hold time of the last flip. It is reset once the instance has been ready for flip_window_s.
+        self._hold_s = 0.0
 
     def record(self, ok: bool, now: float) -> bool:
         """Applies the result of a check. Returns whether the instance has become ready, or has failed."""
@@ -81,19 +79,19 @@ class Health:
         before, self.held_s = self.state, 0.0
         if before is State.READY:
             if self._failures >= self._policy.fall:
-                self.held_s = self._flipped(now)
-                self.state, self._since, self._successes = State.FAILED, now, 0
+                self.held_s = self._record_flip(now)
+                self.state, self._state_since, self._successes = State.FAILED, now, 0
         elif self._successes >= self._policy.rise:
-            self.state, self.took_s, self._since = State.READY, now - self._since, now
+            self.state, self.took_s, self._state_since = State.READY, now - self._state_since, now
         self.next_probe_at = now + (self.held_s or self._pause_s(ok))
         return self.state is not before
 
-    def _flipped(self, now: float) -> float:
+    def _record_flip(self, now: float) -> float:
         """Records a flip. Returns the seconds to hold the instance in FAILED, or 0 if it is not flapping."""
         policy = self._policy
         if policy.max_flips == 0:
             return 0.0
-        if now - self._since >= policy.flip_window_s:  # the instance was continuously ready
+        if now - self._state_since >= policy.flip_window_s:  # the instance was continuously ready
             self._flips.clear()
             self._hold_s = 0.0
         while self._flips and now - self._flips[0] >= policy.flip_window_s:

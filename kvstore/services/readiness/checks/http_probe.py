@@ -19,6 +19,7 @@ from kvstore.transport.tls.verification import https_context
 
 _STATUS = re.compile(rb"HTTP/1\.[01] (\d{3})[ \r\n]")
 _LOCATION = re.compile(rb"^location:[ \t]*([^\r\n]*)", re.IGNORECASE | re.MULTILINE)
+# Limits on reading the data after the status line, which serves only to explain the result.
 _REST_BYTES = 4096
 _REST_TIMEOUT_S = 0.05
 
@@ -62,12 +63,12 @@ class HttpProbe(NetworkProbe):
         """Returns the final status code, skipping interim 1xx responses (RFC 9110, section 15.2)."""
         while True:
             try:
-                begin = await reader.readexactly(5)
-            except asyncio.IncompleteReadError as end:
-                begin = end.partial
-            match = _STATUS.match(begin + await reader.readline()) if begin == b"HTTP/" else None
+                start = await reader.readexactly(5)
+            except asyncio.IncompleteReadError as error:
+                start = error.partial
+            match = _STATUS.match(start + await reader.readline()) if start == b"HTTP/" else None
             if match is None:
-                raise NotReady(self._not_http(begin + (await _read_rest(reader) if begin else b"")))
+                raise NotReady(self._not_http(start + (await _read_rest(reader) if start else b"")))
             status = int(match[1])
             if status >= 200 or status == 101:
                 return status
@@ -91,7 +92,7 @@ class HttpProbe(NetworkProbe):
         elif status == 404:
             hint = f": the server has no page {self._path}"
         else:
-            hint = next((f" ({one.phrase})" for one in http.HTTPStatus if one == status), "")
+            hint = next((f" ({known.phrase})" for known in http.HTTPStatus if known == status), "")
         return Answer(False, f"HTTP status {status}{hint}")
 
     def _not_http(self, received: bytes) -> str:

@@ -14,9 +14,9 @@ from kvstore.shared.instance import is_loopback, join_address, split_address
 
 _ERRNO = re.compile(r"\[Errno (\d+)\]")
 _NOT_TLS = {"WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG", "HTTP_REQUEST"}
-_CLIENT_CERTIFICATE_WANTED = {"TLSV13_ALERT_CERTIFICATE_REQUIRED", "SSLV3_ALERT_HANDSHAKE_FAILURE"}
+_CLIENT_CERTIFICATE_REQUIRED = {"TLSV13_ALERT_CERTIFICATE_REQUIRED", "SSLV3_ALERT_HANDSHAKE_FAILURE"}
 # OpenSSL's X509_V_ERR_… numbers (openssl-verification-options(1) explains them).
-_NOT_YET_VALID, _EXPIRED, _UNTRUSTED, _OTHER_NAME = 9, 10, (18, 19, 20, 21), (62, 64)
+_NOT_YET_VALID, _EXPIRED, _UNTRUSTED, _NAME_MISMATCH = 9, 10, (18, 19, 20, 21), (62, 64)
 
 
 class NetworkProbe(Probe):
@@ -32,7 +32,7 @@ class NetworkProbe(Probe):
         self._is_connected = False
 
     async def _connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        """Raises NotReady."""
+        """Opens a connection to the instance. Raises NotReady."""
         self._is_connected = False
         try:
             name = self._host.removesuffix(".") if self._tls is not None else None
@@ -60,16 +60,16 @@ class NetworkProbe(Probe):
             return tls_reason(error, self._host)
         if isinstance(error, socket.gaierror):
             return f"the host name {self._host!r} is not found ({error.strerror})"
-        number = error.errno or _number(str(error))
-        if number == errno.ECONNREFUSED:
+        code = error.errno or _first_errno(str(error))
+        if code == errno.ECONNREFUSED:
             # Node.js resolves `localhost` to ::1.
-            other = "::1" if is_loopback(self._host) and ":" not in self._host else "127.0.0.1"
-            return f"connection refused: nothing listens on {self._address}, or only on {other}"
-        if number in (errno.EHOSTUNREACH, errno.ENETUNREACH):
-            return f"{os.strerror(number).lower()}: {self._address} cannot be reached from here"
+            other_loopback = "::1" if is_loopback(self._host) and ":" not in self._host else "127.0.0.1"
+            return f"connection refused: nothing listens on {self._address}, or only on {other_loopback}"
+        if code in (errno.EHOSTUNREACH, errno.ENETUNREACH):
+            return f"{os.strerror(code).lower()}: {self._address} cannot be reached from here"
         if self._tls is not None and isinstance(error, ConnectionError):
             return f"{self._address} closed the connection: does it speak TLS? If not, check http://"
-        return os.strerror(number).lower() if number else str(error) or type(error).__name__
+        return os.strerror(code).lower() if code else str(error) or type(error).__name__
 
 
 class TcpProbe(NetworkProbe):
@@ -85,14 +85,14 @@ class TcpProbe(NetworkProbe):
 
 
 def tls_reason(error: ssl.SSLError, host: str) -> str:
-    """The reason why a TLS connection to the host failed."""
+    """Returns the reason why a TLS connection to the host failed."""
     if isinstance(error, ssl.SSLCertVerificationError):
         code = error.verify_code
         if code == _EXPIRED:
             return "the server's certificate has expired"
         if code == _NOT_YET_VALID:
             return "the server's certificate is not valid yet: is this machine's clock right?"
-        if code in _OTHER_NAME:
+        if code in _NAME_MISMATCH:
             return f"the server's certificate is not for {host}: check the name it is for, or add --check-insecure"
         if code in _UNTRUSTED:
             return (
@@ -102,13 +102,13 @@ def tls_reason(error: ssl.SSLError, host: str) -> str:
         return f"the server's certificate is refused: {error.verify_message}"
     if error.reason in _NOT_TLS:
         return "the server does not speak TLS: check http://"
-    if error.reason in _CLIENT_CERTIFICATE_WANTED:
+    if error.reason in _CLIENT_CERTIFICATE_REQUIRED:
         return "the server requires a client certificate, which this check does not have: use cmd: or another port"
     return f"TLS failed: {error.reason or error}"
 
 
-def _number(text: str) -> int:
-    """The first errno in an error message. For a host with several addresses, asyncio raises one OSError without
-    errno."""
+def _first_errno(text: str) -> int:
+    """Returns the first errno in an error message. For a host with several addresses, asyncio raises one OSError
+    without errno."""
     match = _ERRNO.search(text)
     return int(match[1]) if match else 0

@@ -71,7 +71,7 @@ class NotifyState:
         return statuses
 
     def reason(self, now: float) -> str:
-        """Why the command is not ready; "" if it is."""
+        """Returns why the command is not ready, or "" if it is ready."""
         if not self.is_ready:
             return self.unready_reason
         if self._is_triggered:
@@ -98,19 +98,19 @@ class NotifyProbe(Probe):
         self._loop = asyncio.get_running_loop()
         self._state = NotifyState(watchdog_s)
         self._forward = forward
-        self._asking: asyncio.Future[Answer | None] | None = None  # ask() waits for it
+        self._pending_answer: asyncio.Future[Answer | None] | None = None  # ask() awaits this future
         self._was_ready = False
         self._command_pid = 0
-        self._folder = tempfile.mkdtemp(prefix="kvctl-notify-")
-        os.chmod(self._folder, 0o711)  # the command may run as another user
-        path = os.path.join(self._folder, "socket")
+        self._directory = tempfile.mkdtemp(prefix="kvctl-notify-")
+        os.chmod(self._directory, 0o711)  # the command may run as another user
+        path = os.path.join(self._directory, "socket")
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         self._socket.setblocking(False)
         if sys.platform == "linux":
             self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)
         self._socket.bind(path)
         os.chmod(path, 0o666)
-        self._loop.add_reader(self._socket, self._readable)
+        self._loop.add_reader(self._socket, self._on_readable)
         self.environment = {"NOTIFY_SOCKET": path}
         if watchdog_s:
             self.environment["WATCHDOG_USEC"] = str(round(watchdog_s * 1e6))
@@ -124,25 +124,26 @@ class NotifyProbe(Probe):
 
     async def ask(self) -> Answer:
         report_at = self._loop.time() + self._timeout_s
-        while (answer := self._change(is_due=self._loop.time() >= report_at)) is None:
+        while (answer := self._answer_if_changed(is_due=self._loop.time() >= report_at)) is None:
             # Only a command that is ready can become unready without a message.
             watched_until = self._state.deadline if self._was_ready else None
-            self._asking = self._loop.create_future()
+            self._pending_answer = self._loop.create_future()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout_at(min(report_at, watched_until or report_at)):
-                    if (answer := await self._asking) is not None:
+                    if (answer := await self._pending_answer) is not None:
                         break
         return answer
 
-    def _change(self, *, is_due: bool = False) -> Answer | None:
+    def _answer_if_changed(self, *, is_due: bool = False) -> Answer | None:
         """Returns the current result if readiness has changed or `is_due` is true, and None otherwise."""
         reason = self._state.reason(self._loop.time())
-        if self._was_ready != bool(reason) and not is_due:
+        is_ready = not reason
+        if is_ready == self._was_ready and not is_due:
             return None
-        self._was_ready = not reason
-        return Answer(self._was_ready, reason)
+        self._was_ready = is_ready
+        return Answer(is_ready, reason)
 
-    def _readable(self) -> None:
+    def _on_readable(self) -> None:
         try:
             message, ancillary, _, _ = self._socket.recvmsg(MAX_MESSAGE_BYTES, _ANCILLARY_BYTES)
         except (BlockingIOError, InterruptedError):
@@ -155,22 +156,22 @@ class NotifyProbe(Probe):
                 descriptors = array.array("i", data[: len(data) - len(data) % 4])
                 for descriptor in descriptors:  # the sender of BARRIER=1 waits for this close
                     os.close(descriptor)
-        if uid not in (0, os.getuid()) and not self._is_of_command(pid):
+        if uid not in (0, os.getuid()) and not self._is_in_command_group(pid):
             log.warning(
                 "ignored a message from process %d, user %d, which do not belong to the command", pid, uid
             )
             return
         for status in self._state.apply(message, self._loop.time()):
             log.info("status: %s", status)
-        if self._asking is not None and not self._asking.done():
-            answer = self._change()
-            self._asking.set_result(answer)
+        if self._pending_answer is not None and not self._pending_answer.done():
+            answer = self._answer_if_changed()
+            self._pending_answer.set_result(answer)
             if answer is not None:
-                self.heard(answer)
+                self.on_answer(answer)
         if self._forward is not None:
             self._loop.call_soon(self._forward, message)  # later, so that the announcement is not delayed
 
-    def _is_of_command(self, pid: int) -> bool:
+    def _is_in_command_group(self, pid: int) -> bool:
         try:
             return pid > 0 and os.getpgid(pid) == self._command_pid
         except ProcessLookupError:
@@ -179,4 +180,4 @@ class NotifyProbe(Probe):
     def close(self) -> None:
         self._loop.remove_reader(self._socket)
         self._socket.close()
-        shutil.rmtree(self._folder, ignore_errors=True)
+        shutil.rmtree(self._directory, ignore_errors=True)

@@ -43,7 +43,7 @@ class Probe:
         self._timeout_s = timeout_s
         # An event-driven probe calls this with the result that ask() is about to return. That is faster than waiting
         # for the task that awaits ask() to resume.
-        self.heard: Callable[[Answer], None] = lambda answer: None
+        self.on_answer: Callable[[Answer], None] = lambda answer: None
 
     def policy(self, policy: CheckPolicy) -> CheckPolicy:
         """Returns the effective policy, given the one that the user configured."""
@@ -74,14 +74,15 @@ class Probe:
 
 
 def without_password(check: str) -> str:
-    """The text of a check with *** in place of a password in its URL, for errors and logs (RFC 3986, section 3.2.1)."""
+    """Returns the text of a check with *** in place of a password in its URL, for errors and logs (RFC 3986, section
+    3.2.1)."""
     return _PASSWORD.sub(r"\1***@", check)
 
 
-def each_of(check: str) -> list[str]:
+def split_checks(check: str) -> list[str]:
     """Splits a check at each &&. A cmd: check extends to the end of the text."""
-    first, joined, rest = check.partition(AND)
-    return [first, *each_of(rest)] if joined and not check.startswith("cmd:") else [check]
+    first, separator, rest = check.partition(AND)
+    return [first, *split_checks(rest)] if separator and not check.startswith("cmd:") else [check]
 
 
 @lru_cache  # there are only a few distinct checks
@@ -89,6 +90,6 @@ def public_text(check: str) -> str:
     """Returns the text of a check as it is stored with the instance. Parts that may contain secrets are removed:
     commands, and a URL's password and query."""
     return AND.join(
-        "cmd" if each.startswith("cmd:") else without_password(each).partition("?")[0]
-        for each in each_of(check)
+        "cmd" if part.startswith("cmd:") else without_password(part).partition("?")[0]
+        for part in split_checks(check)
     )

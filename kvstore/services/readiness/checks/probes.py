@@ -27,7 +27,13 @@ from typing import IO
 from kvstore.services.readiness.checks.http_probe import HttpProbe
 from kvstore.services.readiness.checks.network_probe import TcpProbe
 from kvstore.services.readiness.checks.notify import NotifyProbe
-from kvstore.services.readiness.checks.probe import Answer, InvalidCheck, Probe, each_of, without_password
+from kvstore.services.readiness.checks.probe import (
+    Answer,
+    InvalidCheck,
+    Probe,
+    split_checks,
+    without_password,
+)
 from kvstore.services.readiness.process import Children, CommandNotStarted
 from kvstore.shared.instance import InvalidInstance
 
@@ -126,13 +132,13 @@ def make_probe(
     If `verify` is true, an HTTPS check requires a trusted certificate. `watchdog_s` and `forward` apply only to the
     `notify` check; see NotifyProbe.
     """
-    if len(checks := each_of(check)) > 1:
-        if wrong := next((each for each in checks if each == "notify" or is_at_address(each)), ""):
+    if len(checks := split_checks(check)) > 1:
+        if unsupported := next((part for part in checks if part == "notify" or is_at_address(part)), ""):
             raise InvalidCheck(
-                f"check {wrong!r} cannot be one of several checks: tcp:HOST:PORT, http://… and others can"
+                f"check {unsupported!r} cannot be one of several checks: tcp:HOST:PORT, http://… and others can"
             )
         return AllProbe(
-            [make_probe(each, address, timeout_s, children, verify=verify) for each in checks], timeout_s
+            [make_probe(part, address, timeout_s, children, verify=verify) for part in checks], timeout_s
         )
     if check == "notify":
         return NotifyProbe(watchdog_s, forward)
@@ -147,8 +153,8 @@ def make_probe(
 
 
 def is_at_address(check: str) -> bool:
-    """Whether the check connects to the announced address."""
-    return len(each_of(check)) == 1 and (check in ("tcp", "grpc") or check.startswith(("/", "grpc:/")))
+    """Returns whether the check connects to the announced address."""
+    return len(split_checks(check)) == 1 and (check in ("tcp", "grpc") or check.startswith(("/", "grpc:/")))
 
 
 def make_network_probe(check: str, address: str, timeout_s: float, *, verify: bool = True) -> Probe:

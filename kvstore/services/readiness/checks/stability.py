@@ -26,7 +26,8 @@ class Stability:
         self.instances = InstanceTable()
         self._tag = tag
         self._period_s = period_s
-        self._ready: dict[bytes, tuple[tuple[str, int], float]] = {}  # key -> (incarnation, first seen ready)
+        # Maps a key to the instance's incarnation (its address and since_ms) and the time when it was first seen ready.
+        self._ready: dict[bytes, tuple[tuple[str, int], float]] = {}
         self._observed_until = -math.inf
         self._last_contact = -math.inf
         self._round_trip_s = math.inf  # the fastest so far

@@ -44,9 +44,9 @@ class Site:
             if network.get("Driver") != "bridge":
                 self._routed_networks.add(network["Name"])
                 continue
-            for each in (network.get("IPAM") or {}).get("Config") or ():
-                if each.get("Subnet"):
-                    self._bridge_subnets.append(ipaddress.ip_network(each["Subnet"], strict=False))
+            for pool in (network.get("IPAM") or {}).get("Config") or ():
+                if pool.get("Subnet"):
+                    self._bridge_subnets.append(ipaddress.ip_network(pool["Subnet"], strict=False))
 
     def instance_id(self, container_name: str) -> str:
         """Returns the default ID of a container's instance: HOST:NAME."""
@@ -54,6 +54,7 @@ class Site:
         text = re.sub(r"^[^A-Za-z0-9]+|[^A-Za-z0-9._:-]", "", f"{host}:{container_name}")
         if len(text) <= MAX_ID_CHARACTERS:
             return text
+        # The hyphen and the hash take 13 characters.
         return f"{text[: MAX_ID_CHARACTERS - 13]}-{hashlib.sha256(text.encode()).hexdigest()[:12]}"
 
     def address_of(self, container: Container, labels: Labels) -> str:
@@ -80,7 +81,8 @@ class Site:
         if container.shares_host:
             return self._at_host(port)
         if bindings := container.published.get(port):
-            ip, host_port = min(bindings, key=lambda each: (self._is_local(each[0]), ":" in each[0]))
+            # Prefer an address that other hosts can reach, and IPv4 to IPv6.
+            ip, host_port = min(bindings, key=lambda binding: (self._is_local(binding[0]), ":" in binding[0]))
             return self._at_host(host_port) if ip in ALL_ADDRESSES else join_address(ip, host_port)
         if len(container.networks) == 1:
             (ip,) = container.networks.values()
@@ -101,8 +103,9 @@ class Site:
         ip = address.rpartition(":")[0]
         if self.allows_local_addresses or ip == self.host or all(map(self._is_local, self.store_addresses)):
             return ""
-        networks = {name for name, each in container.networks.items() if each == ip}
-        if not (networks - self._routed_networks if networks else self._is_local(ip)):
+        networks = {name for name, network_ip in container.networks.items() if network_ip == ip}
+        is_host_local = bool(networks - self._routed_networks) if networks else self._is_local(ip)
+        if not is_host_local:
             return ""
         return (
             f"other hosts cannot reach {address}: publish the port on an address that they can reach, "

@@ -51,7 +51,7 @@ END_EVENTS = {"die", "stop", "pause", "destroy"}
 INSPECT_EVENTS = {"start", "unpause", "restart", "rename", "update", "kill"}
 PODMAN_EVENTS = {"died": "die", "cleanup": "die", "remove": "destroy"}  # Podman's names -> Docker's
 MAX_VERSIONS = 4096  # number of containers, current and former, whose version is remembered
-ENGINE_SAYS = {
+HEALTHCHECK_REASONS = {
     State.STARTING: "the container's HEALTHCHECK has not passed yet",
     State.FAILED: "the container's HEALTHCHECK fails",
 }
@@ -75,14 +75,14 @@ class Container:
     network_of: str  # ID of the container whose network this one uses; "" if it has its own network
     has_lost_network: bool  # that container restarted, leaving this one in the old network
     started_at: datetime
-    exclusion: str  # why it is never announced; "": it may be a server
-    doubtful_services: frozenset[
-        str
-    ]  # label prefixes that it inherits from an image whose command it overrides
+    exclusion: str  # why it is never announced, or "" if it may be a server
+    # The label prefixes of the services that it inherits from an image whose command it overrides.
+    doubtful_services: frozenset[str]
 
 
 def network_container(document: Mapping[str, Any]) -> str:
-    """The id of the container whose network this one uses, as with `network_mode: service:NAME`; "" if none."""
+    """Returns the ID of the container whose network this container uses, as with `network_mode: service:NAME`, or "" if
+    there is none."""
     kind, _, container_id = str((document.get("HostConfig") or {}).get("NetworkMode")).partition(":")
     return container_id if kind == "container" else ""
 
@@ -101,9 +101,9 @@ def read_container(
         network = network or document
         settings, state = network["NetworkSettings"], document["State"]
         published = {
-            port: [(each["HostIp"], int(each["HostPort"])) for each in places]
-            for port, places in _by_tcp_port(settings.get("Ports")).items()
-            if places
+            port: [(binding["HostIp"], int(binding["HostPort"])) for binding in bindings]
+            for port, bindings in _by_tcp_port(settings.get("Ports")).items()
+            if bindings
         }
         exposed = set(_by_tcp_port(document["Config"].get("ExposedPorts")))
         if network is document:
@@ -119,9 +119,9 @@ def read_container(
             exposed=tuple(sorted(exposed)),
             published=published,
             networks={
-                name: place["IPAddress"] or f"[{place['GlobalIPv6Address']}]"
-                for name, place in (settings.get("Networks") or {}).items()
-                if place.get("IPAddress") or place.get("GlobalIPv6Address")
+                name: attachment["IPAddress"] or f"[{attachment['GlobalIPv6Address']}]"
+                for name, attachment in (settings.get("Networks") or {}).items()
+                if attachment.get("IPAddress") or attachment.get("GlobalIPv6Address")
             },
             network_of="" if network is document else network["Id"],
             has_lost_network=_started_at(state) < _started_at(network["State"]),
@@ -138,7 +138,11 @@ def _started_at(state: Mapping[str, Any]) -> datetime:
 
 
 def _by_tcp_port(ports: Mapping[str, Any] | None) -> dict[int, Any]:
-    return {int(name.removesuffix("/tcp")): of for name, of in (ports or {}).items() if name.endswith("/tcp")}
+    return {
+        int(name.removesuffix("/tcp")): value
+        for name, value in (ports or {}).items()
+        if name.endswith("/tcp")
+    }
 
 
 def _signal_number(name: str) -> str:
@@ -185,25 +189,27 @@ class Containers:
         if event.get("Type") != "container":
             return ""
         container_id = str(actor.get("ID", ""))
-        kind, _, rest = action.partition(": ")
+        kind, _, health = action.partition(": ")
         kind = PODMAN_EVENTS.get(kind, kind)
         known = self._containers.get(container_id)
         # The signal's number as text. Podman does not report the signal.
-        number = str(attributes.get("signal", "")) if kind == "kill" else ""
-        if number and service_prefixes(attributes):
-            self._signals.setdefault(container_id, set()).add(number)
+        signal_number = str(attributes.get("signal", "")) if kind == "kill" else ""
+        if signal_number and service_prefixes(attributes):
+            self._signals.setdefault(container_id, set()).add(signal_number)
         elif kind in ("die", "start", "destroy"):
             self._signals.pop(container_id, None)
-        is_stopping = number in STOP_SIGNALS or (known is not None and number == known.stop_signal != "")
+        is_stopping = signal_number in STOP_SIGNALS or (
+            known is not None and signal_number == known.stop_signal != ""
+        )
         if kind in END_EVENTS or is_stopping:
             self._new_version(container_id)
             if known is not None:
                 known.state = None
             if kind == "destroy":
                 self._forget(container_id)
-        elif kind == "health_status" and rest in HEALTH and known is not None and known.state is not None:
+        elif kind == "health_status" and health in HEALTH and known is not None and known.state is not None:
             self._new_version(container_id)
-            known.state = HEALTH[rest]
+            known.state = HEALTH[health]
         elif (kind in INSPECT_EVENTS or kind == "health_status") and service_prefixes(attributes):
             return self._new_version(container_id)
         return ""
@@ -215,8 +221,12 @@ class Containers:
             changed = (actor.get("Attributes") or {}).get("container")
         else:
             changed = actor.get("ID") if action in ("start", "die", "died") else None
-        found = [each.id for each in self._containers.values() if changed and each.network_of == changed]
-        return [self._new_version(container_id) for container_id in found]
+        affected = [
+            container.id
+            for container in self._containers.values()
+            if changed and container.network_of == changed
+        ]
+        return [self._new_version(container_id) for container_id in affected]
 
     def apply_description(
         self,
@@ -274,10 +284,13 @@ class Containers:
         by_key: dict[bytes, Labels] = {}
         holders: dict[tuple[str, str], str] = {}  # container names by service and address
         problems: dict[str, str] = {cid[:12]: problem for cid, problem in self._invalid.items()}
-        oldest_first = sorted(self._containers.values(), key=lambda each: (each.created, each.id))
-        for container, prefix in (
-            (one, each) for one in oldest_first for each in service_prefixes(one.labels)
-        ):
+        oldest_first = sorted(
+            self._containers.values(), key=lambda container: (container.created, container.id)
+        )
+        services = [
+            (container, prefix) for container in oldest_first for prefix in service_prefixes(container.labels)
+        ]
+        for container, prefix in services:
             if container.state is None:
                 continue
             subject = container.name + ("" if prefix == PREFIX else f" (labels {prefix}*)")
@@ -310,9 +323,9 @@ class Containers:
     def unknown_labels(self) -> dict[str, list[str]]:
         """Returns warnings about unknown labels, by container name."""
         warnings = {
-            each.name: unknown_label_lines(each.labels)
-            for each in self._containers.values()
-            if each.state is not None
+            container.name: unknown_label_lines(container.labels)
+            for container in self._containers.values()
+            if container.state is not None
         }
         return {name: lines for name, lines in warnings.items() if lines}
 
@@ -334,7 +347,7 @@ class Containers:
             id=labels.instance.id or instance_id,
             address=address,
             state=state,
-            answer=ENGINE_SAYS.get(state, ""),
+            answer=HEALTHCHECK_REASONS.get(state, ""),
             host=self.site.name,
             name=container.name,
         )

@@ -32,7 +32,7 @@ STABLE_S = 5.0  # a connection that lasted this long resets the retry backoff
 MAX_INSPECTIONS = 8  # the maximum number of concurrent container inspections
 REQUEST_TIMEOUT_S = 10.0
 SILENCE_S = 25.0  # shorter than the idle timeouts of usual proxies and firewalls
-_PROBLEMS = (DockerError, aiohttp.ClientError, OSError, TimeoutError, ValueError)
+_EXPECTED_ERRORS = (DockerError, aiohttp.ClientError, OSError, TimeoutError, ValueError)
 _FILTERS = json.dumps({"type": ["container", "network"]})
 
 log = logging.getLogger(__name__)
@@ -52,7 +52,7 @@ class Engine:
         self._silence_s = silence_s
         self._inspections = asyncio.Semaphore(MAX_INSPECTIONS)
         self._reading_networks = asyncio.Lock()  # so that an older response never replaces a newer one
-        self._logged_count: int | None = None  # of labelled containers
+        self._logged_count: int | None = None  # the number of labelled containers that was last logged
         self.listed = asyncio.Event()  # set once all containers of the first list have been inspected
 
     async def run(self) -> None:
@@ -64,7 +64,7 @@ class Engine:
                 async with self._connect() as docker:
                     problem = await self._follow(docker)
             except* Exception as caught:  # containers stay announced whatever the engine sends
-                problem = _first(caught)
+                problem = _first_error_message(caught)
             if not problem:
                 continue
             if clock() - started_at >= STABLE_S:
@@ -123,9 +123,9 @@ class Engine:
         if event.get("Type") == "network" and event.get("Action") in ("create", "destroy"):
             inspecting.create_task(self._read_networks(docker))
         container_id = self._containers.apply_event(event)
-        for each in [container_id, *self._containers.sharing_network(event)]:
-            if each:
-                inspecting.create_task(self._inspect(docker, each))
+        for affected_id in [container_id, *self._containers.sharing_network(event)]:
+            if affected_id:
+                inspecting.create_task(self._inspect(docker, affected_id))
         if not container_id:
             self._changed()
 
@@ -136,7 +136,7 @@ class Engine:
         async with asyncio.timeout(REQUEST_TIMEOUT_S):
             running = await docker.containers.list()
         site.is_announcer_in_container = any(
-            is_own_address(ip) for each in running for ip in _addresses(each)
+            is_own_address(ip) for container in running for ip in _addresses(container)
         )
         url = urlsplit(self._url or os.environ.get("DOCKER_HOST", ""))
         if url.scheme in ("tcp", "http", "https", "ssh") and (host := url.hostname):
@@ -151,13 +151,13 @@ class Engine:
     async def _list(self, docker: Docker, inspecting: asyncio.TaskGroup) -> None:
         await self._read_networks(docker)
         async with asyncio.timeout(REQUEST_TIMEOUT_S):
-            found = await docker.containers.list()  # the engine cannot filter by the prefix of a label
-        ids = [container.id for container in found if _may_have_services(container)]
+            running = await docker.containers.list()  # the engine cannot filter by the prefix of a label
+        ids = [container.id for container in running if _may_have_services(container)]
         self._containers.remove_all_but(ids)
         if len(ids) != self._logged_count:
             self._logged_count = len(ids)
             log.info("the Docker engine runs %d labelled containers", len(ids))
-        inspections = [inspecting.create_task(self._inspect(docker, each)) for each in ids]
+        inspections = [inspecting.create_task(self._inspect(docker, container_id)) for container_id in ids]
         inspecting.create_task(self._finish_list(inspections))
         self._changed()
 
@@ -214,11 +214,13 @@ def _addresses(listed: Any) -> list[str]:
         networks = listed["NetworkSettings"]["Networks"].values()
     except (KeyError, TypeError, AttributeError):
         return []
-    return [ip for each in networks for name in ("IPAddress", "GlobalIPv6Address") if (ip := each.get(name))]
+    return [
+        ip for network in networks for name in ("IPAddress", "GlobalIPv6Address") if (ip := network.get(name))
+    ]
 
 
-def _first(group: BaseExceptionGroup[Any]) -> str:
-    """The message of the first error."""
+def _first_error_message(group: BaseExceptionGroup[Any]) -> str:
+    """Returns the message of the first error in a possibly nested group."""
     error: BaseException = group
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
@@ -228,6 +230,6 @@ def _first(group: BaseExceptionGroup[Any]) -> str:
         return f"no response within {REQUEST_TIMEOUT_S:g} s"
     if isinstance(error, aiohttp.ClientPayloadError):
         return "the connection broke"
-    if not isinstance(error, _PROBLEMS):
+    if not isinstance(error, _EXPECTED_ERRORS):
         return repr(error)
     return " ".join(str(error).split()) or type(error).__name__

@@ -24,29 +24,29 @@ async def take_over(client: Client, containers: Containers, own_host: str) -> No
     host. Raises ClientError.
     """
     desired = containers.desired()[0].values()
-    # Those releases announced only the service of the labels without a name.
-    unnamed = [one.instance for one in desired if one.prefix == PREFIX]
-    addresses = {one.name: one.address for one in unnamed}
-    running = {one.name: at_host(one, own_host) for one in unnamed}
-    stored = await _read(client, {one.instance.service for one in desired})
+    # Those releases announced only the service whose labels have the plain prefix "kvstore.".
+    unnamed = [labels.instance for labels in desired if labels.prefix == PREFIX]
+    addresses = {instance.name: instance.address for instance in unnamed}
+    running = {instance.name: at_host(instance, own_host) for instance in unnamed}
+    stored = await _read(client, {labels.instance.service for labels in desired})
     instances = {}
     for key, value in stored.items():
         with contextlib.suppress(InvalidInstance):
             instances[key] = decode(key, value)
 
-    for name, one in running.items():
-        former_key = prefix(one.service) + default_id(one.address).encode()
+    for name, instance in running.items():
+        former_key = prefix(instance.service) + default_id(instance.address).encode()
         former = instances.get(former_key)
-        is_announced = former is not None and former.host == one.host and former.name in ("", name)
-        if one.key not in stored and (is_announced or drain_key(former_key) in stored):
+        is_announced = former is not None and former.host == instance.host and former.name in ("", name)
+        if instance.key not in stored and (is_announced or drain_key(former_key) in stored):
             containers.named_by_address.add((name, addresses[name]))
 
-    wanted = {at_host(one.instance, own_host).key for one in containers.desired()[0].values()}
-    for key, one in instances.items():
-        if one.answer == LINGERING and one.host == containers.site.name and key not in wanted:
+    wanted = {at_host(labels.instance, own_host).key for labels in containers.desired()[0].values()}
+    for key, instance in instances.items():
+        if instance.answer == LINGERING and instance.host == containers.site.name and key not in wanted:
             with contextlib.suppress(PermissionDenied):
                 await client.txn([Compare.value(key) == stored[key]], [Op.delete(key)])
-                log.info("withdrew %s/%s, whose container no longer serves", one.service, one.id)
+                log.info("withdrew %s/%s, whose container no longer serves", instance.service, instance.id)
 
 
 async def _read(client: Client, services: Iterable[str]) -> dict[bytes, bytes]:

@@ -34,10 +34,10 @@ def exclusion(document: Mapping[str, Any]) -> str:
 def doubtful_services(document: Mapping[str, Any], image: Mapping[str, Any] | None) -> frozenset[str]:
     """Returns the label prefixes of the services that the container inherits from its image although it does not run
     the image's command, like a shell, a migration or a worker. `image` is None if the image has been deleted."""
-    own, inherited = document["Config"], (image or {}).get("Config") or {}
-    if _command(own) == _command(inherited):
+    config, image_config = document["Config"], (image or {}).get("Config") or {}
+    if _command(config) == _command(image_config):
         return frozenset()
-    labels, image_labels = own.get("Labels") or {}, inherited.get("Labels") or {}
+    labels, image_labels = config.get("Labels") or {}, image_config.get("Labels") or {}
     return frozenset(
         prefix
         for prefix in service_prefixes(labels)

@@ -54,7 +54,7 @@ class Labels(NamedTuple):
     port: int = 0  # 0: the label is missing
     network: str = ""
     check: str = ""
-    prefix: str = PREFIX  # of this service's labels
+    prefix: str = PREFIX  # the prefix of this service's labels
 
 
 def service_prefixes(labels: Mapping[str, str]) -> list[str]:
@@ -62,7 +62,7 @@ def service_prefixes(labels: Mapping[str, str]) -> list[str]:
     label of the image, and an empty kvstore.service cancels all services."""
     if labels.get(SERVICE) == "":
         return []
-    named = {found[1] for name, value in labels.items() if value and (found := _DECLARATION.fullmatch(name))}
+    named = {match[1] for name, value in labels.items() if value and (match := _DECLARATION.fullmatch(name))}
     return ([PREFIX] if labels.get(SERVICE) or labels.get(PREFIX + "route") else []) + sorted(named)
 
 
@@ -103,9 +103,9 @@ def read_labels(labels: Mapping[str, str], prefix: str = PREFIX) -> Labels:
     def items(field: str) -> tuple[str, ...]:
         return tuple(item.strip() for item in text(field).split(",") if item.strip())
 
-    def number(field: str, least: int, most: int, default: int) -> int:
+    def number(field: str, minimum: int, maximum: int, default: int) -> int:
         name = label_name(labels, prefix, field)
-        return _number(name, text(field), least, most) if name in labels else default
+        return _number(name, text(field), minimum, maximum) if name in labels else default
 
     try:
         routes = check_routes(items("route"), prefix + "route")
@@ -162,8 +162,8 @@ def unknown_label_lines(labels: Mapping[str, str]) -> list[str]:
         fields = (*FIELDS, "service") if f"{start}." == PREFIX else FIELDS
         if field in fields:
             hint = f" without {SERVICE if 'service' in fields else start + '.port'} or {start}.route"
-        elif near := difflib.get_close_matches(field, fields, 1):
-            hint = f"; did you mean {start}.{near[0]}?"
+        elif similar := difflib.get_close_matches(field, fields, 1):
+            hint = f"; did you mean {start}.{similar[0]}?"
         else:
             hint = ""
         lines.append(f"label {name} has no effect{hint}")
@@ -183,7 +183,7 @@ def _seconds(name: str, text: str) -> float | None:
         raise InvalidLabel(f"{name}: {text!r} is not a duration such as 500ms, 30s or 5m") from None
 
 
-def _number(name: str, text: str, least: int, most: int) -> int:
-    if not (text.isascii() and text.isdigit() and len(text) < 11 and least <= int(text) <= most):
-        raise InvalidLabel(f"{name}: {text!r} is not a number from {least} to {most}")
+def _number(name: str, text: str, minimum: int, maximum: int) -> int:
+    if not (text.isascii() and text.isdigit() and len(text) < 11 and minimum <= int(text) <= maximum):
+        raise InvalidLabel(f"{name}: {text!r} is not a number from {minimum} to {maximum}")
     return int(text)

@@ -102,7 +102,7 @@ CURL = ("curl", "--disable", "--silent", "--show-error", "--fail", "--output", "
 # Consul treats a script's exit status 1 as a warning, which does not stop traffic.
 WARNING_IS_SUCCESS = " || { status=$?; [ $status = 1 ] || exit $status; }"
 
-Fields = dict[str, tuple[int, Node]]
+Fields = dict[str, tuple[int, Node]]  # the line number and the value of each field
 _UNSET = Setting((), 0)
 
 
@@ -110,7 +110,7 @@ def without_agent(top: Mapping[str, tuple[int, Node]]) -> dict[str, tuple[int, N
     """Returns a file's entries without the agent settings. Raises InvalidServiceFile for a top-level check."""
     rest = {name: entry for name, entry in top.items() if name not in AGENT}
     for name in ("check", "checks"):
-        if name in rest and not any(each.lower() == "name" for each in rest):
+        if name in rest and not any(key.lower() == "name" for key in rest):
             raise InvalidServiceFile(
                 rest[name][0],
                 f"{name}: move it into the service that it checks; node-level checks are not supported",
@@ -161,24 +161,24 @@ def _read_checks(nodes: Sequence[Node], settings: dict[str, Setting]) -> bool:
     """Combines the checks into a single check that succeeds if all of them do, and returns whether any of them is a
     script. The checks run together, so settings such as the interval must be the same in all of them."""
     per_check: list[dict[str, Setting]] = [{} for _ in nodes]
-    kinds = [_read_check(node, own) for node, own in zip(nodes, per_check, strict=True)]
-    texts_ = [own.pop("check").values[0] for own in per_check]
-    for node, own in zip(nodes, per_check, strict=True):
-        for flag in {**per_check[0], **own}:
-            if own.get(flag, _UNSET).values != per_check[0].get(flag, _UNSET).values:
+    kinds = [_read_check(node, check_settings) for node, check_settings in zip(nodes, per_check, strict=True)]
+    checks = [check_settings.pop("check").values[0] for check_settings in per_check]
+    for node, check_settings in zip(nodes, per_check, strict=True):
+        for flag in {**per_check[0], **check_settings}:
+            if check_settings.get(flag, _UNSET).values != per_check[0].get(flag, _UNSET).values:
                 raise InvalidServiceFile(
                     line_of(node), f"{FLAGS[flag]}: must be the same in all checks of the service"
                 )
-    commands = [each.removeprefix("cmd:") for each in texts_ if each.startswith("cmd:")]
-    commands = [f"({each})" for each in commands] if len(commands) > 1 else commands
-    others = [each for each in texts_ if not each.startswith("cmd:")]
-    together = [*others, *(["cmd:" + AND.join(commands)] if commands else [])]
-    settings |= {**per_check[0], "check": Setting((AND.join(together),), line_of(nodes[0]))}
+    commands = [check.removeprefix("cmd:") for check in checks if check.startswith("cmd:")]
+    commands = [f"({check})" for check in commands] if len(commands) > 1 else commands
+    others = [check for check in checks if not check.startswith("cmd:")]
+    combined = [*others, *(["cmd:" + AND.join(commands)] if commands else [])]
+    settings |= {**per_check[0], "check": Setting((AND.join(combined),), line_of(nodes[0]))}
     return any(kind in ("args", "script") for kind in kinds)
 
 
 def _read_check(node: Node, settings: dict[str, Setting]) -> str:
-    """Returns the kind of check."""
+    """Adds the settings of one check to `settings`, and returns the kind of the check."""
     fields = _fields("check", node, settings)
     kinds = [kind for kind in KINDS if kind in fields]
     if len(kinds) != 1:
@@ -196,7 +196,7 @@ def _read_check(node: Node, settings: dict[str, Setting]) -> str:
         check = text(kind, value)
         if not check.lower().startswith(("http://", "https://")):
             raise InvalidServiceFile(line, "http: this is not a URL with http:// or https://")
-        if request := _request(fields):
+        if request := _curl_options(fields):
             insecure = ["--insecure"] * ("check-insecure" in settings)
             check = f"cmd:{shlex.join([*CURL, *insecure, *request, check])}"
     else:
@@ -209,11 +209,11 @@ def _read_check(node: Node, settings: dict[str, Setting]) -> str:
     return kind
 
 
-def _request(fields: Fields) -> list[str]:
+def _curl_options(fields: Fields) -> list[str]:
     """Returns the curl options for a check that is not a plain GET request."""
     options = []
     for name, (_, values) in mapping(fields["header"][1], "header").items() if "header" in fields else ():
-        options += [f"--header={name}: {each}" for each in texts(name, values)]
+        options += [f"--header={name}: {value}" for value in texts(name, values)]
     for name, option in (("method", "request"), ("body", "data-raw")):
         if name in fields and (given := text(name, fields[name][1])) != "GET":
             options.append(f"--{option}={given}")
@@ -225,13 +225,13 @@ def _fields(block: str, node: Node, settings: dict[str, Setting]) -> Fields:
     `settings`."""
     if isinstance(node, SequenceNode) and len(node.value) == 1:
         node = node.value[0]  # Consul unwraps a single-element list
-    names = {_plain(name): name for name in FIELDS[block]}
+    names = {_normalized(name): name for name in FIELDS[block]}
     fields: Fields = {}
     for written, (line, value) in mapping(node, block).items():
-        name = names.get(_plain(written))
+        name = names.get(_normalized(written))
         if name is None:
-            near = difflib.get_close_matches(written.lower(), FIELDS[block], 1)
-            hint = f"; did you mean {near[0]}?" if near else ""
+            similar = difflib.get_close_matches(written.lower(), FIELDS[block], 1)
+            hint = f"; did you mean {similar[0]}?" if similar else ""
             raise InvalidServiceFile(line, f"{written}: Consul has no such field in {block!r}{hint}")
         if name in fields:
             raise InvalidServiceFile(line, f"{name}: duplicate key")
@@ -247,5 +247,5 @@ def _fields(block: str, node: Node, settings: dict[str, Setting]) -> Fields:
     return fields
 
 
-def _plain(name: str) -> str:
+def _normalized(name: str) -> str:
     return name.replace("_", "").lower()

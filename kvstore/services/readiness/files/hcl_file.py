@@ -36,18 +36,18 @@ def parse_hcl(text: str) -> Node:
     try:
         return _node(hcl2.loads(text, serialization_options=options), 1)
     except LarkError as error:
-        where = max(1, getattr(error, "line", 1))
-        raise InvalidServiceFile(where, f"this is not HCL: {str(error).splitlines()[0]}") from None
+        line = max(1, getattr(error, "line", 1))
+        raise InvalidServiceFile(line, f"this is not HCL: {str(error).splitlines()[0]}") from None
 
 
 def _node(value: Any, line: int) -> Node:
     if isinstance(value, dict):
         line = value.pop("__start_line__", line)
         value.pop("__end_line__", None)
-        pairs = [(_node(name, line), _node(each, line)) for name, each in value.items()]
+        pairs = [(_node(name, line), _node(item, line)) for name, item in value.items()]
         return MappingNode("tag:yaml.org,2002:map", pairs, _Mark(line))
     if isinstance(value, list):
-        return SequenceNode("tag:yaml.org,2002:seq", [_node(each, line) for each in value], _Mark(line))
+        return SequenceNode("tag:yaml.org,2002:seq", [_node(item, line) for item in value], _Mark(line))
     if value is None:
         return ScalarNode(NULL, "", _Mark(line))
     written = str(value).lower() if isinstance(value, bool) else str(value)

@@ -35,12 +35,16 @@ class InvalidServiceFile(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class Setting:
+    """The value of one key in a service file, with its line number."""
+
     values: tuple[str, ...]  # several for a list
     line: int
 
 
 @dataclass(frozen=True, slots=True)
 class ServiceDefinition:
+    """One service in a file, before its settings are parsed. `line` is where it begins."""
+
     line: int
     service: str
     settings: Mapping[str, Setting]  # by the flag's name without --
@@ -60,13 +64,13 @@ def read_services(content: bytes, *, is_json: bool = False, is_hcl: bool = False
         if not top:
             return []
     if "services" in top:
-        _refuse_others(top, "services")
+        _reject_other_keys(top, "services")
         listed = top["services"][1]
         if not isinstance(listed, SequenceNode):
             raise InvalidServiceFile(line_of(listed), "services: expected a list")
         return [_definition(node, is_consul=is_json or is_hcl) for node in listed.value]
     if "service" in top and not isinstance(top["service"][1], ScalarNode):
-        _refuse_others(top, "service")
+        _reject_other_keys(top, "service")
         listed = top["service"][1]
         nodes = listed.value if isinstance(listed, SequenceNode) else [listed]  # a list of HCL's blocks
         return [_definition(node, is_consul=True) for node in nodes]
@@ -96,7 +100,7 @@ def _parse(content: bytes, *, is_json: bool, is_hcl: bool) -> Node | None:
         raise InvalidServiceFile(1, f"this is not YAML: {error}") from None
 
 
-def _refuse_others(top: Mapping[str, tuple[int, Node]], name: str) -> None:
+def _reject_other_keys(top: Mapping[str, tuple[int, Node]], name: str) -> None:
     for other, (line, _) in top.items():
         if other != name:
             raise InvalidServiceFile(line, f"{other}: no other key is allowed next to {name!r}")
@@ -164,5 +168,5 @@ def text(name: str, node: Node) -> str:
 def texts(name: str, node: Node) -> tuple[str, ...]:
     """Returns the values of a list, or a single value as a tuple."""
     if isinstance(node, SequenceNode):
-        return tuple(text(name, each) for each in node.value)
+        return tuple(text(name, item) for item in node.value)
     return (text(name, node),)

@@ -31,7 +31,7 @@ class _File:
     seen: Signature | None = None  # the file's signature at the last scan
     read: Signature | None = None  # the file's signature when it was last read
     plans: Sequence[Plan] = ()  # from the last valid version of the file
-    mistake: str = ""
+    problem: str = ""
 
 
 async def run(folder: ServiceFolder, make_client: Callable[[], Client]) -> int:
@@ -76,14 +76,14 @@ class ServiceFolder:
         names = sorted(name for name in names if name.endswith(ENDINGS) and not name.startswith("."))
         self._files = {name: self._files.get(name) or _File() for name in names}
         for name, file in self._files.items():
-            self._look(self.path / name, file, at_once=at_once)
-            if file.mistake:
-                problems.append(file.mistake)
+            self._reload_if_changed(self.path / name, file, at_once=at_once)
+            if file.problem:
+                problems.append(file.problem)
         self._wanted = self._by_key(problems)
         self._report(problems)
         return self._wanted
 
-    def _look(self, path: Path, file: _File, *, at_once: bool) -> None:
+    def _reload_if_changed(self, path: Path, file: _File, *, at_once: bool) -> None:
         """Reads the file if it has changed."""
         try:
             status = os.stat(path)
@@ -94,29 +94,29 @@ class ServiceFolder:
         file.seen = signature
         if signature == file.read or not is_settled:
             return
-        file.read, file.mistake = signature, ""
+        file.read, file.problem = signature, ""
         try:
             file.plans = self._read(path)
-        except InvalidServiceFile as mistake:
-            file.mistake = f"{path}:{mistake.line}: {mistake.text}"
+        except InvalidServiceFile as error:
+            file.problem = f"{path}:{error.line}: {error.text}"
         except OSError as error:
-            file.mistake = f"{path}: {_reason(error)}"
+            file.problem = f"{path}: {_reason(error)}"
         except Exception as error:  # must not affect the other services
-            file.mistake = f"{path}: it cannot be read: {error!r}"
+            file.problem = f"{path}: it cannot be read: {error!r}"
 
     def _by_key(self, problems: list[str]) -> dict[bytes, Plan]:
         """Returns the plans by key. If two files define the same instance, the first file wins."""
         plans: dict[bytes, Plan] = {}
-        holder: dict[bytes, str] = {}
+        defined_in: dict[bytes, str] = {}
         for name, file in self._files.items():
             for plan in file.plans:
                 key = plan.instance.key
                 if key not in plans:
-                    plans[key], holder[key] = plan, name
+                    plans[key], defined_in[key] = plan, name
                     continue
                 service = f"{plan.instance.service}/{plan.instance.id}"
                 problems.append(
-                    f"{self.path / name}: {service} is in {holder[key]} already; give this one another id"
+                    f"{self.path / name}: {service} is in {defined_in[key]} already; give this one another id"
                 )
         return plans
 

@@ -92,18 +92,20 @@ class LoadBalancer(Generic[AnyCandidate]):
                 else self._make(instance)
             )
             if candidate is not previous or candidate.instance != instance:
-                candidate.instance, candidate.current_weight = (
-                    instance,
-                    highest + instance.weight if before else 0.0,
-                )
+                candidate.instance = instance
+                candidate.current_weight = highest + instance.weight if before else 0.0
                 self._outliers.reset(instance.id)
             self._candidates[instance.id] = candidate
         self._outliers.set_instances(self._candidates)
         self._cached_until = -math.inf
-        return [candidate for id_, candidate in before.items() if self._candidates.get(id_) is not candidate]
+        return [
+            candidate
+            for instance_id, candidate in before.items()
+            if self._candidates.get(instance_id) is not candidate
+        ]
 
     def is_empty(self, now: float) -> bool:
-        """Whether there is no instance that pick() could return."""
+        """Returns whether there is no instance that pick() could return."""
         if now >= self._cached_until:
             self._filter(now)
         return not self._preferred
@@ -114,8 +116,8 @@ class LoadBalancer(Generic[AnyCandidate]):
             self._filter(now)
         pool = self._preferred
         if exclude:
-            for wider in (self._preferred, self._healthy, self._ready, self._standby):
-                pool = [one for one in wider if one.instance.id not in exclude]
+            for tier in (self._preferred, self._healthy, self._ready, self._standby):
+                pool = [candidate for candidate in tier if candidate.instance.id not in exclude]
                 if pool:
                     break
         if not pool:
@@ -147,38 +149,42 @@ class LoadBalancer(Generic[AnyCandidate]):
             self._cached_until = -math.inf
 
     def ejection_left_s(self, instance_id: str, now: float) -> float:
-        """Seconds until the instance's ejection ends; 0 if it is not ejected."""
+        """Returns the seconds until the instance's ejection ends, or 0 if it is not ejected."""
         return max(0.0, self._outliers.ejected_until(instance_id) - now)
 
     def _filter(self, now: float) -> None:
         self._ready = [
-            one for one in self._candidates.values() if one.instance.weight and one.instance.is_ready
+            candidate
+            for candidate in self._candidates.values()
+            if candidate.instance.weight and candidate.instance.is_ready
         ]
-        ends = [self._outliers.ejected_until(one.instance.id) for one in self._ready]
-        self._standby = [one for one in self._candidates.values() if isinstance(one.instance, Standby)]
-        self._healthy = [one for one, end in zip(self._ready, ends) if end <= now]
-        if not self._healthy and all(one.is_refusing for one in self._ready):
+        ejection_ends = [self._outliers.ejected_until(candidate.instance.id) for candidate in self._ready]
+        self._standby = [
+            candidate for candidate in self._candidates.values() if isinstance(candidate.instance, Standby)
+        ]
+        self._healthy = [candidate for candidate, end in zip(self._ready, ejection_ends) if end <= now]
+        if not self._healthy and all(candidate.is_refusing for candidate in self._ready):
             self._healthy = self._standby  # trying the others first would exhaust the retry budget
         self._healthy = self._healthy or self._ready
         self._preferred = _in_zone(self._healthy, self._zone)
-        self._cached_until = min((end for end in ends if end > now), default=math.inf)
+        self._cached_until = min((end for end in ejection_ends if end > now), default=math.inf)
 
 
 def _in_zone(healthy: list[AnyCandidate], zone: str) -> list[AnyCandidate]:
-    """The candidates of the zone, or all of them if the zone has too little weight."""
+    """Returns the candidates of the zone, or all of them if the zone has too little weight."""
     if not zone:
         return healthy
-    local = [one for one in healthy if one.instance.zone == zone]
-    zone_count = len({one.instance.zone for one in healthy})
-    local_weight = sum(one.instance.weight or 1 for one in local)
-    total_weight = sum(one.instance.weight or 1 for one in healthy)
+    local = [candidate for candidate in healthy if candidate.instance.zone == zone]
+    zone_count = len({candidate.instance.zone for candidate in healthy})
+    local_weight = sum(candidate.instance.weight or 1 for candidate in local)
+    total_weight = sum(candidate.instance.weight or 1 for candidate in healthy)
     return local if local and local_weight * zone_count >= ZONE_MIN_SHARE * total_weight else healthy
 
 
 def _least_loaded(pool: list[AnyCandidate]) -> list[AnyCandidate]:
-    loads = [one.in_flight_count / (one.instance.weight or 1) for one in pool]
+    loads = [candidate.in_flight_count / (candidate.instance.weight or 1) for candidate in pool]
     least = min(loads)
-    return [one for one, load in zip(pool, loads) if load == least]
+    return [candidate for candidate, load in zip(pool, loads) if load == least]
 
 
 def _smooth_round_robin(pool: list[AnyCandidate]) -> AnyCandidate:

@@ -31,10 +31,10 @@ class Certificates:
     def __init__(self, cert_file: str, key_file: str) -> None:
         """Reads both files (PEM). Raises TlsError."""
         self._files = (cert_file, key_file)
-        self._reloaded = Reloaded(self._files, self._load, TlsError, self._tell)
+        self._reloaded = Reloaded(self._files, self._load, TlsError, self._log_reload)
 
     def context(self) -> ssl.SSLContext:
-        """A context for a server socket. Each handshake uses the certificate that is current at that time."""
+        """Returns a context for a server socket. Each handshake uses the certificate that is current at that time."""
 
         def use_current(connection: ssl.SSLSocket | ssl.SSLObject, *_: object) -> None:
             connection.context = self._reloaded.current()
@@ -44,7 +44,7 @@ class Certificates:
         context.sni_callback = use_current
         return context
 
-    def _tell(self, changed: list[str], problem: str) -> None:
+    def _log_reload(self, changed: list[str], problem: str) -> None:
         if problem:
             log.error("%s; continuing with the old certificate", problem)
         else:

@@ -18,7 +18,7 @@ from kvstore.services.routing.builtin.proxy import BuiltinProxy
 
 KEEPALIVE_S: Final = 75.0  # closes a connection after this time without a complete request header
 LINGERING_S: Final = 5.0  # silence after which a rejected upload is closed, like nginx's lingering_timeout
-PROBE_S: Final = 0.5  # between two probes of a client that has closed its sending side
+PROBE_S: Final = 0.5  # the time between two probes of a client that has closed its sending side
 _RESPONSE_START: Final = b"HTTP/1."
 
 log = logging.getLogger(__name__)
@@ -128,9 +128,9 @@ class ClientConnection(Connection):
         """Discards input while the client keeps sending. Closing with unread input resets the connection, and many
         clients read the response only after they have sent the entire body."""
         self.write_eof()
-        end = self._loop.time() + self._proxy.options.timeouts.read_s
+        deadline = self._loop.time() + self._proxy.options.timeouts.read_s
         self.set_timeout(LINGERING_S)
-        while await self.receive() and self._loop.time() < end:
+        while await self.receive() and self._loop.time() < deadline:
             self.buffer.clear()
             if self._proxy.may_idle(client):
                 self.set_timeout(LINGERING_S)

@@ -17,9 +17,9 @@ from typing import Final
 from kvstore.services.routing.builtin.connection import Connection
 from kvstore.services.routing.builtin.headers import TrustedProxies
 
-CHECK_S: Final = 0.1  # between two checks of the memory; a gigabit link delivers 12 MB in this time
+CHECK_S: Final = 0.1  # the time between two checks of the memory; a gigabit link delivers 12 MB in this time
 CHECK_S_PER_CONNECTION: Final = 20e-6  # lengthens that interval, so that checks take little of the CPU time
-WARNING_S: Final = 10.0  # between two warnings, because any client can cause them
+WARNING_S: Final = 10.0  # the minimum time between two warnings, because any client can cause them
 
 log = logging.getLogger(__name__)
 
@@ -31,7 +31,8 @@ def client_name(ip: str) -> str:
     if ip.startswith("::ffff:") and "." in ip:
         return ip.removeprefix("::ffff:")
     packed = socket.inet_pton(socket.AF_INET6, ip.partition("%")[0])
-    return socket.inet_ntop(socket.AF_INET6, packed[:8] + bytes(8)) + "/64"
+    network = packed[:8] + bytes(8)  # the first 64 bits
+    return socket.inet_ntop(socket.AF_INET6, network) + "/64"
 
 
 class Client:
@@ -41,7 +42,7 @@ class Client:
         self.name = name
         self.is_trusted = is_trusted
         self.connections: set[Connection] = set()
-        self.request_count = 0  # in progress
+        self.request_count = 0  # requests in progress
 
     def descriptors(self) -> int:
         """Returns how many file descriptors the client holds, including one to an instance for each request."""
@@ -105,7 +106,9 @@ class Clients:
         largest: list[tuple[int, str]] = []  # a heap of each client's negated bytes and its name
         for client in self.by_name.values():
             remaining[client.name] = sorted(client.connections, key=_memory_bytes)
-            largest.append((-sum([each.memory_bytes() for each in client.connections]), client.name))
+            largest.append(
+                (-sum([connection.memory_bytes() for connection in client.connections]), client.name)
+            )
         heapq.heapify(largest)
         limit_mib = self.max_memory_bytes >> 20
         self.warn(f"closing connections from {largest[0][1]}: connections hold more than {limit_mib} MiB")

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from typing import Final, cast
 
 READ_AHEAD_BYTES: Final = 64 * 1024  # reading from the socket pauses when more than this is buffered
-BATCH_BYTES: Final = 16 * 1024  # the most that waits for the next iteration, so that flow control applies
+BATCH_BYTES: Final = 16 * 1024  # larger batches are written immediately, so that flow control applies
 CONNECTION_BYTES: Final = 16 * 1024  # estimated memory of a client's connection with a small request
 STALLED_BYTES: Final = READ_AHEAD_BYTES + 256 * 1024  # the most that a paused connection has buffered
 
@@ -101,8 +101,8 @@ class Connection(asyncio.Protocol):
 
     async def receive(self) -> bool:
         """Waits for more data, and returns False at the end of the input. Raises OSError, such as TimeoutError."""
-        before = self.received_bytes
-        while self.received_bytes == before:
+        received_before = self.received_bytes
+        while self.received_bytes == received_before:
             if self.is_ended:
                 if self._error is not None:
                     raise self._error

@@ -34,7 +34,7 @@ class EjectionPolicy:
 class _Record:
     """The recent failures and the last ejection of one instance."""
 
-    failure_count: int = 0  # in a row
+    failure_count: int = 0  # consecutive failures
     ejection_count: int = 0
     ejected_at: float = -math.inf
     ejected_until: float = -math.inf
@@ -54,14 +54,16 @@ class OutlierDetector:
         """Sets the instances that exist, and drops the records of all others."""
         known = set(ids)
         self._instance_count = len(known)
-        self._records = {id_: record for id_, record in self._records.items() if id_ in known}
+        self._records = {
+            instance_id: record for instance_id, record in self._records.items() if instance_id in known
+        }
 
     def reset(self, instance_id: str) -> None:
         """Drops the instance's record, and ends its ejection."""
         self._records.pop(instance_id, None)
 
     def ejected_until(self, instance_id: str) -> float:
-        """The end of the last ejection; -inf if there was none."""
+        """Returns the end of the last ejection, or -inf if there was none."""
         record = self._records.get(instance_id)
         return record.ejected_until if record is not None else -math.inf
 
@@ -103,6 +105,6 @@ class OutlierDetector:
         if policy.consecutive_failures == 0 or record.failure_count < policy.consecutive_failures:
             return False
         ejected_count = sum(
-            one.accepts_connections and now < one.ejected_until for one in self._records.values()
+            other.accepts_connections and now < other.ejected_until for other in self._records.values()
         )
         return ejected_count + 1 <= math.floor(policy.max_share * self._instance_count)

@@ -72,7 +72,7 @@ class Exchange:
         """`timeout_s` is Timeouts.read_s, and `may_idle` returns whether the proxy keeps idle connections."""
         self.request = request
         self.peer = peer
-        self.instance_id = ""  # of the last instance that was tried
+        self.instance_id = ""  # the last instance that was tried
         self.status = CLIENT_CLOSED  # until the response has ended
         self.buffered_response = b""  # the caller sends it, after the access log has its line
         self.keeps_alive = False  # whether the client's connection can carry another request
@@ -85,9 +85,9 @@ class Exchange:
         self._may_idle = may_idle
         self._is_websocket = is_websocket(request)
         self._is_streamed = request.length is None or request.length > BUFFER_BYTES
-        self._body: bytes | bytearray = b""  # if it is not streamed
+        self._body: bytes | bytearray = b""  # the request's body, unless it is streamed
         self._is_sent = False  # whether the current instance was sent the entire request
-        self._is_continued = False
+        self._has_sent_continue = False
         self._is_waiting_for_client = False
 
     def reject(self, status: int, text: str) -> None:
@@ -135,9 +135,9 @@ class Exchange:
                     raise
         try:
             instance = await upstream.pool.connect()
-        except (OSError, UnicodeError) as cause:  # the latter for an invalid host name
+        except (OSError, UnicodeError) as cause:  # an invalid host name causes UnicodeError
             _check_descriptors()
-            text = f"cannot connect to {upstream.instance.address}: {_text(cause)}"
+            text = f"cannot connect to {upstream.instance.address}: {_error_text(cause)}"
             raise UpstreamFailed(Fault.CONNECT_FAILED, text) from cause
         await self._forward(upstream, instance, on_status)
 
@@ -172,7 +172,7 @@ class Exchange:
                 while not response.is_complete:
                     instance.set_timeout(self._instance_timeout_s)
                     body += await response.read()
-                on_status(response.status)  # only now: reading the body may fail
+                on_status(response.status)  # called after the body, because reading it may fail
                 self.status, self.keeps_alive = response.status, self._may_keep_alive()
                 framing = self.cookie_header + connection_header(request, self.keeps_alive)
                 self.buffered_response = response_head(request, response, framing) + body
@@ -183,9 +183,9 @@ class Exchange:
         except TimeoutError as timeout:
             if self._is_waiting_for_client:
                 raise RequestFailed(408, "the body did not come in time") from None
-            raise UpstreamFailed(Fault.TIMEOUT, _text(timeout)) from timeout
+            raise UpstreamFailed(Fault.TIMEOUT, _error_text(timeout)) from timeout
         except (OSError, InvalidMessage) as error:
-            raise UpstreamFailed(Fault.RESET, _text(error)) from error
+            raise UpstreamFailed(Fault.RESET, _error_text(error)) from error
         finally:
             instance.relay = None
             if upload is not None:
@@ -201,6 +201,7 @@ class Exchange:
         request = self.request
         self._send_continue()
         self._client.set_timeout(math.inf)
+        # The client must send `due_bytes` more bytes by `due_at`.
         due_bytes, due_at = MIN_UPLOAD_BYTES, time.monotonic() + self._timeout_s
         try:
             while not request.is_complete:
@@ -246,7 +247,7 @@ class Exchange:
                 if data := await response.read():
                     client.write(chunk(data) if is_chunked else data)
             except (OSError, InvalidMessage, RequestFailed) as error:
-                log.warning("%s failed in the middle of a response: %s", self.instance_id, _text(error))
+                log.warning("%s failed in the middle of a response: %s", self.instance_id, _error_text(error))
                 self.status = response.status
                 return client.abort()
         if is_chunked:
@@ -282,14 +283,14 @@ class Exchange:
 
     def _send_continue(self) -> None:
         expects_continue = self.request.headers.get(b"expect", b"").lower() == b"100-continue"
-        if expects_continue and self.request.version == "1.1" and not self._is_continued:
-            self._is_continued = True
+        if expects_continue and self.request.version == "1.1" and not self._has_sent_continue:
+            self._has_sent_continue = True
             self._client.write(b"HTTP/1.1 100 Continue\r\n\r\n")
 
 
 def _check_descriptors() -> None:
     """Raises RequestFailed if the proxy cannot open any socket, for which no instance is to blame. The error of a
-    failed connection does not tell: without a free descriptor, the resolver reports an unknown host name."""
+    failed connection does not reveal this: without a free descriptor, the resolver reports an unknown host name."""
     try:
         socket.socket().close()
     except OSError as error:
@@ -297,5 +298,5 @@ def _check_descriptors() -> None:
         raise RequestFailed(503, "the proxy has too many open connections") from None
 
 
-def _text(error: Exception) -> str:
+def _error_text(error: Exception) -> str:
     return str(error) or type(error).__name__

@@ -10,7 +10,11 @@ import struct
 
 GOING_AWAY = 1001  # the close code of a server that shuts down
 _CLOSE = 0x88  # FIN bit and opcode 8
-_MASKED = 0x80
+_MASKED = 0x80  # the second byte of a header has this flag and a 7-bit payload length
+_LENGTH_BITS = 0x7F
+_LENGTH_16, _LENGTH_64 = 126, 127  # these lengths mean that the real length follows in 16 or 64 bits
+_MASK_BYTES = 4
+_MAX_HEADER_BYTES = 14
 
 
 class FrameTracker:
@@ -38,39 +42,40 @@ class FrameTracker:
 
     def _consume(self, data: bytes, *, stop_at_boundary: bool) -> int:
         """Returns how many bytes of data were consumed."""
-        at, size = 0, len(data)
-        while at < size:
+        offset, size = 0, len(data)
+        while offset < size:
             if self._payload_left:
-                step = min(self._payload_left, size - at)
-                self._payload_left -= step
-                at += step
+                count = min(self._payload_left, size - offset)
+                self._payload_left -= count
+                offset += count
             else:
-                before = len(self._header)
-                header = self._header + data[at : at + 14 - before]  # 14: the longest header
+                buffered = len(self._header)
+                header = self._header + data[offset : offset + _MAX_HEADER_BYTES - buffered]
                 length = _header_length(header)
                 if length is None or len(header) < length:
                     self._header = header
                     return size
                 self._payload_left = _payload_length(header)
                 self._header = b""
-                at += length - before
+                offset += length - buffered
             if stop_at_boundary and self.at_boundary:
-                return at
-        return at
+                return offset
+        return offset
 
 
 def _header_length(header: bytes) -> int | None:
     """Returns the length of the frame header in bytes, or None if `header` is too short to tell."""
     if len(header) < 2:
         return None
-    return 2 + {126: 2, 127: 8}.get(header[1] & 0x7F, 0) + (4 if header[1] & _MASKED else 0)
+    extended_length_bytes = {_LENGTH_16: 2, _LENGTH_64: 8}.get(header[1] & _LENGTH_BITS, 0)
+    return 2 + extended_length_bytes + (_MASK_BYTES if header[1] & _MASKED else 0)
 
 
 def _payload_length(header: bytes) -> int:
-    short = header[1] & 0x7F
-    if short == 126:
+    length = header[1] & _LENGTH_BITS
+    if length == _LENGTH_16:
         return int.from_bytes(header[2:4], "big")
-    return int.from_bytes(header[2:10], "big") if short == 127 else short
+    return int.from_bytes(header[2:10], "big") if length == _LENGTH_64 else length
 
 
 def close_frame(code: int, *, is_masked: bool) -> bytes:
@@ -78,5 +83,5 @@ def close_frame(code: int, *, is_masked: bool) -> bytes:
     because masking protects against attacker-chosen payloads and this payload is fixed."""
     payload = struct.pack("!H", code)
     if is_masked:
-        return bytes((_CLOSE, _MASKED | len(payload))) + bytes(4) + payload
+        return bytes((_CLOSE, _MASKED | len(payload))) + bytes(_MASK_BYTES) + payload
     return bytes((_CLOSE, len(payload))) + payload

@@ -26,8 +26,8 @@ _HOP_BY_HOP: Final = frozenset(
     b"upgrade".split()
 )
 # The proxy writes Host and X-Forwarded-For itself, and answers "Expect: 100-continue".
-_NOT_FROM_PROXIES: Final = _HOP_BY_HOP | {b"host", b"expect", b"x-forwarded-for"}
-_NOT_FROM_CLIENTS: Final = _NOT_FROM_PROXIES | {b"forwarded"}
+_REMOVED_FOR_PROXIES: Final = _HOP_BY_HOP | {b"host", b"expect", b"x-forwarded-for"}
+_REMOVED_FOR_CLIENTS: Final = _REMOVED_FOR_PROXIES | {b"forwarded"}
 # WSGI and CGI servers do not distinguish underscores from hyphens.
 _FORWARDING: Final = re.compile(rb"x[-_](?:forwarded[-_]|real[-_]ip$)")
 WEBSOCKET: Final = b"Connection: Upgrade\r\nUpgrade: websocket\r\n"
@@ -39,7 +39,7 @@ class TrustedProxies:
     """The networks whose X-Forwarded-* headers are kept. Raises ValueError for an invalid address or network."""
 
     def __init__(self, networks: Iterable[str] = ()) -> None:
-        self._networks = [ipaddress.ip_network(one, strict=False) for one in networks]
+        self._networks = [ipaddress.ip_network(network, strict=False) for network in networks]
         self._cached = functools.lru_cache(maxsize=1024)(self._contains)
 
     def __contains__(self, client_ip: str) -> bool:
@@ -75,20 +75,22 @@ def request_head(
     if strip:
         target = b"/" + target[len(strip) :].removeprefix(b"/")
     lines = [b"%b %b HTTP/1.1\r\nHost: %b\r\n" % (request.method.encode(), target, host)]
-    removed = _NOT_FROM_PROXIES if peer.is_trusted else _NOT_FROM_CLIENTS
+    removed = _REMOVED_FOR_PROXIES if peer.is_trusted else _REMOVED_FOR_CLIENTS
     if not peer.is_trusted and request.headers and max(request.headers) > b"x":  # most have no X- header
         removed = removed.union(filter(_FORWARDING.match, request.headers))
-    given = request.headers.keys() - request.options if peer.is_trusted else ()
+    trusted_names = request.headers.keys() - request.options if peer.is_trusted else ()
     if strip:
         removed = removed | {b"x-forwarded-prefix"}
-        outer = request.headers[b"x-forwarded-prefix"] if b"x-forwarded-prefix" in given else b""
-        lines.append(b"X-Forwarded-Prefix: %b%b\r\n" % (outer.rstrip(b"/"), strip))
+        outer_prefix = (
+            request.headers[b"x-forwarded-prefix"] if b"x-forwarded-prefix" in trusted_names else b""
+        )
+        lines.append(b"X-Forwarded-Prefix: %b%b\r\n" % (outer_prefix.rstrip(b"/"), strip))
     lines += _kept_lines(request, removed)
-    chain = request.headers[b"x-forwarded-for"] + b", " if b"x-forwarded-for" in given else b""
+    chain = request.headers[b"x-forwarded-for"] + b", " if b"x-forwarded-for" in trusted_names else b""
     lines.append(b"X-Forwarded-For: %b%b\r\n" % (chain, peer.ip.encode()))
-    if b"x-forwarded-proto" not in given:
+    if b"x-forwarded-proto" not in trusted_names:
         lines.append(b"X-Forwarded-Proto: %b\r\n" % peer.scheme)
-    if b"x-forwarded-host" not in given:
+    if b"x-forwarded-host" not in trusted_names:
         lines.append(b"X-Forwarded-Host: %b\r\n" % request.authority)
     if is_upgrade:
         lines.append(WEBSOCKET)
@@ -144,7 +146,7 @@ def connection_header(request: Request, keeps_alive: bool) -> bytes:
 
 
 def is_websocket(request: Request) -> bool:
-    """Whether the client asks to upgrade the connection to a websocket."""
+    """Returns whether the client asks to upgrade the connection to a websocket."""
     return (
         b"upgrade" in request.options
         and request.headers.get(b"upgrade", b"").lower() == b"websocket"

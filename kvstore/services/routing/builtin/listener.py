@@ -45,11 +45,11 @@ class Listener:
     plain_addresses: Sequence[tuple[str, int]] = ()  # further hosts and ports, which do not use `tls`
     max_memory_bytes: int = 1 << 30  # for all connections together
     address: str = ""  # HOST:PORT of the first socket, set by start()
-    plain_address: str = ""  # likewise for `plain_addresses`
+    plain_address: str = ""  # HOST:PORT of the first socket of `plain_addresses`
     _servers: list[asyncio.Server] = field(default_factory=list)
 
     async def start(self) -> None:
-        """Raises OSError if a port cannot be opened."""
+        """Starts listening. Raises OSError if a port cannot be opened."""
         self.proxy.max_descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)[0] - RESERVED_FILES
         self.proxy.clients.max_memory_bytes = self.max_memory_bytes
         # Freeing a large block raises glibc's thresholds for returning memory to the kernel (see mallopt(3)).
@@ -75,8 +75,8 @@ class Listener:
                     await self._listen("::", port, tls)
                 except OSError as error:  # the host has no IPv6, or another proxy serves IPv6
                     log.warning("port %d serves only IPv4: %s", port, error.strerror or error)
-        sockets = [opened for server in self._servers[first:] for opened in server.sockets]
-        return [join_address(*opened.getsockname()[:2]) for opened in sockets]
+        sockets = [sock for server in self._servers[first:] for sock in server.sockets]
+        return [join_address(*sock.getsockname()[:2]) for sock in sockets]
 
     async def _listen(self, host: str, port: int, tls: ssl.SSLContext | None) -> None:
         def accept() -> ClientConnection:
@@ -88,10 +88,10 @@ class Listener:
             accept, host, port, backlog=1024, reuse_port=self.takes_over
         )
         self._servers.append(server)
-        for opened in server.sockets:
+        for sock in server.sockets:
             # Set only after binding, so that only a proxy with takes_over can bind a port that is in use.
-            opened.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
-            opened.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)  # accepted sockets inherit it
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)  # accepted sockets inherit it
 
     async def stop(self) -> None:
         """Shuts down gracefully, and closes the proxy. May be called again."""
@@ -123,15 +123,16 @@ class Listener:
             for upstream in proxy.upstreams:
                 upstream.close_websockets()
             await _wait_until(
-                lambda: not any(one.websockets for one in proxy.upstreams), CLOSE_TIMEOUT_S + FLUSH_S
+                lambda: not any(upstream.websockets for upstream in proxy.upstreams),
+                CLOSE_TIMEOUT_S + FLUSH_S,
             )
 
 
 async def _wait_until(condition: Callable[[], bool], timeout_s: float) -> bool:
     """Returns False if the condition is not met within the time."""
-    end = asyncio.get_running_loop().time() + timeout_s
+    deadline = asyncio.get_running_loop().time() + timeout_s
     while not condition():
-        if asyncio.get_running_loop().time() >= end:
+        if asyncio.get_running_loop().time() >= deadline:
             return False
         await asyncio.sleep(0.01)
     return True

@@ -17,7 +17,7 @@ from kvstore.services.routing.builtin.connection import Connection
 
 MAX_HEADERS: Final = 128
 MAX_HEAD_BYTES: Final = 64 * 1024  # limit for the start line and all headers together
-LONG_LINES_PER_HEAD: Final = 4  # raises that limit if lines may be longer than the default
+LONG_LINES_PER_HEAD: Final = 4  # a head may always hold this many lines of the maximum length
 CHUNKS_PER_ITERATION: Final = 64  # a body of tiny chunks yields to other connections after this many
 MAX_RESPONSE_LINE_BYTES: Final = 64 * 1024  # limit for the status line and for each response header
 MAX_CHUNK_LINE_BYTES: Final = 16 * 1024  # limit for a chunk's size with its extensions, and for each trailer
@@ -32,7 +32,7 @@ _CHUNK_SIZE: Final = re.compile(rb"([0-9a-fA-F]{1,16})(?:;[\t -~\x80-\xff]*)?")
 _TRAILER: Final = re.compile(rb"[!#$%&'*+.^_`|~0-9A-Za-z-]+:[\t -~\x80-\xff]*")
 _LENIENT_TRAILER: Final = re.compile(rb"[^\r:]*:[^\r]*")
 _NOT_IN_AUTHORITY: Final = re.compile(rb"[\t ,/\\?#@\x80-\xff]")
-_CONTROL_CHARACTERS: Final = bytes([*range(9), *range(10, 32), 127])
+_CONTROL_CHARACTERS: Final = bytes([*range(9), *range(10, 32), 127])  # all except the tab
 _ABSOLUTE_URL: Final = re.compile(rb"[a-zA-Z]+://(?:[^/?]*@)?([^/?]*)/?(.*)")
 
 
@@ -53,10 +53,10 @@ class Message:
         self.headers: dict[bytes, bytes] = {}  # by name in lowercase; repeated values are joined by commas
         self.options: list[bytes] = []  # the tokens of the Connection header, in lowercase
         self.keeps_alive = False
-        self.length: int | None = None  # of the body; None if it is chunked or ends with the connection
+        self.length: int | None = None  # the body's length; None if it is chunked or ends with the connection
         self.is_chunked = False
         self.is_complete = False  # whether the entire body has been read
-        self._left = 0  # unread bytes of the body or of the current chunk
+        self._unread_bytes = 0  # unread bytes of the body or of the current chunk
         self._is_after_chunk = False
         self._chunk_count = 0
         self._trailer_count: int | None = None  # None before the last chunk
@@ -72,11 +72,14 @@ class Message:
         connection.message_bytes = 0
         if buffer or await connection.receive():
             end = _END_OF_HEAD.search(buffer, 0, max_line_bytes)
+            # The usual case: a small, complete head that does not begin with white space or a control character (up
+            # to 0x20). Besides the headers, it has the start line and the empty line.
             if end and buffer[0] > 0x20 and buffer.count(b"\n", 0, end.end()) <= MAX_HEADERS + 2:
                 connection.message_bytes = _COPIES_OF_HEAD * end.end()
                 return connection.take(end.end())
         max_bytes = max(MAX_HEAD_BYTES, LONG_LINES_PER_HEAD * max_line_bytes)
-        head = bytearray()  # it is large, arrives in several parts, or follows empty lines
+        # The head is large, arrives in several parts, or follows empty lines. Read it line by line.
+        head = bytearray()
         for _ in range(MAX_HEADERS + 2):
             if not buffer and not await connection.receive():
                 raise ConnectionResetError("the connection was closed")
@@ -126,46 +129,46 @@ class Message:
             self._set_length(int(headers[b"content-length"]))
 
     def _set_length(self, length: int) -> None:
-        self.length = self._left = length
+        self.length = self._unread_bytes = length
         self.is_complete, self.is_chunked = not length, False
 
     async def read_all(self) -> bytearray:
         """Returns a body whose length is known."""
-        while len(self.connection.buffer) < self._left:
+        while len(self.connection.buffer) < self._unread_bytes:
             await self._receive()
         self.is_complete = True
-        self.connection.message_bytes += self._left
-        return self.connection.take(self._left)
+        self.connection.message_bytes += self._unread_bytes
+        return self.connection.take(self._unread_bytes)
 
     def skip(self, count: int) -> bool:
         """Counts bytes that bypass the connection's buffer as read. Returns False, and changes nothing, unless all of
         them belong to a body of known length or to the current chunk."""
-        if count > self._left:
+        if count > self._unread_bytes:
             return False
-        self._left -= count
-        self.is_complete = not self._left and not self.is_chunked
+        self._unread_bytes -= count
+        self.is_complete = not self._unread_bytes and not self.is_chunked
         return True
 
     async def read(self) -> bytes | bytearray:
         """Returns the next part of the body, without chunk framing. The result is empty at the end, and if the part
         was skipped."""
         connection = self.connection
-        if self.is_chunked and not self._left:
+        if self.is_chunked and not self._unread_bytes:
             self._chunk_count += 1
             if self._chunk_count % CHUNKS_PER_ITERATION == 0:
                 await asyncio.sleep(0)
-        while self.is_chunked and not self._left and not self.is_complete:
+        while self.is_chunked and not self._unread_bytes and not self.is_complete:
             self._on_chunk_line(await self._read_line(MAX_CHUNK_LINE_BYTES))
         if self.is_complete:
             return b""
-        if not self._left:  # the body ends with the connection
+        if not self._unread_bytes:  # the body ends with the connection
             self.is_complete = not connection.buffer and not await connection.receive()
             return connection.take(len(connection.buffer))
         if not connection.buffer:
             await self._receive()
-        data = connection.take(self._left)
-        self._left -= len(data)
-        self.is_complete = not self._left and not self.is_chunked
+        data = connection.take(self._unread_bytes)
+        self._unread_bytes -= len(data)
+        self.is_complete = not self._unread_bytes and not self.is_chunked
         return data
 
     async def _receive(self) -> None:
@@ -195,8 +198,8 @@ class Message:
                 raise InvalidMessage("a chunk is longer than its declared size")
             self._is_after_chunk = False
         elif size := _CHUNK_SIZE.fullmatch(line):
-            self._left, self._is_after_chunk = int(size[1], 16), True
-            if not self._left:
+            self._unread_bytes, self._is_after_chunk = int(size[1], 16), True
+            if not self._unread_bytes:
                 self._trailer_count = 0
         else:
             raise InvalidMessage("the size of a chunk is invalid")
@@ -247,7 +250,7 @@ class Response(Message):
         self.reason += part.translate(None, _CONTROL_CHARACTERS)
 
     async def read_head(self, method: str) -> None:
-        """`method` is that of the request."""
+        """Reads the status line and the headers. `method` is the method of the request."""
         head = await self._take_head(MAX_RESPONSE_LINE_BYTES)
         try:
             status = self._parse_status(head)

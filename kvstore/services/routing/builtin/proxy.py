@@ -44,19 +44,18 @@ class BuiltinProxy:
     def __init__(self, only_service: str, options: Options, access_log: AccessLog | None = None) -> None:
         """If `only_service` is given, it receives every request. Otherwise requests are matched against the routes."""
         self.only_service = only_service
-        self.services: dict[
-            str, ServiceProxy
-        ] = {}  # those with a route, an instance or a request in progress
+        # The services that have a route, an instance or a request in progress.
+        self.services: dict[str, ServiceProxy] = {}
         self.routes: RouteTable | None = None  # None until the routes are known
         self.unrouted_count = 0  # requests that matched no route
-        self.connections: set[Connection] = set()  # of all clients
+        self.connections: set[Connection] = set()  # the connections of all clients
         self.clients = Clients(options.trusted)
         self.max_descriptors = 0  # for connections to clients and instances; set by the listener
-        self.busy_connections: set[Connection] = set()  # of clients that are waiting for a response
+        self.busy_connections: set[Connection] = set()  # those whose client is waiting for a response
         self.is_stopping = False  # set by the listener; connections then close after each response
         self.options = options
         self.intercept_plain: Callable[[Exchange, bool], Awaitable[bool]] | None = None
-        """PlainHttp.intercept() if the proxy serves HTTPS beside plain HTTP."""
+        """PlainHttp.intercept() if the proxy serves HTTPS alongside plain HTTP."""
         self._access_log = access_log
         self._owners: set[str] = set()  # services that have a route
         self._leaving: set[str] = set()  # services that are kept only for their requests in progress
@@ -99,7 +98,7 @@ class BuiltinProxy:
     def admit(self, connection: Connection, ip: str) -> Client | None:
         """Registers a new connection and returns its client, or returns None if the connection must be closed."""
         client = self.clients.add(connection, ip)
-        if self._free() and not self._is_over_limit(client):
+        if self._free_descriptors() and not self._is_over_limit(client):
             self.connections.add(connection)
             return client
         self.clients.remove(connection, client)
@@ -131,7 +130,7 @@ class BuiltinProxy:
                 pass
             elif service:
                 routes = None if self.only_service else self.routes
-                await self._service(service).respond(exchange, self._share(client), routes)
+                await self._service(service).respond(exchange, self._descriptor_limit(client), routes)
             elif self.routes is None:  # 404 would tell clients and caches that the site does not exist
                 exchange.reject(503, "the routes have not been loaded from the store yet")
             else:
@@ -146,17 +145,19 @@ class BuiltinProxy:
     def may_idle(self, client: Client) -> bool:
         """Returns whether a client's connection may stay open without a request in progress."""
         idle_count = len(self.connections) - len(self.busy_connections)
-        return not self.is_stopping and idle_count <= self._share(client)
+        return not self.is_stopping and idle_count <= self._descriptor_limit(client)
 
     def _is_over_limit(self, client: Client) -> bool:
-        return not client.is_trusted and client.descriptors() > CLIENT_HELD_PER_FREE * self._free()
+        return (
+            not client.is_trusted and client.descriptors() > CLIENT_HELD_PER_FREE * self._free_descriptors()
+        )
 
-    def _share(self, client: Client) -> int:
+    def _descriptor_limit(self, client: Client) -> int:
         """Returns how many descriptors a service may hold now if it is to serve this client."""
-        free = self._free()
+        free = self._free_descriptors()
         return free * (MAX_HELD_PER_FREE if client.descriptors() > free else SERVICE_HELD_PER_FREE)
 
-    def _free(self) -> int:
+    def _free_descriptors(self) -> int:
         # A request counts as having a connection to an instance even before it opens one, or a burst could take all.
         used = len(self.connections) + len(self.busy_connections) + len(idle_connections)
         return self.max_descriptors - used if used < self.max_descriptors else 0

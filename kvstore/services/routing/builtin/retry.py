@@ -33,8 +33,8 @@ def may_retry(fault: Fault, method: str, *, is_body_replayable: bool) -> bool:
 
 
 @dataclass(slots=True)
-class _Second:
-    number: int  # the clock's value in whole seconds
+class _Bucket:
+    second: int  # the clock's value in whole seconds
     requests: int = 0
     retries: int = 0
 
@@ -46,9 +46,9 @@ class RetryBudget:
 
     share: float = 0.2  # retries per request
     min_per_s: float = 10.0
-    retry_count: int = 0  # since the start
-    refused_count: int = 0  # since the start
-    _seconds: deque[_Second] = field(default_factory=deque)
+    retry_count: int = 0  # retries allowed since the start
+    refused_count: int = 0  # retries denied since the start
+    _buckets: deque[_Bucket] = field(default_factory=deque)
     """The non-empty buckets of the current window."""
 
     def deposit(self, now: float) -> None:
@@ -58,18 +58,18 @@ class RetryBudget:
     def try_withdraw(self, now: float) -> bool:
         """Counts a retry and returns True, or returns False when the budget is used up."""
         current = self._current(now)
-        allowed = self.share * sum(one.requests for one in self._seconds) + self.min_per_s * WINDOW_S
-        if sum(one.retries for one in self._seconds) + 1 > allowed:
+        allowed = self.share * sum(bucket.requests for bucket in self._buckets) + self.min_per_s * WINDOW_S
+        if sum(bucket.retries for bucket in self._buckets) + 1 > allowed:
             self.refused_count += 1
             return False
         current.retries += 1
         self.retry_count += 1
         return True
 
-    def _current(self, now: float) -> _Second:
+    def _current(self, now: float) -> _Bucket:
         second = int(now)
-        if not self._seconds or self._seconds[-1].number < second:
-            self._seconds.append(_Second(second))
-            while self._seconds[0].number <= second - WINDOW_S:
-                self._seconds.popleft()
-        return self._seconds[-1]
+        if not self._buckets or self._buckets[-1].second < second:
+            self._buckets.append(_Bucket(second))
+            while self._buckets[0].second <= second - WINDOW_S:
+                self._buckets.popleft()
+        return self._buckets[-1]

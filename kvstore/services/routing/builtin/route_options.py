@@ -20,15 +20,15 @@ from kvstore.services.routing.builtin.messages import Request, text
 from kvstore.shared.instance import Instance
 from kvstore.shared.routes import Claim, InvalidRoute, Route, RouteTable, parse_route, request_host
 
-_PORT: Final = re.compile(rb":(?!(?:80|443)$)[0-9]{1,5}$")
+_PORT: Final = re.compile(rb":(?!(?:80|443)$)[0-9]{1,5}$")  # a port other than 80 and 443
 
 
 class RouteOptions:
     """The route options of one set of instances. It is replaced whenever the set changes."""
 
     def __init__(self, service: str, instances: Sequence[Instance]) -> None:
-        voters = [one for one in instances if one.is_ready] or list(instances)
-        targets = {one.redirect_to for one in voters}
+        deciding = [instance for instance in instances if instance.is_ready] or list(instances)
+        targets = {instance.redirect_to for instance in deciding}
         self.is_redirect_disputed = len(targets) > 1
         self._redirect_to = targets.pop() if len(targets) == 1 else ""
         self._service = service
@@ -37,7 +37,9 @@ class RouteOptions:
         # Services that share a host name need different cookies.
         self._cookie_name = b"kvstore-" + _digest(service)[:8]
         self._cookies = {
-            one.id: _digest(f"{one.sticky_salt}/{service}/{one.id}") for one in instances if one.sticky
+            instance.id: _digest(f"{instance.sticky_salt}/{service}/{instance.id}")
+            for instance in instances
+            if instance.sticky
         }
         self._ids = {cookie: instance_id for instance_id, cookie in self._cookies.items()}
 
@@ -89,7 +91,7 @@ class RouteOptions:
 
 def _listed_routes(service: str, instances: Sequence[Instance]) -> RouteTable:
     claims = []
-    for listed in {route for one in instances for route in one.routes}:
+    for listed in {route for instance in instances for route in instance.routes}:
         try:
             claims.append(Claim(service, parse_route(listed), 0))
         except InvalidRoute:

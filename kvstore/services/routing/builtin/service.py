@@ -70,15 +70,15 @@ class ServiceProxy:
         self._route_options: RouteOptions | None = None  # None unless an instance has an option
 
     def update(self, instances: Sequence[Instance]) -> None:
-        gone = self.balancer.set_instances(instances)
+        removed = self.balancer.set_instances(instances)
         for upstream in self.balancer.candidates():
             upstream.updated()
-        for upstream in gone:
+        for upstream in removed:
             upstream.retire()
-        self._retired = {one for one in (*self._retired, *gone) if one.in_flight_count}
+        self._retired = {upstream for upstream in (*self._retired, *removed) if upstream.in_flight_count}
         was_disputed = self._route_options is not None and self._route_options.is_redirect_disputed
         self._route_options = None
-        if any(one.has_route_options for one in instances):
+        if any(instance.has_route_options for instance in instances):
             self._route_options = RouteOptions(self.service, instances)
             if self._route_options.is_redirect_disputed and not was_disputed:
                 log.warning(
@@ -93,13 +93,15 @@ class ServiceProxy:
     @property
     def is_closed(self) -> bool:
         """Whether the service has no instance, no request in progress and no open connection."""
-        return not self.balancer.candidates() and not any(one.in_flight_count for one in self._retired)
+        return not self.balancer.candidates() and not any(
+            upstream.in_flight_count for upstream in self._retired
+        )
 
     async def respond(
         self, exchange: Exchange, max_descriptors: int, routes: RouteTable | None = None
     ) -> None:
-        """Rejects the request if those in progress, with two connections each, hold more than `max_descriptors`.
-        `routes` is the table that selected this service, if any."""
+        """Responds to one request. It is rejected if the requests in progress, with two connections each, hold more
+        than `max_descriptors`. `routes` is the table that selected this service, if any."""
         self.request_count += 1
         options = self._route_options
         if options is not None and (route := options.route(exchange.request, routes)) is not None:
@@ -171,7 +173,7 @@ class ServiceProxy:
         """Sends the request to one instance, and records the result. Raises UpstreamFailed and RequestFailed."""
         sent_at = time.monotonic()
 
-        def answered(status: int) -> None:
+        def on_status(status: int) -> None:
             upstream.answers[status // 100] += 1
             if status in GATEWAY_ERRORS:
                 self._record_failure(upstream, f"status {status}", is_connected=True)
@@ -180,7 +182,7 @@ class ServiceProxy:
 
         upstream.in_flight_count += 1
         try:
-            await exchange.forward(upstream, answered)
+            await exchange.forward(upstream, on_status)
         except UpstreamFailed as error:
             upstream.faults[error.fault] += 1
             is_connected = error.fault is not Fault.CONNECT_FAILED

@@ -14,8 +14,8 @@ from typing import Final
 from kvstore.services.routing.builtin.client import KEEPALIVE_S, ClientConnection
 from kvstore.services.routing.builtin.proxy import BuiltinProxy
 
-HANDSHAKE_S: Final = 60.0  # from accepting the connection, as in nginx; a burst of clients must not time out
-MAX_HANDSHAKE_BYTES: Final = 64 * 1024  # from the client; a browser sends about 2 KiB
+HANDSHAKE_S: Final = 60.0  # counted from accept(), as in nginx; a burst of clients must not time out
+MAX_HANDSHAKE_BYTES: Final = 64 * 1024  # limit for the client's side; a browser sends about 2 KiB
 SESSION_BYTES: Final = 64 * 1024  # estimated memory of OpenSSL's state and buffers
 RECORD_BYTES: Final = 16 * 1024
 """The most plaintext in a TLS record. Data passes through OpenSSL in parts of this size, because a MemoryBIO never

@@ -32,9 +32,9 @@ class Upstream(Candidate):
 
     def __init__(self, instance: Instance, timeouts: Timeouts) -> None:
         super().__init__(instance)
-        self.answers = [0] * 10  # since the pool was opened, by the first digit of the status
+        self.answers = [0] * 10  # the number of responses, by the first digit of the status
         self.faults = dict.fromkeys(Fault, 0)
-        self.websockets: set[Tunnel] = set()  # add_websocket() adds to them
+        self.websockets: set[Tunnel] = set()  # add to this set with add_websocket()
         self._timeouts = timeouts
         self._is_retired = False
         self._drain_timer: asyncio.TimerHandle | None = None

@@ -91,7 +91,8 @@ class BackendUpdater(HaproxyUpdater):
             await super().run()
         finally:
             if self._early is not None:
-                self._early[1].close()
+                _, haproxy = self._early
+                haproxy.close()
 
     async def converge(self, directory: Directory) -> float:
         if self._notice_restart():
@@ -120,7 +121,7 @@ class BackendUpdater(HaproxyUpdater):
             current = await self._query_state(haproxy)
             commands = self._plan(self._backend, current, desired, self._unusable)
             if not commands:
-                self.all_is_well()
+                self.reset_warnings()
                 self._settled_state = current
                 self.settled(early_at)
                 return True
@@ -132,7 +133,7 @@ class BackendUpdater(HaproxyUpdater):
             if refused := self._check_answers(commands, answers):
                 self._unusable.update(slot for command in refused if (slot := slot_given_address(command)))
             else:
-                self.all_is_well()
+                self.reset_warnings()
             is_in_use = any(IN_USE in answer for answer in answers)
             if is_in_use and all(command.startswith(("del ", "shutdown ")) for command in commands):
                 self._settled_state = current
@@ -152,4 +153,4 @@ class BackendUpdater(HaproxyUpdater):
             used = parse_used_connections(connections) if has_slots else {}
         except UnreadableState as error:
             raise ProxyError(f"backend {backend}: HAProxy says: {error}") from None
-        return {name: replace(one, used_connections=used.get(name, 0)) for name, one in servers.items()}
+        return {name: replace(server, used_connections=used.get(name, 0)) for name, server in servers.items()}

@@ -133,14 +133,16 @@ def parse_state(text: str, slots: str = DEFAULT_SLOTS) -> dict[str, Server]:
         except (KeyError, ValueError):
             raise UnreadableState(f"this line of the state: {line!r}") from None
         if name.startswith(NAME_PREFIX) or is_slot(name):
-            checks, both = (("health", health), ("agent", agent)), CHECK_CONFIGURED | CHECK_ENABLED
+            checks, check_bits = (("health", health), ("agent", agent)), CHECK_CONFIGURED | CHECK_ENABLED
             servers[name] = Server(
                 name,
                 is_enabled=not admin & IN_MAINTENANCE,
                 weight=weight,
                 is_draining=bool(admin & DRAINING),
                 target_name=address_name if is_slot(name) else name,
-                disabled_checks=tuple(kind for kind, state in checks if state & both == CHECK_CONFIGURED),
+                disabled_checks=tuple(
+                    kind for kind, state in checks if state & check_bits == CHECK_CONFIGURED
+                ),
                 has_agent_check=bool(agent & CHECK_ENABLED),
             )
     return servers
@@ -203,21 +205,22 @@ def plan(
     new = [desired[name] for name in sorted(desired.keys() - serving.keys()) if not desired[name].is_draining]
     taken = {serving[name].name for name in desired.keys() & serving.keys()}
     free = [
-        one.name
-        for one in current.values()
-        if one.is_slot and not one.is_enabled and not one.used_connections
+        slot.name
+        for slot in current.values()
+        if slot.is_slot and not slot.is_enabled and not slot.used_connections
     ]
     slots = [name for name in free if name not in taken and name not in unusable][: len(new)]
     commands: list[str] = []
-    for target, slot in zip(new, slots):
-        server, (host, _, port) = f"{backend}/{slot}", target.address.rpartition(":")
+    for target, slot_name in zip(new, slots):
+        server = f"{backend}/{slot_name}"
+        host, _, port = target.address.rpartition(":")
         # Shuts down sessions first: a request may have chosen the server just before it was disabled.
         commands.append(f"shutdown sessions server {server}")
         commands.append(f"set server {server} addr {host.strip('[]')} port {port}")
     for target in new[len(slots) :]:
         server = f"{backend}/{target.name}"
-        words = f"add server {server} {target.address} weight {target.weight}{target.options} {options}"
-        commands += [words.strip(), f"enable server {server}"]
+        add_command = f"add server {server} {target.address} weight {target.weight}{target.options} {options}"
+        commands += [add_command.strip(), f"enable server {server}"]
     for name in sorted(desired.keys() & serving.keys()):
         commands += _adjust(backend, serving[name], desired[name])
     if slots:
@@ -237,7 +240,7 @@ def plan(
 
 
 def _adjust(backend: str, server: Server, target: Target) -> list[str]:
-    """The commands that give a server with the right address its weight and state."""
+    """Returns the commands that give a server with the right address its weight and state."""
     commands = []
     if server.weight != target.weight:
         commands.append(f"set server {backend}/{server.name} weight {target.weight}")
@@ -254,8 +257,8 @@ def _adjust(backend: str, server: Server, target: Target) -> list[str]:
 
 def slot_given_address(command: str) -> str | None:
     """Returns the name of the slot whose address `command` sets, or None for any other command from plan()."""
-    found = _SET_ADDRESS.match(command)
-    return found[1] if found else None
+    match = _SET_ADDRESS.match(command)
+    return match[1] if match else None
 
 
 def refusal(command: str, answer: str) -> str | None:

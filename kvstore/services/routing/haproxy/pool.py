@@ -154,16 +154,17 @@ class PoolUpdater(HaproxyUpdater):
     async def _compare_all(self, haproxy: Connection, directory: Directory) -> RouteTable:
         """Updates the map and all backends. Returns the routes that HAProxy now has."""
         self._has_refusals = False
-        names, content, states = await haproxy.ask(["show backend", f"show map {MAP}", "show servers state"])
-        entries, pool = parse_map(content), parse_pool(names)
+        names, map_text, states = await haproxy.ask(["show backend", f"show map {MAP}", "show servers state"])
+        entries, pool = parse_map(map_text), parse_pool(names)
         if not pool:
             raise ProxyError(f"HAProxy has no backends named kv-1, kv-2 and so on ({CONFIGURATION_HINT})")
         servers = {name: parse_state(text, NO_SLOTS) for name, text in split_states(states, pool).items()}
         routes, services = directory.routes, dict(directory.services)
-        wanted, before = needing_backends(routes, services, len(pool)), assignments(entries, pool)
-        backends = {service: before[service] for service in wanted if service in before}
-        if waiting := [service for service in wanted if service not in before]:
-            unused = parse_idle(*await haproxy.ask(["show stat -1 2 -1"])) - set(before.values())
+        wanted, assigned = needing_backends(routes, services, len(pool)), assignments(entries, pool)
+        backends = {service: assigned[service] for service in wanted if service in assigned}
+        if waiting := [service for service in wanted if service not in assigned]:
+            # The arguments of `show stat` select all proxies, only their backends, and all servers.
+            unused = parse_idle(*await haproxy.ask(["show stat -1 2 -1"])) - set(assigned.values())
             free = [name for name in pool if name in unused and not _has_enabled(servers[name])]
             backends.update(zip(waiting, free))
         # A backend gets its servers before the map leads to it, and loses them only afterwards.
@@ -175,9 +176,10 @@ class PoolUpdater(HaproxyUpdater):
         await haproxy.ask([RELEASE_WAITING])  # repeated, in case another kvctl exited just before this step
         await self._set_servers(haproxy, servers, {name: () for name in pool if name not in instances})
         self._owners, self._backends = set(routes.owners.values()), backends
-        self._report_unserved([one for one in waiting if one not in backends and one in services], len(pool))
+        unserved = [service for service in waiting if service not in backends and service in services]
+        self._report_unserved(unserved, len(pool))
         if not self._has_refusals:
-            self.all_is_well()
+            self.reset_warnings()
         return routes
 
     async def _change_map(self, haproxy: Connection, commands: Sequence[str]) -> None:
@@ -193,18 +195,24 @@ class PoolUpdater(HaproxyUpdater):
         instances: Mapping[str, Sequence[Instance]],
     ) -> None:
         """Gives each backend in `instances` its servers. `servers` has the current servers by backend."""
-        desired = {backend: targets(own, with_protocols=True) for backend, own in instances.items()}
-        plans = {backend: self._plan(backend, servers[backend], own) for backend, own in desired.items()}
+        desired = {backend: targets(members, with_protocols=True) for backend, members in instances.items()}
+        plans = {
+            backend: self._plan(backend, servers[backend], wanted) for backend, wanted in desired.items()
+        }
         await self._send(haproxy, [command for commands in plans.values() for command in commands])
         if not self._server_options:
             return
         # The checks of a server can be enabled only after it has been added.
-        grown = [name for name, commands in plans.items() if any(c.startswith("add ") for c in commands)]
+        grown = [
+            name
+            for name, commands in plans.items()
+            if any(command.startswith("add ") for command in commands)
+        ]
         states = await haproxy.ask([f"show servers state {backend}" for backend in grown])
-        further: list[str] = []
+        follow_up: list[str] = []
         for backend, state in zip(grown, states, strict=True):
-            further += self._plan(backend, parse_state(state, NO_SLOTS), desired[backend])
-        await self._send(haproxy, [command for command in further if command.startswith("enable ")])
+            follow_up += self._plan(backend, parse_state(state, NO_SLOTS), desired[backend])
+        await self._send(haproxy, [command for command in follow_up if command.startswith("enable ")])
 
     async def _send(self, haproxy: Connection, commands: Sequence[str]) -> None:
         """Sends commands from _plan(). A rejected command does not hold up the other services."""

@@ -44,9 +44,8 @@ def parse_map(text: str) -> dict[str, str]:
         if not pointer.startswith("0x"):
             raise UnreadableState(" ".join(text.split()))
         key, _, value = entry.partition(" ")
-        entries[key] = (
-            value if entries.get(key, value) == value else ""
-        )  # conflicting duplicates get overwritten
+        # A key with conflicting values is recorded as "", so that plan_map() overwrites it.
+        entries[key] = value if entries.get(key, value) == value else ""
     return entries
 
 
@@ -54,16 +53,16 @@ def split_states(text: str, pool: Collection[str]) -> dict[str, str]:
     """Splits the response to `show servers state` into the response for each backend of the pool."""
     lines = text.splitlines()
     rows: dict[str, list[str]] = {backend: [] for backend in pool}
-    for line in lines[2:]:
+    for line in lines[2:]:  # the first two lines are the format's version and the column names
         if len(words := line.split(maxsplit=2)) > 1 and words[1] in rows:
             rows[words[1]].append(line)
-    return {backend: "\n".join(lines[:2] + own) for backend, own in rows.items()}
+    return {backend: "\n".join(lines[:2] + backend_rows) for backend, backend_rows in rows.items()}
 
 
 def parse_idle(text: str) -> set[str]:
     """Parses the response to `show stat -1 2 -1`, and returns the backends without a request in progress."""
     rows = (line.split(",", 5) for line in text.splitlines())
-    return {row[0] for row in rows if row[4:5] == ["0"]}  # the column scur
+    return {row[0] for row in rows if row[4:5] == ["0"]}  # column 4 is scur, the number of current sessions
 
 
 def assignments(entries: Mapping[str, str], pool: Collection[str]) -> dict[str, str]:
@@ -102,4 +101,5 @@ def plan_map(entries: Mapping[str, str], routes: RouteTable, backends: Mapping[s
 
 
 def _deletion_order(key: str) -> tuple[bool, bool, int, str]:
+    """Orders wildcard routes before exact ones, shorter routes first, and the backends of services last."""
     return key.endswith(_BACKEND_SUFFIX), not key.startswith("*."), len(key), key

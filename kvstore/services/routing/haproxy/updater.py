@@ -1,5 +1,5 @@
-"""What the updaters of one backend (backend.py) and of a pool of backends (pool.py) have in common: noticing a restart
-of HAProxy, draining withdrawn servers, and checking the responses to commands."""
+"""The base class of the updaters of one backend (backend.py) and of a pool of backends (pool.py). It notices a restart
+of HAProxy, drains withdrawn servers, and checks the responses to commands."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ log = logging.getLogger(__name__)
 class HaproxyUpdater(ProxyUpdater):
     """The base class of HAProxy's updaters. Instances must have IP addresses."""
 
-    look_s = 0.1
-    works_again = "HAProxy is reachable again"
+    outdated_check_s = 0.1
+    recovery_message = "HAProxy is reachable again"
 
     def __init__(
         self, socket_path: str, *, interval: float = 1.0, drain: float | None = None, server_options: str = ""
@@ -65,8 +65,12 @@ class HaproxyUpdater(ProxyUpdater):
         server is unwanted, so it starts over when this process restarts."""
         now, drain_s = asyncio.get_running_loop().time(), self._drain_s
         before = self._unwanted_since.get(backend, {})
-        since = self._unwanted_since[backend] = {n: before.get(n, now) for n in unwanted(current, desired)}
-        expired = [name for name, at in since.items() if drain_s is not None and now - at >= drain_s]
+        since = self._unwanted_since[backend] = {
+            name: before.get(name, now) for name in unwanted(current, desired)
+        }
+        expired = [
+            name for name, started_at in since.items() if drain_s is not None and now - started_at >= drain_s
+        ]
         return plan(
             backend, current, desired, expired=expired, unusable=unusable, options=self._server_options
         )
@@ -81,9 +85,8 @@ class HaproxyUpdater(ProxyUpdater):
                 refused.append(command)
                 if warns:
                     self.warn_once(f"HAProxy refused {command!r}: {reason}")
-            elif IN_USE not in answer and not command.startswith(
-                "shutdown "
-            ):  # repeated while a server is in use
+            # Deletions and shutdowns are repeated while a server is in use, and would flood the log.
+            elif IN_USE not in answer and not command.startswith("shutdown "):
                 done.append(command)
         log_commands(done)
         return refused

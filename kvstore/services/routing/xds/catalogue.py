@@ -39,7 +39,7 @@ class Catalogue:
         """The services in `only` have resources even if they have no instances."""
         self._prefers_zone = prefers_zone
         self._routes: RouteTable | None = None  # None until the first update
-        self._named = {*only, *(one.service for one in listeners if one.service)}
+        self._named = {*only, *(listener.service for listener in listeners if listener.service)}
         self._referenced: set[str] = set()  # services that a route or the command line names
         self._unused: dict[str, None] = {}  # oldest first
         self._is_http2: dict[str, bool] = {}
@@ -47,7 +47,7 @@ class Catalogue:
         self._assignments: dict[str, dict[str, Resource]] = {}  # by service, then by zone
         self._resources: dict[Kind, dict[str, Resource]] = {
             Kind.CLUSTER: {},
-            Kind.LISTENER: {one.name: envoy_listener(one) for one in listeners},
+            Kind.LISTENER: {listener.name: envoy_listener(listener) for listener in listeners},
             Kind.ROUTE: {},
         }
         self.journals = {kind: Journal() for kind in Kind}
@@ -82,7 +82,7 @@ class Catalogue:
             self._set(Kind.LISTENER, grpc_listener(service))
             self._set(Kind.ROUTE, route(service))
         was_http2 = self._is_http2.get(service)  # without instances, the cluster keeps its last protocol
-        is_http2 = all(one.is_http2 for one in instances) if instances else bool(was_http2)
+        is_http2 = all(instance.is_http2 for instance in instances) if instances else bool(was_http2)
         if is_http2 != was_http2:
             self._is_http2[service] = is_http2
             self._set(Kind.CLUSTER, cluster(service, is_http2=is_http2))

@@ -39,7 +39,7 @@ def endpoints(instances: Iterable[Instance]) -> list[Endpoint]:
     """Returns the endpoints, sorted by address. The instances must have IP addresses
     (kvstore/services/routing/host_names.py), because EDS does not support host names."""
     by_address: dict[tuple[str, int], Endpoint] = {}
-    for instance in sorted(instances, key=lambda one: one.id):
+    for instance in sorted(instances, key=lambda instance: instance.id):
         ip, port = split_address(instance.address)
         weight = instance.weight if instance.is_ready else 0
         other = by_address.get((ip, port))
@@ -50,14 +50,16 @@ def endpoints(instances: Iterable[Instance]) -> list[Endpoint]:
     return [by_address[address] for address in sorted(by_address)]
 
 
-def assignment(service: str, found: Iterable[Endpoint], near: str = "") -> bytes:
-    """Returns the encoded ClusterLoadAssignment. If the zone `near` is given, endpoints in other zones are used only
-    when that zone has no endpoints left."""
+def assignment(service: str, service_endpoints: Iterable[Endpoint], preferred_zone: str = "") -> bytes:
+    """Returns the encoded ClusterLoadAssignment. If the zone `preferred_zone` is given, endpoints in other zones are
+    used only when that zone has no endpoints left."""
     localities: dict[tuple[int, str, str], list[Endpoint]] = {}
-    found = list(found)
-    has_near = bool(near) and any(endpoint.zone == near and endpoint.weight for endpoint in found)
-    for endpoint in found:
-        priority = 1 if has_near and endpoint.zone != near else 0
+    service_endpoints = list(service_endpoints)
+    has_preferred = bool(preferred_zone) and any(
+        endpoint.zone == preferred_zone and endpoint.weight for endpoint in service_endpoints
+    )
+    for endpoint in service_endpoints:
+        priority = 1 if has_preferred and endpoint.zone != preferred_zone else 0
         localities.setdefault((priority, endpoint.zone, endpoint.sub_zone), []).append(endpoint)
     message = endpoint_pb2.ClusterLoadAssignment(cluster_name=service)
     for (priority, zone, sub_zone), members in sorted(localities.items()):

@@ -1,6 +1,6 @@
 """The kinds of xDS resources, and snapshots of them. Pure.
 
-The version of a resource is a hash of its content. So all control planes with the same instances have the same
+The version of a resource is a hash of its content. All control planes with the same instances therefore have the same
 versions, and a client that reconnects after a restart of the control plane is sent only what has changed.
 """
 
@@ -29,7 +29,7 @@ class Kind(StrEnum):
     ROUTE = _TYPE + "route.v3.RouteConfiguration"
 
     @property
-    def is_whole(self) -> bool:
+    def is_full_state(self) -> bool:
         """Whether a state-of-the-world reply of this kind lists all resources, so that clients delete those it lacks.
         Replies of the other kinds may contain only what has changed."""
         return self in (Kind.CLUSTER, Kind.LISTENER)
@@ -57,7 +57,7 @@ def digest(content: bytes) -> str:
 
 def version_of(resources: Iterable[Resource], removed: Iterable[str] = ()) -> str:
     """Returns the version of a reply that contains these resources and removals."""
-    return digest(repr([*((one.name, one.version) for one in resources), *removed]).encode())
+    return digest(repr([*((item.name, item.version) for item in resources), *removed]).encode())
 
 
 Snapshot = Mapping[Kind, Mapping[str, Resource]]  # has every kind; resources are by name
@@ -86,9 +86,8 @@ class Nack:
     """A client has rejected a reply."""
 
     kind: Kind
-    names: tuple[
-        str, ...
-    ]  # the resources that changed in the rejected reply; () unless it is the latest reply
+    # The resources that changed in the rejected reply, or () if that reply is not the latest one.
+    names: tuple[str, ...]
     error: str
     pause_s: float  # time until the client gets another version of this kind
 

@@ -111,7 +111,7 @@ def cluster(service: str, *, is_http2: bool) -> Resource:
 def route(service: str) -> Resource:
     config = route_pb2.RouteConfiguration(name=service)
     host = config.virtual_hosts.add(name=service, domains=["*"])
-    _rules(host, service)
+    _add_rules(host, service)
     return resource(service, _encoded(config))
 
 
@@ -128,7 +128,7 @@ def all_routes(table: RouteTable) -> Resource:
         host = config.virtual_hosts.add(name=name, domains=[name, f"{name}."])
         # Envoy tries only one virtual host, so an exact host repeats the routes of its wildcard.
         for matched, service in table.for_host(name):
-            for rule in _rules(host, service):
+            for rule in _add_rules(host, service):
                 if matched.path:
                     rule.match.path_separated_prefix = matched.path
                 if is_wildcard:  # Envoy's * also matches several labels, so they are counted
@@ -138,14 +138,14 @@ def all_routes(table: RouteTable) -> Resource:
     return resource(ALL_ROUTES, _encoded(config))
 
 
-def _rules(host: route_pb2.VirtualHost, service: str) -> list[Any]:
+def _add_rules(host: route_pb2.VirtualHost, service: str) -> list[Any]:
     """Adds one rule for safe methods and one for all other methods. Both match every path."""
-    safe = _rule(host, service, RETRY_ON_SAFE)
+    safe = _add_rule(host, service, RETRY_ON_SAFE)
     safe.match.headers.add(name=":method").string_match.safe_regex.regex = SAFE_METHODS
-    return [safe, _rule(host, service, RETRY_ON)]
+    return [safe, _add_rule(host, service, RETRY_ON)]
 
 
-def _rule(host: route_pb2.VirtualHost, service: str, retry_on: str) -> Any:
+def _add_rule(host: route_pb2.VirtualHost, service: str, retry_on: str) -> Any:
     rule = host.routes.add()
     rule.match.prefix = ""
     rule.route.cluster = service
@@ -165,7 +165,7 @@ def grpc_listener(service: str) -> Resource:
     """Returns the listener that gRPC clients subscribe to by name. This listener opens no port, so it is not sent to
     Envoy."""
     listener = listener_pb2.Listener(name=service)
-    listener.api_listener.api_listener.CopyFrom(_any(_http(service)))
+    listener.api_listener.api_listener.CopyFrom(_any(_http_manager(service)))
     return resource(service, _encoded(listener), is_named_only=True)
 
 
@@ -180,7 +180,7 @@ def envoy_listener(wanted: EnvoyListener) -> Resource:
         chain.name = "envoy.filters.network.tcp_proxy"
         chain.typed_config.CopyFrom(_any(proxy))
     else:
-        manager = _http(wanted.service or ALL_ROUTES)
+        manager = _http_manager(wanted.service or ALL_ROUTES)
         _set_forwarding_headers(manager)
         manager.upgrade_configs.add(upgrade_type="websocket")
         # Envoy responds with 403 to other upgrade offers unless it ignores them. RE2 cannot negate a whole word.
@@ -211,7 +211,7 @@ def _set_forwarding_headers(manager: Any) -> None:
     manager.early_header_mutation_extensions.add(name="forwarding").typed_config.CopyFrom(_any(headers))
 
 
-def _http(service: str) -> Any:
+def _http_manager(service: str) -> Any:
     manager = http_connection_manager_pb2.HttpConnectionManager(stat_prefix=service)
     manager.rds.route_config_name = service
     manager.rds.config_source.CopyFrom(_ads())

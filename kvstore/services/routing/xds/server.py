@@ -94,7 +94,8 @@ def _free_port(host: str, port: int) -> int:
 
 
 def _credentials(tls: Tls) -> grpc.ServerCredentials:
-    """Credentials that read the files again when they have changed, so that a renewed certificate needs no restart."""
+    """Returns credentials that read the files again when they have changed, so that a renewed certificate needs no
+    restart."""
     names = (tls.key_file, tls.cert_file, tls.client_ca_file)
     files: Reloaded[Any] = Reloaded(
         [name for name in names if name],

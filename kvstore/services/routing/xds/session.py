@@ -73,7 +73,7 @@ class Session:
         self._stream = Stream(variant, catalogue.journals)
         self._client = str(context.peer())
         self._zone = ""
-        self._is_known = False  # whether the first request, which identifies the client, has arrived
+        self._is_identified = False  # whether the first request, which identifies the client, has arrived
         self._unknown_types: set[str] = set()  # type URLs that a warning was logged for
 
     async def run(self, requests: AsyncIterator[bytes]) -> None:
@@ -96,7 +96,7 @@ class Session:
             reading.cancel()
             with contextlib.suppress(asyncio.CancelledError, Exception):
                 await reading
-            if self._is_known:
+            if self._is_identified:
                 log.info("%s has disconnected", self._client)
 
     async def _read(self, requests: AsyncIterator[bytes], wake: asyncio.Event) -> None:
@@ -116,11 +116,11 @@ class Session:
         kind, node = request.type_url, request.node
         if not kind:
             raise Malformed("the request has no type_url")
-        if not self._is_known:
-            self._is_known = True
+        if not self._is_identified:
+            self._is_identified = True
             self._zone = node.locality.zone
             self._client = node.id or self._client
-            log.info("%s (%s) is connected, %s", self._client, _program(node), self._variant.LABEL)
+            log.info("%s (%s) is connected, %s", self._client, _user_agent(node), self._variant.LABEL)
         if kind not in set(Kind):
             if kind not in self._unknown_types and len(self._unknown_types) < MAX_UNKNOWN_TYPES:
                 self._unknown_types.add(kind)
@@ -143,7 +143,7 @@ class Session:
         return asyncio.get_running_loop().time()
 
 
-def _program(node: Any) -> str:
+def _user_agent(node: Any) -> str:
     """Returns the client's user agent, with its version if the client sent one."""
     if node.HasField("user_agent_build_version"):
         version = node.user_agent_build_version.version

@@ -80,11 +80,11 @@ class Subscription(ABC):
     sent: dict[str, str] = field(default_factory=dict)  # name -> version that the client has, or ABSENT
     requested: set[str] = field(default_factory=set)  # names to send immediately, even during a pause
     is_reply_due: bool = False  # a request must be answered, even if nothing has changed
-    nonce: str = ""  # of the last reply
+    nonce: str = ""  # the nonce of the last reply
     changed: Sequence[str] = ()  # names that the last reply added, changed or removed
     held_until: float | None = None  # when a held-back update may be sent; None: there is none
     backoff: PushBackoff = field(default_factory=PushBackoff)
-    position: int | None = None  # in the journal, at the last comparison; None: compare all resources
+    position: int | None = None  # the journal's position at the last comparison; None: compare all resources
 
     def begin(self, request: Any) -> None:
         """Applies the first request. Raises TooManyNames."""
@@ -103,7 +103,7 @@ class Subscription(ABC):
         return self.is_wildcard or name in self.names
 
     def subscribe(self, added: set[str], removed: set[str], *, is_wildcard: bool) -> None:
-        """Raises TooManyNames."""
+        """Adds and removes subscribed names. Raises TooManyNames."""
         if not added and not removed and is_wildcard == self.is_wildcard:
             return
         self.is_wildcard, self.position = is_wildcard, None
@@ -112,7 +112,9 @@ class Subscription(ABC):
             raise TooManyNames
         self.requested = {name for name in self.requested | added | removed if self.wants(name)}
         forgotten = added | removed
-        self.sent = {n: version for n, version in self.sent.items() if self.wants(n) and n not in forgotten}
+        self.sent = {
+            name: version for name, version in self.sent.items() if self.wants(name) and name not in forgotten
+        }
 
     def send_again(self, names: Iterable[str]) -> None:
         """Makes the next reply include these names, if the client subscribes to them, even if they have not
@@ -124,12 +126,14 @@ class Subscription(ABC):
     def next_reply(self, resources: Mapping[str, Resource], journal: Journal | None, now: float) -> Any:
         """Returns the reply to send now, without a nonce, and records it as sent. Returns None if no reply is due."""
         touched = self._touched(journal) if journal else None
-        if touched is not None and not (touched and self.kind.is_whole):
+        if touched is not None and not (touched and self.kind.is_full_state):
             return self._partial_reply(resources, touched & self.names)
         wanted = dict.fromkeys(self.sent.keys() | self.requested, ABSENT)  # name -> version
         wanted |= {name: resources[name].version if name in resources else ABSENT for name in self.names}
         if self.is_wildcard:
-            wanted |= {name: one.version for name, one in resources.items() if not one.is_named_only}
+            wanted |= {
+                name: resource.version for name, resource in resources.items() if not resource.is_named_only
+            }
         changed = {name for name, version in wanted.items() if self.sent.get(name) != version}
         self.held_until = None
         if changed - self.requested and not self.backoff.allows(now) and not self.answers_with_all:
@@ -138,11 +142,15 @@ class Subscription(ABC):
         if not changed and not self.is_reply_due:
             return None
         self.sent |= {name: wanted[name] for name in changed}
-        self.sent = {n: version for n, version in self.sent.items() if version != ABSENT or n in self.names}
+        self.sent = {
+            name: version for name, version in self.sent.items() if version != ABSENT or name in self.names
+        }
         self.requested, self.is_reply_due = set(), False
         existing = [resources[name] for name in sorted(wanted) if wanted[name] != ABSENT]
         gone = [name for name in sorted(changed) if wanted[name] == ABSENT]
-        return self.make_reply([one for one in existing if one.name in changed], gone, existing)
+        return self.make_reply(
+            [resource for resource in existing if resource.name in changed], gone, existing
+        )
 
     def _touched(self, journal: Journal) -> set[str] | None:
         """Returns the only names that can differ from what was sent, or None if all names must be compared."""
@@ -178,10 +186,10 @@ class SotwSubscription(Subscription):
     def change(self, request: Any) -> None:
         names = set(request.resource_names)
         self.has_named = self.has_named or bool(names)
-        is_wildcard = self.kind.is_whole and (EVERYTHING in names or not self.has_named)
+        is_wildcard = self.kind.is_full_state and (EVERYTHING in names or not self.has_named)
         names.discard(EVERYTHING)
         if (is_wildcard, names) != (self.is_wildcard, self.names):
-            self.is_reply_due = self.kind.is_whole and (is_wildcard or bool(names))
+            self.is_reply_due = self.kind.is_full_state and (is_wildcard or bool(names))
         self.subscribe(names - self.names, self.names - names, is_wildcard=is_wildcard)
 
     @property
@@ -189,15 +197,15 @@ class SotwSubscription(Subscription):
         return self.is_reply_due
 
     def make_reply(self, changed: Sequence[Resource], gone: Sequence[str], wanted: Sequence[Resource]) -> Any:
-        if not self.kind.is_whole:
+        if not self.kind.is_full_state:
             if not changed:
                 return None
             wanted, gone = changed, ()
-        self.changed = [*(one.name for one in changed), *gone]
+        self.changed = [*(resource.name for resource in changed), *gone]
         return discovery_pb2.DiscoveryResponse(
             type_url=self.kind,
             version_info=version_of(wanted),
-            resources=[any_pb2.Any(type_url=self.kind, value=one.body) for one in wanted],
+            resources=[any_pb2.Any(type_url=self.kind, value=resource.body) for resource in wanted],
         )
 
 
@@ -208,7 +216,9 @@ class DeltaSubscription(Subscription):
     REQUEST = discovery_pb2.DeltaDiscoveryRequest
 
     def begin(self, request: Any) -> None:
-        self.is_wildcard = self.is_reply_due = self.kind.is_whole and not request.resource_names_subscribe
+        self.is_wildcard = self.is_reply_due = (
+            self.kind.is_full_state and not request.resource_names_subscribe
+        )
         self.change(request)
         known = request.initial_resource_versions
         self.sent = {name: version for name, version in known.items() if self.wants(name)}
@@ -216,17 +226,17 @@ class DeltaSubscription(Subscription):
     def change(self, request: Any) -> None:
         added, removed = set(request.resource_names_subscribe), set(request.resource_names_unsubscribe)
         is_wildcard = self.is_wildcard
-        if EVERYTHING in added and self.kind.is_whole:
+        if EVERYTHING in added and self.kind.is_full_state:
             is_wildcard = self.is_reply_due = True
         is_wildcard = is_wildcard and EVERYTHING not in removed
         self.subscribe(added - {EVERYTHING}, removed - {EVERYTHING}, is_wildcard=is_wildcard)
 
     def make_reply(self, changed: Sequence[Resource], gone: Sequence[str], wanted: Sequence[Resource]) -> Any:
-        self.changed = [*(one.name for one in changed), *gone]
+        self.changed = [*(resource.name for resource in changed), *gone]
         reply = discovery_pb2.DeltaDiscoveryResponse(
             type_url=self.kind, system_version_info=version_of(changed, gone), removed_resources=gone
         )
-        for one in changed:
-            added = reply.resources.add(name=one.name, version=one.version)
-            added.resource.type_url, added.resource.value = self.kind, one.body
+        for resource in changed:
+            added = reply.resources.add(name=resource.name, version=resource.version)
+            added.resource.type_url, added.resource.value = self.kind, resource.body
         return reply
