@@ -141,7 +141,7 @@ class Replay:
                 self.verified = entry.index
 
     def _is_compacting(self) -> bool:
-        return self.machine.physical_compact_revision < self.machine.compact_revision
+        return self.machine.compactor.removed_revision < self.machine.compact_revision
 
     def _flush(self) -> None:
         """Stores the applied entries and frees what they compacted, so the file grows no larger than the leader's."""

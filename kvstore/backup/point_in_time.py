@@ -94,7 +94,7 @@ def save(moment: Moment, path: str, progress: Progress = lambda done, whole: Non
     OSError."""
     with replayed(moment, os.path.dirname(os.path.abspath(path)), progress) as (machine, reached):
         machine.abandon()
-        export_process.save(machine.path, MAP_BYTES, path)
+        export_process.save(machine.database.path, MAP_BYTES, path)
         return reached
 
 
@@ -103,7 +103,7 @@ def save_database(moment: Moment, path: str, progress: Progress) -> Reached:
     the same state, but not an identical file."""
     with replayed(moment, os.path.dirname(os.path.abspath(path)), progress) as (machine, reached):
         machine.abandon()
-        os.rename(machine.path, path)
+        os.rename(machine.database.path, path)
         return reached
 
 

@@ -160,7 +160,7 @@ class Member:
         logging.warn(
             "a member reports that this member's copy was corrupt; checking the database", peer=f"{from_id:x}"
         )
-        self.context.machine.on_unreadable()
+        self.context.machine.database.report_suspicion()
 
 
 def assemble(

@@ -101,7 +101,7 @@ class Guard:
         self._certificates = certificates
         self._open = OpenStreams[GuardedStream]()
         self._gate: DataGate | None = None
-        machine.on_auth = self._auth_changed
+        machine.on_auth.append(self._auth_changed)
 
     def hold_until_data_arrives(self, now: Callable[[], float], election_timeout_s: float) -> None:
         """Makes requests wait if this member does not have the cluster's data yet (data_gate.py)."""

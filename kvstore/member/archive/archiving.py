@@ -209,7 +209,7 @@ class Archiving:
             if "log" not in self._failures:  # Otherwise the process has reported the reason.
                 self._failed("log", f"the archiver failed: {error}")
             if isinstance(error, ChildFoundCorruption):
-                self._machine.on_unreadable()
+                self._machine.database.report_suspicion()
         except OSError as error:
             self._failed("log", str(error))
         finally:
@@ -217,7 +217,7 @@ class Archiving:
                 self._tracker.set_restorable(NOT_RESTORABLE)
             self._input = self._process = None
             self._start_at = self._loop.time() + pause_s
-            self._machine.release_dead_readers()  # The process may have been copying the database.
+            self._machine.database.release_dead_readers()  # The process may have been copying the database.
 
     def _reported(self, report: dict[str, Any]) -> None:
         if "log" in report:
@@ -228,9 +228,9 @@ class Archiving:
         if "recovered" in report:
             self._recovered(report["recovered"])
         if report.get("check_database"):
-            self._machine.on_unreadable()
+            self._machine.database.report_suspicion()
         if report.get("flush"):
-            self._machine.store_soon()
+            self._machine.flushes.store_soon()
         if (
             "written" in report and self._term
         ):  # After a change of leader, only the new leader's status counts.

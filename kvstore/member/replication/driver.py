@@ -124,6 +124,7 @@ class Driver:
         self.machine = machine
         self.member_id = member_id
         self.incarnation = incarnation
+        self._flushes = machine.flushes
         self._log = log
         self._transport = transport
         self._options = options
@@ -189,6 +190,7 @@ class Driver:
         self.on_turn: list[Callable[[], None]] = []
         """Called at the end of every turn."""
         self.proposals.check_own(*machine.last_batch(member_id))
+        machine.on_work.append(self.wake)
 
     # Requests
 
@@ -525,7 +527,7 @@ class Driver:
         """Applies committed entries while there is time, then answers the reads that waited for them."""
         unapplied, machine, time = self._unapplied, self.machine, self._time
         last = 0
-        while unapplied and time.left > 0 and machine.backlog_bytes < self._backlog_bytes_max:
+        while unapplied and time.left > 0 and self._flushes.backlog_bytes < self._backlog_bytes_max:
             entry = unapplied[0]
             self._apply_one(entry)
             if machine.applied_index >= entry.index:  # otherwise a large entry is partly applied
@@ -537,8 +539,8 @@ class Driver:
             if self.node.messages:  # a follower asks for entries that it had no room for
                 self.wake()
         self._answer_reads()
-        if unapplied and machine.backlog_bytes >= self._backlog_bytes_max:
-            machine.make_room()
+        if unapplied and self._flushes.backlog_bytes >= self._backlog_bytes_max:
+            self._flushes.make_room()
         elif unapplied:
             self.wake()
 

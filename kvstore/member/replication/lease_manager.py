@@ -96,7 +96,7 @@ class LeaseManager:
         self._call_later = call_later
         self._timeout_s = timeout_s
         driver.on_role.append(self._role_changed)
-        machine.on_leases = self._start_deadlines
+        machine.on_leases.append(self._start_deadlines)
         self.expiry = LeaseExpiry(driver, machine, now=clock.now)
         self.renewed = 0
         self._leading = False

@@ -27,9 +27,10 @@ from typing import Final, NamedTuple, Protocol
 
 from kvstore import log
 from kvstore.member.replication.recovery import Start, StateBehindLog, recover
-from kvstore.member.state.machine import REPLACED, StateMachine
+from kvstore.member.state.machine import StateMachine
 from kvstore.member.state.storage import file_checksum, snapshot
 from kvstore.member.state.storage.backend import DATABASE, DatabaseDamaged
+from kvstore.member.state.storage.database_file import REPLACED
 from kvstore.member.state.storage.process import DAMAGE
 from kvstore.member.wal.disk import Disk
 from kvstore.member.wal.log import SEGMENT_BYTES, Wal

@@ -21,7 +21,7 @@ from kvstore.member.replication.recovery import decode_conf
 from kvstore.member.state.lessor import load_leases
 from kvstore.member.state.machine import StateMachine
 from kvstore.member.state.storage.process import DAMAGE
-from kvstore.member.state.storage.snapshot import discard
+from kvstore.member.state.storage.snapshot import discard, read_conf, read_feature_version
 from kvstore.pb.internal_pb2 import PeerHello
 from raft import InstallSnapshot, SnapshotMeta
 from raft.membership import EMPTY_CONF
@@ -111,12 +111,11 @@ class SnapshotExchange:
 
     def _make(self, to: int, path: str) -> tuple[SnapshotMeta, int]:
         """Writes a snapshot to `path`, in a thread. Returns its metadata and the feature version that it requires."""
-        machine = self._machine
-        index, term, revision = machine.snapshot_to(path)
+        index, term, revision = self._machine.database.snapshot_to(path)
         size = os.path.getsize(path)
         log.info("sending a snapshot", peer=f"{to:x}", index=index, revision=revision, bytes=size)
-        conf = decode_conf(machine.snapshot_conf(path))
-        return SnapshotMeta(index, term, conf), machine.snapshot_feature_version(path)
+        conf = decode_conf(read_conf(path))
+        return SnapshotMeta(index, term, conf), read_feature_version(path)
 
     def received(self, message: InstallSnapshot, path: str) -> None:
         """Checks a fully received snapshot, and installs it in the background if Raft needs it."""
@@ -160,7 +159,7 @@ class SnapshotExchange:
                 if self._installed is None:
                     await loop.run_in_executor(None, discard, path)
                     return
-                snapshot = await loop.run_in_executor(None, machine.open_snapshot, path)
+                snapshot = await loop.run_in_executor(None, machine.database.open_snapshot, path)
                 leases = await machine.scheduler.run(load_leases(snapshot.backend.reader, machine.scheduler))
                 former_leases, close_former = machine.lessor, machine.switch_to(snapshot, leases)
                 log.info("installed a snapshot", index=message.meta.index)

@@ -100,7 +100,7 @@ class StateComparison:
         self._states: dict[int, bytes] | None = None  # by member, while they are collected
         self._copies = set[int]()  # the members among them whose state is an unconfirmed copy
         self._replacing = 0, 0.0  # the member being replaced, and the deadline for its response
-        machine.on_compared = self._stored
+        machine.flushes.on_compared.append(self._stored)
 
     def tick(self) -> None:
         now = self._now()
@@ -119,7 +119,7 @@ class StateComparison:
         """Starts a comparison. The notices arrive before the entry, because they use the same connections."""
         self._index, self._states = self._driver.node.log.last_index + 1, {}
         self._copies = set()
-        self._machine.compare_at(self._index)
+        self._machine.flushes.compare_at(self._index)
         for peer in peers:
             self._peers.notify(peer, PeerMessage.COMPARE, _NUMBER.pack(self._index))
         self._driver.enqueue(*NOTHING, _ignore)
@@ -140,12 +140,12 @@ class StateComparison:
             return
         (index,), rest = _NUMBER.unpack_from(payload), payload[_NUMBER.size :]
         if kind == PeerMessage.COMPARE:
-            self._machine.compare_at(index)
+            self._machine.flushes.compare_at(index)
         elif kind in (PeerMessage.STATE, PeerMessage.COPY_STATE):
             self._collect(from_id, index, rest, is_copy=kind == PeerMessage.COPY_STATE)
         elif kind == PeerMessage.CONFIRMED:
             if index == self._reported_index:
-                self._machine.confirm_copy(index)
+                self._machine.database.confirm_copy(index)
         elif len(rest) % _NUMBER.size == 0:
             members = [member_id for (member_id,) in _NUMBER.iter_unpack(rest)]
             if kind == PeerMessage.REPLACING and members:
@@ -159,7 +159,7 @@ class StateComparison:
                 self._on_different(members)
 
     def _stored(self, index: int, sums: bytes) -> None:
-        self._reported_index, is_copy = index, self._machine.is_unconfirmed_copy
+        self._reported_index, is_copy = index, self._machine.database.is_unconfirmed_copy
         if self._driver.is_leader:
             self._collect(self._driver.member_id, index, sums, is_copy=is_copy)
         elif self._driver.leader_id:

@@ -85,8 +85,8 @@ class Defragmenter:
         async with self._replacing:
             if self._is_closed:
                 raise errors.Stopped
-            began, bytes_before = loop.time(), os.path.getsize(machine.path)
-            log.info("defragmenting the database", database=machine.path, bytes=bytes_before)
+            began, bytes_before = loop.time(), os.path.getsize(machine.database.path)
+            log.info("defragmenting the database", database=machine.database.path, bytes=bytes_before)
             machine.storage.is_suspended = True
             try:
                 self._copying = loop.create_task(self._copy(path))
@@ -95,9 +95,11 @@ class Defragmenter:
                 except (errors.StoreError, asyncio.CancelledError) as error:
                     await loop.run_in_executor(None, snapshot.discard, path)
                     raise error if isinstance(error, errors.StoreError) else errors.Stopped from None
-                replacement = await loop.run_in_executor(None, machine.open_defragmented, path)
+                replacement = await loop.run_in_executor(
+                    None, machine.database.open_defragmented, path, machine.durable_index
+                )
                 close_former = machine.switch_to_defragmented(replacement)
-                bytes_after = os.path.getsize(machine.path)
+                bytes_after = os.path.getsize(machine.database.path)
             finally:
                 machine.storage.is_suspended = False
                 machine.wake()
@@ -119,10 +121,10 @@ class Defragmenter:
                     f"it needs {needed >> 20} MiB of disk space for a copy, but only {free >> 20} MiB are free. "
                     "The member still reuses the free space inside the file"
                 )
-            await run_child("kvstore.member.state.storage.repack_process", machine.path, path)
+            await run_child("kvstore.member.state.storage.repack_process", machine.database.path, path)
         except (ChildFailed, OSError) as error:
             if isinstance(error, ChildFoundCorruption):
-                machine.on_unreadable()
+                machine.database.report_suspicion()
             raise errors.DefragmentationFailed(str(error)) from None
         # The child has verified every record, so the new storage process need not do that again.
         await asyncio.get_running_loop().run_in_executor(None, file_checksum.store, path)

@@ -60,9 +60,10 @@ from kvstore.member.settings.certs_dir import refuse_unused_certificate
 from kvstore.member.settings.config import Config, ConfigError
 from kvstore.member.settings.data_dir import DataDir, DataDirError, refuse_misplaced_data
 from kvstore.member.settings.memory import available_bytes
-from kvstore.member.state.machine import MAP_BYTES, StateMachine, is_corrupt, stored_conf
+from kvstore.member.state.machine import MAP_BYTES, StateMachine
 from kvstore.member.state.storage.backend import DATABASE, StorageFailed
 from kvstore.member.state.storage.change_log import ChangeLogLimits
+from kvstore.member.state.storage.database_file import is_corrupt, stored_conf
 from kvstore.member.state.storage.snapshot import BadSnapshot
 from kvstore.member.wal.disk import Disk, RealDisk
 from kvstore.member.wal.log import Wal, WalError, WalMetadata
@@ -339,7 +340,6 @@ class MemberServer:
             on_failure=partial(fatal.storage_failed, database),
             call_soon_threadsafe=self._loop.call_soon_threadsafe,
             now=self._loop.time,
-            wake=self._wake,
             call_later=self._loop.call_later,
             memory_bytes=available_bytes(),
             uniform=self._random.uniform,
@@ -373,9 +373,9 @@ class MemberServer:
         mode, retention = self.config.auto_compaction
         self._auto_compaction = AutoCompaction(mode, retention, now=self._loop.time())
         self._weekly_check = WeeklyCheck(
-            self.machine.path, now=self._loop.time(), on_damage=fatal.start_again
+            self.machine.database.path, now=self._loop.time(), on_damage=fatal.start_again
         )
-        self.machine.on_unreadable = self._weekly_check.advance
+        self.machine.database.on_suspicion.append(self._weekly_check.advance)
 
     def _open_archive(self, directory: DataDir, start: Start) -> Archiving | None:
         """Sets up archiving, or returns None without --archive-url. Raises ConfigError."""
@@ -402,7 +402,7 @@ class MemberServer:
             data_ids=(start.metadata.data_id,),
             restored_from=directory.restored_from(),
             log=directory.wal,
-            database=self.machine.path,
+            database=self.machine.database.path,
             map_bytes=self.machine.map_bytes,
             spool=directory.snap,
         )
@@ -527,12 +527,6 @@ class MemberServer:
                 # If this compaction fails, the next one covers its revisions.
                 command = own_command(Kind.COMPACT, request.SerializeToString())
                 driver.enqueue(*command, lambda outcome: None)
-
-    def _wake(self) -> None:
-        """Called by the state machine, on the event loop, when it has work for the driver."""
-        replica = getattr(self, "_replica", None)
-        if replica is not None:
-            replica.driver.wake()
 
     # Stopping
 

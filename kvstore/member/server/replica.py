@@ -84,7 +84,7 @@ class Replica:
         self._config = config
         self._machine = machine
         self._loop = loop = asyncio.get_running_loop()
-        fatal.watch_database(loop, machine.path)
+        fatal.watch_database(loop, machine.database.path)
         self._publisher = publisher
         self._members_file = directory.members_file
         self._saved_members: list[Member] = []
@@ -192,7 +192,7 @@ class Replica:
 
     def _take_a_copy(self, quorum: list[int]) -> None:
         # The delay lets a leader's last messages reach the other members.
-        self._loop.call_later(LAST_MESSAGES_S, fatal.take_a_copy, self._machine.path, quorum)
+        self._loop.call_later(LAST_MESSAGES_S, fatal.take_a_copy, self._machine.database.path, quorum)
 
     # Messages from other members
 

@@ -1,4 +1,4 @@
-"""The replicated state machine: applies log entries, answers reads, and stores its state in LMDB.
+"""The replicated state machine: applies log entries and stores its state in LMDB.
 
     apply(entry) ─► Applier ─► Keyspace, Lessor, … ─► the write buffer
     turn()       ─► events to watchers · one slice of a compaction · a part of the write buffer is sent to LMDB
@@ -6,7 +6,7 @@
 
 storage/ describes how the write buffer is flushed to LMDB.
 
-Everything except snapshot_to() runs on the event loop's thread. Invariants (DESIGN.md):
+Everything runs on the event loop's thread, except where DatabaseFile says otherwise. Invariants (DESIGN.md):
   1. LMDB always holds the state after a complete entry, with that entry's index, written in one transaction.
   2. durable_index <= applied_index. The write-ahead log keeps every entry above durable_index.
   3. A batch takes effect at most once: the (incarnation, sequence) of each origin only grows.
@@ -14,7 +14,6 @@ Everything except snapshot_to() runs on the event loop's thread. Invariants (DES
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final
 
@@ -27,25 +26,22 @@ from kvstore.member.commands import (
     decode_commands,
     decode_header,
 )
-from kvstore.member.state.apply import txn
 from kvstore.member.state.apply.applier import Applier, Outcome
 from kvstore.member.state.apply.deletions import Deletions
 from kvstore.member.state.auth.store import AuthStore
 from kvstore.member.state.cluster import Cluster
+from kvstore.member.state.compactor import CallLater, Compactor
 from kvstore.member.state.encoding.large_records import SPLIT_VERSION, WHOLE_BYTES_MAX
-from kvstore.member.state.encoding.records import ALARMS, META, QUOTAS
-from kvstore.member.state.housekeeping import CallLater, Housekeeping
+from kvstore.member.state.encoding.records import META, QUOTAS
 from kvstore.member.state.lessor import Lessor, load_leases
 from kvstore.member.state.meters import StateMeter
-from kvstore.member.state.mvcc import ranges
 from kvstore.member.state.mvcc.compaction import Compaction
 from kvstore.member.state.mvcc.keyspace import Deleted, Keyspace
-from kvstore.member.state.mvcc.kv_hash import KvHash, hash_versions
 from kvstore.member.state.mvcc.quotas import Quotas
 from kvstore.member.state.mvcc.read_view import ReadView
-from kvstore.member.state.storage import file_checksum, snapshot, tables
+from kvstore.member.state.reads import Reads
+from kvstore.member.state.storage import file_checksum, tables
 from kvstore.member.state.storage.backend import (
-    DATABASE,
     BackendOptions,
     CallSoon,
     Failed,
@@ -53,57 +49,24 @@ from kvstore.member.state.storage.backend import (
     open_backend,
 )
 from kvstore.member.state.storage.change_log import ChangeLogLimits
+from kvstore.member.state.storage.database_file import DatabaseFile
+from kvstore.member.state.storage.flush_policy import FlushPolicy
 from kvstore.member.state.storage.flusher import Replacement, Storage
-from kvstore.member.state.storage.process import META_BYTES
 from kvstore.member.state.storage.space import Space
 from kvstore.member.state.storage.write_buffer import FLUSH_BYTES, MemTable
 from kvstore.member.state.watch.hub import LargeDeletion, WatchHub
-from kvstore.pb.etcdserverpb_pb2 import AlarmType, RangeRequest, TxnRequest
+from kvstore.pb.etcdserverpb_pb2 import RangeRequest
 from kvstore.pb.internal_pb2 import MemberRecord
 from kvstore.shared.memory_budget import MemoryBudget
-from kvstore.shared.scheduler import Job, Scheduler, blocking_scheduler, run_to_end
+from kvstore.shared.scheduler import Scheduler, blocking_scheduler, run_to_end
 
 MAP_BYTES: Final = 64 << 30
-REPLACED: Final = ".damaged"
-"""The filename suffix of a corrupt database that is kept after a repair."""
 CEILING_SHARE: Final = 0.9
 """Above this fraction of LMDB's memory map, writes are rejected even without a quota, because a full map would stop the
 member."""
 SEAL_RECORDS: Final = 20_000
 """A memtable is sealed when it has this many records or exceeds MemoryBudget.commit, because storing and freeing a
 larger one would take too long."""
-
-
-def stored_conf(directory: str) -> bytes:
-    """Returns the Raft configuration in a directory's database, or b"" if there is none. Opens the database read-only.
-
-    A member that was killed during its first start may have left an incomplete file, or a database without tables.
-    Raises BadSnapshot."""
-    path = os.path.join(directory, DATABASE)
-    if not os.path.exists(path) or os.path.getsize(path) < META_BYTES:
-        return b""
-    try:
-        return snapshot.read_meta(path, tables.CONF_KEY) or b""
-    except snapshot.NoTables:
-        return b""
-
-
-def is_corrupt(directory: str, member_id: int) -> bool:
-    """Returns whether the state in a directory is unreadable or has a CORRUPT alarm for the given member."""
-    alarm_key = tables.ALARM.pack(AlarmType.CORRUPT, member_id)
-    try:
-        return snapshot.read_value(os.path.join(directory, DATABASE), ALARMS, alarm_key) is not None
-    except snapshot.BadSnapshot:
-        return True
-
-
-def _nothing() -> None:
-    """The default of `wake`: turn() is called regularly anyway."""
-
-
-def _never_soon(call: Callable[[], None]) -> None:
-    """The default of call_soon_threadsafe: does nothing, because turn() polls the storage. `call` must not run here,
-    because this is the storage thread."""
 
 
 def _no_jitter(low: float, high: float) -> float:
@@ -115,7 +78,11 @@ def _raise(error: Exception) -> None:
 
 
 class StateMachine:
-    """Owns the parts of the replicated state: applies log entries to them, loads them and replaces them."""
+    """Owns the parts of the replicated state: applies log entries to them, loads them and replaces them.
+
+    Its collaborators do the rest, and remain the same objects when a snapshot replaces the state: `reads` answers read
+    requests, `hub` serves watchers, `compactor` removes old versions, `flushes` decides when to write to LMDB, and
+    `database` copies and replaces the file."""
 
     def __init__(
         self,
@@ -127,9 +94,8 @@ class StateMachine:
         sync: bool = True,
         inherit_fds: Sequence[int] = (),
         on_failure: Failed = _raise,
-        call_soon_threadsafe: CallSoon = _never_soon,
+        call_soon_threadsafe: CallSoon | None = None,
         now: Callable[[], float] | None = None,
-        wake: Callable[[], None] = _nothing,
         call_later: CallLater | None = None,
         opener: OpenBackend = open_backend,
         memory_bytes: int = 1 << 40,
@@ -145,7 +111,7 @@ class StateMachine:
         pass their own. `memory_bytes` is the member's memory limit; a low limit causes earlier flushes.
 
         `on_failure` is called with the exception if the storage fails; the member must then stop.
-        `call_soon_threadsafe` runs a callback on the event loop, and `wake` requests a call of turn(). `now` returns
+        `call_soon_threadsafe` runs a callback on the event loop; the storage process requires it. `now` returns
         monotonic seconds; without it, every turn() flushes as much as it can. Compaction is rate-limited if both `now`
         and `call_later` are given; otherwise each turn() compacts one slice. `uniform` is Random.uniform, used to add
         jitter to commits. `scheduler` runs long jobs and sets the budget of a step; by default, jobs run to completion
@@ -157,22 +123,16 @@ class StateMachine:
         self.memory_bytes = memory_bytes
         self._directory = directory
         self._on_failure = on_failure
-        self.wake = wake
-        self.on_durable: Callable[[int], None] | None = None
-        """Called with the index up to which everything is in LMDB."""
+        self.on_work: list[Callable[[], None]] = []
+        """Called when turn() has work to do."""
         self.auth = AuthStore()
         self.quotas = Quotas()
-        self.on_auth: Callable[[], None] = _nothing
+        self.on_auth: list[Callable[[], None]] = []
         """Called in the turn after users, roles or permissions have changed, before watchers get any events."""
-        self.on_leases: Callable[[], None] = _nothing
+        self.on_leases: list[Callable[[], None]] = []
         """Called in the turn after leases were granted or claimed on the leader, or the first entry of a term was
         applied."""
-        self.on_unreadable: Callable[[], None] = _nothing
-        """Requests a full check, because another process or member suspects that the database is corrupt."""
-        self.on_compared: Callable[[int, bytes], None] | None = None
-        """See compare_at()."""
-        self._compared_index = 0
-        self._last_term = 0  # the last term reported to on_leases()
+        self._last_term = 0  # the last term reported to `on_leases`
         self.meter = StateMeter()
         self.scheduler = scheduler or blocking_scheduler()
         self.space = Space(quota_bytes, int(map_bytes * CEILING_SHARE), self._unflushed_bytes)
@@ -195,30 +155,24 @@ class StateMachine:
         self._seal_bytes = MemoryBudget(memory_bytes).commit
         self._broken = False
         """True after an entry could not be applied or the storage failed. Nothing more is applied or stored."""
-        self._needs_room = False
-        """True from make_room() until the next commit."""
         self._apply_seconds = 0.0
         """The time spent applying the current entry so far."""
-        self.freed_revision = 0
-        """The revision up to which superseded versions have been removed from LMDB and their space freed."""
-        self._housekeeping = Housekeeping(
-            self.storage,
-            self.scheduler.budget.items,
-            now=now,
-            call_later=call_later,
-            wake=self._wake,
-            uniform=uniform,
-        )
+        self.database = DatabaseFile(directory, self.storage, self.meter)
+        self.flushes = FlushPolicy(self.storage, now=now, wake=self.wake, uniform=uniform)
         self.storage.open()
         try:
             self._load()
         except lmdb.Error:
             self.storage.close()
             raise
+        self.reads = Reads(self.keyspace, self.meter)
+        self.compactor = Compactor(
+            self.keyspace, self._compaction, now=now, call_later=call_later, wake=self.wake
+        )
         self.hub = WatchHub(
             self.keyspace,
             listening=self._listen,
-            wake=self._wake,
+            wake=self.wake,
             budget=self.scheduler.budget,
             revision_bytes_max=MemoryBudget(memory_bytes).revision_events,
         )
@@ -281,7 +235,7 @@ class StateMachine:
             return
         if self._broken:
             raise RuntimeError("the state machine has failed, and applies no further entries")
-        self.store_soon()
+        self.flushes.store_soon()
         self._record_version_of(added)
         self.cluster.reconfigure(conf, members, added, self._write_buffer.filling)
         self._applied(index, term)
@@ -313,62 +267,26 @@ class StateMachine:
             self.storage.backend.poll()
         if self.auth.changed:
             self.auth.changed = False
-            self.on_auth()
+            for listener in self.on_auth:
+                listener()
         if self.lessor.unscheduled or self.applied_term != self._last_term:
             self._last_term = self.applied_term
-            self.on_leases()
+            for listener in self.on_leases:
+                listener()
         # Do not deliver a partially applied revision.
         more = not (self.hub.is_idle or self.keyspace.changing) and self.hub.turn()
         if not (self.deletions.is_idle or self.keyspace.changing):
             more = self.deletions.turn(0.0 if self._now is None else self._now()) or more
-        return self._housekeeping.step(self.keyspace, self._compaction, self.applied_index) or more
+        is_compacting = not (self._compaction.done or self._write_buffer.is_partial)
+        if is_compacting:
+            self.compactor.step(self.applied_index)
+        self.flushes.flush_if_due(is_compacting)
+        return (is_compacting and self.compactor.schedule_next()) or more
 
-    def store_soon(self) -> None:
-        """Flushes to LMDB within URGENT_FLUSH_AFTER_S (write_buffer.py)."""
-        self._write_buffer.is_urgent = True
-
-    def make_room(self) -> None:
-        """Reports that entries wait for room in the write buffer. The next turn() starts a flush if possible, and
-        `wake` is called when a flush has finished."""
-        self._needs_room = True
-        if self._write_buffer.memtables[0] is self._write_buffer.filling:
-            self.storage.seal()  # otherwise the flush would wait until the changes are old enough
-
-    # Reading
-
-    def range(self, request: RangeRequest) -> tuple[int, bytes]:
-        """Returns the current revision and a RangeResponse without its header. Raises Compacted or FutureRevision."""
-        meter, single = self.meter, not request.range_end
-        if not meter.times_read(single):
-            return self.keyspace.revision, ranges.answer(self.keyspace, request)
-        began, ok = meter.clock(), False
-        try:
-            answer = self.keyspace.revision, ranges.answer(self.keyspace, request)
-            ok = True
-        finally:
-            meter.read(meter.clock() - began, ok, request.key, request.range_end)
-        return answer
-
-    def get(self, key: bytes) -> tuple[int, bytes]:
-        """Like range(), for a request that has a key and no options."""
-        meter = self.meter
-        if not meter.times_read(single=True):
-            return self.keyspace.revision, ranges.answer_get(self.keyspace, key)
-        began = meter.clock()
-        answer = self.keyspace.revision, ranges.answer_get(self.keyspace, key)
-        meter.read(meter.clock() - began, True, key, b"")
-        return answer
-
-    def read(self, request: RangeRequest | TxnRequest) -> Job[tuple[int, ranges.Parts]]:
-        """Serves a range or a read-only transaction. Returns the revision at which the read began, and the response."""
-        keyspace, revision = self.keyspace, self.revision
-        if isinstance(request, RangeRequest):
-            return revision, (yield from ranges.read(keyspace, request))
-        return revision, (yield from txn.read_only(keyspace, request))
-
-    def hash_for_client(self, revision: int = 0) -> Job[KvHash]:
-        """Like hash_versions(), but the result stays the same after a compaction to `revision`."""
-        return hash_versions(self.keyspace, revision, self._compaction.hashes.get(revision or self.revision))
+    def wake(self) -> None:
+        """Requests a call of turn()."""
+        for listener in self.on_work:
+            listener()
 
     @property
     def revision(self) -> int:
@@ -378,33 +296,14 @@ class StateMachine:
     def compact_revision(self) -> int:
         return self.keyspace.compact_revision
 
-    @property
-    def physical_compact_revision(self) -> int:
-        """The revision up to which superseded versions are removed. Equals compact_revision once compaction is done."""
-        return self._compaction.progress
+    # Used by the health checks (http/checks.py)
 
-    @property
-    def backlog_records(self) -> int:
-        return self._write_buffer.record_count
-
-    @property
-    def backlog_bytes(self) -> int:
-        """The memory used by unflushed changes. It is 0 while an entry is partially applied, because backpressure must
-        not keep that entry from finishing."""
-        return 0 if self._write_buffer.is_partial else self._write_buffer.byte_count
+    def range(self, request: RangeRequest) -> tuple[int, bytes]:
+        return self.reads.range(request)
 
     @property
     def db_size(self) -> int:
         return self.space.db_size
-
-    @property
-    def db_size_in_use(self) -> int:
-        return self.space.db_size_in_use
-
-    @property
-    def reader_count(self) -> int:
-        """Open read transactions, including those of other processes."""
-        return int(self.storage.reader.env.info()["num_readers"])
 
     # Storing
 
@@ -425,38 +324,14 @@ class StateMachine:
                 self.flush()
         finally:
             self.abandon()
-        file_checksum.store(self.path)
+        file_checksum.store(self.database.path)
 
     def abandon(self) -> None:
         """Closes without storing pending changes, as in a crash. A commit that has begun is finished."""
         self._broken = True
         self.storage.close()
 
-    def snapshot_to(self, path: str) -> tuple[int, int, int]:
-        """Writes a consistent copy of the database to a new file and returns its (index, term, revision).
-        Blocks, but may be called in a thread, where it does not delay writes."""
-        return self.storage.snapshot_to(path)
-
-    def release_dead_readers(self) -> None:
-        """Call this after another process that read the database was killed, so that its pages can be reused."""
-        self.storage.reader.env.reader_check()
-
-    @staticmethod
-    def snapshot_conf(path: str) -> bytes:
-        """Returns the Raft configuration in a snapshot. Raises BadSnapshot."""
-        return snapshot.read_meta(path, tables.CONF_KEY) or b""
-
-    @staticmethod
-    def snapshot_feature_version(path: str) -> int:
-        """Returns the feature version that a member must support to install the snapshot. Raises BadSnapshot."""
-        return tables.known_feature_version(snapshot.read_meta(path, tables.FEATURE_VERSION_KEY), path)
-
-    def open_snapshot(self, path: str) -> Replacement:
-        """Prepares switch_to(): durably replaces the database file with a snapshot, and opens it. Reads may continue,
-        but no entry may be applied until the switch. Blocks, but may be called in a thread. Raises BadSnapshot or
-        UnknownState."""
-        self._is_being_replaced = True
-        return self.storage.replace(path)
+    # Loading
 
     def switch_to(self, snapshot: Replacement, leases: Lessor | None = None) -> Callable[[], None]:
         """Replaces the state with that of an opened snapshot. Watchers continue where they were. Leases have no
@@ -468,20 +343,12 @@ class StateMachine:
         close_former = self.storage.switch_to(snapshot)
         self._broken = False
         self._load(leases)
+        self.reads.replaced(self.keyspace)
+        self.compactor.replaced(self.keyspace, self._compaction)
         self.hub.replaced(self.keyspace, revision_before)
         self._listen(self.hub.listening)
         self.meter.install_seconds.observe(self.meter.clock() - began)
-        if self.on_durable is not None:
-            self.on_durable(self.durable_index)
         return close_former
-
-    def open_defragmented(self, path: str) -> Replacement:
-        """Prepares switch_to_defragmented(): durably replaces the database file with a copy of itself, and opens that
-        copy. Flushes must have been suspended before the copy was made; entries may be applied meanwhile. Blocks, but
-        may be called in a thread."""
-        copied_index = snapshot.read_applied(path).entry_index
-        assert copied_index == self.durable_index, f"a copy at {copied_index}, not {self.durable_index}"
-        return self.storage.replace(path, is_copy=False)
 
     def switch_to_defragmented(self, copy: Replacement) -> Callable[[], None]:
         """Reads and writes the copy from now on. Returns a function that closes the former database, as switch_to()
@@ -502,7 +369,7 @@ class StateMachine:
             raise
         applied = tables.load_applied(reader)
         self.applied_index = self.durable_index = applied.entry_index
-        self._loaded_index, self._is_being_replaced = applied.entry_index, False
+        self.database.loaded(applied.entry_index)
         self.applied_term = applied.term
         self._write_buffer = self.storage.write_buffer
         self.keyspace = Keyspace(
@@ -515,7 +382,6 @@ class StateMachine:
             scheduler=self.scheduler,
         )
         self._compaction = Compaction(target=applied.compact_revision, progress=applied.compacted_to)
-        self.freed_revision = applied.compacted_to
         self._batches = tables.load_batches(reader)
         self._apply_seconds = 0.0
         self.lessor = run_to_end(load_leases(reader, self.scheduler)) if leases is None else leases
@@ -548,14 +414,9 @@ class StateMachine:
         if (
             len(filling.records) >= SEAL_RECORDS
             or filling.record_bytes >= self._seal_bytes
-            or index == self._compared_index
+            or index == self.flushes.compared_index
         ):
             self.storage.seal()
-
-    def compare_at(self, index: int) -> None:
-        """Arranges to store the state as of entry `index`, which must not be applied yet, and then to call
-        on_compared() with the index and the checksums. The checksums are equal on all members with the same state."""
-        self._compared_index = index
 
     def _add_position(self, memtable: MemTable) -> None:
         """Adds the index, revision and counters at which a memtable ends."""
@@ -587,43 +448,10 @@ class StateMachine:
     def _committed(self, memtable: MemTable) -> None:
         """Called when LMDB has committed the memtable. From now on, its records are read from LMDB."""
         self.keyspace.committed_revision = memtable.last_revision
-        self.freed_revision = memtable.compacted_to
         self.durable_index = memtable.applied_index
-        if self.durable_index == self._compared_index:
-            self._compared_index = 0
-            if self.on_compared is not None:
-                self.on_compared(self.durable_index, tables.comparable_sums(self.storage.reader))
         self.space.file_measured(*self.storage.reader.sizes())
-        if self.on_durable is not None:
-            self.on_durable(self.durable_index)
-        has_more = self._write_buffer.memtables[0] is not self._write_buffer.filling
-        if has_more or self._needs_room or not self._compaction.done:
-            self._needs_room = False
-            self.wake()
-
-    @property
-    def path(self) -> str:
-        """The path of the database file."""
-        return os.path.join(self._directory, DATABASE)
-
-    @property
-    def is_unconfirmed_copy(self) -> bool:
-        """Whether the database was copied from another member, and has not been compared with a quorum since."""
-        return os.path.exists(self.path + snapshot.UNCONFIRMED)
-
-    def confirm_copy(self, index: int) -> None:
-        """Records that the state at `index` matched the state of a quorum. Does nothing if a snapshot has replaced that
-        state since."""
-        if index >= self._loaded_index and not self._is_being_replaced and self.is_unconfirmed_copy:
-            os.unlink(self.path + snapshot.UNCONFIRMED)
-
-    @property
-    def replaced_at(self) -> float:
-        """The Unix time at which the retained corrupt database was replaced, or 0 if there is no such file."""
-        try:
-            return os.stat(self.path + REPLACED).st_ctime
-        except FileNotFoundError:
-            return 0.0
+        self.flushes.committed(memtable)
+        self.compactor.committed(memtable)
 
     def _storage_failed(self, error: Exception) -> None:
         self._broken = True
@@ -631,9 +459,6 @@ class StateMachine:
 
     def _unflushed_bytes(self) -> int:
         return self._write_buffer.record_bytes
-
-    def _wake(self) -> None:
-        self.wake()
 
     def _deleted(self, deleted: Deleted) -> None:
         keyspace = self.keyspace

@@ -103,7 +103,7 @@ def contents(folder, archive, **moment):
     restored = restore(Moment(archive, **moment), config, UNCHANGED)
     machine = open_machine(str(folder / "member" / "db"))
     try:
-        reply = RangeResponse.FromString(machine.range(RangeRequest(key=b"\0", range_end=b"\0"))[1])
+        reply = RangeResponse.FromString(machine.reads.range(RangeRequest(key=b"\0", range_end=b"\0"))[1])
         return restored.revision, {kv.key: kv.value for kv in reply.kvs}
     finally:
         machine.abandon()

@@ -19,6 +19,7 @@ from kvstore.member.replication.recovery import OlderDataDirectory, decode_conf,
 from kvstore.member.settings.config import load
 from kvstore.member.settings.flags import PROGRESS_FLAG
 from kvstore.member.state.machine import StateMachine
+from kvstore.member.state.storage.snapshot import read_conf
 from kvstore.member.wal.log import Wal, WalError, WalFailed, WalMetadata
 from kvstore.member.wal.writer import WalWriter
 from kvstore.pb.etcdserverpb_pb2 import Member
@@ -144,7 +145,6 @@ class SimulatedMember:
             sync=False,
             on_failure=self._fail,
             now=process.now,
-            wake=self._wake,
             call_later=process.call_later,
             opener=self.storage.open,
             memory_bytes=options.memory_bytes,
@@ -267,10 +267,6 @@ class SimulatedMember:
         if isinstance(outcome, Exception):
             self._published = False
 
-    def _wake(self):
-        if self.driver is not None:
-            self.driver.wake()
-
     def _role_changed(self, role, leader_id):
         if role == Role.LEADER and not self._was_leader:
             self.recorder.leader_elected()
@@ -317,8 +313,8 @@ class SimulatedMember:
     def _make_snapshot(self, message):
         process, to = self.process, message.to
         path = os.path.join(self._snapshot_folder, f"out-{self.simulator.next_order()}.db")
-        index, term, _ = self.machine.snapshot_to(path)
-        conf = decode_conf(self.machine.snapshot_conf(path))
+        index, term, _ = self.machine.database.snapshot_to(path)
+        conf = decode_conf(read_conf(path))
         snapshot = InstallSnapshot(self.id, to, message.term, SnapshotMeta(index, term, conf))
         self.simulator.trace(f"n{self.id} sends n{to} a snapshot of {index}@{term}")
         self.recorder.snapshots_sent += 1
@@ -367,7 +363,7 @@ class SimulatedMember:
             done()
 
         def replace_file():
-            self._opened = snapshot = self.machine.open_snapshot(self._received_snapshot)
+            self._opened = snapshot = self.machine.database.open_snapshot(self._received_snapshot)
             process.schedule(self._storage_delay(), lambda: switch(snapshot))
 
         process.schedule(self._storage_delay(), replace_file)

@@ -119,8 +119,8 @@ class RepairingMember(SimulatedMember):
             start = recovery.force_new_cluster(wal, start)
         self.starting = None
         process.on_corruption = lambda problem: self.restart("read")
-        self.machine.on_unreadable = lambda: process.schedule(
-            0.05, lambda: self.check_in_background("bad copy")
+        self.machine.database.on_suspicion.append(
+            lambda: process.schedule(0.05, lambda: self.check_in_background("bad copy"))
         )
         self._run(process, wal, start)
 
@@ -208,7 +208,7 @@ class RepairingMember(SimulatedMember):
         if not self._reaches(member):
             return ""
         path = os.path.join(self._snapshot_folder, f"in-{self.simulator.next_order()}.db")
-        self.network.peers[member.ID].machine.snapshot_to(path)
+        self.network.peers[member.ID].machine.database.snapshot_to(path)
         return path
 
     async def check(self, path):
@@ -366,7 +366,7 @@ class RepairSchedule:
             read = pb.RangeRequest(key=KEY, range_end=self.random.choice((b"", b"w")), serializable=True)
             self.servers.unary(member.id, "/etcdserverpb.KV/Range", read.SerializeToString(), read_done)
         if member.process is not None:
-            member.machine.store_soon()
+            member.machine.flushes.store_soon()
 
     def corrupt(self, member, kind, wrong_value=None):
         self.counts[kind] += 1
@@ -431,7 +431,7 @@ class RepairSchedule:
             assert set(conf.voters) == {each.id for each in self.voters}, "the membership has changed"
             assert set(conf.learners) == self.learners
             request = pb.RangeRequest(key=b"k", range_end=b"l", keys_only=True)
-            keys = {kv.key for kv in pb.RangeResponse.FromString(member.machine.range(request)[1]).kvs}
+            keys = {kv.key for kv in pb.RangeResponse.FromString(member.machine.reads.range(request)[1]).kvs}
             assert keys >= self.acknowledged, "an acknowledged write is lost"
 
 

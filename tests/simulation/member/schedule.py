@@ -211,7 +211,7 @@ class Schedule:
         if options.leader_changes:
             for member in current:
                 member.driver.transfer_to_longest_log()  # does nothing but on the leader
-        bytes_max = max(os.path.getsize(member.machine.path) for member in current)
+        bytes_max = max(os.path.getsize(member.machine.database.path) for member in current)
         deadline = simulator.now + bytes_max / options.snapshot_bytes_per_s + LEVEL_S
         target = 0
         while away.machine.applied_index < target or not target:
@@ -231,7 +231,7 @@ class Schedule:
         while self.simulator.now < until:
             for member in self.members.values():
                 if member.process is not None:
-                    member.machine.store_soon()
+                    member.machine.flushes.store_soon()
             self.simulator.run_until(min(until, self.simulator.now + 0.05))
 
     def _settle(self):
@@ -286,8 +286,8 @@ class Schedule:
             member.process is not None
             and member.machine.applied_index == self.recorder.last_applied
             and member.machine.durable_index == self.recorder.last_applied
-            and member.machine.physical_compact_revision >= member.machine.compact_revision
-            and not member.machine.backlog_records
+            and member.machine.compactor.removed_revision >= member.machine.compact_revision
+            and not member.machine.storage.write_buffer.record_count
             for member in self._current_members()
         )
 

@@ -22,7 +22,7 @@ def test_batch_in_a_snapshot_is_not_applied_again(tmp_path, monkeypatch):
     cluster.run(0.02)
     for number in range(60):
         cluster.put(cluster.leader, b"other", b"%d" % number)
-        cluster.leader.machine.store_soon()  # or its log would not be trimmed yet
+        cluster.leader.machine.flushes.store_soon()  # or its log would not be trimmed yet
         cluster.run(0.005)
     assert cluster.values_written().count(b"once") == 1
     cluster.schedule.network.cut = set()
@@ -40,7 +40,7 @@ def test_a_member_that_is_often_started_anew_trims_its_log(tmp_path):
     for number in range(40):
         cluster.put(cluster.leader, b"k", b"%d" % number)
         cluster.run(0.1)
-        member.machine.store_soon()
+        member.machine.flushes.store_soon()
         cluster.run(0.5)
         member.stop()
         member.start()

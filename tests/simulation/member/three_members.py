@@ -49,7 +49,7 @@ class ThreeMembers:
             self.put(self.leader, b"k", b"%d" % number)
             for member in self.schedule.members.values():
                 if member.process is not None:
-                    member.machine.store_soon()
+                    member.machine.flushes.store_soon()
             self.run(1 / per_second)
 
     def values_written(self):

@@ -79,7 +79,7 @@ class OldWriter:
         history_id = f"{began:%Y%m%dT%H%M%SZ}-{cluster.task.cluster_id:x}"
         cluster.machine.flush()
         path = cluster.world.path()
-        index, term, revision = cluster.machine.snapshot_to(str(path))
+        index, term, revision = cluster.machine.database.snapshot_to(str(path))
         cluster.histories.add(history_id)
         name = f"{index:016x}-{revision:x}-{cluster.wall_ms:x}.base"
         self._store(history_id, name, {"term": term}, path.read_bytes())

@@ -152,4 +152,8 @@ def test_a_replay_frees_compacted_versions(world):
     cluster.upload()
     with replayed(Moment(world.archive()), str(world.directory), lambda *_: None) as (machine, _):
         assert machine.revision == cluster.machine.revision
-        assert os.path.getsize(machine.path) <= 1.2 * os.path.getsize(cluster.machine.path) < 5 << 20
+        assert (
+            os.path.getsize(machine.database.path)
+            <= 1.2 * os.path.getsize(cluster.machine.database.path)
+            < 5 << 20
+        )

@@ -86,7 +86,7 @@ class State:
 
 
 def state_of(machine):
-    response = RangeResponse.FromString(machine.range(RangeRequest(key=b"\0", range_end=b"\0"))[1])
+    response = RangeResponse.FromString(machine.reads.range(RangeRequest(key=b"\0", range_end=b"\0"))[1])
     keys = tuple((kv.key, kv.value, kv.mod_revision, kv.lease) for kv in response.kvs)
     leases = tuple(lease for lease in range(1, 4) if machine.lessor.get(lease) is not None)
     return State(machine.revision, keys, leases, tuple(sorted(machine.auth.users)))
@@ -161,7 +161,7 @@ class World:
         directory = self.path()
         (directory / "db").mkdir(parents=True)
         original.machine.flush()
-        shutil.copy(original.machine.path, directory / "db")
+        shutil.copy(original.machine.database.path, directory / "db")
         return Cluster(self, directory, open_machine(directory / "db"), copy_of=original, **settings)
 
 
@@ -260,7 +260,7 @@ class Cluster:
 
     def copy(self, path):
         """Writes a base snapshot. Returns its index, term, revision and number of keys."""
-        return *self.machine.snapshot_to(path), len(self.states[self.machine.durable_index].keys)
+        return *self.machine.database.snapshot_to(path), len(self.states[self.machine.durable_index].keys)
 
     def _append(self, data):
         entry = Entry(self.index + 1, self.term, data)

@@ -52,7 +52,7 @@ def readable(machine):
     responses = []
     for revision in range(max(machine.compact_revision, 1), machine.revision + 1):
         request = RangeRequest(key=b"\0", range_end=b"\0", revision=revision)
-        responses.append(RangeResponse.FromString(machine.range(request)[1]))
+        responses.append(RangeResponse.FromString(machine.reads.range(request)[1]))
     return responses
 
 

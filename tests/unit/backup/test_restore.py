@@ -161,13 +161,13 @@ def test_states_that_only_etcd_produces(tmp_path):
         meta=meta,
     )
     result, machine = restore_file(path, tmp_path / "to")
-    assert (machine.revision, machine.compact_revision, machine.physical_compact_revision) == (1000, 3, 2)
+    assert (machine.revision, machine.compact_revision, machine.compactor.removed_revision) == (1000, 3, 2)
     assert machine.lessor.leases() == [5]
     assert machine.lessor.keys(5) == []
     assert (result.loaded.keys, result.loaded.versions, result.loaded.attached) == (2, 3, 0)
     for _ in range(10):
         machine.turn()
-    assert machine.physical_compact_revision == 3
+    assert machine.compactor.removed_revision == 3
     machine.flush_and_close()
     reopened = open_machine(str(tmp_path / "to" / "member" / "db"))
     assert reopened.revision == 1000

@@ -83,7 +83,7 @@ def test_snapshots_do_not_depend_on_the_progress_of_compaction(tmp_path):
         replica.compact(replica.machine.revision - 100)
     replicas[0].turns()
     replicas[1].machine.turn()
-    progress = [replica.machine.physical_compact_revision for replica in replicas]
+    progress = [replica.machine.compactor.removed_revision for replica in replicas]
     assert progress[0] > progress[1] > progress[2] == 0
     one, *others = [
         export(replica, tmp_path / f"{number}.db").read_bytes() for number, replica in enumerate(replicas)

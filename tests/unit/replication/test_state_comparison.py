@@ -20,9 +20,8 @@ def test_a_leader_confirms_its_own_copy_only_if_the_other_voters_agree(own_sums,
     )
     machine = SimpleNamespace(
         applied_index=INDEX - 1,
-        is_unconfirmed_copy=True,
-        compare_at=lambda index: None,
-        confirm_copy=confirmed.append,
+        database=SimpleNamespace(is_unconfirmed_copy=True, confirm_copy=confirmed.append),
+        flushes=SimpleNamespace(compare_at=lambda index: None, on_compared=[]),
     )
     peers = SimpleNamespace(notify=lambda *message: True, connected=lambda member_id: False)
     comparison = StateComparison(
@@ -30,7 +29,7 @@ def test_a_leader_confirms_its_own_copy_only_if_the_other_voters_agree(own_sums,
     )
     clock[0] = EVERY_S
     comparison.tick()
-    machine.on_compared(INDEX, own_sums)
+    machine.flushes.on_compared[0](INDEX, own_sums)
     for follower in FOLLOWERS:
         comparison.handlers()[PeerMessage.STATE](follower, INDEX.to_bytes(8, "big") + b"same")
     assert confirmed == expected

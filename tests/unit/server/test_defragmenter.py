@@ -31,7 +31,8 @@ class Member(Replica):
 
     def settle(self):
         while (
-            self.machine.freed_revision < self.machine.compact_revision or not self.machine.storage.is_flushed
+            self.machine.compactor.freed_revision < self.machine.compact_revision
+            or not self.machine.storage.is_flushed
         ):
             self.machine.turn()
             self.machine.flush()
@@ -77,14 +78,14 @@ async def test_state_equals_that_of_a_member_that_was_not_defragmented(member, t
     for _ in range(2):
         for _ in range(200):
             change((member, twin), rng)
-        inode, result = os.stat(member.machine.path).st_ino, member.defragment()
+        inode, result = os.stat(member.machine.database.path).st_ino, member.defragment()
         while not result.done():
             change((member, twin), rng)
             assert member.values() == twin.values()
             await asyncio.sleep(0.005)
         assert result.result() is None
-        assert os.stat(member.machine.path).st_ino != inode
-    assert not member.machine.is_unconfirmed_copy
+        assert os.stat(member.machine.database.path).st_ino != inode
+    assert not member.machine.database.is_unconfirmed_copy
     member.reopen(crash=True)  # verifies every record
     for replica in (member, twin):
         replica.machine.flush()
@@ -103,8 +104,8 @@ async def test_partly_empty_pages_are_packed(member):
     member.settle()
     in_use = member.machine.space.stored_bytes
     assert await member.defragment() is None
-    assert os.path.getsize(member.machine.path) < 0.7 * in_use
-    assert member.machine.db_size == member.machine.db_size_in_use
+    assert os.path.getsize(member.machine.database.path) < 0.7 * in_use
+    assert member.machine.space.db_size == member.machine.space.db_size_in_use
 
 
 async def test_every_concurrent_request_is_answered(member):
@@ -124,8 +125,8 @@ async def test_full_disk_is_reported_before_anything_is_written(member, monkeypa
 
 
 async def test_corrupt_database_is_reported_and_not_replaced(member):
-    path, suspicions = Path(member.machine.path), []
-    member.machine.on_unreadable = lambda: suspicions.append(True)
+    path, suspicions = Path(member.machine.database.path), []
+    member.machine.database.on_suspicion.append(lambda: suspicions.append(True))
     corrupt = path.read_bytes().replace(b"good value", b"evil value")
     path.write_bytes(corrupt)
     assert "MDB_CORRUPTED" in (await member.defragment()).text
@@ -148,13 +149,13 @@ async def test_snapshot_that_is_being_installed_goes_first(member, tmp_path):
     for number in range(3):
         leader.put(b"new", b"%d" % number)
     leader.machine.flush()
-    leader.machine.snapshot_to(str(tmp_path / "snapshot"))
+    leader.machine.database.snapshot_to(str(tmp_path / "snapshot"))
     leader.machine.abandon()
     async with member.lock:
         result = member.defragment()
         await asyncio.sleep(0)
         assert not member.machine.storage.is_suspended
-        member.machine.switch_to(member.machine.open_snapshot(str(tmp_path / "snapshot")))()
+        member.machine.switch_to(member.machine.database.open_snapshot(str(tmp_path / "snapshot")))()
     assert await result is None
     assert member.values() == {b"new": b"2"}
-    assert member.machine.is_unconfirmed_copy
+    assert member.machine.database.is_unconfirmed_copy

@@ -44,7 +44,7 @@ def received(tmp_path, content, *, open_snapshot=None):
 
     problems, sent = [], []
     peers = SimpleNamespace(notify=lambda *message: sent.append(message))
-    machine = SimpleNamespace(open_snapshot=open_snapshot)
+    machine = SimpleNamespace(database=SimpleNamespace(open_snapshot=open_snapshot))
     (tmp_path / "snap").mkdir()
     (tmp_path / "snap" / "file").write_bytes(content)
     exchange = SnapshotExchange(machine, None, peers, str(tmp_path / "snap"), problems.append)
@@ -60,7 +60,7 @@ def database(tmp_path):
     replica = Replica(tmp_path / "db")
     replica.put(b"k", b"good value")
     replica.machine.flush_and_close()
-    return Path(replica.machine.path).read_bytes()
+    return Path(replica.machine.database.path).read_bytes()
 
 
 async def test_a_member_ends_if_a_snapshot_cannot_be_installed(tmp_path, database):
@@ -88,7 +88,9 @@ async def test_a_database_that_cannot_be_copied_stops_the_member():
         raise damage
 
     problems, peers = [], SimpleNamespace(connect=None)
-    exchange = SnapshotExchange(SimpleNamespace(snapshot_to=snapshot_to), None, peers, "", problems.append)
+    exchange = SnapshotExchange(
+        SimpleNamespace(database=SimpleNamespace(snapshot_to=snapshot_to)), None, peers, "", problems.append
+    )
     exchange.send(InstallSnapshot(1, 2, 1, SnapshotMeta(7, 1, ConfState((1, 2)))))
     await asyncio.gather(*exchange._tasks)
     assert problems == [damage]

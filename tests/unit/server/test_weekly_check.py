@@ -15,7 +15,7 @@ async def test_weekly_check_finds_corruption_while_the_member_runs(tmp_path):
     replica = Replica(str(tmp_path), "lmdb")
     replica.put(b"k", b"good value")
     replica.machine.flush()
-    path = replica.machine.path
+    path = replica.machine.database.path
     assert await find_corruption(path, is_in_use=True) == ""
     spoil(path)
     reasons = []

@@ -10,8 +10,8 @@ import pytest
 from kvstore.member.commands import Kind, encode_batch
 from kvstore.member.settings import data_dir
 from kvstore.member.settings.data_dir import DataDir, DataDirError, acquire, link_log
-from kvstore.member.state.machine import is_corrupt, stored_conf
 from kvstore.member.state.storage.backend import DATABASE
+from kvstore.member.state.storage.database_file import is_corrupt, stored_conf
 from kvstore.member.state.storage.process import open_environment
 from kvstore.member.state.storage.snapshot import BadSnapshot
 from kvstore.pb.etcdserverpb_pb2 import AlarmRequest, AlarmType

@@ -18,6 +18,7 @@ MAP_BYTES = 1 << 30
 
 
 def open_machine(directory, backend="sync", **options):
+    options.setdefault("call_soon_threadsafe", lambda call: None)  # turn() and flush() poll for commits
     return StateMachine(str(directory), backend=backend, map_bytes=MAP_BYTES, sync=False, **options)
 
 
@@ -135,7 +136,7 @@ class Replica:
 
     def range(self, key, range_end=b"", **options):
         request = pb.RangeRequest(key=key, range_end=range_end, **options)
-        return pb.RangeResponse.FromString(self.machine.range(request)[1])
+        return pb.RangeResponse.FromString(self.machine.reads.range(request)[1])
 
     def values(self, revision=0):
         return {kv.key: kv.value for kv in self.range(b"\0", b"\0", revision=revision).kvs}

@@ -12,7 +12,7 @@ from kvstore.member.state.encoding.records import META
 from kvstore.member.state.machine import SEAL_RECORDS
 from kvstore.member.state.storage.backend import DATABASE
 from kvstore.member.state.storage.process import lock_folder, open_environment
-from kvstore.member.state.storage.snapshot import BadSnapshot, install
+from kvstore.member.state.storage.snapshot import BadSnapshot, install, read_feature_version
 from kvstore.member.state.storage.tables import FEATURE_VERSION_KEY, ID
 from kvstore.member.state.storage.write_buffer import FLUSH_AFTER_S, URGENT_FLUSH_AFTER_S
 from kvstore.pb.quota_pb2 import QuotaSetRequest
@@ -23,8 +23,6 @@ from tests.unit.state.harness import Replica, hash_kv
 def test_memtable_is_flushed_by_size_or_age(tmp_path, wanted_by):
     clock = [10.0]
     replica = Replica(str(tmp_path), now=lambda: clock[0])
-    durable = []
-    replica.machine.on_durable = durable.append
     replica.put(b"k", bytes(1 << 20))
     if wanted_by.startswith("a listing"):
         replica.range(b"a", b"z")
@@ -34,18 +32,21 @@ def test_memtable_is_flushed_by_size_or_age(tmp_path, wanted_by):
     replica.machine.turn()
     clock[0] += 0.9 * wait_s
     replica.machine.turn()
-    assert (durable, replica.machine.backlog_records) == ([], 1)
+    assert (replica.machine.durable_index, replica.machine.storage.write_buffer.record_count) == (0, 1)
     clock[0] += 0.2 * wait_s
     replica.machine.turn()
-    assert (durable, replica.machine.durable_index) == ([1], 1)
-    assert (replica.machine.backlog_records, replica.machine.backlog_bytes) == (0, 0)
+    assert replica.machine.durable_index == 1
+    assert (replica.machine.storage.write_buffer.record_count, replica.machine.flushes.backlog_bytes) == (
+        0,
+        0,
+    )
 
 
 def test_a_large_backlog_is_split(replica):
     count = SEAL_RECORDS + 10
     for number in range(count):
         replica.put(b"k%05d" % number)
-    assert replica.machine.backlog_records == count
+    assert replica.machine.storage.write_buffer.record_count == count
     assert replica.range(b"\0", b"\0", count_only=True).count == count
     replica.machine.turn()
     assert replica.machine.durable_index == SEAL_RECORDS
@@ -82,7 +83,7 @@ def test_snapshot_has_the_state_at_its_index(tmp_path, backend):
     wanted = hash_kv(replica.machine)
     replica.put(b"later")
     copy = str(tmp_path / "copy")
-    assert replica.machine.snapshot_to(copy) == (2, 1, 2)
+    assert replica.machine.database.snapshot_to(copy) == (2, 1, 2)
     install(str(tmp_path / "b"), copy)
     other = Replica(str(tmp_path / "b"), backend)
     assert (other.machine.applied_index, hash_kv(other.machine)) == (2, wanted)
@@ -97,7 +98,7 @@ def test_snapshot_has_the_state_at_its_index(tmp_path, backend):
 @pytest.mark.parametrize("first", ["opening", "installing"])
 def test_a_database_is_not_replaced_while_another_process_opens_it(replica, tmp_path, first):
     copy, folder = str(tmp_path / "copy"), str(replica.directory)
-    replica.machine.snapshot_to(copy)
+    replica.machine.database.snapshot_to(copy)
     replica.machine.flush_and_close()
     lock = lock_folder(folder, exclusive=first == "installing")
     with ThreadPoolExecutor() as threads:
@@ -119,24 +120,24 @@ def test_snapshot_names_the_feature_version_it_needs(replica, tmp_path):
     copies = [str(tmp_path / name) for name in ("plain", "quota", "newer")]
     replica.put(b"k", b"1")
     replica.machine.flush()
-    replica.machine.snapshot_to(copies[0])
+    replica.machine.database.snapshot_to(copies[0])
     replica.do(Kind.QUOTA_SET, QuotaSetRequest(prefix=b"k", keys_max=9))
     replica.machine.flush()
-    replica.machine.snapshot_to(copies[1])
-    assert [replica.machine.snapshot_feature_version(path) for path in copies[:2]] == [0, 1]
+    replica.machine.database.snapshot_to(copies[1])
+    assert [read_feature_version(path) for path in copies[:2]] == [0, 1]
     replica.machine.storage.write_buffer.filling.operations[META, FEATURE_VERSION_KEY] = ID.pack(
         FEATURE_VERSION + 1
     )
     replica.put(b"k", b"2")
     replica.machine.flush()
-    replica.machine.snapshot_to(copies[2])
+    replica.machine.database.snapshot_to(copies[2])
     replica.machine.flush_and_close()
     other = Replica(str(tmp_path / "other"))
     other.put(b"mine")
     other.machine.flush()
     text = f"holds data of feature version {FEATURE_VERSION + 1}, which kvstore .* Start this member with the version"
     with pytest.raises(UnknownState, match=text):
-        other.machine.switch_to(other.machine.open_snapshot(copies[2]))()
+        other.machine.switch_to(other.machine.database.open_snapshot(copies[2]))()
     assert other.values() == {b"mine": b""}
     other.machine.abandon()
     assert Replica(str(tmp_path / "other")).values() == {b"mine": b""}, "nothing was put in its place"

@@ -123,8 +123,8 @@ class Run:
         machine = self.replica.machine
         machine.flush()
         path = self.replica.directory + "/copy"
-        machine.snapshot_to(path)
-        machine.switch_to(machine.open_snapshot(path))()
+        machine.database.snapshot_to(path)
+        machine.switch_to(machine.database.open_snapshot(path))()
 
     def watch(self, bounds, offset, prev_kv, filters):
         if len(self.watches) >= 8:
@@ -177,7 +177,7 @@ def test_watch_from_a_past_revision_asks_for_the_turn_that_serves_it(replica):
     replica.put(b"k", b"1")
     replica.turns()
     woken = []
-    replica.machine.wake = lambda: woken.append(1)
+    replica.machine.on_work.append(lambda: woken.append(1))
     sink, _ = watched(replica, b"k", start=2)
     assert woken and not sink.batches, "nothing is handed over from within watch()"
 
@@ -237,8 +237,8 @@ def test_watchers_continue_after_a_snapshot_is_installed(tmp_path):
         leader.put(b"k", b"%d" % number)
     leader.compact(4)
     leader.machine.flush()
-    leader.machine.snapshot_to(str(tmp_path / "copy"))
-    follower.machine.switch_to(follower.machine.open_snapshot(str(tmp_path / "copy")))()
+    leader.machine.database.snapshot_to(str(tmp_path / "copy"))
+    follower.machine.switch_to(follower.machine.database.open_snapshot(str(tmp_path / "copy")))()
     follower.turns()
     assert [revision for revision, _ in current.keys] == [3, 4, 5, 6, 7]
     assert [revision for revision, _ in future.keys] == [6, 7]

@@ -40,6 +40,7 @@ class KvService:
         self._writes = context.writes
         self._headers = context.headers
         self._machine = context.machine
+        self._reads = context.machine.reads
         self._max_txn_ops = context.config.max_txn_ops
 
     def methods(self) -> Methods:
@@ -83,7 +84,7 @@ class KvService:
     def _await_space(self, reply: Reply, outcome: Outcome) -> None:
         """Responds to a physical compaction once superseded versions are removed from this member's disk."""
         machine = self._context.machine
-        if isinstance(outcome, tuple) and machine.freed_revision < machine.compact_revision:
+        if isinstance(outcome, tuple) and machine.compactor.freed_revision < machine.compact_revision:
             if not reply.call.cancelled:
                 self._context.later(PHYSICAL_POLL_S, lambda: self._await_space(reply, outcome), reply)
             return
@@ -130,7 +131,7 @@ class KvService:
         elif call.congested or self._machine.auth.enabled:  # auth was enabled during the wait
             self._answer(call, pb.RangeRequest(key=key))
         elif not call.cancelled:
-            revision, body = self._machine.get(key)
+            revision, body = self._reads.get(key)
             call.reply(self._headers.encode(revision) + body)
 
     def _read(self, call: UnaryCall, request: Read, keys: Iterable[bytes], *, is_serializable: bool) -> None:
@@ -151,7 +152,7 @@ class KvService:
             if isinstance(request, pb.TxnRequest) or request.range_end:
                 self._answer_in_job(call, request)
             else:
-                revision, body = self._machine.range(request)
+                revision, body = self._reads.range(request)
                 call.reply(self._headers.encode(revision) + body)
         except errors.StoreError as error:
             fail(call, error)
@@ -161,7 +162,7 @@ class KvService:
 
         def answer() -> Job[None]:
             context.long_calls.check_room(call)
-            revision, parts = yield from self._machine.read(request)
+            revision, parts = yield from self._reads.read(request)
             call.reply_in_parts([self._headers.encode(revision), *parts])
             record(ok=True)
 

@@ -203,7 +203,7 @@ class Waiter(KeyObserver):
         if problem is not None:
             self.refuse(problem)
             return
-        _, body = self._context.machine.range(pb.RangeRequest(key=self.key, keys_only=True))
+        _, body = self._context.machine.reads.range(pb.RangeRequest(key=self.key, keys_only=True))
         kvs = pb.RangeResponse.FromString(body).kvs
         if kvs and kvs[0].create_revision == self.revision:
             self._ended = True

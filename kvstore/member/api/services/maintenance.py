@@ -49,12 +49,12 @@ class MaintenanceService:
         context, machine, node = self._context, self._context.machine, self._context.driver.node
         reply = pb.StatusResponse(
             version=ETCD_VERSION,
-            dbSize=machine.db_size,
+            dbSize=machine.space.db_size,
             leader=node.leader_id,
             raftIndex=node.commit,
             raftTerm=node.term,
             raftAppliedIndex=machine.applied_index,
-            dbSizeInUse=machine.db_size_in_use,
+            dbSizeInUse=machine.space.db_size_in_use,
             isLearner=is_learner(node.conf, context.member_id),
             storageVersion=CLUSTER_VERSION,
             dbSizeQuota=max(0, context.config.quota_backend_bytes),
@@ -94,7 +94,7 @@ class MaintenanceService:
         context = self._context
 
         def answer() -> Job[None]:
-            digest = yield from context.machine.hash_for_client(request.revision)
+            digest = yield from context.machine.compactor.hash_for_client(request.revision)
             reply = pb.HashKVResponse(
                 hash=digest.value or EMPTY_HASH,
                 compact_revision=digest.compact_revision or NEVER_COMPACTED,
@@ -130,10 +130,10 @@ class MaintenanceService:
         def poll() -> None:
             if call.cancelled:
                 return
-            if machine.freed_revision >= compacted_to and machine.durable_index >= freed_at:
+            if machine.compactor.freed_revision >= compacted_to and machine.durable_index >= freed_at:
                 context.defragment(done)
                 return
-            machine.store_soon()
+            machine.flushes.store_soon()
             context.later(DEFRAGMENT_POLL_S, poll, partial(fail, call))
 
         def done(error: errors.StoreError | None) -> None:

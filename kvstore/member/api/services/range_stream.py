@@ -79,7 +79,7 @@ class RangeStream(ServerStream[RangeRequest]):
 
     def _answer_whole(self) -> None:
         def answer() -> Job[None]:
-            revision, parts = yield from self._context.machine.read(self._request)
+            revision, parts = yield from self._context.machine.reads.read(self._request)
             self._call.send(
                 b"".join(nested(_RANGE_RESPONSE, [self._context.headers.encode(revision), *parts]))
             )

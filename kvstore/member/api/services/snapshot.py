@@ -43,7 +43,7 @@ class SnapshotService:
             os.path.join(member_dir, "db"),
             os.path.join(member_dir, "snap"),
             context.machine.map_bytes,
-            lambda: context.machine.on_unreadable(),
+            context.machine.database.report_suspicion,
         )
         self._export_lock = asyncio.Lock()  # one export at a time, because each may use a whole core
         self.tasks: set[asyncio.Task[None]] = set()
@@ -74,7 +74,7 @@ class SnapshotService:
                 try:
                     value = await self._exports.hash()
                 finally:
-                    self._context.machine.release_dead_readers()
+                    self._context.machine.database.release_dead_readers()
         except ExportFailed as error:
             call.fail(Status.INTERNAL, f"kvstore: hash: {error}")
             return
@@ -94,14 +94,14 @@ class SnapshotService:
             try:
                 await snapshot.make()
             finally:
-                self._context.machine.release_dead_readers()
+                self._context.machine.database.release_dead_readers()
 
     async def stored(self) -> None:
         """Waits until everything applied by now is in LMDB: at most 0.1 s on a healthy disk."""
         machine = self._context.machine
         index = machine.applied_index
         while machine.durable_index < index:
-            machine.store_soon()
+            machine.flushes.store_soon()
             await asyncio.sleep(POLL_S)
 
 

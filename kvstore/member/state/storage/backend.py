@@ -292,13 +292,15 @@ def open_backend(
     directory: str,
     options: BackendOptions,
     *,
-    call_soon: CallSoon,
+    call_soon: CallSoon | None,
     committed: Committed,
     failed: Failed,
 ) -> SyncBackend | ProcessBackend:
     """Opens or creates the database in `directory`, and syncs the directory's own entry."""
     path = os.path.join(directory, DATABASE)
     if not options.in_process:
+        if call_soon is None:
+            raise ValueError("the storage process needs an event loop to report its commits")
         return ProcessBackend(path, options, call_soon=call_soon, committed=committed, failed=failed)
     backend = SyncBackend(path, options, committed)
     if options.sync:

@@ -48,7 +48,7 @@ class Storage:
         options: BackendOptions,
         *,
         opener: OpenBackend,
-        call_soon: CallSoon,
+        call_soon: CallSoon | None,
         meter: StateMeter,
         scheduler: Scheduler,
         on_seal: Callable[[MemTable], None],
@@ -206,14 +206,6 @@ class Storage:
     def _failed(self, error: Exception) -> None:
         self.is_committing = False
         self._on_failure(error)
-
-    def snapshot_to(self, path: str) -> tuple[int, int, int]:
-        """Writes a snapshot, as StateMachine.snapshot_to() describes."""
-        with self.map_lock:
-            began = self._meter.clock()
-            written = snapshot.write(self.reader.env, path)
-            self._meter.snapshot_seconds.observe(self._meter.clock() - began)
-            return written
 
 
 def _encoded(memtables: list[MemTable], change_log: ChangeLog) -> bytes:

@@ -20,6 +20,7 @@ from kvstore.member.state.storage.process import lock_folder, sync_directory
 from kvstore.member.state.storage.tables import (
     APPLIED,
     APPLIED_KEY,
+    CONF_KEY,
     FEATURE_VERSION_KEY,
     Applied,
     known_feature_version,
@@ -49,6 +50,16 @@ def write(env: Any, path: str) -> tuple[int, int, int]:
         os.close(descriptor)
     applied = read_applied(path)
     return applied.entry_index, applied.term, applied.revision
+
+
+def read_conf(path: str) -> bytes:
+    """Returns the Raft configuration in a snapshot. Raises BadSnapshot."""
+    return read_meta(path, CONF_KEY) or b""
+
+
+def read_feature_version(path: str) -> int:
+    """Returns the feature version that a member must support to install the snapshot. Raises BadSnapshot."""
+    return known_feature_version(read_meta(path, FEATURE_VERSION_KEY), path)
 
 
 def read_applied(path: str) -> Applied:

@@ -93,9 +93,9 @@ def test_a_long_range_is_complete_though_its_revision_is_compacted_meanwhile(sto
         answer = pb.RangeResponse.FromString(call.sent[0])
         assert answer.header.revision == then
         assert [kv.value for kv in answer.kvs if kv.key == b"k000001"] == [b"then"]
-    assert machine.physical_compact_revision < machine.compact_revision
+    assert machine.compactor.removed_revision < machine.compact_revision
     store.replica.turns()
-    assert machine.physical_compact_revision == machine.compact_revision, "nobody reads it any more"
+    assert machine.compactor.removed_revision == machine.compact_revision, "nobody reads it any more"
 
 
 def test_a_transaction_of_long_ranges_is_read_at_one_revision_while_others_write(store):

@@ -83,7 +83,7 @@ def test_defragment_waits_until_space_is_free(leader):
         replica.machine.turn()
         leader.look()
     assert call.ended == (0, "")
-    assert replica.machine.freed_revision == revision
+    assert replica.machine.compactor.freed_revision == revision
     assert replica.machine.durable_index == replica.machine.applied_index
 
 

@@ -33,7 +33,7 @@ class Store(Serving):
         return stream
 
     def whole(self, **fields):
-        revision, body = self.replica.machine.range(RangeRequest(**fields))
+        revision, body = self.replica.machine.reads.range(RangeRequest(**fields))
         return RangeResponse.FromString(self.context.headers.encode(revision) + body)
 
 

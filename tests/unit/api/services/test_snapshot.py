@@ -92,8 +92,9 @@ def service(exports):
         revision=3,
         released=released,
         hurried=hurried,
-        release_dead_readers=lambda: released.append(1),
-        store_soon=lambda: hurried.append(1),
+        database=SimpleNamespace(release_dead_readers=lambda: released.append(1)),
+        flushes=SimpleNamespace(store_soon=lambda: hurried.append(1)),
+        on_auth=[],
     )
     machine.auth, machine.quotas, machine.meter = AuthStore(), Quotas(), StateMeter()
     return SnapshotService(Serving(SimpleNamespace(machine=machine, due=[])).context, exports), machine
@@ -239,7 +240,7 @@ async def test_export(tmp_path, monkeypatch):
     task.cancel()
     await asyncio.wait((task,))
     cancelled.close()
-    replica.machine.release_dead_readers()
+    replica.machine.database.release_dead_readers()
     readers = replica.machine.storage.reader.env.readers().split("\n")[1:]
     assert {line.split()[0] for line in readers if line} <= {str(os.getpid())}
     exporter.map_bytes = -1

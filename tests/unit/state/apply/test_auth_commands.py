@@ -89,14 +89,14 @@ def test_snapshot_includes_users_and_roles(replica, tmp_path):
     replica.user("u", "r")
     replica.enable()
     replica.machine.flush()
-    replica.machine.snapshot_to(str(tmp_path / "snapshot"))
+    replica.machine.database.snapshot_to(str(tmp_path / "snapshot"))
     other = Replica(str(tmp_path / "other"))
     heard = []
-    other.machine.on_auth = lambda: heard.append(other.machine.auth.enabled)
+    other.machine.on_auth.append(lambda: heard.append(other.machine.auth.enabled))
     other.machine.turn()
     (tmp_path / "snapshot").rename(tmp_path / "other" / "incoming")
     auth = other.machine.auth
-    other.machine.switch_to(other.machine.open_snapshot(str(tmp_path / "other" / "incoming")))()
+    other.machine.switch_to(other.machine.database.open_snapshot(str(tmp_path / "other" / "incoming")))()
     other.machine.turn()
     assert other.machine.auth is auth, "who asks holds on to it"
     assert auth.enabled and auth.users == replica.machine.auth.users

@@ -163,8 +163,8 @@ def test_its_events_outlast_a_snapshot(replica, tmp_path):
     replica.put(b"k29")
     machine.turn()
     machine.flush()
-    machine.snapshot_to(path)
-    machine.switch_to(machine.open_snapshot(path))()
+    machine.database.snapshot_to(path)
+    machine.switch_to(machine.database.open_snapshot(path))()
     replica.turns()
     assert sink.keys == [(deleted_at, b"k29"), (deleted_at + 1, b"k29")]
 

@@ -75,7 +75,9 @@ def test_nothing_is_seen_before_all_is(filled, commands):
             machine.hub.watch(*ALL, 0, sink=late)
         seen.append(machine.revision)
         machine.turn()
-        assert machine.backlog_bytes == 0, "the driver would wait for what is not stored before the end"
+        assert machine.flushes.backlog_bytes == 0, (
+            "the driver would wait for what is not stored before the end"
+        )
         for asked in (0, revision):
             assert replica.range(*ALL, revision=asked) == before.range(*ALL)
             assert replica.range(*ALL, revision=asked, limit=2) == before.range(*ALL, limit=2)

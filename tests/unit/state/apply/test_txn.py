@@ -83,12 +83,12 @@ def test_range_below_the_compaction_revision_aborts(replica):
 
 def test_read_only_transaction_equals_a_replicated_one(replica):
     request = TxnRequest(success=[get(b"k"), get(b"\0", b"\0", revision=2)])
-    revision, body = run_to_end(replica.machine.read(request))
+    revision, body = run_to_end(replica.machine.reads.read(request))
     replicated = replica.txn(request)
     replicated.ClearField("header")
     assert (revision, TxnResponse.FromString(b"".join(body))) == (3, replicated)
     with pytest.raises(errors.Compacted):
-        run_to_end(replica.machine.read(TxnRequest(success=[get(b"k", revision=-2)])))
+        run_to_end(replica.machine.reads.read(TxnRequest(success=[get(b"k", revision=-2)])))
 
 
 def test_negative_revisions(replica):

@@ -33,7 +33,7 @@ def test_current_versions_and_a_tombstone_at_the_compaction_revision_stay(replic
     replica.turns()
     assert stored(replica) == [8]
     assert replica.machine.storage.reader.latest(b"c") is None
-    assert replica.machine.physical_compact_revision == replica.machine.compact_revision == 8
+    assert replica.machine.compactor.removed_revision == replica.machine.compact_revision == 8
 
 
 def test_compaction_in_slices_continues_after_a_crash(replica):
@@ -45,13 +45,13 @@ def test_compaction_in_slices_continues_after_a_crash(replica):
     wanted = replica.values(count)
     assert replica.machine.turn(), "there is more to do"
     replica.machine.turn()
-    assert replica.machine.physical_compact_revision < replica.machine.compact_revision
+    assert replica.machine.compactor.removed_revision < replica.machine.compact_revision
     before = hash_kv(replica.machine)
     replica.reopen(crash=True)
     assert hash_kv(replica.machine) == before, "a hash does not depend on how far the removal is"
     assert replica.values(count) == wanted
     replica.turns()
-    assert replica.machine.physical_compact_revision == count
+    assert replica.machine.compactor.removed_revision == count
     assert stored(replica) == [count - 2, count - 1, count, count + 1]
     assert (hash_kv(replica.machine), replica.values(count)) == (before, wanted)
 
@@ -75,18 +75,18 @@ def test_compaction_is_spread_over_time(tmp_path):
     replica = Replica(
         tmp_path,
         now=lambda: now[0],
-        wake=lambda: woken.append(1),
         call_later=lambda delay, call: timers.append(call),
     )
+    replica.machine.on_work.append(lambda: woken.append(1))
     machine, count, steps = replica.machine, STEP_ITEMS * 10, 0
     replica.apply(*((Kind.PUT, PutRequest(key=b"k%d" % (number % 3))) for number in range(count)))
     machine.flush()
     replica.compact(count)
-    while machine.physical_compact_revision < count:
+    while machine.compactor.removed_revision < count:
         machine.turn()
-        reached = machine.physical_compact_revision
+        reached = machine.compactor.removed_revision
         assert not machine.turn(), "another turn would do nothing, and is not asked for"
-        assert machine.physical_compact_revision == reached
+        assert machine.compactor.removed_revision == reached
         assert len(timers) <= 1
         now[0] += SLICE_EVERY_S
         woken.clear()
@@ -109,7 +109,7 @@ def test_space_counts_as_freed_even_if_the_last_slice_removes_nothing(replica):
     replica.machine.flush()
     replica.compact(replica.machine.revision)
     replica.turns()
-    assert replica.machine.freed_revision == replica.machine.compact_revision
+    assert replica.machine.compactor.freed_revision == replica.machine.compact_revision
 
 
 @pytest.mark.parametrize("last", [b"k", b"other"])
@@ -127,11 +127,11 @@ def test_a_client_gets_the_same_hash_before_and_after_a_compaction(replica, last
     machine.flush()
     hashes = {}
     for point in points:
-        before = hashes[point] = run_to_end(machine.hash_for_client(point))
+        before = hashes[point] = run_to_end(machine.compactor.hash_for_client(point))
         replica.compact(point)
-        assert run_to_end(machine.hash_for_client(point)) == before
+        assert run_to_end(machine.compactor.hash_for_client(point)) == before
         machine.turn()
-        assert {each: run_to_end(machine.hash_for_client(each)) for each in hashes} == hashes
+        assert {each: run_to_end(machine.compactor.hash_for_client(each)) for each in hashes} == hashes
     replica.turns()
-    assert machine.physical_compact_revision == points[-1]
-    assert {each: run_to_end(machine.hash_for_client(each)) for each in points} == hashes
+    assert machine.compactor.removed_revision == points[-1]
+    assert {each: run_to_end(machine.compactor.hash_for_client(each)) for each in points} == hashes

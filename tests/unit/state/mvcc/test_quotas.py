@@ -217,8 +217,8 @@ class QuotasAgainstModel(RuleBasedStateMachine):
         machine = self.replica.machine
         machine.flush()
         path = os.path.join(self.directory, "received")
-        machine.snapshot_to(path)
-        machine.switch_to(machine.open_snapshot(path))()
+        machine.database.snapshot_to(path)
+        machine.switch_to(machine.database.open_snapshot(path))()
 
     @invariant()
     def agrees(self):

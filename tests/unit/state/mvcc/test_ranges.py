@@ -100,7 +100,7 @@ def test_writes_between_steps_do_not_show_at_the_revision_that_was_current(tmp_p
     for number in range(20):
         replica.put(b"k%02d" % number, b"old")
     request = pb.RangeRequest(key=b"k", range_end=b"l", revision=replica.machine.revision, **options)
-    job = replica.machine.read(request)
+    job = replica.machine.reads.read(request)
     next(job)
     replica.put(b"k00", b"new")
     replica.put(b"k99", b"new")

@@ -86,7 +86,7 @@ def test_names_outlive_a_compaction(log):
     log.apply((ANN, Kind.COMPACT, pb.CompactionRequest(revision=6)))
     while log.machine.turn():
         log.machine.flush()
-    assert log.machine.physical_compact_revision == 6
+    assert log.machine.compactor.removed_revision == 6
     assert durable_changes(log)[3] == (5, b"a", "-", "bob")
 
 

@@ -16,7 +16,7 @@ def database(tmp_path):
     replica = Replica(str(tmp_path), "lmdb")
     replica.put(b"k", b"good value")
     replica.machine.flush_and_close()
-    path = Path(replica.machine.path)
+    path = Path(replica.machine.database.path)
     path.write_bytes(path.read_bytes().replace(b"good value", b"evil value"))
     file_checksum.store(str(path))
     return path
@@ -54,7 +54,7 @@ def test_damage_outside_the_records_is_noticed(tmp_path):
     replica = Replica(str(tmp_path), "lmdb")
     replica.put(b"k", b"v")
     replica.machine.flush_and_close()
-    flip(Path(replica.machine.path))
+    flip(Path(replica.machine.database.path))
     for _ in range(2):
         with pytest.raises(DatabaseDamaged, match="has changed since the member closed it"):
             open_machine(str(tmp_path), "lmdb")

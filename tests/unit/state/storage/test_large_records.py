@@ -128,9 +128,9 @@ def test_defragmentation_splits_older_records_only_in_format_2(new_replica, leve
     replica.machine.flush()
     replica.do(Kind.MEMBER_PUBLISH, member_at(level))
     replica.put(b"after", VALUE)
-    before, copy = visible(replica), replica.machine.path + ".copy"
+    before, copy = visible(replica), replica.machine.database.path + ".copy"
     replica.machine.abandon()
-    repack(replica.machine.path, copy)
+    repack(replica.machine.database.path, copy)
     install(replica.directory, copy)
     replica.reopen(crash=True)
     assert (visible(replica), body_count(replica)) == (before, bodies)
@@ -142,8 +142,8 @@ def test_file_is_not_much_larger_than_the_data(new_replica, size):
     for number in range(count):
         replica.put(b"/registry/pods/%08d" % number, bytes(size))
     replica.machine.flush()
-    assert os.path.getsize(replica.machine.path) < 1.6 * count * size
-    assert replica.machine.db_size_in_use > count * size
+    assert os.path.getsize(replica.machine.database.path) < 1.6 * count * size
+    assert replica.machine.space.db_size_in_use > count * size
     assert replica.machine.keyspace.has_more_than(Bounds(count + 1, 3_000_000), b"/", None)
 
 
@@ -152,18 +152,18 @@ def test_database_without_the_table_of_bodies_can_be_read_without_writing(new_re
     replica = new_replica(SPLIT_VERSION - 1)
     replica.put(b"k", VALUE)
     replica.machine.flush_and_close()
-    with closing(open_environment(replica.machine.path, map_bytes=MAP_BYTES, sync=False)) as env:
+    with closing(open_environment(replica.machine.database.path, map_bytes=MAP_BYTES, sync=False)) as env:
         table = env.open_db(TABLES[BODIES])
         with env.begin(write=True) as txn:
             txn.drop(table)
     with closing(
-        open_environment(replica.machine.path, map_bytes=MAP_BYTES, sync=False, read_only=True)
+        open_environment(replica.machine.database.path, map_bytes=MAP_BYTES, sync=False, read_only=True)
     ) as env:
         tables = open_tables(env, create=False)
         check_database(env, tables, lambda *_: None)
         with closing(Reader(env, tables)) as reader:
             assert reader.latest(b"k").endswith(VALUE) and reader.sizes().used > len(VALUE)
-    assert not salvage(replica.machine.path, replica.machine.path + ".new", may_lose=False)
+    assert not salvage(replica.machine.database.path, replica.machine.database.path + ".new", may_lose=False)
 
 
 def flipped(value, at):
@@ -207,8 +207,8 @@ def test_flipped_bit_in_any_part_is_found_and_repaired(new_replica, number, at):
         read_everything(replica)
     with pytest.raises(Damaged):
         replica.reopen(crash=True)
-    assert not salvage(replica.machine.path, replica.machine.path + ".new", may_lose=False)
-    install(replica.directory, replica.machine.path + ".new")
+    assert not salvage(replica.machine.database.path, replica.machine.database.path + ".new", may_lose=False)
+    install(replica.directory, replica.machine.database.path + ".new")
     replica.reopen(crash=True)
     assert replica.values() == {b"k": VALUE}
 
@@ -223,7 +223,7 @@ def test_lost_body_is_reported_and_never_served(new_replica, change):
         with pytest.raises(Damaged):
             read()
     with pytest.raises(Damaged, match="lost: history, keys"):
-        salvage(replica.machine.path, replica.machine.path + ".new", may_lose=True)
+        salvage(replica.machine.database.path, replica.machine.database.path + ".new", may_lose=True)
 
 
 def test_any_single_byte_is_corrected():

@@ -43,7 +43,7 @@ def test_quota_counts_at_most_what_etcd_would(tmp_path, size, etcd_bytes):
         replica.put(b"/registry/pods/default/%08d" % number, bytes(size))
     replica.machine.flush()
     wanted = 2_000_000 // size * etcd_bytes
-    assert 0.6 * wanted < replica.machine.db_size_in_use < 1.02 * wanted
+    assert 0.6 * wanted < replica.machine.space.db_size_in_use < 1.02 * wanted
 
 
 def test_size_shrinks_when_the_database_is_defragmented(tmp_path):
@@ -55,17 +55,17 @@ def test_size_shrinks_when_the_database_is_defragmented(tmp_path):
     replica.compact(machine.revision)
     replica.turns()
     machine.flush()
-    assert machine.db_size > 5 * machine.db_size_in_use
+    assert machine.space.db_size > 5 * machine.space.db_size_in_use
     machine.space.file_replaced(*machine.storage.reader.sizes())
-    assert machine.db_size == machine.db_size_in_use < 200_000
+    assert machine.space.db_size == machine.space.db_size_in_use < 200_000
     assert not machine.space.is_over_quota
     for number in range(500):
         replica.put(b"new%d" % number, bytes(1_000))
     assert machine.space.is_over_quota, "counted before it is stored"
     machine.flush()
-    assert machine.db_size == machine.db_size_in_use > 500_000
+    assert machine.space.db_size == machine.space.db_size_in_use > 500_000
     replica.reopen(crash=False)
-    assert replica.machine.db_size > 500_000
+    assert replica.machine.space.db_size > 500_000
 
 
 @pytest.mark.parametrize("quota", [0, -1, 10**12])

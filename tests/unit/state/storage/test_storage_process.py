@@ -192,10 +192,10 @@ def test_reply_after_the_state_was_replaced_is_ignored(tmp_path):
     machine = replica.machine
     replica.put(b"k", b"1")
     machine.flush()
-    machine.snapshot_to(str(tmp_path / "copy"))
+    machine.database.snapshot_to(str(tmp_path / "copy"))
     replica.put(b"k", b"2")
     machine.turn()  # a frame is under way, and is not waited for
-    machine.switch_to(machine.open_snapshot(str(tmp_path / "copy")))()
+    machine.switch_to(machine.database.open_snapshot(str(tmp_path / "copy")))()
     for call in calls:
         call()
     assert (machine.applied_index, machine.durable_index, replica.values()) == (1, 1, {b"k": b"1"})
@@ -243,14 +243,14 @@ def test_another_process_still_reads_the_former_database(tmp_path):
     replica = Replica(str(tmp_path), "lmdb")
     replica.put(b"k")
     replica.machine.flush()
-    replica.machine.snapshot_to(str(tmp_path / "copy"))
+    replica.machine.database.snapshot_to(str(tmp_path / "copy"))
     for _ in range(20):
         replica.put(b"k", bytes(1 << 20))
     replica.machine.flush()
-    command = [sys.executable, "-c", READS_SLOWLY, replica.machine.path]
+    command = [sys.executable, "-c", READS_SLOWLY, replica.machine.database.path]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as reader:
         assert reader.stdout.readline() == "begun\n"
-        replica.machine.switch_to(replica.machine.open_snapshot(str(tmp_path / "copy")))()
+        replica.machine.switch_to(replica.machine.database.open_snapshot(str(tmp_path / "copy")))()
         reader.stdin.write("\n")
         reader.stdin.flush()
         assert int(reader.stdout.readline()) > 19 << 20

@@ -1,0 +1,94 @@
+"""Runs physical compaction in rate-limited slices (mvcc/compaction.py), and reports its progress. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from kvstore.member.state.mvcc.compaction import RECORD_BYTES, SLICE_EVERY_S, Compaction, CompactionRate
+from kvstore.member.state.mvcc.keyspace import Keyspace
+from kvstore.member.state.mvcc.kv_hash import KvHash, hash_versions
+from kvstore.member.state.storage.write_buffer import MemTable
+from kvstore.shared.scheduler import Job
+
+CallLater = Callable[[float, Callable[[], None]], object]
+
+
+class Compactor:
+    """Compacts between log entries, because a compaction's removals are committed together with the entries' writes."""
+
+    def __init__(
+        self,
+        keyspace: Keyspace,
+        compaction: Compaction,
+        *,
+        now: Callable[[], float] | None,
+        call_later: CallLater | None,
+        wake: Callable[[], None],
+    ) -> None:
+        """StateMachine describes `now` and `call_later`. `wake` requests a turn of the state machine."""
+        self._keyspace = keyspace
+        self._compaction = compaction
+        self._now = now
+        self._call_later = call_later
+        self._wake = wake
+        self._rate = CompactionRate(keyspace.budget.items)
+        self._is_timer_set = False
+        self.freed_revision = compaction.progress
+        """The revision up to which superseded versions have been removed from LMDB and their space freed."""
+
+    def replaced(self, keyspace: Keyspace, compaction: Compaction) -> None:
+        """Called when a snapshot has replaced the state."""
+        self._keyspace, self._compaction = keyspace, compaction
+        self.freed_revision = compaction.progress
+
+    @property
+    def removed_revision(self) -> int:
+        """The revision up to which superseded versions are removed, at least in the write buffer. It equals the
+        compaction revision once compaction is done."""
+        return self._compaction.progress
+
+    def hash_for_client(self, revision: int = 0) -> Job[KvHash]:
+        """Like hash_versions(), but the result stays the same after a compaction to `revision`."""
+        keyspace = self._keyspace
+        return hash_versions(keyspace, revision, self._compaction.hashes.get(revision or keyspace.revision))
+
+    def committed(self, memtable: MemTable) -> None:
+        """Called after a commit, which may allow the compaction to continue."""
+        self.freed_revision = memtable.compacted_to
+        if not self._compaction.done:
+            self._wake()
+
+    def step(self, applied_index: int) -> None:
+        """Compacts one slice, if it is due."""
+        if not self._is_ready():
+            return
+        keyspace, compaction = self._keyspace, self._compaction
+        meter, write_buffer, records = keyspace.meter, keyspace.write_buffer, keyspace.budget.items
+        if self._now is not None and self._call_later is not None:
+            puts = meter.puts + meter.put_bytes // RECORD_BYTES
+            records = self._rate.due(self._now(), compaction.target - compaction.progress, puts)
+        if records:
+            began, before = meter.clock(), compaction.removed
+            compaction.step(keyspace.store, keyspace.removable_revision, write_buffer.filling, records)
+            meter.compacting(meter.clock() - began, compaction.removed - before, compaction.done)
+        if compaction.done:
+            # The space is reported as freed only after a commit, so request a commit even if the last slice removed
+            # nothing.
+            write_buffer.filling.applied_index = applied_index
+            write_buffer.is_urgent = True
+
+    def schedule_next(self) -> bool:
+        """Sets the timer for the next slice. Returns True if there are no timers and a slice is due immediately."""
+        if not self._is_ready():
+            return False  # the next commit wakes the state machine
+        if self._call_later is not None and not self._is_timer_set:
+            self._is_timer_set = True
+            self._call_later(SLICE_EVERY_S, self._slice_due)
+        return self._call_later is None
+
+    def _is_ready(self) -> bool:
+        return self._compaction.ready(self._keyspace.removable_revision, self._keyspace.write_buffer.filling)
+
+    def _slice_due(self) -> None:
+        self._is_timer_set = False
+        self._wake()
