@@ -100,7 +100,7 @@ if TYPE_CHECKING:
     from kvstore.client.transport.srv import srv_endpoints as srv_endpoints
     from kvstore.client.watch import Watch as Watch
 
-_PLACES = {
+_EXPORTS = {
     "auth": "AuthState Permission",
     "client": "Client",
     "compare": "Compare Op",
@@ -129,7 +129,7 @@ _PLACES = {
     "watch": "Watch",
 }
 """The names that each module exports. They are imported on first use, because a short command needs few of them."""
-_MODULES = {name: module for module, names in _PLACES.items() for name in names.split()}
+_MODULES = {name: module for module, names in _EXPORTS.items() for name in names.split()}
 __all__ = sorted(_MODULES)
 
 

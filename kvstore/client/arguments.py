@@ -9,10 +9,10 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from google.protobuf.message import Message
 
-Made = TypeVar("Made", bound=Message)
-Given = ParamSpec("Given")
-Owner = TypeVar("Owner")
-Part = TypeVar("Part")
+Made = TypeVar("Made", bound=Message)  # the message that a builder returns
+Given = ParamSpec("Given")  # the parameters of a builder
+Owner = TypeVar("Owner")  # the class of a decorated method
+Part = TypeVar("Part")  # the object that a builder passes to a constructor
 Result = TypeVar("Result")
 
 
@@ -51,11 +51,11 @@ def made_from(build: Callable[Given, Made]) -> Callable[[Callable[[Made], Result
 
     def decorate(function: Callable[[Made], Result]) -> Callable[Given, Result]:
         @functools.wraps(function)
-        def called(*arguments: Given.args, **named: Given.kwargs) -> Result:
+        def wrapper(*arguments: Given.args, **named: Given.kwargs) -> Result:
             return function(build(*arguments, **named))
 
-        _show_arguments(called, build, function)
-        return called
+        _show_arguments(wrapper, build, function)
+        return wrapper
 
     return decorate
 
@@ -72,11 +72,11 @@ def method_made_from(
         method: Callable[[Owner, Made], Awaitable[Result]],
     ) -> Callable[Concatenate[Owner, Given], Coroutine[Any, Any, Result]]:
         @functools.wraps(method)
-        async def called(self: Owner, /, *arguments: Given.args, **named: Given.kwargs) -> Result:
+        async def wrapper(self: Owner, /, *arguments: Given.args, **named: Given.kwargs) -> Result:
             return await method(self, build(*arguments, **named))
 
-        _show_arguments(called, build, method)
-        return called
+        _show_arguments(wrapper, build, method)
+        return wrapper
 
     return decorate
 
@@ -89,20 +89,20 @@ def constructed_from(
 
     def decorate(init: Callable[[Owner, Part], None]) -> Callable[Concatenate[Owner, Given], None]:
         @functools.wraps(init)
-        def called(self: Owner, /, *arguments: Given.args, **named: Given.kwargs) -> None:
+        def wrapper(self: Owner, /, *arguments: Given.args, **named: Given.kwargs) -> None:
             init(self, call(build, *arguments, **named))
 
-        _show_arguments(called, build, init)
-        return called
+        _show_arguments(wrapper, build, init)
+        return wrapper
 
     return decorate
 
 
 def _show_arguments(
-    called: Callable[..., object], build: Callable[..., object], own: Callable[..., object]
+    wrapper: Callable[..., object], build: Callable[..., object], function: Callable[..., object]
 ) -> None:
-    """Sets the signature of the wrapper `called`, so that help() and notebooks show the parameters of `build`."""
-    signature = inspect.signature(own)
-    owner = [each for each in signature.parameters.values() if each.name == "self"]
+    """Sets the signature of `wrapper`, so that help() and notebooks show the parameters of `build`."""
+    signature = inspect.signature(function)
+    owner = [parameter for parameter in signature.parameters.values() if parameter.name == "self"]
     parameters = inspect.signature(build).parameters.values()
-    called.__signature__ = signature.replace(parameters=[*owner, *parameters])  # type: ignore[attr-defined]
+    wrapper.__signature__ = signature.replace(parameters=[*owner, *parameters])  # type: ignore[attr-defined]

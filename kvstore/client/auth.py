@@ -92,8 +92,8 @@ class AuthMethods(CallerMethods):
         """Returns the permissions of a role."""
         response = await self._read(methods.ROLE_GET, role=role)
         return [
-            Permission(authpb.Permission.Type.Name(each.permType), each.key, each.range_end)
-            for each in response.perm
+            Permission(authpb.Permission.Type.Name(permission.permType), permission.key, permission.range_end)
+            for permission in response.perm
         ]
 
     async def roles(self) -> list[str]:

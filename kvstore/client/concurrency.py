@@ -47,16 +47,16 @@ class Turn:
         SessionExpired."""
         client, encoded_value = self._client, to_bytes(value)
         try:
-            self.revision, own = await write_own(
+            self.revision, stored = await write_own(
                 client, self.key, encoded_value, self._lease_id, Op.get(self.key)
             )
-            if own.kvs[0].value != encoded_value:
+            if stored.kvs[0].value != encoded_value:
                 await client.put(self.key, encoded_value, ignore_lease=True)
             await self._wait_for_older()
-            own = await client.get(self.key)
-            if not own.kvs or own.kvs[0].create_revision != self.revision:
+            stored = await client.get(self.key)
+            if not stored.kvs or stored.kvs[0].create_revision != self.revision:
                 raise SessionExpired("the session expired while waiting")
-            self.header = own.header
+            self.header = stored.header
         except BaseException:
             with contextlib.suppress(ClientError):
                 await self.release()

@@ -51,14 +51,14 @@ class ConfigFile:
 
     def settings(self, name: str) -> dict[str, str]:
         """Returns the settings of a context, with absolute paths. Raises ValueError if they cannot be used."""
-        found = {key: value for key, value in self.find(name).items() if value}
+        values = {key: value for key, value in self.find(name).items() if value}
         try:
-            check(found)
+            check(values)
         except ValueError as error:
             raise ValueError(f'context "{name}" in {self.path}: {error}') from None
-        for key in found.keys() & PATHS:
-            found[key] = os.path.join(os.path.dirname(self.path), os.path.expanduser(found[key]))
-        return split_login(found)
+        for key in values.keys() & PATHS:
+            values[key] = os.path.join(os.path.dirname(self.path), os.path.expanduser(values[key]))
+        return split_login(values)
 
 
 def check(context: Mapping[str, str]) -> None:
@@ -174,25 +174,23 @@ def _mapping(node: Any, what: str, keys: tuple[str, ...] = ()) -> dict[str, Any]
         return {}
     if node.id != "mapping":
         raise _invalid(node, f"{what} must consist of `NAME: VALUE` entries")
-    found: dict[str, Any] = {}
+    nodes: dict[str, Any] = {}
     for key_node, value in node.value:
         key = _text(key_node, "a name")
         if keys and key not in keys:
-            shown = key.partition(":")[0]  # {password:secret} is a single key in YAML
-            raise _invalid(
-                key_node, f'unknown setting "{shown}" in {what}: expected one of {", ".join(keys)}'
-            )
+            name = key.partition(":")[0]  # {password:secret} is a single key in YAML
+            raise _invalid(key_node, f'unknown setting "{name}" in {what}: expected one of {", ".join(keys)}')
         if not keys and not is_name(key):
             raise _invalid(key_node, f'invalid context name "{key}": {NAME_RULE}')
-        if key in found:
+        if key in nodes:
             raise _invalid(key_node, f'"{key}" occurs twice in {what}')
-        found[key] = value
-    return found
+        nodes[key] = value
+    return nodes
 
 
 def _text(node: Any, key: str) -> str:
     if key == "endpoints" and node.id == "sequence":
-        return ",".join(_text(each, "an endpoint") for each in node.value)
+        return ",".join(_text(item, "an endpoint") for item in node.value)
     if node.id != "scalar":
         raise _invalid(node, f"{key} must be a single value; put it in quotes if it begins with [ or {{")
     return str(node.value)

@@ -29,7 +29,7 @@ def _no_header() -> Header:
     return Header()
 
 
-_TEXTS: dict[str, type[ClientError]] = {}
+_CLASS_BY_TEXT: dict[str, type[ClientError]] = {}
 
 
 class Declared(TypedDict, total=False):
@@ -59,7 +59,7 @@ class ClientError(Exception):
         for name, value in declared.items():
             setattr(cls, name, value)
         if text:
-            _TEXTS[text] = cls
+            _CLASS_BY_TEXT[text] = cls
 
     def __init__(self, message: str = "", *, code: Status | None = None) -> None:
         super().__init__(message)
@@ -116,7 +116,7 @@ class NotProposed(ClientError, code=Status.UNAVAILABLE, elsewhere=True):
     version."""
 
 
-_TEXTS |= dict.fromkeys(
+_CLASS_BY_TEXT |= dict.fromkeys(
     (
         *("not capable", "rpc not supported for learner", "unhealthy cluster", "raft proposal dropped"),
         "kvstore: read-only, since another cluster takes over; `kvctl alarm disarm` ends it",
@@ -262,7 +262,7 @@ class WatchCanceled(ClientError, code=Status.CANCELLED):
         self.header = header or _no_header()
 
 
-_CODES: dict[Status, type[ClientError]] = {
+_CLASS_BY_CODE: dict[Status, type[ClientError]] = {
     Status.INVALID_ARGUMENT: InvalidRequest,
     Status.PERMISSION_DENIED: PermissionDenied,
     Status.UNAUTHENTICATED: Unauthenticated,
@@ -271,7 +271,7 @@ _CODES: dict[Status, type[ClientError]] = {
 
 # With these codes, a request may have been executed. They are the transport's codes, and the server's codes for
 # "request timed out" and "server stopped", which etcd sends both before and after it has proposed a request.
-_UNSETTLED = frozenset(
+_AMBIGUOUS_CODES = frozenset(
     (
         Status.CANCELLED,
         Status.UNKNOWN,
@@ -285,7 +285,7 @@ _UNSETTLED = frozenset(
 )
 
 # How grpc-go (and kvstore) and grpcio report a message that exceeds the size limit.
-_NEVER_TAKEN = ("grpc: received message larger", "SERVER: Received message larger")
+_TOO_LARGE_TEXTS = ("grpc: received message larger", "SERVER: Received message larger")
 
 _OVER_QUOTA = "kvstore: quota on "  # sent only by kvstore
 
@@ -294,7 +294,7 @@ def from_reason(reason: str) -> ClientError | None:
     """Returns the error for a watch's cancel reason if a new token could resolve it, and otherwise None."""
     for text in ("invalid auth token", "user name is empty", "revision of auth store is old"):
         if reason.endswith(PREFIX + text):
-            return _TEXTS[text](PREFIX + text)
+            return _CLASS_BY_TEXT[text](PREFIX + text)
     return None
 
 
@@ -317,24 +317,24 @@ def from_status(code: Status, details: str | None, *, write: bool) -> ClientErro
     """Returns the error for an RPC that ended with this status. If `write` is true, the request may have had an effect,
     so an ambiguous status becomes OutcomeUnknown."""
     text = details or ""
-    error_class = _TEXTS.get(text.removeprefix(PREFIX))
+    error_class = _CLASS_BY_TEXT.get(text.removeprefix(PREFIX))
     if error_class is not None:
         error = error_class(text)
         if error_class is not Compacted:
             error.code = code
         return error
-    if code is Status.RESOURCE_EXHAUSTED and text.startswith(_NEVER_TAKEN):
+    if code is Status.RESOURCE_EXHAUSTED and text.startswith(_TOO_LARGE_TEXTS):
         return RequestTooLarge(text, code=code)
     if code is Status.RESOURCE_EXHAUSTED and text.startswith(_OVER_QUOTA):
         return QuotaExceeded(text, code=code)
-    if code in _UNSETTLED:
+    if code in _AMBIGUOUS_CODES:
         if write:
             return OutcomeUnknown(text or code.name, code=code)
         if code is Status.DATA_LOSS or "larger than max" in text:
             return ClientError(text, code=code)
         timed_out = code is Status.DEADLINE_EXCEEDED or "timed out" in text
         return (RequestTimeout if timed_out else ConnectionLost)(text or code.name, code=code)
-    return _CODES.get(code, ClientError)(text, code=code)
+    return _CLASS_BY_CODE.get(code, ClientError)(text, code=code)
 
 
 def repeatable(error: ClientError, *, write: bool) -> bool:

@@ -38,7 +38,7 @@ class Follower:
     def __init__(self, client: EtcdClient, prefix: bytes, check_s: float = CHECK_S) -> None:
         self.client = client
         self.prefix = prefix
-        self.revision = 0  # of the last list or batch; 0 before the first list
+        self.revision = 0  # the revision of the last list or batch; 0 before the first list
         self.is_store_replaced = False  # whether the last list came from a store with another history
         self._check_s = check_s
         self._cluster_id = 0

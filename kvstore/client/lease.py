@@ -81,6 +81,7 @@ class Renewals:
                 left_s = deadline - clock()
                 if left_s <= 0:
                     raise summary(failures) if failures else RequestTimeout("no time left")
+                # Half of the remaining time is kept for other endpoints, unless this attempt would get less than 0.5 s.
                 try:
                     response = await self._renew_at(endpoint, max(left_s / 2, min(left_s, 0.5)))
                 except ClientError as error:
@@ -103,13 +104,13 @@ class Renewals:
             await caller.connect(endpoint, timeout_s)
         token = caller.token
         try:
-            return await self._ask(endpoint, timeout_s)
+            return await self._exchange(endpoint, timeout_s)
         except ClientError as error:
             if not await caller.renewed(endpoint, error, token, timeout_s):
                 raise
-        return await self._ask(endpoint, timeout_s)
+        return await self._exchange(endpoint, timeout_s)
 
-    async def _ask(self, endpoint: Endpoint, timeout_s: float) -> pb.LeaseKeepAliveResponse:
+    async def _exchange(self, endpoint: Endpoint, timeout_s: float) -> pb.LeaseKeepAliveResponse:
         if self._stream is None:
             self._stream = self._caller.open_stream(endpoint, LEASE_KEEP_ALIVE)
         try:
@@ -127,18 +128,19 @@ class LeaseSession(Resource):
 
     def __init__(self, caller: Caller, ttl_s: float, lease_id: int = 0) -> None:
         self._caller = caller
-        self._asked = (ttl_s, lease_id)
+        self._requested_ttl_s = ttl_s
+        self._requested_id = lease_id  # 0 lets the server choose
         self._task: asyncio.Task[None] | None = None
         self.id = lease_id
         self.ttl_s = math.ceil(ttl_s)
         self.lost = asyncio.Event()
         """An event that is set when the lease is lost."""
-        self._ends_at = math.inf
+        self._expires_at = math.inf
 
     @property
     def is_lost(self) -> bool:
         """Whether the lease expired or was revoked before the block exited."""
-        return self.lost.is_set() or _now() >= self._ends_at
+        return self.lost.is_set() or _now() >= self._expires_at
 
     async def _open(self) -> None:
         self._caller = self._caller.in_this_process()
@@ -147,7 +149,7 @@ class LeaseSession(Resource):
         if self._task is not None:  # The object is reused, and the event describes the previous lease.
             self.lost = asyncio.Event()
         self.id, self.ttl_s = granted.id, granted.ttl_s
-        self._ends_at = sent_at + self.ttl_s
+        self._expires_at = sent_at + self.ttl_s
         self._task = spawn(self._keep_alive(sent_at), f"lease {self.id:x}")
 
     async def _close(self) -> None:
@@ -156,14 +158,14 @@ class LeaseSession(Resource):
         if self.is_lost:
             self.lost.set()
             return
-        self._ends_at = math.inf  # A deliberate revocation is not a loss.
+        self._expires_at = math.inf  # A deliberate revocation is not a loss.
         await self._revoke(results.Lease(self.id, self.ttl_s))
 
     async def _grant(self) -> results.Lease:
-        if self._asked[1]:
-            return await grant(self._caller, *self._asked)
+        if self._requested_id:
+            return await grant(self._caller, self._requested_ttl_s, self._requested_id)
         # Retrying is safe: a duplicate lease has no keys and expires.
-        return await until_known(lambda: grant(self._caller, *self._asked))
+        return await until_known(lambda: grant(self._caller, self._requested_ttl_s, self._requested_id))
 
     async def _revoke(self, lease: results.Lease) -> None:
         # Revoking is idempotent, so it is sent like a read, which is retried on other endpoints. An error means that
@@ -183,7 +185,7 @@ class LeaseSession(Resource):
                 await asyncio.sleep(max(next_at - _now(), 0))
                 sent_at = _now()
                 try:
-                    await renewals.renew(max(self._ends_at - sent_at, 0))
+                    await renewals.renew(max(self._expires_at - sent_at, 0))
                 except (LeaseNotFound, ClientClosed):
                     break
                 except Exception as error:
@@ -192,7 +194,7 @@ class LeaseSession(Resource):
                     # The renewal was rejected or no member was reachable. Retry soon, before the lease expires.
                     next_at = _now() + min(interval_s, 0.2)
                 else:
-                    if not self.is_lost:  # once lost, always lost
-                        self._ends_at = sent_at + self.ttl_s
+                    if not self.is_lost:  # a late renewal must not revive a lease that was reported lost
+                        self._expires_at = sent_at + self.ttl_s
                     next_at = sent_at + interval_s
         self.lost.set()

@@ -27,7 +27,7 @@ class MaintenanceMethods(CallerMethods):
     async def alarms(self) -> list[Alarm]:
         """Returns the active alarms of all members."""
         response = await self.caller.read(ALARM, pb.AlarmRequest(action=pb.AlarmRequest.GET))
-        return [Alarm(each.memberID, pb.AlarmType.Name(each.alarm)) for each in response.alarms]
+        return [Alarm(alarm.memberID, pb.AlarmType.Name(alarm.alarm)) for alarm in response.alarms]
 
     async def alarm_disarm(self, alarm: Alarm) -> None:
         """Disarms an alarm, so that the cluster accepts writes again. Remove its cause first."""
@@ -39,7 +39,9 @@ class MaintenanceMethods(CallerMethods):
     async def defragment(self, endpoint: str | None = None, *, timeout_s: float = 60.0) -> None:
         """Returns the free space in one member's database to the file system. `endpoint` selects the member, and
         defaults to the endpoint in use. An etcd member does not respond to requests while it is being defragmented."""
-        await self.caller.at(self._one(endpoint), DEFRAGMENT, pb.DefragmentRequest(), timeout_s=timeout_s)
+        await self.caller.at(
+            self._endpoint_or_current(endpoint), DEFRAGMENT, pb.DefragmentRequest(), timeout_s=timeout_s
+        )
 
     async def save_snapshot(self, path: str | os.PathLike[str], endpoint: str | None = None) -> int:
         """Saves a snapshot of one member's data to `path`, and returns its size in bytes. The file appears only when it
@@ -49,8 +51,8 @@ class MaintenanceMethods(CallerMethods):
         acknowledged so far or, if the cluster has no quorum, the first member that responds. Without `endpoint`, the
         client also tries the next member if the connection is lost."""
         if endpoint:
-            return await snapshot.save(self.caller, self._one(endpoint), os.fspath(path))
+            return await snapshot.save(self.caller, self._endpoint_or_current(endpoint), os.fspath(path))
         return await snapshot.save_latest(self.caller, os.fspath(path))
 
-    def _one(self, endpoint: str | None) -> Endpoint:
+    def _endpoint_or_current(self, endpoint: str | None) -> Endpoint:
         return parse_endpoints(endpoint)[0] if endpoint else self.caller.choice.pinned

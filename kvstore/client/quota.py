@@ -52,7 +52,7 @@ class QuotaMethods(CallerMethods):
         """Returns all quotas, ordered by prefix. If authentication is enabled, the list includes only prefixes that the
         user may read."""
         response = await self._read(methods.QUOTA_LIST)
-        return [_quota(each) for each in response.quotas]
+        return [_quota(quota) for quota in response.quotas]
 
     async def quota_remove(self, prefix: Key) -> Quota:
         """Removes and returns the quota of a prefix. Raises `QuotaNotFound` if the prefix has none."""
@@ -61,4 +61,4 @@ class QuotaMethods(CallerMethods):
 
 
 def _quota(message: pb.PrefixQuota) -> Quota:
-    return Quota(**{each.name: getattr(message, each.name) for each in fields(Quota)})
+    return Quota(**{field.name: getattr(message, field.name) for field in fields(Quota)})

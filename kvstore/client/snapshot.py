@@ -31,23 +31,23 @@ async def snapshot(caller: Caller, endpoint: Endpoint) -> AsyncIterator[tuple[by
     checksum is wrong, and ClientError if the stream breaks."""
     await caller.connect(endpoint, caller.settings.dial_timeout_s)
     stream = caller.open_server_stream(endpoint, SNAPSHOT, pb.SnapshotRequest())
-    digest, total, done, tail = hashlib.sha256(), -1, 0, b""
+    digest, file_bytes, received, checksum = hashlib.sha256(), -1, 0, b""
     try:
         while (response := await stream.next(None)) is not None:
             blob = response.blob
-            if total < 0:
-                total = response.remaining_bytes + len(blob)
-            of_file = blob[: max(total - done, 0)]
-            digest.update(of_file)
-            tail += blob[len(of_file) :]
-            done += len(blob)
+            if file_bytes < 0:
+                file_bytes = response.remaining_bytes + len(blob)
+            file_part = blob[: max(file_bytes - received, 0)]
+            digest.update(file_part)
+            checksum += blob[len(file_part) :]
+            received += len(blob)
             yield blob, response.remaining_bytes
     finally:
         stream.cancel()
-    if len(tail) != DIGEST_BYTES:
-        raise BadDigest(f"sha256 checksum not found [bytes: {done}]")
-    if tail != digest.digest():
-        raise BadDigest(f"expected sha256 {tail.hex()}, got {digest.hexdigest()}")
+    if len(checksum) != DIGEST_BYTES:
+        raise BadDigest(f"sha256 checksum not found [bytes: {received}]")
+    if checksum != digest.digest():
+        raise BadDigest(f"expected sha256 {checksum.hex()}, got {digest.hexdigest()}")
 
 
 async def latest(caller: Caller) -> tuple[Endpoint, bool]:
@@ -67,7 +67,7 @@ async def latest(caller: Caller) -> tuple[Endpoint, bool]:
 async def save_latest(
     caller: Caller,
     path: str,
-    advance: Advance = lambda done, whole: None,
+    advance: Advance = lambda done, total: None,
     chosen: Callable[[Endpoint, bool], None] = lambda endpoint, is_current: None,
 ) -> int:
     """Saves a snapshot from the member that latest() returns, and reports that member to `chosen`. If the connection is
@@ -86,7 +86,7 @@ async def save_latest(
 
 
 async def save(
-    caller: Caller, endpoint: Endpoint, path: str, advance: Advance = lambda done, whole: None
+    caller: Caller, endpoint: Endpoint, path: str, advance: Advance = lambda done, total: None
 ) -> int:
     """Saves a snapshot to a file, which appears only when it is complete and synced. advance(done, total) is called
     with the progress in bytes. Returns the size."""
@@ -94,7 +94,7 @@ async def save(
     descriptor, part = tempfile.mkstemp(prefix=f"{name}.", suffix=".part", dir=directory)
     done = 0
     try:
-        with open(descriptor, "wb") as file:  # noqa: ASYNC230  as fast as it comes
+        with open(descriptor, "wb") as file:  # noqa: ASYNC230  a local disk keeps up with the download
             async for chunk, remaining in snapshot(caller, endpoint):
                 file.write(chunk)
                 done += len(chunk)

@@ -131,9 +131,8 @@ class Counter(Blocking[aio.Counter], of=aio.Counter):
 
 
 class View(BlockingContext[aio.View], Mapping[str, bytes], of=aio.View):
-    _is_kept_open = (
-        False  # whether open() has entered a block, which ends when this object is garbage-collected
-    )
+    # Whether open() has entered a block, which ends when this object is garbage-collected.
+    _is_kept_open = False
 
     def open(self) -> Self:
         async def open_once() -> None:

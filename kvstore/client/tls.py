@@ -54,7 +54,7 @@ class Tls:
         if self.cert_file:
             cert_file, key_file = _readable(self.cert_file), _readable(self.key_file)
             try:
-                context.load_cert_chain(cert_file, key_file, password=self._no_password)
+                context.load_cert_chain(cert_file, key_file, password=self._reject_encrypted_key)
             except ssl.SSLError as error:
                 text = (
                     (error.reason or "they have to be a certificate and its key, in PEM")
@@ -76,7 +76,7 @@ class Tls:
             raise ValueError(f"cannot use {self.ca_file} as CA: it has no certificate in PEM") from None
         return context
 
-    def _no_password(self) -> str:
+    def _reject_encrypted_key(self) -> str:
         raise ValueError(f"{self.key_file} is encrypted: `openssl pkey` writes the key without its password")
 
 
@@ -111,7 +111,7 @@ class TlsContext:
         from kvstore.transport.tls.reloaded import Reloaded
 
         paths = [path for path in (tls.ca_file, tls.cert_file, tls.key_file) if path]
-        self._files = Reloaded(paths, tls.context, ValueError, self._tell)
+        self._files = Reloaded(paths, tls.context, ValueError, self._log_reload)
         self._cert_file = tls.cert_file
         self._warned: tuple[float, int] | None = None  # the expiry time, and the days that were left
         self._timer: asyncio.TimerHandle | None = None
@@ -121,7 +121,8 @@ class TlsContext:
         return self._files.current()
 
     def _check_expiry(self) -> None:
-        """Warns if that is due, and schedules the next check. The timer does not keep this object alive."""
+        """Warns if the certificate expires soon, and schedules the next check. The timer does not keep this object
+        alive."""
         import asyncio
 
         from kvstore.transport.tls.der import first_to_expire
@@ -150,7 +151,7 @@ class TlsContext:
                 time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(not_after_s)),
             )
 
-    def _tell(self, changed: list[str], problem: str) -> None:
+    def _log_reload(self, changed: list[str], problem: str) -> None:
         if problem:
             log.warning("cannot reload the TLS certificates; keeping the previous ones: %s", problem)
         else:
@@ -158,7 +159,7 @@ class TlsContext:
 
 
 @functools.cache
-def _copy(path: str) -> str:
+def _copy_of_pipe(path: str) -> str:
     """Returns the path of an in-memory copy of a pipe's contents. A pipe, as in --cacert=<(pass show ca), can be read
     only once."""
     if sys.platform != "linux":
@@ -176,7 +177,7 @@ def _readable(path: str) -> str:
     """Returns a path from which the file's contents can be read repeatedly. Raises ValueError if it is unreadable."""
     try:
         if stat.S_ISFIFO(os.stat(path).st_mode) and sys.platform == "linux":
-            return _copy(path)
+            return _copy_of_pipe(path)
         with open(path, "rb") as file:
             file.read()
     except OSError as error:
@@ -188,9 +189,9 @@ def alert(reason: str) -> str:
     """Returns a one-line explanation of OpenSSL's reason for a failed handshake."""
     if reason in ("WRONG_VERSION_NUMBER", "HTTP_REQUEST", "UNEXPECTED_EOF_WHILE_READING"):
         return "the server does not speak TLS: use http:// for a server without TLS"
-    what = reason.partition("_ALERT_")[2].replace("_", " ").lower()
-    if what in ("certificate required", "handshake failure"):
+    description = reason.partition("_ALERT_")[2].replace("_", " ").lower()
+    if description in ("certificate required", "handshake failure"):
         return "the server requires a client certificate (--cert, --key)"
-    if what:
-        return f"the server does not accept this client: {what}"
+    if description:
+        return f"the server does not accept this client: {description}"
     return f"TLS: {reason.replace('_', ' ').lower()}"

@@ -58,11 +58,10 @@ class Watch:
         self._canceled = False
         self._tried_token = ""  # the replacement for a rejected token, until the server accepts it
         self._token = ""  # the token that the current stream sent
-        self._fruitless_count = 0  # streams lost in a row before the server had confirmed the watch
-        self._complains_at = 0.0  # when to log a warning; 0 while connected, infinity once logged
-        self._was_interrupted = (
-            False  # whether a stream or a connection attempt failed since the last confirmation
-        )
+        self._unconfirmed_count = 0  # consecutive streams lost before the watch was confirmed
+        self._warn_at = 0.0  # when to log a warning; 0 while connected, infinity once logged
+        # Whether a stream or a connection attempt has failed since the last confirmation.
+        self._was_interrupted = False
         self.on_resumed: Callable[[], None] = lambda: None  # called when a member serves the watch again
 
     @property
@@ -167,22 +166,22 @@ class Watch:
         if self._stream is None:
             await self._pause()
             self._stream = await self._open()
-        response = await self._stream.read(self._answer_limit_s())
+        response = await self._stream.read(self._read_timeout_s())
         if response.created and not response.canceled and self._state.created_revision:
             await self._check_store(header(response.header))
         step = self._state.feed(response)
         if step.failure is not None:
             raise step.failure
-        self._fruitless_count, self._tried_token = 0, ""
-        if self._complains_at == math.inf:
+        self._unconfirmed_count, self._tried_token = 0, ""
+        if self._warn_at == math.inf:
             log.info("a member serves the watch of %r again", to_text(self._state.request.key))
-        self._complains_at = 0.0
+        self._warn_at = 0.0
         self._batches.extend(step.batches)
 
     async def _check_store(self, confirmation: Header) -> None:
         """Raises StoreReplaced if the watch has reconnected to another store than the one that it started on."""
-        known = self._state.seen_revision, self._state.header.cluster_id
-        if replacement(*known, confirmation) is None:
+        seen_revision, cluster_id = self._state.seen_revision, self._state.header.cluster_id
+        if replacement(seen_revision, cluster_id, confirmation) is None:
             return
         try:  # The member may merely lag behind, which a linearizable read rules out.
             response = await self._caller.read(
@@ -191,7 +190,7 @@ class Watch:
         except asyncio.CancelledError:
             await self._drop_stream()  # The confirmation is consumed, so the next read needs a new stream.
             raise
-        if (error := replacement(*known, header(response.header))) is not None:
+        if (error := replacement(seen_revision, cluster_id, header(response.header))) is not None:
             raise error
 
     async def _recover(self, error: ClientError) -> None:
@@ -201,11 +200,11 @@ class Watch:
         if self._canceled or self._caller.closed:
             self._canceled = True
         elif stream is not None and await self._renewed(stream, error):
-            self._fruitless_count += 1
+            self._unconfirmed_count += 1
         elif error.elsewhere and stream is not None:
             self._caller.note(stream.endpoint, error)
-            self._fruitless_count += 1
-            self._complain(error)
+            self._unconfirmed_count += 1
+            self._warn_if_disconnected(error)
         else:
             self._failure = error
             raise error
@@ -220,23 +219,23 @@ class Watch:
             error = InvalidAuthToken(error.reason)
         try:
             renewed = await caller.renewed(stream.endpoint, error, token, caller.settings.timeout_s)
-        except ClientError as problem:
-            if problem.elsewhere:
+        except ClientError as renewal_error:
+            if renewal_error.elsewhere:
                 return False
-            self._failure = problem
+            self._failure = renewal_error
             raise
         if renewed:
             self._tried_token = caller.token
         return renewed
 
-    def _answer_limit_s(self) -> float | None:
+    def _read_timeout_s(self) -> float | None:
         """Returns the read timeout. Only the confirmation of the watch has a timeout: a member that never confirms is
         hung, but later silence is normal."""
         return None if self._state.is_created else self._caller.settings.timeout_s
 
     async def _pause(self) -> None:
         """Backs off if members keep dropping the stream. The first attempt on each endpoint is not delayed."""
-        excess_count = self._fruitless_count - len(self._caller.choice.endpoints)
+        excess_count = self._unconfirmed_count - len(self._caller.choice.endpoints)
         if excess_count >= 0:
             await asyncio.sleep(delay_s(PAUSE_FIRST_S, PAUSE_LONGEST_S, excess_count))
 
@@ -265,18 +264,18 @@ class Watch:
             if caller.given_up(failures):
                 raise summary(failures)
             self._was_interrupted = True
-            self._complain(summary(failures))
+            self._warn_if_disconnected(summary(failures))
             await asyncio.sleep(backoff.next_s())
 
         return await reconnecting(caller, create, pause, is_final=lambda error: not error.elsewhere)
 
-    def _complain(self, reason: ClientError) -> None:
+    def _warn_if_disconnected(self, reason: ClientError) -> None:
         """Logs a warning once the watch has been disconnected for `timeout_s`, because the address may be wrong."""
         now = asyncio.get_running_loop().time()
-        if not self._complains_at:
-            self._complains_at = now + self._caller.settings.timeout_s
-        elif now >= self._complains_at:
-            self._complains_at = math.inf
+        if not self._warn_at:
+            self._warn_at = now + self._caller.settings.timeout_s
+        elif now >= self._warn_at:
+            self._warn_at = math.inf
             key = to_text(self._state.request.key)
             log.warning("no member serves the watch of %r: %s; retrying", key, reason)
 

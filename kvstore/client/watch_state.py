@@ -55,7 +55,7 @@ class WatchState:
         self.next_revision = self.request.start_revision
 
     def create_request(self) -> pb.WatchRequest:
-        """The request that starts or resumes the watch on a new stream. Fragments of an incomplete revision are
+        """Returns the request that starts or resumes the watch on a new stream. Fragments of an incomplete revision are
         dropped, because the server sends them again."""
         self._held.clear()
         self.is_created = False

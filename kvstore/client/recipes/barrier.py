@@ -36,10 +36,10 @@ class Barrier:
     async def wait(self) -> None:
         """Waits until the barrier is open."""
         while True:
-            found = await self._client.get(self._key)
-            if not found.kvs:
+            result = await self._client.get(self._key)
+            if not result.kvs:
                 return
-            await wait_event(self._client, "DELETE", self._key, found.revision + 1)
+            await wait_event(self._client, "DELETE", self._key, result.revision + 1)
 
 
 class DoubleBarrier:
@@ -82,15 +82,17 @@ class DoubleBarrier:
     async def _enter(self, hold: Hold) -> None:
         hold.key = key_of(self._prefix, hold.session.id)
         read_waiters = Op.get(self._prefix, prefix=True, keys_only=True)
-        entered, found = await write_own(self._client, hold.key, b"", hold.session.id, read_waiters)
-        arrived = len(self._waiters(found.kvs))
+        entered_revision, result = await write_own(self._client, hold.key, b"", hold.session.id, read_waiters)
+        arrived = len(self._waiters(result.kvs))
         if arrived > self._count:
             raise ClientError(f"{arrived} processes entered a barrier for {self._count}")
         if arrived == self._count:
-            is_here = Compare.version(hold.key) > 0
-            await until_known(lambda: self._client.txn([is_here], [Op.put(self._ready)]))
+            has_key = Compare.version(hold.key) > 0
+            await until_known(lambda: self._client.txn([has_key], [Op.put(self._ready)]))
             return
-        async with self._client.watch(self._ready, start_revision=entered + 1, no_delete=True) as watch:
+        async with self._client.watch(
+            self._ready, start_revision=entered_revision + 1, no_delete=True
+        ) as watch:
             async for batch in watch:
                 if batch.events:
                     return
@@ -102,16 +104,19 @@ class DoubleBarrier:
         while True:
             if hold.session.is_lost:
                 raise LeaseLost("the lease expired inside the barrier, so the other processes did not wait")
-            found = await self._client.get(
+            result = await self._client.get(
                 self._prefix, prefix=True, sort_target="create", sort_order="ascend", keys_only=True
             )
-            keys = self._waiters(found.kvs)
+            keys = self._waiters(result.kvs)
             if not keys:
                 return
             if keys == [hold.key]:
                 # The condition prevents a retry from deleting the "ready" key of the next round.
-                is_here, last = Compare.version(hold.key) > 0, [Op.delete(self._ready), Op.delete(hold.key)]
-                await until_known(functools.partial(self._client.txn, [is_here], last))
+                has_key, deletions = (
+                    Compare.version(hold.key) > 0,
+                    [Op.delete(self._ready), Op.delete(hold.key)],
+                )
+                await until_known(functools.partial(self._client.txn, [has_key], deletions))
                 return
             if keys[0] == hold.key:
                 awaited = keys[-1]
@@ -119,7 +124,7 @@ class DoubleBarrier:
                 awaited = keys[0]
                 if hold.key in keys:
                     await until_known(lambda: self._client.delete(hold.key))
-            await wait_event(self._client, "DELETE", awaited, found.revision + 1)
+            await wait_event(self._client, "DELETE", awaited, result.revision + 1)
 
     def _waiters(self, kvs: Sequence[KeyValue]) -> list[bytes]:
         return [kv.key for kv in kvs if is_holder(self._prefix, kv.key, kv.lease)]

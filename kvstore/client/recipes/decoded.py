@@ -20,7 +20,7 @@ class _Outcome(Generic[T]):
     """The result of decoding the snapshots up to `number`."""
 
     number: int
-    last_valid: tuple[T] | None
+    last_valid: tuple[T] | None  # wrapped in a tuple, because None may be a valid value
     error: Exception | None
 
 

@@ -55,7 +55,7 @@ class Leadership(Leased):
 
 async def leader(client: ValueClient, name: str | bytes) -> Leader | None:
     """Returns the current leader, or None if there is none."""
-    holder = (await _first_holder(client, to_bytes(name) + b"/"))[1]
+    _, holder = await _first_holder(client, to_bytes(name) + b"/")
     return None if holder is None else Leader(holder.value, holder.create_revision)
 
 
@@ -86,9 +86,9 @@ async def observe_key(client: EtcdClient, name: str | bytes) -> AsyncIterator[tu
                         yield batch.header, (last := event.kv)
                     else:
                         continue
-                    break
+                    break  # The leader's key was deleted.
 
 
 async def _first_holder(client: EtcdClient, prefix: bytes) -> tuple[Header, KeyValue | None]:
-    found = await first_own(client, prefix, lambda kv: is_holder(prefix, kv.key, kv.lease))
-    return found.header, found.kvs[0] if found.kvs else None
+    result = await first_own(client, prefix, lambda kv: is_holder(prefix, kv.key, kv.lease))
+    return result.header, result.kvs[0] if result.kvs else None

@@ -103,7 +103,9 @@ def _parse_json(text: str, kind: Any, origin: Any) -> object:
     parsed, is_mapping = json.loads(text), issubclass(origin, Mapping)
     if not isinstance(parsed, dict if is_mapping else list):
         raise ValueError(f"expected a JSON {'object' if is_mapping else 'array'}")
-    arguments = [argument for argument in typing.get_args(kind) if argument is not ...][is_mapping:]
+    arguments = [argument for argument in typing.get_args(kind) if argument is not ...]
+    if is_mapping:
+        arguments = arguments[1:]  # Only the values are checked, not the keys.
     if arguments in ([str], [int], [float], [bool]):
         allowed = (int, float) if arguments == [float] else arguments
         if any(

@@ -32,8 +32,8 @@ class Group:
 
     async def members(self) -> dict[str, bytes]:
         """Returns a dict that maps each current member to its value."""
-        found, start = await self._client.get(self._prefix, prefix=True), len(self._prefix)
-        return {to_text(kv.key[start:]): kv.value for kv in found.kvs if kv.lease}
+        result, start = await self._client.get(self._prefix, prefix=True), len(self._prefix)
+        return {to_text(kv.key[start:]): kv.value for kv in result.kvs if kv.lease}
 
     def view(self) -> View:
         """Returns a `View` of the members' keys, which is kept up to date in memory."""
@@ -54,7 +54,7 @@ class GroupMember(Resource):
 
     async def _open(self) -> None:
         joined = self._joined = asyncio.Event()
-        self._task = spawn(self._stay(), f"member {self._key!r}")
+        self._task = spawn(self._stay_joined(), f"member {self._key!r}")
         self._task.add_done_callback(lambda _: joined.set())
         try:
             await self._joined.wait()
@@ -73,15 +73,17 @@ class GroupMember(Resource):
         new = self._value = to_bytes(value)
         await until_known(lambda: self._client.update(self._key, lambda old: None if old is None else new))
 
-    async def _stay(self) -> None:
+    async def _stay_joined(self) -> None:
         """Keeps the member's key in the store. Writes it again with a new lease if the lease is lost."""
         while True:
             try:
                 async with self._client.lease(self._ttl_s) as session:
-                    is_other = [Compare.version(self._key) > 0, Compare.lease(self._key) == 0]
+                    is_unrelated_key = [Compare.version(self._key) > 0, Compare.lease(self._key) == 0]
                     is_new = Compare.lease(self._key) != session.id
                     put = Op.put(self._key, self._value, lease=session.id)
-                    join = functools.partial(self._client.txn, is_other, [], [Op.txn([is_new], [put])])
+                    join = functools.partial(
+                        self._client.txn, is_unrelated_key, [], [Op.txn([is_new], [put])]
+                    )
                     if (await until_known(join)).succeeded:
                         raise ClientError(
                             f"{to_text(self._key)!r} exists but is not a member: it has no lease"

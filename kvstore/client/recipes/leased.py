@@ -204,11 +204,11 @@ class Leased:
         await asyncio.sleep(GUARD_DELAY_S)
         while not hold.session.is_lost:
             try:
-                found = await self._client.txn([_exists(hold)])
-                if not found.succeeded:
+                result = await self._client.txn([_exists(hold)])
+                if not result.succeeded:
                     hold.session.lost.set()
                     return
-                await wait_event(self._client, "DELETE", hold.key, found.revision + 1)
+                await wait_event(self._client, "DELETE", hold.key, result.revision + 1)
             except ClientClosed:
                 return
             except ClientError:

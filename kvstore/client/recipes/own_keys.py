@@ -42,10 +42,10 @@ async def first_own(
         )
         own = [kv for kv in result.kvs if is_own(kv)][:count]
         if len(own) < count and len(result.kvs) == limit:
-            limit *= 64
+            limit *= 64  # Unrelated keys have filled the page.
             continue
         if limit > count and not keys_only:
-            complete = [kv for each in own for kv in (await client.get(each.key)).kvs]
+            complete = [kv for listed in own for kv in (await client.get(listed.key)).kvs]
             if len(complete) < len(own):
                 continue  # A key was deleted between the two reads.
             own = complete
@@ -57,16 +57,18 @@ async def write_own(
 ) -> tuple[int, RangeResult]:
     """Creates a key that no other client writes. Retries do not create it twice. Returns its create revision, and the
     result of the operation `read` in the same transaction."""
-    done = await until_known(
+    result = await until_known(
         lambda: client.txn(
             [Compare.create_revision(key) == 0],
             [Op.put(key, value, lease=lease_id), read],
             [Op.get(key), read],
         )
     )
-    own, found = done.responses
-    assert isinstance(found, RangeResult), "the second operation reads"
-    return own.kvs[0].create_revision if isinstance(own, RangeResult) else done.revision, found
+    key_result, read_result = result.responses
+    assert isinstance(read_result, RangeResult), "the second operation reads"
+    return key_result.kvs[0].create_revision if isinstance(
+        key_result, RangeResult
+    ) else result.revision, read_result
 
 
 async def wait_event(

@@ -33,7 +33,8 @@ class Queue:
     that is canceled or interrupted loses nothing: if it has already removed a value, it adds that value again."""
 
     _order: SortTarget = "create"
-    _own = re.compile(rb"\d{19}(-[0-9a-f]{8})?")  # the key after the prefix: a time in nanoseconds, as in Go
+    # The key after the prefix: a time in nanoseconds, as in Go, and an optional random suffix.
+    _key_pattern = re.compile(rb"\d{19}(-[0-9a-f]{8})?")
 
     def __init__(self, client: ValueClient, name: str | bytes) -> None:
         self._client = client
@@ -52,7 +53,7 @@ class Queue:
         """Removes and returns the first key. The consumers of one client take turns, so that a new value wakes only one
         of them. A consumer whose time is up checks the queue once more, out of turn."""
         deadline = None if timeout_s is None else asyncio.get_running_loop().time() + timeout_s
-        turn, backoff, has_lost = Turn((self._client, "queue", self._prefix)), conflict_backoff(), False
+        turn, backoff, has_lost_race = Turn((self._client, "queue", self._prefix)), conflict_backoff(), False
         try:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout_at(deadline):
@@ -64,8 +65,8 @@ class Queue:
                 elif removed := await take(self._remove(result.kvs[0]), self._put_back):
                     return removed
                 else:  # Another consumer was faster.
-                    await asyncio.sleep(backoff.next_s() if has_lost else 0)
-                    has_lost = True
+                    await asyncio.sleep(backoff.next_s() if has_lost_race else 0)
+                    has_lost_race = True
         finally:
             turn.end()
 
@@ -95,7 +96,7 @@ class Queue:
         return sum([sum(map(self._is_own, page)) async for page in pages])
 
     def _is_own(self, kv: KeyValue) -> bool:
-        return self._own.fullmatch(to_bytes(kv.key), len(self._prefix)) is not None
+        return self._key_pattern.fullmatch(to_bytes(kv.key), len(self._prefix)) is not None
 
     async def _add(self, prefix: bytes, value: str | bytes) -> None:
         """Adds the value with a unique key, so that a retry does not add it twice."""
@@ -116,7 +117,7 @@ class PriorityQueue(Queue):
     name."""
 
     _order = "key"
-    _own = re.compile(rb"\d{5,}/\d{16,}(-[0-9a-f]{8})?")
+    _key_pattern = re.compile(rb"\d{5,}/\d{16,}(-[0-9a-f]{8})?")
 
     async def put(self, value: str | bytes, priority: int = 0) -> None:
         """Adds a value. `priority` ranges from 0 to 65535."""

@@ -66,7 +66,7 @@ class View(LocalCopy, Mapping[str, bytes]):
         self._state = _State(client, self._prefix, is_shown)
         self._task: asyncio.Task[None] | None = None
         self._failure: Exception | None = None
-        self._entered = self._state.snapshot  # the state when the view was opened
+        self._opening_snapshot = self._state.snapshot  # the state when the view was opened
 
     async def open(self) -> Self:
         """Loads the keys, and keeps the view up to date for the life of the client. Returns the view."""
@@ -143,8 +143,8 @@ class View(LocalCopy, Mapping[str, bytes]):
         self._state.readers.append(reader)
         try:
             start = self._state.snapshot
-            if earlier := _differences(self._entered, start):
-                yield earlier
+            if since_opening := _differences(self._opening_snapshot, start):
+                yield since_opening
             while True:
                 await self._reattach()
                 await reader.wait(self._has_ended)
@@ -164,7 +164,7 @@ class View(LocalCopy, Mapping[str, bytes]):
 
     async def _open(self) -> None:
         await self._state.list_keys()
-        self._entered = self._state.snapshot
+        self._opening_snapshot = self._state.snapshot
         self._start(is_listed=True)
 
     async def _reopen(self) -> None:

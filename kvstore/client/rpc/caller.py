@@ -44,11 +44,11 @@ from kvstore.shared.backoff import Backoff
 Request = TypeVar("Request", bound=Message)
 Response = TypeVar("Response", bound=Message)
 
-PAUSE_FIRST_S = 0.02
+PAUSE_FIRST_S = 0.02  # the first pause after all endpoints have failed; it grows to PAUSE_LONGEST_S
 PAUSE_LONGEST_S = 0.5
-ATTEMPT_SHORTEST_S = 0.5
-REACH_PAUSE_S = 0.05
-NEXT_ENDPOINT_S = 0.25
+ATTEMPT_SHORTEST_S = 0.5  # the minimum timeout of one attempt, if the RPC has that much time left
+REACH_PAUSE_S = 0.05  # the pause between two rounds of reach()
+NEXT_ENDPOINT_S = 0.25  # the delay before a connection attempt to the next endpoint starts
 
 
 @dataclass(slots=True)
@@ -72,7 +72,7 @@ class Caller:
         self.closed = False
         self._metadata = tuple((name.lower(), value) for name, value in (settings.metadata or {}).items())
         self._login = self._new_login()
-        self._given_token = secret(settings.token) if self._login is None else ""
+        self._fixed_token = secret(settings.token) if self._login is None else ""
         self._loop: asyncio.AbstractEventLoop | None = None  # the loop that owns the channels
         self._channels: dict[Endpoint, Channel] = {}
         self.streams: set[Stream[Any, Any]] = set()
@@ -203,6 +203,7 @@ class Caller:
                 left_s = deadline - clock()
                 if left_s <= 0 and failures:
                     break
+                # A read keeps half of the time for the other endpoints. A write that times out cannot be retried.
                 share = 0.5 if waiting and not question.write else 1.0
                 attempt_s = min(left_s, max(left_s * share, ATTEMPT_SHORTEST_S))
                 try:
@@ -224,7 +225,8 @@ class Caller:
             await asyncio.sleep(pause_s)
 
     def given_up(self, failures: dict[Endpoint, ClientError]) -> bool:
-        """Whether to give up after all endpoints were tried: none could be reached, and wait_for_endpoints is false."""
+        """Returns whether to give up after all endpoints were tried: none could be reached, and wait_for_endpoints is
+        false."""
         return not self.settings.wait_for_endpoints and all(
             isinstance(error, Unreachable) for error in failures.values()
         )
@@ -280,7 +282,7 @@ class Caller:
             text = f"CLIENT: Sent message larger than max ({len(message)} vs. {limit})"
             raise RequestTooLarge(text, code=Status.RESOURCE_EXHAUSTED)
         leader = LEADER_METADATA if question.leader and self.settings.require_leader else ()
-        metadata = (*leader, *self._own_metadata(), *question.metadata)
+        metadata = (*leader, *self._client_metadata(), *question.metadata)
         channel, clock = self._channel(endpoint), asyncio.get_running_loop().time
         ending, payload = await channel.unary(method.path, metadata, message, deadline)
         if ending.delivery is not Delivery.SENT and clock() < deadline:
@@ -310,20 +312,20 @@ class Caller:
         if require_leader is None:
             require_leader = self.settings.require_leader
         leader = LEADER_METADATA if require_leader else ()
-        all_metadata = (*leader, *self._own_metadata(), *metadata)
+        all_metadata = (*leader, *self._client_metadata(), *metadata)
         return Stream(endpoint, self._channel(endpoint), method, all_metadata)
 
     def open_server_stream(
         self, endpoint: Endpoint, method: Method[Request, Response], request: Request
     ) -> Stream[Request, Response]:
         """Opens a server-streaming RPC. Call connect() first. Raises Unreachable if that connection was lost."""
-        return Stream(endpoint, self._channel(endpoint), method, self._own_metadata(), request)
+        return Stream(endpoint, self._channel(endpoint), method, self._client_metadata(), request)
 
     # Authentication
 
     @property
     def token(self) -> str:
-        return self._given_token if self._login is None else self._login.token
+        return self._fixed_token if self._login is None else self._login.token
 
     async def renewed(self, endpoint: Endpoint, error: ClientError, token: str, timeout_s: float) -> bool:
         """Returns whether `error` was caused by `token` and a new token is now available. Raises AuthenticationFailed
@@ -332,7 +334,7 @@ class Caller:
             return False
         return await self._login.renew(endpoint, error, token, timeout_s)
 
-    def _own_metadata(self) -> Metadata:
+    def _client_metadata(self) -> Metadata:
         token = self.token
         return (*self._metadata, ("token", token)) if token else self._metadata
 
@@ -360,20 +362,20 @@ class Caller:
             return waiting.pop(0)
         if timeout_s is None:
             timeout_s = self.settings.dial_timeout_s
-        tries: dict[asyncio.Task[None], Endpoint] = {}
+        attempts: dict[asyncio.Task[None], Endpoint] = {}
         done: set[asyncio.Task[None]] = set()
         try:
             for endpoint in waiting:
-                tries[asyncio.create_task(self._channel(endpoint).connect(timeout_s))] = endpoint
-                pause_s = NEXT_ENDPOINT_S if len(tries) < len(waiting) else None
-                done, _ = await asyncio.wait(tries, timeout=pause_s, return_when=asyncio.FIRST_COMPLETED)
+                attempts[asyncio.create_task(self._channel(endpoint).connect(timeout_s))] = endpoint
+                pause_s = NEXT_ENDPOINT_S if len(attempts) < len(waiting) else None
+                done, _ = await asyncio.wait(attempts, timeout=pause_s, return_when=asyncio.FIRST_COMPLETED)
                 if done:
                     break
         finally:
-            for attempt in tries:
+            for attempt in attempts:
                 attempt.cancel()  # This cancels only the wait; the dial continues.
-        await asyncio.gather(*tries, return_exceptions=True)
-        chosen = next(endpoint for attempt, endpoint in tries.items() if attempt in done)
+        await asyncio.gather(*attempts, return_exceptions=True)
+        chosen = next(endpoint for attempt, endpoint in attempts.items() if attempt in done)
         waiting.remove(chosen)
         return chosen
 
@@ -392,12 +394,12 @@ class Caller:
         clock = asyncio.get_running_loop().time
         deadline = clock() + limit_s
         endpoints = self.choice.endpoints
-        turn_s = limit_s if len(endpoints) == 1 else NEXT_ENDPOINT_S
+        attempt_s = limit_s if len(endpoints) == 1 else NEXT_ENDPOINT_S
         failures: dict[Endpoint, ClientError] = {}
         while True:
             for endpoint in endpoints:
                 try:
-                    await self._channel(endpoint).connect(min(turn_s, deadline - clock()), again=True)
+                    await self._channel(endpoint).connect(min(attempt_s, deadline - clock()), again=True)
                 except Unreachable as error:
                     if error.by_tls:
                         return  # Waiting cannot fix a TLS mismatch. The next RPC reports it.
@@ -438,6 +440,7 @@ class CallerMethods:
 
 
 def secret(given: str | Callable[[], str]) -> str:
+    """Returns a password or token that was given either as text or as a function."""
     return given() if callable(given) else given
 
 

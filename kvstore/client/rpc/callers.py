@@ -23,8 +23,9 @@ class Callers:
         self._settings = settings
         self._closed = False
         self._by_loop: dict[asyncio.AbstractEventLoop, Caller] = {}
+        # The most recently used loop and its Caller. If the loop is None, the next loop adopts that Caller.
         self._last: tuple[asyncio.AbstractEventLoop | None, Caller] = (None, self._make())
-        _everybodys.add(self)
+        _all_callers.add(self)
 
     def __reduce__(self) -> tuple[type[Callers], tuple[Sequence[Endpoint], Settings]]:
         """Pickles only the settings, so a client that is copied or sent to another process opens new connections."""
@@ -48,7 +49,7 @@ class Callers:
         running = asyncio._get_running_loop()
         if running is None:  # A forked process is exiting a block that it inherited from its parent's loop.
             return
-        own = self.current()
+        current = self.current()
         for loop, caller in self._by_loop.items():
             caller.closed = True
             if loop is running:
@@ -58,7 +59,7 @@ class Callers:
             else:
                 asyncio.run_coroutine_threadsafe(caller.close(), loop)
         self._by_loop.clear()
-        await own.close()
+        await current.close()
 
     def _make(self) -> Caller:
         caller = Caller(EndpointChoice(self.endpoints), self._settings)
@@ -70,12 +71,12 @@ class Callers:
         if loop is None:
             self._last = (None, self._make())
             return self._last[1]
-        for ended in [each for each in self._by_loop if each.is_closed()]:
-            self._by_loop.pop(ended).abandon()
+        for closed_loop in [known for known in self._by_loop if known.is_closed()]:
+            self._by_loop.pop(closed_loop).abandon()
         caller = self._by_loop.get(loop)
         if caller is None:
-            last_loop, waiting = self._last
-            caller = self._by_loop[loop] = waiting if last_loop is None else self._make()
+            last_loop, unbound = self._last
+            caller = self._by_loop[loop] = unbound if last_loop is None else self._make()
         self._last = (loop, caller)
         return caller
 
@@ -87,13 +88,13 @@ class Callers:
         self._by_loop, self._last = {}, (None, self._make())
 
 
-_everybodys: weakref.WeakSet[Callers] = weakref.WeakSet()
+_all_callers: weakref.WeakSet[Callers] = weakref.WeakSet()
 _inherited: list[object] = []
 """The parent process's callers. They stay referenced because their finalizers would use the parent's event loop."""
 
 
 def _after_fork() -> None:
-    for callers in list(_everybodys):
+    for callers in list(_all_callers):
         callers.begin_anew()
 
 

@@ -45,10 +45,10 @@ class Call:
     )
 
     def __init__(self, block: bytes, listener: CallListener, deadline: float | None, holds: bool) -> None:
-        self.block = block
+        self.block = block  # the request's header block, until it is sent
         self.listener = listener
         self.deadline = deadline
-        self.holds = holds
+        self.holds = holds  # whether messages count against the window until the owner has consumed them
         self.number = 0
         self.window = 0  # the flow-control window for sending, in bytes
         self.pending: deque[memoryview] = deque()  # queued by send(); drained() reports when it is empty

@@ -26,14 +26,14 @@ class Login:
         authentication is disabled."""
         self._authenticate = authenticate
         self._placeholder = placeholder
-        self._known = False
+        self._has_fetched = False
         self._lock = asyncio.Lock()
         self.token = ""
         """The token to send with each call; "" if none is needed."""
 
     async def prepare(self, endpoint: Endpoint, timeout_s: float) -> None:
         """Gets a token if there is none yet and the server requires one. Propagates errors from `authenticate`."""
-        if not self._known:
+        if not self._has_fetched:
             await self._fetch(endpoint, "", timeout_s)
 
     async def renew(self, endpoint: Endpoint, error: ClientError, refused: str, timeout_s: float) -> bool:
@@ -47,10 +47,10 @@ class Login:
     async def _fetch(self, endpoint: Endpoint, refused: str, timeout_s: float) -> None:
         """Gets a new token. RPCs that were rejected with the same token share one authentication request."""
         async with self._lock:
-            if self._known and self.token != refused:
+            if self._has_fetched and self.token != refused:
                 return
             try:
                 self.token = await self._authenticate(endpoint, timeout_s)
             except AuthNotEnabled:
                 self.token = self._placeholder
-            self._known = True
+            self._has_fetched = True

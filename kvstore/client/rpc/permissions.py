@@ -41,9 +41,9 @@ def advise(error: ClientError, path: str, request: Any) -> ClientError:
 def _advice(method: str, request: Any) -> str:
     if needs := _merged(list(_needs(request))):
         lease = " and on the other keys of the lease" if getattr(request, "lease", 0) else ""
-        what = ", ".join(f"{need.kind} permission on {_described(need)}" for need in needs)
-        commands = " and ".join(dict.fromkeys(f"`kvctl {_grant(need)}`" for need in needs))
-        return f"the user needs {what}{lease}; grant it with {commands}"
+        permissions = ", ".join(f"{need.kind} permission on {_describe_keys(need)}" for need in needs)
+        commands = " and ".join(dict.fromkeys(f"`kvctl {_grant_command(need)}`" for need in needs))
+        return f"the user needs {permissions}{lease}; grant it with {commands}"
     if method in ("LeaseRevoke", "LeaseKeepAlive", "LeaseTimeToLive", "LeaseLeases", "Announce"):
         kind = "read" if method in ("LeaseTimeToLive", "LeaseLeases") else "write"
         leases = "every lease" if method == "LeaseLeases" else "the lease"
@@ -73,11 +73,11 @@ def _needs(request: Any) -> Iterator[Need]:
         case "PutRequest" | "DeleteRangeRequest" | "UnlockRequest":
             yield Need("read and write" if getattr(request, "prev_kv", False) else "write", request.key, end)
         case "TxnRequest":
-            yield from (Need("read", each.key, each.range_end) for each in request.compare)
+            yield from (Need("read", compare.key, compare.range_end) for compare in request.compare)
             for operation in (*request.success, *request.failure):
                 if name := operation.WhichOneof("request"):
                     yield from _needs(getattr(operation, name))
-        case "LockRequest" | "CampaignRequest":
+        case "LockRequest" | "CampaignRequest":  # "0" is the character after "/", so this is the prefix NAME/
             yield Need("read and write", request.name + b"/", request.name + b"0")
         case "LeaderRequest":
             yield Need("read", request.name + b"/", request.name + b"0")
@@ -93,10 +93,11 @@ def _merged(needs: list[Need]) -> list[Need]:
     kinds: dict[tuple[bytes, bytes], set[str]] = {}
     for kind, key, end in needs:
         # A key counts as part of a range that contains it, because the key of a lock differs in every attempt.
-        around = (each[1:] for each in ranges if not end and each.key <= key < each.end)
-        kinds.setdefault(next(around, (key, end)), set()).update(kind.split(" and "))
+        enclosing = ((need.key, need.end) for need in ranges if not end and need.key <= key < need.end)
+        kinds.setdefault(next(enclosing, (key, end)), set()).update(kind.split(" and "))
     if len(kinds) > MAX_LISTED:
-        common = min(kinds)[0][:MAX_PREFIX_BYTES]
+        lowest_key, _ = min(kinds)
+        common = lowest_key[:MAX_PREFIX_BYTES]
         while common and not all(_is_under(common, *keys) for keys in kinds):
             common = common[:-1]
         kinds = {(common, prefix_end(common)): set().union(*kinds.values())}
@@ -107,7 +108,7 @@ def _is_under(prefix: bytes, key: bytes, end: bytes) -> bool:
     return key.startswith(prefix) and (not end or key < end <= prefix_end(prefix))
 
 
-def _described(need: Need) -> str:
+def _describe_keys(need: Need) -> str:
     _, key, end = need
     if not end:
         return f"the key {_quoted(key)}"
@@ -118,7 +119,7 @@ def _described(need: Need) -> str:
     return f"the keys from {_quoted(key)} up to {_quoted(end)}"
 
 
-def _grant(need: Need) -> str:
+def _grant_command(need: Need) -> str:
     """Returns the arguments of the kvctl command that grants the permission."""
     kind, key, end = need
     for root in (_SERVICES, _ROUTES):

@@ -34,18 +34,18 @@ def _with_context(settings: Settings, name: str) -> Settings:
         given |= dict.fromkeys(contexts.PATHS, "")
     if settings.user or settings.token:
         given |= {"user": settings.user, "password": ""} if settings.token else {"user": settings.user}
-    name, found = contexts.select(name, given, os.environ)
+    name, selected = contexts.select(name, given, os.environ)
     if not settings.user:
-        found = contexts.split_login(found)
-    files = [found.get(key, "") for key in contexts.TLS_FILES]
-    user, password = found.get("user", ""), settings.password or found.get("password", "")
+        selected = contexts.split_login(selected)
+    files = [selected.get(key, "") for key in contexts.TLS_FILES]
+    user, password = selected.get("user", ""), settings.password or selected.get("password", "")
     if user and not password:
         raise ValueError(f'no password for user "{user}": pass password=, or store it in the context')
     return replace(
         settings,
         context=None,
-        endpoints=found.get("endpoints") or settings.endpoints,
-        certs_dir=found.get("certs-dir") or settings.certs_dir,
+        endpoints=selected.get("endpoints") or settings.endpoints,
+        certs_dir=selected.get("certs-dir") or settings.certs_dir,
         tls=Tls(files[0], files[1], files[2]) if any(files) else settings.tls,
         user=user,
         password=password,

@@ -79,6 +79,6 @@ class Update:
             current = await self._client.get(self._key)
         self._remember(current)
 
-    def _remember(self, found: RangeResult) -> None:
-        self._stored = found.kvs[0] if found.kvs else None
+    def _remember(self, result: RangeResult) -> None:
+        self._stored = result.kvs[0] if result.kvs else None
         self.value = None if self._stored is None else self._stored.value

@@ -154,8 +154,8 @@ def run(coroutine: Coroutine[Any, Any, T], undo: Undo[T] | None = None) -> T:
         pending.wait()
         if pending.error is None:
             return pending.result
-    except BaseException as problem:
-        if pending is None and isinstance(problem, ClientClosed | RuntimeError):
+    except BaseException as error:
+        if pending is None and isinstance(error, ClientClosed | RuntimeError):
             coroutine.close()
         else:
             (pending or _Call(coroutine)).abandon(undo)
@@ -176,10 +176,10 @@ def submit(function: Callable[[], Coroutine[Any, Any, object]]) -> None:
 def call(function: Callable[..., T], *arguments: Any, **named: Any) -> T:
     """Calls the function on the background loop, so that the objects it creates belong to that loop."""
 
-    async def made() -> T:
+    async def call_on_loop() -> T:
         return function(*arguments, **named)
 
-    return run(made())
+    return run(call_on_loop())
 
 
 class _Iterator(Iterator[T]):

@@ -18,9 +18,9 @@ from kvstore.client.threads.background_loop import call, iterate, run
 
 T = TypeVar("T")
 Given = ParamSpec("Given")
-Of = TypeVar("Of")
+Of = TypeVar("Of")  # the asynchronous class that is wrapped
 Entered = TypeVar("Entered", bound=AbstractAsyncContextManager[Any])
-Made = TypeVar("Made")
+Made = TypeVar("Made")  # the synchronous class that made() returns
 
 
 class LookupWithDefault(Protocol):
@@ -82,10 +82,10 @@ def awaited(
     """Returns a synchronous method that waits for the result of the coroutine method."""
 
     @functools.wraps(method)
-    def called(self: Blocking[Any], /, *arguments: Given.args, **named: Given.kwargs) -> T:
+    def wrapper(self: Blocking[Any], /, *arguments: Given.args, **named: Given.kwargs) -> T:
         return run(method(self._of, *arguments, **named))
 
-    return called
+    return wrapper
 
 
 def iterated(
@@ -94,13 +94,13 @@ def iterated(
     """Returns a synchronous method that iterates over the items of the asynchronous iterator."""
 
     @functools.wraps(method)
-    def called(self: Blocking[Any], /, *arguments: Given.args, **named: Given.kwargs) -> Iterator[T]:
+    def wrapper(self: Blocking[Any], /, *arguments: Given.args, **named: Given.kwargs) -> Iterator[T]:
         return iterate(method(self._of, *arguments, **named), self)
 
-    shown = inspect.signature(method)
-    returned = shown.return_annotation.replace("AsyncIterator", "Iterator")
-    called.__signature__ = shown.replace(return_annotation=returned)  # type: ignore[attr-defined]
-    return called
+    signature = inspect.signature(method)
+    returned = signature.return_annotation.replace("AsyncIterator", "Iterator")
+    wrapper.__signature__ = signature.replace(return_annotation=returned)  # type: ignore[attr-defined]
+    return wrapper
 
 
 def made(
@@ -109,7 +109,7 @@ def made(
     """Returns a synchronous method that wraps the result of `method` in the synchronous class `kind`."""
 
     @functools.wraps(method)
-    def called(self: Blocking[Any], /, *arguments: Given.args, **named: Given.kwargs) -> Made:
+    def wrapper(self: Blocking[Any], /, *arguments: Given.args, **named: Given.kwargs) -> Made:
         return kind(call(method, self._of, *arguments, **named))
 
-    return called
+    return wrapper

@@ -30,18 +30,18 @@ CLOSED = "the client was closed"
 _LOST = DialFailed("the connection was lost")
 
 
-class _Answer:
+class _UnaryListener:
     """The listener of a unary call."""
 
-    __slots__ = ("data", "done", "is_one")
+    __slots__ = ("data", "done", "is_single_message")
 
     def __init__(self, done: asyncio.Future[Ending]) -> None:
         self.done = done
         self.data: bytes | None = None
-        self.is_one = True
+        self.is_single_message = True
 
     def message(self, data: bytes) -> None:
-        self.is_one = self.data is None
+        self.is_single_message = self.data is None
         self.data = data
 
     def ended(self, ending: Ending) -> None:
@@ -64,7 +64,7 @@ class Channel:
         self._connections: set[Connection] = set()  # the current connection and those that are draining
         self._dialing: asyncio.Task[None] | None = None
         self._failure: DialFailed | None = None
-        self._left: Address | None = None  # the address of a member that failed, which is tried last
+        self._failed_address: Address | None = None  # the next dial tries it last
         self._backoff = Backoff(BACKOFF_FIRST_S, BACKOFF_LONGEST_S)
         self._backoff_until = 0.0
         self._closed = False
@@ -93,7 +93,7 @@ class Channel:
         if self.is_connected:
             return
         if not dialing.done():
-            raise self._unreachable(self._failure or self._too_long(limit_s))
+            raise self._unreachable(self._failure or self._timeout_failure(limit_s))
         dialing.result()
         raise self._unreachable(self._failure or _LOST)
 
@@ -102,9 +102,11 @@ class Channel:
         try:
             async with asyncio.timeout(limit_s):
                 context = None if self._tls is None else self._tls.current()
-                connection = await dial(self._endpoint, context, self._make, last=self._left)
+                connection = await dial(
+                    self._endpoint, context, self._new_connection, last=self._failed_address
+                )
         except TimeoutError:
-            self._failed(self._too_long(limit_s))
+            self._failed(self._timeout_failure(limit_s))
         except DialFailed as error:
             self._failed(error)
         else:
@@ -115,10 +117,13 @@ class Channel:
         finally:
             self._dialing = None
 
-    def _make(self) -> Connection:
+    def _new_connection(self) -> Connection:
         settings = self._settings
         return Connection(
-            settings.max_message_bytes, self._keepalive_s, settings.keepalive_timeout_s, self._changed
+            settings.max_message_bytes,
+            self._keepalive_s,
+            settings.keepalive_timeout_s,
+            self._on_connection_changed,
         )
 
     def _failed(self, failure: DialFailed) -> None:
@@ -130,10 +135,10 @@ class Channel:
         addresses, later calls use a different address. Calls in progress continue on their connection."""
         connection = self._connection
         if connection is not None and connection.has_alternatives:
-            self._left = connection.address
+            self._failed_address = connection.address
             connection.retire()
 
-    def _changed(self, connection: Connection) -> None:
+    def _on_connection_changed(self, connection: Connection) -> None:
         if self._connection is connection:
             self._connection = None
             if connection.too_many_pings:  # required by gRPC's keepalive specification
@@ -141,7 +146,7 @@ class Channel:
         if connection.is_gone:
             self._connections.discard(connection)
 
-    def _too_long(self, limit_s: float) -> DialFailed:
+    def _timeout_failure(self, limit_s: float) -> DialFailed:
         # The caller may have used up its timeout before dialing.
         when = f"within {limit_s:.3g} s" if limit_s > 0.01 else "in time"
         return DialFailed(f"no connection to {self._endpoint.name} {when}")
@@ -192,19 +197,19 @@ class Channel:
         left_s = deadline - loop.time()
         if left_s <= 0:
             return Ending(Status.DEADLINE_EXCEEDED, "no time is left for the call", Delivery.UNSENT), b""
-        answer = _Answer(loop.create_future())
+        listener = _UnaryListener(loop.create_future())
         block = self._heads.block(path, metadata, left_s)
-        call = connection.open(block, answer, message=message, ends=True, deadline=deadline)
+        call = connection.open(block, listener, message=message, ends=True, deadline=deadline)
         try:
-            ending = await answer.done
+            ending = await listener.done
         except asyncio.CancelledError:
             connection.cancel(call)
             raise
         if ending.status is not Status.OK:
             return ending, b""
-        if answer.data is None or not answer.is_one:
+        if listener.data is None or not listener.is_single_message:
             return Ending(Status.INTERNAL, "the server did not respond with exactly one message"), b""
-        return ending, answer.data
+        return ending, listener.data
 
     def open(
         self, path: str, metadata: Metadata, listener: CallListener, message: bytes | None = None

@@ -19,7 +19,7 @@ from kvstore.client.transport.http2 import Http2
 from kvstore.client.transport.liveness import Liveness
 from kvstore.transport.wire.frames import ConnectionFault
 
-_PING = b"kvclient"
+_PING = b"kvclient"  # the payload of a PING frame, which must have 8 bytes
 CLOSE_TIMEOUT_S = 0.25
 Address = str | tuple[str, int]
 HUNG_UP = "the server closed the connection"
@@ -46,14 +46,14 @@ class Connection(asyncio.Protocol):
         self._on_change = on_change
         self._transport: asyncio.Transport | None = None
         self._was_made = False
-        self._has_written = False  # in this iteration of the loop
+        self._has_written = False  # whether data was written in this iteration of the event loop
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0.0
-        self._ending: asyncio.TimerHandle | None = None
+        self._close_timer: asyncio.TimerHandle | None = None
         self.first_bytes = b""
         """The first bytes received, for diagnosing a server that did not begin with HTTP/2 settings."""
         self.ready: asyncio.Future[None] = self._loop.create_future()
-        self._gone: asyncio.Future[None] = self._loop.create_future()
+        self._closed_future: asyncio.Future[None] = self._loop.create_future()
         self.failure: str | BaseException = ""
         """The reason why the connection was closed: a message, or the exception from the socket or TLS."""
         self.socket: socket.socket | None = None
@@ -100,7 +100,7 @@ class Connection(asyncio.Protocol):
             self._flush()
         else:
             self._flush_later()
-        self._arm()
+        self._arm_deadline_timer()
         return call
 
     def send(self, call: Call, message: bytes) -> None:
@@ -152,14 +152,14 @@ class Connection(asyncio.Protocol):
         self.failure = self.failure or error or HUNG_UP
         self._transport = None
         self.liveness.end()
-        for timer in (self._timer, self._ending):
+        for timer in (self._timer, self._close_timer):
             if timer is not None:
                 timer.cancel()
         self._machine.lost(words(self.failure))
         if not self.ready.done():
             self.ready.set_result(None)
-        if not self._gone.done():
-            self._gone.set_result(None)
+        if not self._closed_future.done():
+            self._closed_future.set_result(None)
         self._on_change(self)
 
     def pause_writing(self) -> None:
@@ -199,7 +199,7 @@ class Connection(asyncio.Protocol):
 
     # Time
 
-    def _arm(self) -> None:
+    def _arm_deadline_timer(self) -> None:
         deadline = self._machine.next_deadline
         if deadline is None or (self._timer is not None and self._timer_at <= deadline):
             return
@@ -214,7 +214,7 @@ class Connection(asyncio.Protocol):
         self._machine.expire(max(self._loop.time(), self._timer_at))
         self._flush()
         self._close_when_idle()
-        self._arm()
+        self._arm_deadline_timer()
 
     @property
     def is_busy(self) -> bool:
@@ -245,7 +245,7 @@ class Connection(asyncio.Protocol):
         self._write()
         self._transport.close()
         self.liveness.end()
-        self._ending = self._loop.call_later(CLOSE_TIMEOUT_S, _abort, self._transport)
+        self._close_timer = self._loop.call_later(CLOSE_TIMEOUT_S, _abort, self._transport)
 
     def abort(self, why: str) -> None:
         """Closes the connection immediately and fails all of its RPCs."""
@@ -281,10 +281,10 @@ class Connection(asyncio.Protocol):
         if not self._transport.is_closing():
             self._write()
             self._transport.close()
-        await asyncio.wait((self._gone,), timeout=CLOSE_TIMEOUT_S)
+        await asyncio.wait((self._closed_future,), timeout=CLOSE_TIMEOUT_S)
         if self._transport is not None:
             self._transport.abort()
-            await asyncio.wait((self._gone,), timeout=CLOSE_TIMEOUT_S)
+            await asyncio.wait((self._closed_future,), timeout=CLOSE_TIMEOUT_S)
 
 
 def words(failure: str | BaseException) -> str:

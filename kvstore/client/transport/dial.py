@@ -16,7 +16,7 @@ from kvstore.client.transport.liveness import keep_alive
 
 PROBE_TIMEOUT_S = 1.0
 NEXT_ADDRESS_S = 0.25
-_TLS_ALERT = b"\x15\x03"
+_TLS_ALERT = b"\x15\x03"  # the start of a TLS record: the content type "alert", and the major version
 HOSTNAME_MISMATCH = 62  # X509_V_ERR_HOSTNAME_MISMATCH
 UNKNOWN_CA = (18, 19, 20, 21)  # self-signed, or its issuer is not among the trusted ones
 
@@ -40,7 +40,7 @@ async def dial(
     endpoint to try after all others. Raises DialFailed. The caller enforces a timeout by canceling, which releases all
     resources."""
     addresses = await _addresses(endpoint)
-    addresses.sort(key=lambda each: each[1] == last)
+    addresses.sort(key=lambda family_and_address: family_and_address[1] == last)
     sock = await first_of(addresses)
     name = (endpoint.domain or _host(endpoint)).removesuffix(".") if context is not None else None
     connection = make()
@@ -50,7 +50,7 @@ async def dial(
         connection.address = sock.getpeername()[:2]
     try:
         try:
-            await _over(sock, endpoint, context, name, lambda: connection)
+            await _start_transport(sock, endpoint, context, name, lambda: connection)
         except BaseException:
             sock.close()
             raise
@@ -74,18 +74,18 @@ async def dial(
         raise
     if connection.takes_calls:
         return connection
-    failure, why, first = connection.failure, connection.why, connection.first_bytes
+    failure, why, first_bytes = connection.failure, connection.why, connection.first_bytes
     connection.abort("it takes no calls")
-    if first.startswith(b"HTTP/1"):
+    if first_bytes.startswith(b"HTTP/1"):
         raise DialFailed("the server speaks HTTP/1, not gRPC")
     if context is not None:
-        raise _after_handshake(failure, why)
-    if first.startswith(_TLS_ALERT) or (not first and await _speaks_tls(endpoint)):
+        raise _failure_after_handshake(failure, why)
+    if first_bytes.startswith(_TLS_ALERT) or (not first_bytes and await _speaks_tls(endpoint)):
         raise DialFailed("the server speaks TLS: give the endpoint as https://", by_tls=True)
     raise DialFailed(why)
 
 
-def _after_handshake(failure: str | BaseException, why: str) -> DialFailed:
+def _failure_after_handshake(failure: str | BaseException, why: str) -> DialFailed:
     """Returns the error for a failure after the handshake. A server that rejects the client's certificate sends an
     alert at that point (TLS 1.3), or just closes the connection."""
     if isinstance(failure, ssl.SSLError):
@@ -100,37 +100,37 @@ async def first_of(addresses: Sequence[tuple[int, Address]]) -> socket.socket:
     """Returns a socket connected to the first address that responds. An unresponsive address does not delay the others
     (RFC 8305): the next attempt starts after NEXT_ADDRESS_S, or immediately if one fails. Raises DialFailed."""
     if len(addresses) == 1:
-        return await _connected(*addresses[0])
+        return await _connect_socket(*addresses[0])
     failure, waiting = DialFailed("it has no address"), list(addresses)
-    tries: set[asyncio.Task[socket.socket]] = set()
+    attempts: set[asyncio.Task[socket.socket]] = set()
     try:
-        while waiting or tries:
+        while waiting or attempts:
             if waiting:
-                tries.add(asyncio.ensure_future(_connected(*waiting.pop(0))))
+                attempts.add(asyncio.ensure_future(_connect_socket(*waiting.pop(0))))
             limit_s = NEXT_ADDRESS_S if waiting else None
-            done, _ = await asyncio.wait(tries, timeout=limit_s, return_when=asyncio.FIRST_COMPLETED)
+            done, _ = await asyncio.wait(attempts, timeout=limit_s, return_when=asyncio.FIRST_COMPLETED)
             for attempt in done:
                 error = attempt.exception()
                 if error is None:
-                    tries.discard(attempt)
+                    attempts.discard(attempt)
                     return attempt.result()
                 if not isinstance(error, DialFailed):
                     raise error
-                tries.discard(attempt)
+                attempts.discard(attempt)
                 failure = error
     finally:
-        for attempt in tries:
+        for attempt in attempts:
             attempt.cancel()
-            attempt.add_done_callback(_close)
+            attempt.add_done_callback(_close_unused)
     raise failure
 
 
-def _close(late: asyncio.Task[socket.socket]) -> None:
-    if not late.cancelled() and late.exception() is None:
-        late.result().close()
+def _close_unused(attempt: asyncio.Task[socket.socket]) -> None:
+    if not attempt.cancelled() and attempt.exception() is None:
+        attempt.result().close()
 
 
-async def _connected(family: int, address: Address) -> socket.socket:
+async def _connect_socket(family: int, address: Address) -> socket.socket:
     try:
         sock = socket.socket(family, socket.SOCK_STREAM)
     except OSError as error:  # a host without IPv6
@@ -161,11 +161,11 @@ async def _addresses(endpoint: Endpoint) -> list[tuple[int, Address]]:
             socket.inet_pton(family, host)
             return [(family, (host, port))]
     try:
-        found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        results = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError) as error:
         text = error.strerror if isinstance(error, OSError) else str(error)
         raise DialFailed(f"no address for {host!r}: {text}") from None
-    return [(family, address[:2]) for family, _, _, _, address in found]  # type: ignore[misc]
+    return [(family, address[:2]) for family, _, _, _, address in results]  # type: ignore[misc]
 
 
 def _host(endpoint: Endpoint) -> str:
@@ -174,7 +174,7 @@ def _host(endpoint: Endpoint) -> str:
     return endpoint.target.rpartition(":")[0].removeprefix("[").removesuffix("]")
 
 
-async def _over(
+async def _start_transport(
     sock: socket.socket,
     endpoint: Endpoint,
     context: ssl.SSLContext | None,
@@ -199,7 +199,7 @@ async def _speaks_tls(endpoint: Endpoint) -> bool:
     try:
         async with asyncio.timeout(PROBE_TIMEOUT_S):
             sock = await first_of(await _addresses(endpoint))
-            transport = await _over(sock, endpoint, context, _host(endpoint), asyncio.Protocol)
+            transport = await _start_transport(sock, endpoint, context, _host(endpoint), asyncio.Protocol)
             cast(asyncio.Transport, transport).abort()
     except ssl.SSLError as error:
         return "_ALERT_" in str(error.reason)

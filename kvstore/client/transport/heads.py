@@ -12,12 +12,16 @@ from kvstore.version import VERSION
 Metadata = tuple[tuple[str, str], ...]
 LEADER_METADATA: Metadata = (("hasleader", "true"),)
 _BLOCKS_MAX = 256
+# References to HPACK's static table (RFC 7541, appendix A).
+_METHOD_POST, _SCHEME_HTTP, _SCHEME_HTTPS = b"\x83", b"\x86", b"\x87"
 
 
 class Heads:
+    """Builds and caches the header blocks of one endpoint."""
+
     def __init__(self, endpoint: Endpoint, *, secure: bool) -> None:
         authority = "localhost" if endpoint.target.startswith("unix:") else endpoint.target
-        self._begin = b"\x83" + (b"\x87" if secure else b"\x86")  # POST, and the scheme
+        self._method_and_scheme = _METHOD_POST + (_SCHEME_HTTPS if secure else _SCHEME_HTTP)
         self._common = (
             literal(":authority", authority)
             + literal("content-type", "application/grpc")
@@ -33,8 +37,10 @@ class Heads:
         if block is None:
             if len(self._blocks) >= _BLOCKS_MAX:
                 self._blocks.clear()  # Most of the blocks contain expired tokens.
-            more = b"".join(literal(name, value) for name, value in metadata)
-            block = self._blocks[path, metadata] = self._begin + literal(":path", path) + self._common + more
+            extra = b"".join(literal(name, value) for name, value in metadata)
+            block = self._blocks[path, metadata] = (
+                self._method_and_scheme + literal(":path", path) + self._common + extra
+            )
         return block if left_s is None else block + _timeout(_rounded(left_s))
 
 
@@ -42,11 +48,13 @@ def _rounded(timeout_s: float) -> int:
     """Returns the timeout for the server in milliseconds, rounded up. Coarse rounding lets a server that caches header
     blocks reuse them. The client enforces the exact deadline."""
     if timeout_s > 1:
+        # A multiple of 100 ms. The 1e-6 absorbs floating-point error.
         return math.ceil(timeout_s * 10 - 1e-6) * 100
     return math.ceil(timeout_s * 1000)
 
 
 @functools.lru_cache(maxsize=256)
 def _timeout(milliseconds: int) -> bytes:
+    """Returns the grpc-timeout header, whose value has at most eight digits and a unit."""
     value = f"{milliseconds}m" if milliseconds < 100_000_000 else f"{min(milliseconds // 1000, 99_999_999)}S"
     return literal("grpc-timeout", value)

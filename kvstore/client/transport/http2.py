@@ -27,7 +27,9 @@ ACKNOWLEDGE_BYTES = 1 << 28  # received bytes after which the connection's windo
 HEADER_BLOCK_BYTES_MAX = 64 << 10  # protects against a CONTINUATION flood
 ACKS_UNWRITTEN_MAX = 1000  # protects against a PING or SETTINGS flood from a server that does not read
 STREAM_NUMBER_MAX = 0x7FFF_FFFF
-_HEADER_TABLE_SIZE, _ENABLE_PUSH = 1, 2
+_HEADER_TABLE_SIZE, _ENABLE_PUSH = 1, 2  # identifiers of settings
+_PRIORITY_BYTES = 5  # the size of the optional priority fields of a HEADERS frame
+_REASON_BYTES_MAX = 256  # limit for the text of a GOAWAY frame
 
 GREETING = (
     h2.PREFACE
@@ -55,7 +57,7 @@ class Http2:
         self._calls: dict[int, Call] = {}
         self._waiting: dict[Call, None] = {}  # calls that exceed the server's stream limit, in order
         self._blocked: dict[Call, None] = {}  # calls whose data waits for flow control or the socket
-        self._next = 1
+        self._next_stream = 1
         # An incomplete header block. The next two attributes are its stream ID and flags.
         self._block: bytearray | None = None
         self._block_stream = 0
@@ -111,11 +113,12 @@ class Http2:
             return
         size = len(message) + PREFIX_BYTES
         call.ends = ends
-        is_free = call.number and not call.pending and not self._socket_full
-        if is_free and size <= self._frame_bytes_max and size <= self._window and size <= call.window:
+        can_send_now = call.number and not call.pending and not self._socket_full
+        if can_send_now and size <= self._frame_bytes_max and size <= self._window and size <= call.window:
             self._window -= size
             call.window -= size
             call.end_sent = ends
+            # FRAME splits the 24-bit length into two fields.
             head = FRAME.pack(size >> 8, size & 0xFF, h2.DATA, h2.END_STREAM if ends else 0, call.number)
             self.output.append(b"".join((head, PREFIX.pack(0, len(message)), message)))
             return
@@ -165,8 +168,8 @@ class Http2:
                 self.next_deadline = call.deadline
 
     def _start(self, call: Call) -> None:
-        call.number, self._next = self._next, self._next + 2
-        if self._next > STREAM_NUMBER_MAX:
+        call.number, self._next_stream = self._next_stream, self._next_stream + 2
+        if self._next_stream > STREAM_NUMBER_MAX:
             self.is_draining = True
         call.window = self._initial_window
         self._calls[call.number] = call
@@ -175,7 +178,8 @@ class Http2:
             self.output.append(frame(h2.HEADERS, h2.END_HEADERS, call.number, block))
             return
         fragments = [
-            block[at : at + self._frame_bytes_max] for at in range(0, len(block), self._frame_bytes_max)
+            block[offset : offset + self._frame_bytes_max]
+            for offset in range(0, len(block), self._frame_bytes_max)
         ]
         for index, fragment in enumerate(fragments):
             flags = h2.END_HEADERS if index == len(fragments) - 1 else 0
@@ -270,7 +274,12 @@ class Http2:
     def fail(self, fault: ConnectionFault) -> None:
         """Queues a GOAWAY for a protocol violation and fails all calls. The caller writes the output and closes."""
         self.output.append(
-            frame(h2.GOAWAY, 0, 0, U32.pack(0) + U32.pack(fault.code) + fault.reason.encode()[:256])
+            frame(
+                h2.GOAWAY,
+                0,
+                0,
+                U32.pack(0) + U32.pack(fault.code) + fault.reason.encode()[:_REASON_BYTES_MAX],
+            )
         )
         self.lost(f"the server violated HTTP/2: {fault.reason}")
 
@@ -279,20 +288,20 @@ class Http2:
         the caller must call fail() and close the connection."""
         if self._buffer:
             data = self._buffer + data
-        at, size = 0, len(data)
-        while size - at >= FRAME_BYTES:
-            high, low, kind, flags, number = FRAME.unpack_from(data, at)
-            length = high << 8 | low
+        offset, size = 0, len(data)
+        while size - offset >= FRAME_BYTES:
+            length_high, length_low, kind, flags, number = FRAME.unpack_from(data, offset)
+            length = length_high << 8 | length_low
             if not self.is_ready and (kind != h2.SETTINGS or flags & h2.ACK or number):
                 raise ConnectionFault(h2.PROTOCOL_ERROR, "its first bytes are not HTTP/2")
             if length > h2.MAX_FRAME_BYTES:
                 raise ConnectionFault(h2.FRAME_SIZE_ERROR, f"a frame of {length} bytes")
-            end = at + FRAME_BYTES + length
+            end = offset + FRAME_BYTES + length
             if end > size:
                 break
-            self._frame(kind, flags, number & STREAM_NUMBER_MAX, data[at + FRAME_BYTES : end])
-            at = end
-        self._buffer = data[at:] if at < size else b""
+            self._frame(kind, flags, number & STREAM_NUMBER_MAX, data[offset + FRAME_BYTES : end])
+            offset = end
+        self._buffer = data[offset:] if offset < size else b""
 
     def _frame(self, kind: int, flags: int, number: int, payload: bytes) -> None:
         if self._block is not None and (kind != h2.CONTINUATION or number != self._block_stream):
@@ -310,7 +319,7 @@ class Http2:
         elif kind == h2.SETTINGS:
             self._settings(flags, number, payload)
         elif kind == h2.PING:
-            _sized(payload, 8, number == 0)
+            _check_frame(payload, 8, number == 0)
             if not flags & h2.ACK:
                 self._ack(frame(h2.PING, h2.ACK, 0, payload))
         elif kind == h2.GOAWAY:
@@ -331,7 +340,7 @@ class Http2:
         """Returns the call of stream `number`, or None if the call has ended. Raises ConnectionFault if the stream was
         never opened."""
         call = self._calls.get(number)
-        if call is None and (number >= self._next or not number & 1):
+        if call is None and (number >= self._next_stream or not number & 1):  # a client's streams are odd
             raise ConnectionFault(h2.PROTOCOL_ERROR, f"a frame for stream {number}, which was never opened")
         return call
 
@@ -372,7 +381,7 @@ class Http2:
             assert call.head is not None, "a message before its head"
             call.reader = MessageReader(self._max_message_bytes, call.head.encoding)
         reader = call.reader
-        before = reader.partial_bytes + len(body)
+        input_bytes = reader.partial_bytes + len(body)
         try:
             messages = reader.feed(body)
         except MessageFault as fault:
@@ -384,7 +393,7 @@ class Http2:
             self._deliver(call, message, len(message))
             if call.has_ended:
                 return False
-        if before and not reader.partial_bytes:
+        if input_bytes and not reader.partial_bytes:
             call.reader = None
         return True
 
@@ -402,9 +411,9 @@ class Http2:
     def _headers(self, flags: int, number: int, payload: bytes) -> None:
         block = unpadded(payload, flags)
         if flags & h2.PRIORITY_FLAG:
-            if len(block) < 5:
+            if len(block) < _PRIORITY_BYTES:
                 raise ConnectionFault(h2.FRAME_SIZE_ERROR, "HEADERS frame too short for its priority")
-            block = block[5:]
+            block = block[_PRIORITY_BYTES:]
         if flags & h2.END_HEADERS:
             self._head(flags, number, block)
         else:
@@ -427,7 +436,7 @@ class Http2:
             return
         ends = flags & h2.END_STREAM
         if call.head is None:
-            if head.http // 100 == 1 and not ends:
+            if head.http // 100 == 1 and not ends:  # an interim response
                 return
             if head.http < 200:
                 ending = Ending(Status.INTERNAL, "the server's headers have no HTTP status")
@@ -447,7 +456,7 @@ class Http2:
             self._end(call, head.ending)
 
     def _reset(self, number: int, payload: bytes) -> None:
-        _sized(payload, 4, number != 0)
+        _check_frame(payload, 4, number != 0)
         call = self._call(number)
         if call is not None:
             self._forget(call)
@@ -485,7 +494,7 @@ class Http2:
         self._pump_all()
 
     def _window_update(self, number: int, payload: bytes) -> None:
-        _sized(payload, 4, True)
+        _check_frame(payload, 4, True)
         increment = U32.unpack(payload)[0] & h2.WINDOW_MAX
         call = self._call(number) if number else None
         if number:
@@ -506,24 +515,25 @@ class Http2:
         self._pump_all()
 
     def _goaway(self, number: int, payload: bytes) -> None:
+        """Handles a GOAWAY frame: 4 bytes for the last processed stream, 4 for the error code, and then text."""
         if number or len(payload) < 8:
             raise ConnectionFault(h2.PROTOCOL_ERROR, "malformed GOAWAY")
-        last = U32.unpack_from(payload)[0] & STREAM_NUMBER_MAX
+        last_stream = U32.unpack_from(payload)[0] & STREAM_NUMBER_MAX
         code = U32.unpack_from(payload, 4)[0]
-        why = payload[8:264].decode("utf-8", "replace")
+        debug_text = payload[8 : 8 + _REASON_BYTES_MAX].decode("utf-8", "replace")
         self.is_draining = True
-        self.too_many_pings = code == h2.ENHANCE_YOUR_CALM and why == "too_many_pings"
-        self.goaway_text = f"the server ended the connection: {why or code_name(code)}"
+        self.too_many_pings = code == h2.ENHANCE_YOUR_CALM and debug_text == "too_many_pings"
+        self.goaway_text = f"the server ended the connection: {debug_text or code_name(code)}"
         self._fail_waiting(self.goaway_text)
-        for call in [call for call in self._calls.values() if call.number > last]:
+        for call in [call for call in self._calls.values() if call.number > last_stream]:
             if not call.has_ended:
                 self._forget(call)
                 delivery = Delivery.REFUSED if call.head is None else Delivery.SENT
                 call.listener.ended(Ending(Status.UNAVAILABLE, self.goaway_text, delivery))
 
 
-def _sized(payload: bytes, size: int, is_placed: bool) -> None:
+def _check_frame(payload: bytes, size: int, has_valid_stream: bool) -> None:
     if len(payload) != size:
         raise ConnectionFault(h2.FRAME_SIZE_ERROR, f"a frame of {len(payload)} bytes, expected {size}")
-    if not is_placed:
+    if not has_valid_stream:
         raise ConnectionFault(h2.PROTOCOL_ERROR, "a frame for the wrong stream")

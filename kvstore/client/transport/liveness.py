@@ -29,6 +29,16 @@ _TCP_KEEPALIVE = {"TCP_KEEPIDLE": 1, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT": 2}  # se
 """The kernels handle these probes, so 10,000 idle clients cost a member's host only a few percent of a core."""
 
 
+# The positions of fields in struct tcp_info (linux/tcp.h).
+_TCPI_RETRANSMITS = 2
+_TCPI_PROBES = 3
+_TCPI_UNACKED = slice(24, 28)  # segments in flight
+_TCPI_LAST_ACK_RECV = slice(56, 60)  # milliseconds since the last acknowledgment
+_TCPI_RTT = slice(68, 72)  # the round-trip time in microseconds
+_TCPI_NOTSENT_BYTES = slice(144, 148)
+_TCP_INFO_BYTES = 148
+
+
 class Socket(Protocol):
     def getsockopt(self, level: int, option: int, size: int, /) -> bytes: ...
     def setsockopt(self, level: int, option: int, value: int, /) -> None: ...
@@ -66,51 +76,51 @@ class Liveness:
         self._ping_after_s = ping_after_s
         self._answer_within_s = answer_within_s
         self._heard_at = loop.time()
-        self._waits_since = 0.0
-        self._acknowledgement: asyncio.TimerHandle | None = None
-        self._silence: asyncio.TimerHandle | None = None
-        self._probe: asyncio.TimerHandle | None = None
-        self._proof: asyncio.Future[None] | None = None
+        self._waiting_since = 0.0
+        self._ack_timer: asyncio.TimerHandle | None = None
+        self._silence_timer: asyncio.TimerHandle | None = None
+        self._probe_timer: asyncio.TimerHandle | None = None
+        self._response: asyncio.Future[None] | None = None
 
     def end(self) -> None:
-        for timer in (self._acknowledgement, self._silence, self._probe):
+        for timer in (self._ack_timer, self._silence_timer, self._probe_timer):
             if timer is not None:
                 timer.cancel()
-        self._prove()
+        self._notify_response()
 
     def heard(self) -> None:
         """Records that data was received from the server."""
         self._heard_at = self._loop.time()
-        if self._proof is not None:
-            self._prove()
+        if self._response is not None:
+            self._notify_response()
 
     def sent(self) -> None:
-        if self._acknowledgement is None:
-            self._acknowledgement = self._loop.call_later(ACKNOWLEDGED_WITHIN_S, self._check_acknowledged)
+        if self._ack_timer is None:
+            self._ack_timer = self._loop.call_later(ACKNOWLEDGED_WITHIN_S, self._check_acknowledged)
 
     def waits(self) -> None:
         """Records that the first RPC has started waiting. Silence before this point is normal."""
-        self._waits_since = self._loop.time()
+        self._waiting_since = self._loop.time()
         self._watch_silence()
-        if self._probe is None:
-            self._probe = self._loop.call_later(PROBED_WITHIN_S, self._check_probed)
+        if self._probe_timer is None:
+            self._probe_timer = self._loop.call_later(PROBED_WITHIN_S, self._check_probed)
 
     async def proven(self, timeout_s: float) -> bool:
         """Pings the server, and waits until it sends anything or the connection closes. Returns False on timeout."""
-        if self._proof is None:
-            self._proof = self._loop.create_future()
+        if self._response is None:
+            self._response = self._loop.create_future()
             self._connection.ping()
-        done, _ = await asyncio.wait((self._proof,), timeout=max(timeout_s, 0))
+        done, _ = await asyncio.wait((self._response,), timeout=max(timeout_s, 0))
         return bool(done)
 
-    def _prove(self) -> None:
-        proof, self._proof = self._proof, None
-        if proof is not None and not proof.done():
-            proof.set_result(None)
+    def _notify_response(self) -> None:
+        response, self._response = self._response, None
+        if response is not None and not response.done():
+            response.set_result(None)
 
     def _check_acknowledged(self) -> None:
-        self._acknowledgement = None
-        retransmits, unacknowledged = _of_tcp(self._connection.socket)
+        self._ack_timer = None
+        retransmits, unacknowledged = _retransmission_state(self._connection.socket)
         if retransmits >= RETRANSMITS_MAX:
             self._connection.abort("the connection was lost: sent data is not acknowledged")
         elif unacknowledged:
@@ -120,57 +130,58 @@ class Liveness:
         """Checks TCP's keepalive probes, which are sent after each second of silence. An unanswered probe is repeated
         immediately. If the second probe also fails, TCP closes the connection. If TCP could not even send the probes,
         this method aborts the connection."""
-        self._probe = None
+        self._probe_timer = None
         sock = self._connection.socket
         info = _tcp_info(sock) if self._connection.is_busy else b""
         if sock is None or not info:
             return
-        silent_s = int.from_bytes(info[56:60], sys.byteorder) / 1000
-        answers_within_s = max(PROBED_WITHIN_S, int.from_bytes(info[68:72], sys.byteorder) * 2e-6)
+        silent_s = int.from_bytes(info[_TCPI_LAST_ACK_RECV], sys.byteorder) / 1000
+        round_trip_s = int.from_bytes(info[_TCPI_RTT], sys.byteorder) * 1e-6
+        answers_within_s = max(PROBED_WITHIN_S, 2 * round_trip_s)
         pause_s = _TCP_KEEPALIVE["TCP_KEEPIDLE"] + answers_within_s - silent_s
         if pause_s <= 0:
-            if pause_s < -1.9 * answers_within_s and not any(info[24:28] + info[144:148]):
-                # No data is in flight or queued, so TCP should have sent probes.
+            if pause_s < -1.9 * answers_within_s and not _has_pending_data(info):
+                # The time for two responses has passed. No data is in flight or queued, so TCP should have sent probes.
                 self._connection.abort("the connection was lost: the server acknowledged no probe")
                 return
             pause_s = answers_within_s
-            if sys.platform == "linux":
+            if sys.platform == "linux":  # Setting the option again makes the kernel send a probe now.
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _TCP_KEEPALIVE["TCP_KEEPIDLE"])
-        self._probe = self._loop.call_later(pause_s, self._check_probed)
+        self._probe_timer = self._loop.call_later(pause_s, self._check_probed)
 
     def _watch_silence(self) -> None:
-        if self._silence is None and self._ping_after_s > 0:
-            since = max(self._heard_at, self._waits_since)
-            self._silence = self._loop.call_at(since + self._ping_after_s, self._check_silence)
+        if self._silence_timer is None and self._ping_after_s > 0:
+            since = max(self._heard_at, self._waiting_since)
+            self._silence_timer = self._loop.call_at(since + self._ping_after_s, self._check_silence)
 
     def _check_silence(self) -> None:
         """Pings a server that has been silent during an RPC, and aborts the connection if it stays silent."""
-        self._silence = None
+        self._silence_timer = None
         if not self._connection.is_busy:
             return
-        asked_at = self._loop.time()
-        if asked_at < max(self._heard_at, self._waits_since) + self._ping_after_s:
+        pinged_at = self._loop.time()
+        if pinged_at < max(self._heard_at, self._waiting_since) + self._ping_after_s:
             self._watch_silence()
             return
         self._connection.ping()
 
         def read_once_more() -> None:
             # After a long stall, the event loop runs timers before it reads, so the response may be waiting.
-            self._silence = self._loop.call_later(_LAST_READ_S, abort_if_silent)
+            self._silence_timer = self._loop.call_later(_LAST_READ_S, abort_if_silent)
 
         def abort_if_silent() -> None:
-            self._silence = None
-            if self._heard_at < asked_at:
+            self._silence_timer = None
+            if self._heard_at < pinged_at:
                 self._connection.abort(
                     f"no response to a keepalive ping within {self._answer_within_s:.3g} s"
                 )
             else:
                 self._check_silence()
 
-        self._silence = self._loop.call_later(self._answer_within_s, read_once_more)
+        self._silence_timer = self._loop.call_later(self._answer_within_s, read_once_more)
 
 
-def _of_tcp(sock: Socket | None) -> tuple[int, bool]:
+def _retransmission_state(sock: Socket | None) -> tuple[int, bool]:
     """Returns how often TCP has retransmitted the oldest unacknowledged data, and whether any data is unacknowledged or
     unsent. Returns (0, False) if this information is unavailable.
 
@@ -179,15 +190,20 @@ def _of_tcp(sock: Socket | None) -> tuple[int, bool]:
     info = _tcp_info(sock)
     if not info:
         return 0, False
-    retransmits, probes = info[2], info[3]
-    return max(retransmits, probes), any(info[24:28] + info[144:148]) or probes > 0
+    retransmits, probes = info[_TCPI_RETRANSMITS], info[_TCPI_PROBES]
+    return max(retransmits, probes), _has_pending_data(info) or probes > 0
+
+
+def _has_pending_data(info: bytes) -> bool:
+    """Returns whether struct tcp_info shows data that is unacknowledged or unsent."""
+    return any(info[_TCPI_UNACKED] + info[_TCPI_NOTSENT_BYTES])
 
 
 def _tcp_info(sock: Socket | None) -> bytes:
     """Returns struct tcp_info (linux/tcp.h), or b"" if it is unavailable, as for a Unix socket."""
     if sock is not None and sys.platform == "linux":
         with contextlib.suppress(OSError):
-            return sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 148)
+            return sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_BYTES)
     return b""
 
 

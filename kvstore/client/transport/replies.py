@@ -18,8 +18,8 @@ from kvstore.transport.wire import frames as h2
 from kvstore.transport.wire.frames import ConnectionFault
 
 HEADER_LIST_BYTES_MAX = 64 << 10
-_REMEMBERED_MAX = 256
-_REMEMBERED_BYTES_MAX = 1024
+_CACHED_BLOCKS_MAX = 256
+_CACHED_BLOCK_BYTES_MAX = 1024
 
 
 class Delivery(Enum):
@@ -40,7 +40,7 @@ class Ending:
 
 
 # https://github.com/grpc/grpc/blob/master/doc/http-grpc-status-mapping.md
-_HTTP = {
+_STATUS_BY_HTTP_CODE = {
     400: Status.INTERNAL,
     401: Status.UNAUTHENTICATED,
     403: Status.PERMISSION_DENIED,
@@ -50,21 +50,21 @@ _HTTP = {
 
 _INADEQUATE_SECURITY = 12
 # https://github.com/grpc/grpc/blob/master/doc/PROTOCOL-HTTP2.md#errors
-_RESETS = {
+_STATUS_BY_RESET_CODE = {
     **dict.fromkeys(range(_INADEQUATE_SECURITY), Status.INTERNAL),
     h2.REFUSED_STREAM: Status.UNAVAILABLE,
     h2.CANCEL: Status.CANCELLED,
     h2.ENHANCE_YOUR_CALM: Status.RESOURCE_EXHAUSTED,
     _INADEQUATE_SECURITY: Status.PERMISSION_DENIED,
 }
-_NAMES = (
+_ERROR_CODE_NAMES = (
     "NO_ERROR PROTOCOL_ERROR INTERNAL_ERROR FLOW_CONTROL_ERROR SETTINGS_TIMEOUT STREAM_CLOSED FRAME_SIZE_ERROR "
     "REFUSED_STREAM CANCEL COMPRESSION_ERROR CONNECT_ERROR ENHANCE_YOUR_CALM INADEQUATE_SECURITY HTTP_1_1_REQUIRED"
 ).split()
 
 
 def code_name(code: int) -> str:
-    return _NAMES[code] if code < len(_NAMES) else f"error {code}"
+    return _ERROR_CODE_NAMES[code] if code < len(_ERROR_CODE_NAMES) else f"error {code}"
 
 
 def reset_ending(code: int, *, answered: bool) -> Ending:
@@ -72,7 +72,9 @@ def reset_ending(code: int, *, answered: bool) -> Ending:
     the response had arrived, so the server has processed the RPC regardless of the code."""
     delivery = Delivery.REFUSED if code == h2.REFUSED_STREAM and not answered else Delivery.SENT
     return Ending(
-        _RESETS.get(code, Status.UNKNOWN), f"the server reset the stream with {code_name(code)}", delivery
+        _STATUS_BY_RESET_CODE.get(code, Status.UNKNOWN),
+        f"the server reset the stream with {code_name(code)}",
+        delivery,
     )
 
 
@@ -95,36 +97,38 @@ class HeadReader:
     def __init__(self) -> None:
         self._decoder = Decoder(max_header_list_size=HEADER_LIST_BYTES_MAX)
         self._decoder.header_table_size = 0
-        self._seen: dict[bytes, Head] = {}
+        self._cache: dict[bytes, Head] = {}
 
     def read(self, block: bytes) -> Head:
         """Decodes a header block. Raises ConnectionFault if it is malformed or too large."""
-        head = self._seen.get(block)
+        head = self._cache.get(block)
         return head if head is not None else self._decode(block)
 
     def _decode(self, block: bytes) -> Head:
         try:
             fields = {bytes(name): bytes(value) for name, value in self._decoder.decode(block, raw=True)}
-        except OversizedHeaderListError as excess:
-            raise ConnectionFault(h2.ENHANCE_YOUR_CALM, f"header list too large: {excess}") from None
+        except OversizedHeaderListError as error:
+            raise ConnectionFault(h2.ENHANCE_YOUR_CALM, f"header list too large: {error}") from None
         except (HPACKError, IndexError, ValueError) as error:
             raise ConnectionFault(h2.COMPRESSION_ERROR, f"header block cannot be decoded: {error}") from None
-        head = _understand(fields)
+        head = _parse_head(fields)
         if self._decoder.header_table.dynamic_entries:
-            self._seen.clear()
-        elif len(self._seen) < _REMEMBERED_MAX and len(block) <= _REMEMBERED_BYTES_MAX:
-            self._seen[block] = head
+            self._cache.clear()
+        elif len(self._cache) < _CACHED_BLOCKS_MAX and len(block) <= _CACHED_BLOCK_BYTES_MAX:
+            self._cache[block] = head
         return head
 
 
-def _understand(fields: dict[bytes, bytes]) -> Head:
+def _parse_head(fields: dict[bytes, bytes]) -> Head:
     http_status = fields.get(b":status", b"0")
     if not http_status.isdigit() or len(http_status) > 3:
         raise ConnectionFault(h2.PROTOCOL_ERROR, f"a :status of {http_status!r}")
     http, refusal = int(http_status), None
     content_type = fields.get(b"content-type", b"")
     if http not in (0, 200):
-        refusal = Ending(_HTTP.get(http, Status.UNKNOWN), f"the server responded with HTTP status {http}")
+        refusal = Ending(
+            _STATUS_BY_HTTP_CODE.get(http, Status.UNKNOWN), f"the server responded with HTTP status {http}"
+        )
     elif http == 200 and not content_type.startswith(b"application/grpc"):
         text = f'the server responded with content type "{content_type.decode("latin-1")}", not with gRPC'
         refusal = Ending(Status.UNKNOWN, text)

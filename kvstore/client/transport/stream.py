@@ -48,7 +48,7 @@ class Stream(Generic[Request, Response]):
 
     def put(self, request: Request) -> None:
         """Sends a small, infrequent request without waiting for flow control. Raises the error that ended the RPC."""
-        self._raise_if_over()
+        self._raise_if_ended()
         self._connection.send(self._call, request.SerializeToString())
 
     async def write(self, request: Request) -> None:
@@ -60,7 +60,7 @@ class Stream(Generic[Request, Response]):
                 await self._writer
             finally:
                 self._writer = None
-            self._raise_if_over()
+            self._raise_if_ended()
 
     def half_close(self) -> None:
         """Tells the server that no more requests follow. Responses can still be read."""
@@ -137,7 +137,7 @@ class Stream(Generic[Request, Response]):
     def _is_readable(self) -> bool:
         return bool(self._messages) or self._ending is not None or self._cancelled
 
-    def _raise_if_over(self) -> None:
+    def _raise_if_ended(self) -> None:
         if self._ending is not None or self._cancelled:
             raise self._error()
 

@@ -30,14 +30,15 @@ class Gateway:
             if member is None:
                 log.error(
                     "no member accepts connections",
-                    endpoints=[address_text(each) for each in self._endpoints],
+                    endpoints=[address_text(endpoint) for endpoint in self._endpoints],
                 )
                 return
+            member_reader, member_writer = member
             with (
-                contextlib.closing(End(member[1])) as to_member,
+                contextlib.closing(End(member_writer)) as to_member,
                 contextlib.closing(End(writer)) as to_client,
             ):
-                await asyncio.gather(_forward(reader, to_member), _forward(member[0], to_client))
+                await asyncio.gather(_forward(reader, to_member), _forward(member_reader, to_client))
         finally:
             writer.close()
 
@@ -45,7 +46,7 @@ class Gateway:
         """Connects to a random endpoint. Those that failed recently are tried last."""
         now = asyncio.get_running_loop().time()
         shuffled = random.sample(self._endpoints, len(self._endpoints))
-        for endpoint in sorted(shuffled, key=lambda each: self._retry_at.get(each, 0.0) > now):
+        for endpoint in sorted(shuffled, key=lambda endpoint: self._retry_at.get(endpoint, 0.0) > now):
             try:
                 async with asyncio.timeout(CONNECT_TIMEOUT_S):
                     return await asyncio.open_connection(*endpoint)

@@ -26,9 +26,8 @@ MAX_PATIENCE: Final = 8
 class State(Enum):
     DISCONNECTED = auto()
     PROBING = auto()  # an empty withdrawal tests whether the store has the service
-    REVOKING = (
-        auto()
-    )  # the lease is being revoked, because a stream cannot withdraw what an earlier one announced
+    # The lease is being revoked, because a stream cannot withdraw what an earlier stream announced.
+    REVOKING = auto()
     EMPTY = auto()  # nothing is stored or wanted
     ANNOUNCING = auto()
     HELD = auto()  # the store has the wanted instance
