@@ -56,17 +56,18 @@ class Archive:
                     url = parts._replace(path=parent).geturl()
                     repository = Repository(open_store(url, on_retry=self.on_retry), keys)
                     catalog = {
-                        each.id: each for each in repository.catalog().values() if name in each.store_ids
+                        entry.id: entry for entry in repository.catalog().values() if name in entry.store_ids
                     }
         except ValueError as error:
             raise NotArchived(str(error)) from None
-        if not any(each.history.bases for each in catalog.values()):
+        if not any(entry.history.bases for entry in catalog.values()):
             raise NotArchived(f"{self.location} has nothing that can be restored")
         return repository, only(catalog, self.history) if self.history else catalog
 
 
 @contextmanager
 def store_errors() -> Iterator[None]:
+    """Converts an error of the directory or S3 bucket that holds the archive to NotArchived."""
     try:
         yield
     except StoreFailed as error:
@@ -74,12 +75,12 @@ def store_errors() -> Iterator[None]:
 
 
 def by_store(histories: Iterable[CatalogEntry]) -> dict[str, list[CatalogEntry]]:
-    """Returns the histories of each store by the store's ID. The history that reaches furthest is the last."""
+    """Returns the histories of each store by the store's ID. The history with the highest log index comes last."""
     stores: dict[str, list[CatalogEntry]] = {}
-    for each in histories:
-        stores.setdefault(each.store_id, []).append(each)
+    for entry in histories:
+        stores.setdefault(entry.store_id, []).append(entry)
     for store in stores.values():
-        store.sort(key=lambda each: (each.history.last, bool(each.history.bases), each.is_encrypted))
+        store.sort(key=lambda entry: (entry.history.last, bool(entry.history.bases), entry.is_encrypted))
     return stores
 
 
@@ -89,9 +90,9 @@ def only(
     """Returns a catalog of the one store that has an ID or alias that starts with `prefix`. With `is_whole`, the ID
     must equal `prefix`. Raises NotArchived."""
     matches = {
-        each.id: each
-        for each in catalog.values()
-        if any(name == prefix if is_whole else name.startswith(prefix) for name in each.store_ids)
+        entry.id: entry
+        for entry in catalog.values()
+        if any(name == prefix if is_whole else name.startswith(prefix) for name in entry.store_ids)
     }
     if len(by_store(matches.values())) != 1:
         what = "several histories start with" if matches else "the archive has no history"
@@ -119,21 +120,28 @@ def choose(
     if target is None:
         return store[-1]
     value = attrgetter("revision" if at_ms is None else "time_ms")
-    begun = [(each, span) for each in store for span in each.history.spans() if value(span.base) <= target]
-    covering = [(each, span) for each, span in begun if target <= value(span.end)]
-    return (covering or begun)[-1][0] if begun else store[0]
+    started = [
+        (entry, span) for entry in store for span in entry.history.spans() if value(span.base) <= target
+    ]
+    covering = [(entry, span) for entry, span in started if target <= value(span.end)]
+    return (covering or started)[-1][0] if started else store[0]
 
 
-def _began_ms(each: CatalogEntry) -> int:
-    return min(each.identity.created_ms, *(file.time_ms for file in each.history.files))
+def _began_ms(entry: CatalogEntry) -> int:
+    """Returns the earliest Unix time, in milliseconds, at which the history is known to have existed."""
+    return min(entry.identity.created_ms, *(file.time_ms for file in entry.history.files))
 
 
 def _listing(stores: Iterable[Sequence[CatalogEntry]]) -> str:
+    """Returns one line for each store, for an error that asks the user to choose a history."""
     lines = []
     for store in stores:
-        each = store[-1]
-        spans, count = [span for part in store for span in part.history.spans()], each.header.key_count
-        details = [each.identity.name or "unknown name"]
+        latest = store[-1]
+        spans, key_count = (
+            [span for entry in store for span in entry.history.spans()],
+            latest.header.key_count,
+        )
+        details = [latest.identity.name or "unknown name"]
         if spans:
             if spans[0].covers_time or len(spans) > 1:
                 details.append(
@@ -142,22 +150,24 @@ def _listing(stores: Iterable[Sequence[CatalogEntry]]) -> str:
             details.append(f"revision {spans[-1].end.revision}")
         else:
             details.append("no base snapshot")
-        details += [] if count is None else [f"{count} key{'' if count == 1 else 's'}"]
+        details += [] if key_count is None else [f"{key_count} key{'' if key_count == 1 else 's'}"]
         details += filter(None, map(parent_text, store))
-        lines.append(f"  {each.store_id}  {', '.join(details)}")
+        lines.append(f"  {latest.store_id}  {', '.join(details)}")
     return "\n".join(lines)
 
 
-def parent_text(each: CatalogEntry) -> str:
+def parent_text(entry: CatalogEntry) -> str:
     """Returns how a history descends from another store, or "" if it does not."""
-    if each.origin is None:
+    if entry.origin is None:
         return ""
-    return f"{'restored' if each.origin.reason == 'restore' else 'diverged'} from {each.origin.id}"
+    return f"{'restored' if entry.origin.reason == 'restore' else 'diverged'} from {entry.origin.id}"
 
 
 def extent(store_id: str, histories: Iterable[History]) -> str:
     """Returns a clause that says what can be restored from the histories of a store."""
-    spans = sorted((span for each in histories for span in each.spans()), key=lambda span: span.base.last)
+    spans = sorted(
+        (span for history in histories for span in history.spans()), key=lambda span: span.base.last
+    )
     if not spans:
         return f"history {store_id} has no usable base snapshot"
     return f"history {store_id} covers {' and '.join(map(_span_text, spans))}"

@@ -41,7 +41,7 @@ class Diverged(Exception):
 
 
 class Recorded:
-    """What the files of a history say about the leader's state, by log index."""
+    """The checkpoints and revisions that the leader recorded in the files of a history, by log index."""
 
     def __init__(self) -> None:
         self._checkpoints: dict[int, set[Checkpoint]] = {}
@@ -60,17 +60,17 @@ class Recorded:
             self._revision_at_least[file.last + 1] = file.revision
 
     def has_checksum(self, index: int) -> bool:
-        return any(each.checksum for each in self._checkpoints.get(index, ()))
+        return any(checkpoint.checksum for checkpoint in self._checkpoints.get(index, ()))
 
     def check(self, machine: StateMachine) -> None:
         """Raises Diverged if the machine's state contradicts a record. Checksums require a flushed machine."""
         index, revision = machine.applied_index, machine.revision
         differences = []
         for recorded in sorted(self._checkpoints.get(index, ())):
-            found = checkpoints.stored(machine) if recorded.checksum else checkpoints.applied(machine)
-            differences.append(found.difference(recorded))
+            replayed = checkpoints.stored(machine) if recorded.checksum else checkpoints.applied(machine)
+            differences.append(replayed.difference(recorded))
         lowest, highest = (
-            each.get(index, revision) for each in (self._revision_at_least, self._revision_at_most)
+            bounds.get(index, revision) for bounds in (self._revision_at_least, self._revision_at_most)
         )
         if not lowest <= revision <= highest:
             differences.append(
@@ -164,14 +164,16 @@ class Replay:
         """Undoes an entry that advanced the store past `revision`, and reapplies only its commands up to `revision`."""
         commands = _one_revision_each(decode_commands(entry.data))
         self._roll_back()
+        # A trial run shows which command first exceeds the revision. A write's outcome starts with its revision.
         outcomes = self._apply(with_commands(entry, commands))
-        count = [isinstance(outcome, tuple) and outcome[0] > revision for outcome in outcomes].index(True)
+        kept = [isinstance(outcome, tuple) and outcome[0] > revision for outcome in outcomes].index(True)
         self._roll_back()
-        if count:
-            self._apply(with_commands(entry, commands[:count]))
-        self.has_stopped, self.is_partial = True, count > 0
+        if kept:
+            self._apply(with_commands(entry, commands[:kept]))
+        self.has_stopped, self.is_partial = True, kept > 0
 
     def _roll_back(self) -> None:
+        """Returns the state machine to the state before the last entry, by reapplying the unflushed entries."""
         self.machine.abandon()
         self.machine = self._open()
         for entry in self._unflushed:
@@ -212,12 +214,12 @@ def _one_revision_each(commands: Sequence[tuple[int, bytes]]) -> list[tuple[int,
             result.append((kind, payload))
             continue
         request = LeaseExpire.FromString(payload)
-        for at, lease_id in enumerate(request.IDs):
+        for i, lease_id in enumerate(request.IDs):
             single = LeaseExpire(
                 term=request.term,
                 IDs=[lease_id],
-                sessions=request.sessions[at : at + 1],
-                grant_indexes=request.grant_indexes[at : at + 1],
+                sessions=request.sessions[i : i + 1],
+                grant_indexes=request.grant_indexes[i : i + 1],
             )
             result.append((kind, single.SerializeToString()))
     return result

@@ -33,13 +33,13 @@ def find_cuts(history: History, at_ms: int, read: Callable[[Segment], Iterable[S
     search = _Search(at_ms)
     for span in history.spans():
         search.begin(span)
-        reached = span.base.last
+        last_visited = span.base.last
         for segment in span.segments:
             if not search.skip(segment):
                 for entry, time_ms, is_uncertain in read(segment):
-                    if entry.index > reached:
+                    if entry.index > last_visited:
                         search.visit(entry.index, time_ms, is_uncertain)
-            reached = segment.last
+            last_visited = segment.last
         end = span.end
         if isinstance(end, Heartbeat) or (history.is_format_1 and span.segments):
             search.visit_end(end.last, end.time_ms, isinstance(end, Heartbeat) and end.is_uncertain)
@@ -57,30 +57,35 @@ def resolved(cuts: list[Cut]) -> int | None:
 
 
 class _Search:
+    """Collects the cuts while the timestamps of a history are visited in log order."""
+
     def __init__(self, at_ms: int) -> None:
         self.cuts: list[Cut] = []
         self.is_covered = False
+        """Span.covers_time of the last visited span: whether that span can be restored to a point in time."""
         self._at_ms = at_ms
-        self._before: int | None = None
+        self._last_included: int | None = None
         """The last visited index, if it belongs to the state at the requested time."""
         self._previous_ms = 0
-        self._span_cuts = 0
+        self._cuts_before_span = 0
 
     def begin(self, span: Span) -> None:
         if span.base.time_ms > self._at_ms:
             self.end()
-        self._before = span.base.last if span.base.time_ms <= self._at_ms else None
-        self._previous_ms, self._span_cuts = span.base.time_ms, len(self.cuts)
+        self._last_included = span.base.last if span.base.time_ms <= self._at_ms else None
+        self._previous_ms, self._cuts_before_span = span.base.time_ms, len(self.cuts)
 
     def end(self) -> None:
-        if self._before is not None:
-            self.cuts.append(Cut(self._before, self.is_covered and self._previous_ms == self._at_ms, None))
+        if self._last_included is not None:
+            self.cuts.append(
+                Cut(self._last_included, self.is_covered and self._previous_ms == self._at_ms, None)
+            )
 
     def skip(self, segment: Segment) -> bool:
         """Skips a segment, and returns True, if its name shows that its timestamps do not cross the requested time."""
-        if self._before is not None and segment.latest_ms < self._at_ms:
-            self._before = segment.last
-        elif self._before is None and segment.earliest_ms > self._at_ms:
+        if self._last_included is not None and segment.latest_ms < self._at_ms:
+            self._last_included = segment.last
+        elif self._last_included is None and segment.earliest_ms > self._at_ms:
             self._check_last_cut(segment.earliest_ms)
         else:
             return False
@@ -89,20 +94,22 @@ class _Search:
 
     def visit_end(self, index: int, time_ms: int, is_uncertain: bool) -> None:
         """Visits the time until which a span is known to have no further entry."""
-        if self._before is not None and time_ms == self._at_ms:
-            self._before, self._previous_ms = index, time_ms
+        if self._last_included is not None and time_ms == self._at_ms:
+            self._last_included, self._previous_ms = index, time_ms
         else:
             self.visit(index, time_ms, is_uncertain)
 
     def visit(self, index: int, time_ms: int, is_uncertain: bool) -> None:
         if time_ms < self._at_ms:
             is_skew = self._previous_ms - time_ms <= CLOCK_TOLERANCE_MS
-            if self._before is None and is_skew and len(self.cuts) > self._span_cuts:
+            if self._last_included is None and is_skew and len(self.cuts) > self._cuts_before_span:
                 self.cuts.pop()  # Members' clocks differ slightly; the later cut includes more writes.
-            self._before = index
-        elif self._before is not None:
-            self.cuts.append(Cut(self._before, not is_uncertain or self._previous_ms == self._at_ms, time_ms))
-            self._before = None
+            self._last_included = index
+        elif self._last_included is not None:
+            self.cuts.append(
+                Cut(self._last_included, not is_uncertain or self._previous_ms == self._at_ms, time_ms)
+            )
+            self._last_included = None
         else:
             self._check_last_cut(time_ms)
         self._previous_ms = time_ms

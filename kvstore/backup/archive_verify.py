@@ -24,33 +24,35 @@ def verify(archive: Archive, progress: Progress) -> tuple[list[CatalogEntry], li
     """Returns the histories without their unusable files, and one line for each problem. Raises NotArchived."""
     repository, catalog = archive.open()
     count_reads(
-        repository, progress, sum(file.size for each in catalog.values() for file in each.history.files)
+        repository, progress, sum(file.size for entry in catalog.values() for file in entry.history.files)
     )
     verified, problems, stores = [], [], by_store(catalog.values())
     with store_errors():
-        for each in catalog.values():
+        for entry in catalog.values():
             try:
                 # A store that has turned on encryption keeps its earlier plaintext for the retention period.
-                if each.is_encrypted or not stores[each.store_id][-1].is_encrypted:
-                    check_encryption(repository, each)
+                if entry.is_encrypted or not stores[entry.store_id][-1].is_encrypted:
+                    check_encryption(repository, entry)
             except Unreadable as error:
                 problems.append(str(error))
                 continue
-            reader = repository.reader_of(each) if each.identity.name else repository
-            history, bad = _read_all(reader, each.history)
-            verified.append(replace(each, history=history))
+            reader = repository.reader_of(entry) if entry.identity.name else repository
+            history, bad = _read_all(reader, entry.history)
+            verified.append(replace(entry, history=history))
             problems += (str(file) for file in bad if not file.needs_key)
-            if locked := [file for file in bad if file.needs_key]:
+            if undecryptable := [file for file in bad if file.needs_key]:
                 more = (
-                    f" ({len(locked) - 1} more files cannot be decrypted either)" if len(locked) > 1 else ""
+                    f" ({len(undecryptable) - 1} more files cannot be decrypted either)"
+                    if len(undecryptable) > 1
+                    else ""
                 )
-                problems.append(f"{locked[0]}{more}")
+                problems.append(f"{undecryptable[0]}{more}")
             else:
                 problems += _gaps(history, max((file.file.last for file in bad), default=0))
             for group in history.overlaps():
                 if (conflict := reader.first_conflict(history, group, lambda bad: None)) is not None:
                     problems.append(
-                        f"{each.id}: two copies of a data directory wrote different entries from {conflict} on"
+                        f"{entry.id}: two copies of a data directory wrote different entries from {conflict} on"
                     )
                     break
     return verified, problems
@@ -59,17 +61,20 @@ def verify(archive: Archive, progress: Progress) -> tuple[list[CatalogEntry], li
 def staleness(histories: Iterable[CatalogEntry], now_ms: int, max_age_s: float) -> str:
     """Returns a line that describes the problem unless the newest restorable state is at most `max_age_s` seconds away
     from `now_ms`, and otherwise "". A state from the future is a problem too, because its age is unknown."""
-    ends = [(span.end.time_ms, each.id) for each in histories for span in each.history.spans()[-1:]]
+    ends = [(span.end.time_ms, entry.id) for entry in histories for span in entry.history.spans()[-1:]]
     if not ends:
         return "the age of the archive is unknown, because no state can be restored"
-    end_ms, history = max(ends)
+    end_ms, history_id = max(ends)
     if abs(now_ms - end_ms) <= max_age_s * 1000:
         return ""
     distance = timedelta(seconds=abs(now_ms - end_ms) // 1000)
     newest = f"its newest state is from {format_time(end_ms)}"
     if end_ms > now_ms:
-        return f"{history} has an unknown age: {newest}, {distance} in the future; check the clocks"
-    return f"{history} is stale: {newest}, {distance} ago; if the cluster is running, its leader's log gives the cause"
+        return f"{history_id} has an unknown age: {newest}, {distance} in the future; check the clocks"
+    return (
+        f"{history_id} is stale: {newest}, {distance} ago; "
+        "if the cluster is running, its leader's log gives the cause"
+    )
 
 
 def _read_all(repository: Repository, history: History) -> tuple[History, list[BadFile]]:
@@ -85,13 +90,15 @@ def _read_all(repository: Repository, history: History) -> tuple[History, list[B
                 except BadFile as error:
                     results[file.name] = error
         bad = [result for file in history.files if (result := results[file.name]) is not None]
-        if any(each.is_missing for each in bad) and (listed := repository.history(history.id)) != history:
+        if any(error.is_missing for error in bad) and (listed := repository.history(history.id)) != history:
             history = listed
             continue
-        return history.without({each.file.name for each in bad}), bad
+        return history.without({error.file.name for error in bad}), bad
 
 
 def _gaps(history: History, last_bad: int) -> Iterator[str]:
+    """Yields a message for each period that cannot be restored. `last_bad` is the highest log index in an unusable
+    file."""
     spans = history.spans()
     if not spans:
         yield f"{history.id}: nothing can be restored, because there is no usable base snapshot"

@@ -45,7 +45,7 @@ def open_beside(config: Config) -> tuple[DataDir, Predecessor | None]:
     try:
         record, etcd = take_over.load_record(path), member_dir.find(path, config.wal_dir)
         if record is None or record.phase is not Phase.SERVING:
-            etcd = _complete(path, etcd, record)
+            etcd = _require_complete(path, etcd, record)
             if record is None:
                 _take_over(config, etcd)
                 raise StartAnew
@@ -77,110 +77,123 @@ def open_beside(config: Config) -> tuple[DataDir, Predecessor | None]:
     return DataDir(directory.path, directory.lock_fd, etcd_lock_fd=lock), None
 
 
-def _complete(path: str, files: EtcdFiles | None, record: TakeoverRecord | None) -> EtcdFiles:
+def _require_complete(path: str, files: EtcdFiles | None, record: TakeoverRecord | None) -> EtcdFiles:
     """Returns etcd's files, which are needed in every phase before SERVING. Raises MemberFailed if some are missing."""
     if files is None or not files.has_database:
-        what = f"{path}/member/snap/db is missing"
+        issue = f"{path}/member/snap/db is missing"
     elif not files.has_log:
-        what = f"its write-ahead log is not in {files.wal_dir}"
+        issue = f"its write-ahead log is not in {files.wal_dir}"
     else:
         return files
     if record is None:
-        raise MemberFailed(_incomplete(path, what))
+        raise MemberFailed(_incomplete_message(path, issue))
     raise MemberFailed(
-        f"the takeover of etcd's data in {path} is not finished, and {what}. kvstore's copy may lack writes: restore "
+        f"the takeover of etcd's data in {path} is not finished, and {issue}. kvstore's copy may lack writes: restore "
         "etcd's files, replace this member, or save the copy's data with "
         f"`kvctl snapshot save FILE --data-dir {shlex.quote(take_over.kvstore_dir(path))}`"
     )
 
 
 def _follower(config: Config, files: EtcdFiles, record: TakeoverRecord) -> EtcdFollower:
-    folder = take_over.kvstore_dir(files.data_dir)
+    kvstore_dir = take_over.kvstore_dir(files.data_dir)
     return EtcdFollower(
         files,
         record,
-        folder,
+        kvstore_dir,
         lease_ttl_min_s=-int(-1.5 * config.election_timeout_ms // 1000),  # as etcd computes it
         max_learners=config.max_learners,
         alone=config.force_new_cluster,
         advice=_save_command(config, os.path.join(files.data_dir, SAVED)),
-        rehearsal=Rehearsal(config, folder) if config.dry_run else None,
+        rehearsal=Rehearsal(config, kvstore_dir) if config.dry_run else None,
     )
 
 
 def _take_over(config: Config, files: EtcdFiles) -> None:
-    path, saved = files.data_dir, ""
+    """Creates kvstore's data directory from etcd's database or, if etcd is running, from the snapshot that the operator
+    has saved. Raises MemberFailed."""
+    path, snapshot_path = files.data_dir, ""
     try:
         lock = files.lock(alone=True)
     except EtcdIsRunning:
-        lock, saved = -1, os.path.join(path, SAVED)
-        if not os.path.exists(saved):
+        lock, snapshot_path = -1, os.path.join(path, SAVED)
+        if not os.path.exists(snapshot_path):
             raise MemberFailed(
                 f"another process, such as a running etcd, has the database in {path} open. Stop it, and start "
                 "kvstore again; or, to minimize downtime, let kvstore copy the data while etcd keeps serving",
-                advice=_save_command(config, saved),
+                advice=_save_command(config, snapshot_path),
             ) from None
     try:
         try:
-            etcd = member_dir.read(files, saved, config.max_learners)
+            etcd = member_dir.read(files, snapshot_path, config.max_learners)
         except (BadDatabase, BadLog, PermissionError) as error:
-            if not saved:
+            if not snapshot_path:
                 raise
-            raise _unfit(config, saved, error) from None
-        _check_member(config, etcd, saved)
-        _copy_database(config, files, etcd, saved)
+            raise _unusable_snapshot(config, snapshot_path, error) from None
+        _check_member(config, etcd, snapshot_path)
+        _copy_database(config, files, etcd, snapshot_path)
     finally:
         if lock >= 0:
             os.close(lock)
 
 
-def _unfit(config: Config, saved: str, error: Exception) -> MemberFailed:
+def _unusable_snapshot(config: Config, snapshot_path: str, error: Exception) -> MemberFailed:
     """Returns the error for an unusable snapshot of a running etcd, with the command that fixes the problem."""
-    if isinstance(error, PermissionError) and error.filename == saved:  # root probably saved the snapshot
-        command = f"chown --reference={shlex.quote(config.data_dir)} {shlex.quote(saved)}"
-        return MemberFailed(f"{saved} may not be read by the user that kvstore runs as", advice=command)
+    if isinstance(error, PermissionError) and error.filename == snapshot_path:
+        # The snapshot was probably saved by root.
+        command = f"chown --reference={shlex.quote(config.data_dir)} {shlex.quote(snapshot_path)}"
+        return MemberFailed(
+            f"{snapshot_path} may not be read by the user that kvstore runs as", advice=command
+        )
     return MemberFailed(
-        f"{saved} does not match etcd's current state: {error}. Save it again",
-        advice=_save_command(config, saved),
+        f"{snapshot_path} does not match etcd's current state: {error}. Save it again",
+        advice=_save_command(config, snapshot_path),
     )
 
 
-def _save_command(config: Config, saved: str) -> str:
+def _save_command(config: Config, snapshot_path: str) -> str:
+    """Returns the advice that tells the operator how to save a snapshot of the running etcd."""
     url = next(map(str, config.advertise_client_urls), "http://127.0.0.1:2379")
-    secure = " --cacert=… --cert=… --key=…" if url.startswith("https:") else ""
+    tls_flags = " --cacert=… --cert=… --key=…" if url.startswith("https:") else ""
     return f"""\
 # Save a snapshot to this path, and restart kvstore with etcd's flags. kvstore logs when you can stop etcd.
-etcdctl --endpoints={url}{secure} snapshot save {shlex.quote(saved)}"""
+etcdctl --endpoints={url}{tls_flags} snapshot save {shlex.quote(snapshot_path)}"""
 
 
-def _check_member(config: Config, etcd: EtcdMember, saved: str) -> None:
+def _check_member(config: Config, etcd: EtcdMember, snapshot_path: str) -> None:
+    """Raises MemberFailed if etcd's member was removed from its cluster, or the snapshot is from another cluster."""
     names = ", ".join(member.name or f"{member.ID:x}" for member in etcd.members)
     if etcd.member_id not in (member.ID for member in etcd.members):
         raise MemberFailed(
             f"{config.data_dir} is the directory of an etcd that was removed from its cluster ({names}): "
             "start with another --data-dir"
         )
-    if saved and not etcd.is_of_cluster:
-        raise MemberFailed(f"{saved} is the snapshot of another cluster, not of {names}: save it again")
+    if snapshot_path and not etcd.is_of_cluster:
+        raise MemberFailed(
+            f"{snapshot_path} is the snapshot of another cluster, not of {names}: save it again"
+        )
 
 
-def _copy_database(config: Config, files: EtcdFiles, etcd: EtcdMember, saved: str) -> None:
+def _copy_database(config: Config, files: EtcdFiles, etcd: EtcdMember, snapshot_path: str) -> None:
     path, began = files.data_dir, time.monotonic()
     log.info(
         "taking over the data of etcd; its files stay as they are",
         etcd=os.path.join(path, "member"),
         kvstore=take_over.kvstore_dir(path),
-        database_bytes=os.path.getsize(saved or files.database),
+        database_bytes=os.path.getsize(snapshot_path or files.database),
         entries_only_in_its_log=len(etcd.entries),
     )
     try:
         loaded, state_bytes = take_over.take_over(
-            files, etcd, saved=saved, wal_dir=take_over.new_log_dir(config.wal_dir), progress=_ProgressLog()
+            files,
+            etcd,
+            saved=snapshot_path,
+            wal_dir=take_over.new_log_dir(config.wal_dir),
+            progress=_ProgressLog(),
         )
     except PermissionError:
         raise
     except OSError as error:
-        raise MemberFailed(_cannot_write(path, files, error)) from None
+        raise MemberFailed(_cannot_write_message(path, files, error)) from None
     if etcd.has_v2_keys:
         log.warn(
             "keys of etcd's v2 API are not taken over",
@@ -219,37 +232,38 @@ class _ProgressLog:
             extend_start_timeout(10 * PROGRESS_EVERY_S)
 
 
-def _check_unchanged(files: EtcdFiles, mark: TakeoverRecord) -> None:
+def _check_unchanged(files: EtcdFiles, record: TakeoverRecord) -> None:
     """Rejects the start if etcd has written after the takeover. The two histories cannot be merged, so the operator has
     to choose one."""
-    path, kept = files.data_dir, shlex.quote(take_over.kvstore_dir(files.data_dir))
+    path, kvstore_dir = files.data_dir, shlex.quote(take_over.kvstore_dir(files.data_dir))
     try:
-        conflict = take_over.divergence(files, mark)
+        conflict = take_over.divergence(files, record)
         if not conflict:
             return
-        what = f"etcd has written here since kvstore took its data over at {mark.taken_over}: {conflict}"
+        issue = f"etcd has written here since kvstore took its data over at {record.taken_over}: {conflict}"
     except BadLog as error:
-        what = f"etcd's files are not those that kvstore took over at {mark.taken_over}: {error}"
+        issue = f"etcd's files are not those that kvstore took over at {record.taken_over}: {error}"
     suffix = time.strftime("%Y%m%d-%H%M%S")
     member = shlex.quote(os.path.join(path, "member"))
     raise MemberFailed(
-        f"{what}. kvstore's own data is in {take_over.kvstore_dir(path)}, and the two cannot be merged: move one aside",
+        f"{issue}. kvstore's own data is in {take_over.kvstore_dir(path)}, and the two cannot be merged: move one "
+        "aside",
         advice=f"""# To continue with etcd's data, and take it over again:
-mv {kept} {kept}-{suffix}
+mv {kvstore_dir} {kvstore_dir}-{suffix}
 # or, to continue with kvstore's data:
 #   mv {member} {member}-etcd-{suffix}
 # In a cluster, stop kvstore on all members and make the same choice on each. Then start kvstore again.""",
     )
 
 
-def _incomplete(path: str, what: str) -> str:
+def _incomplete_message(path: str, issue: str) -> str:
     return (
-        f"{path} holds etcd's data, but not all of it: {what}. Restore the missing files, migrate the remaining data "
+        f"{path} holds etcd's data, but not all of it: {issue}. Restore the missing files, migrate the remaining data "
         f"to a new directory with `kvctl migrate --from FILE --data-dir DIR`, or start with another --data-dir"
     )
 
 
-def _cannot_write(path: str, files: EtcdFiles, problem: OSError) -> str:
+def _cannot_write_message(path: str, files: EtcdFiles, problem: OSError) -> str:
     why = problem.strerror or str(problem)
     if problem.errno in (errno.ENOSPC, errno.EDQUOT):
         needed = 32 + (3 * os.path.getsize(files.database) >> 20)

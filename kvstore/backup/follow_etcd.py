@@ -39,9 +39,10 @@ from raft import Entry as RaftEntry
 
 ETCD = 1
 """The member ID that represents etcd as the leader that sends the entries. No real member has this ID."""
-LOOK_EVERY_S = 0.02
-TELL_EVERY_S = 5.0
+POLL_EVERY_S = 0.02
+REPORT_EVERY_S = 5.0
 UNAPPLIED_MAX = 5_000
+"""Copying pauses while more than this many entries wait to be applied, which bounds the memory."""
 
 
 class EtcdFollower:
@@ -71,18 +72,18 @@ class EtcdFollower:
         self._advice = advice
         self._rehearsal = rehearsal
         self._lock = -1  # a lock on etcd's database, which keeps etcd from restarting while this process runs
-        self._state = HardState()  # the last hard state that etcd wrote
+        self._hard_state = HardState()  # the last hard state that etcd wrote
         self._commit_max = 0  # the last entry that the copy may apply
         self._memberships: list[tuple[int, Membership]] = []  # (log index, membership from there on)
-        self._is_on_dead_branch = False
-        self._told_at = time.monotonic()
+        self._is_reading_replaced_entries = False  # true within entries that a later leader has overwritten
+        self._reported_at = time.monotonic()
         self._has_caught_up = False
 
     async def follow(self, driver: Driver) -> None:
         """Returns once the phase is ELECTING: etcd has stopped, and this member has copied etcd's entire log. Raises
         MemberFailed, Rehearsed and StartAnew."""
         if self._record.phase is Phase.ELECTING:
-            if _has_taken_part(driver.node, self._record):
+            if _has_joined_election(driver.node, self._record):
                 self.settle()
                 raise StartAnew
             # This must be durable before any entry is copied: etcd's next election may reach own_term.
@@ -107,7 +108,7 @@ class EtcdFollower:
 
     async def _follow_until_stopped(self, driver: Driver) -> None:
         driver.wake()
-        await _applied(driver)
+        await _wait_until_applied(driver)
         self._memberships = [(driver.node.commit, _membership_of(driver))]
         reader = wal.LogReader(self._files.wal_dir, driver.node.commit)
         while True:
@@ -116,10 +117,10 @@ class EtcdFollower:
             if has_stopped:
                 return
             if self._rehearsal is not None and self._has_caught_up:
-                behind_s = LOOK_EVERY_S + time.monotonic() - began
+                behind_s = POLL_EVERY_S + time.monotonic() - began
                 raise await self._rehearsal.report(driver.machine, behind_s)
-            self._tell(driver, is_caught_up=True)
-            await asyncio.sleep(LOOK_EVERY_S)
+            self._report_progress(driver, is_caught_up=True)
+            await asyncio.sleep(POLL_EVERY_S)
 
     async def _verify(self, driver: Driver) -> None:
         """Compares the copy with the database of the stopped etcd, and checks the entries that the database lacks.
@@ -131,19 +132,19 @@ class EtcdFollower:
         if node.commit < index and (index > node.last_index or term not in (0, node.log.term(index))):
             raise wal.MissingEntries("etcd's database is ahead of its log")
         with Database(self._files.database) as database:
-            differs = await self._compare(driver, database, index)
-        if differs and not take_over.is_unchanged(self._files, self._record):
-            self._copy_again(differs)
-        if differs:
+            difference = await self._compare(driver, database, index)
+        if difference and not take_over.is_unchanged(self._files, self._record):
+            self._copy_again(difference)
+        if difference:
             self._advance(Phase.ABSENT)
             raise MemberFailed(
-                f"a new copy of {self._files.database} differs from that database: {differs}. etcd's files are "
+                f"a new copy of {self._files.database} differs from that database: {difference}. etcd's files are "
                 "unchanged: start etcd again, and migrate with `kvctl migrate --from URL`"
             )
         later = map(node.log.entry, range(node.commit + 1, node.last_index + 1))
         if doubt := tail.first_doubt(machine, later):
             raise MemberFailed(
-                f"{doubt}. etcd's files are unchanged: {tail.WAY_OUT}, and start kvstore again. If a quorum of the "
+                f"{doubt}. etcd's files are unchanged: {tail.REMEDY}, and start kvstore again. If a quorum of the "
                 "members already runs kvstore, replace this member instead"
             )
         log.info(
@@ -166,8 +167,10 @@ class EtcdFollower:
             state.summary_difference(machine, database) or tail.first_doubt(machine, [node.log.entry(index)])
         ):
             await self._commit(driver, index)
-        if differs := state.difference(machine, database, lambda done: self._tell_compared(done, machine)):
-            return differs
+        if difference := state.difference(
+            machine, database, lambda done: self._report_comparison(done, machine)
+        ):
+            return difference
         if node.commit < index:
             await self._commit(driver, index)
             if effect := state.summary_difference(machine, database):
@@ -183,7 +186,7 @@ class EtcdFollower:
         """Applies the entries up to `index`, which must be committed in etcd."""
         node = driver.node
         driver.received([Heartbeat(ETCD, driver.member_id, node.term, max(index, node.commit))])
-        await _applied(driver)
+        await _wait_until_applied(driver)
 
     def _copy_again(self, reason: str) -> NoReturn:
         """Moves from FOLLOWING to ABSENT, and restarts so that the database of the stopped etcd is copied."""
@@ -208,22 +211,22 @@ class EtcdFollower:
 
     async def _begin_electing(self, driver: Driver) -> None:
         """Moves from FOLLOWING to ELECTING."""
-        node, own = driver.node, driver.member_id
+        node, member_id = driver.node, driver.member_id
         self._commit_max = node.last_index + 1
         self._send([], driver)
         # The member needs a term in which it has not voted yet, because etcd may have voted under the same member ID in
         # the last term.
-        driver.received([Heartbeat(ETCD, own, node.term + 1, node.commit)])
+        driver.received([Heartbeat(ETCD, member_id, node.term + 1, node.commit)])
         while driver.persisted_to < driver.submitted_to:  # noqa: ASYNC110  the record describes the log on disk
             await asyncio.sleep(0.001)
         last, cluster_id = node.last_index, int(self._record.cluster_id, 16)
         self._record = take_over.new_record(self._files, cluster_id, last, node.log.last_term, follows=True)
         self._advance(Phase.ELECTING, own_term=node.term)
         if self._alone:
-            conf = membership.encode(membership.initial((own,)))
-            self._state.commit = last + 1
+            conf = membership.encode(membership.initial((member_id,)))
+            self._hard_state.commit = last + 1
             self._send([RaftEntry(last + 1, node.term, conf, EntryKind.CONFIG)], driver)
-        await _applied(driver)
+        await _wait_until_applied(driver)
         driver.report_process_ended(ETCD)
         log.info("took over the data of etcd", revision=driver.machine.revision, entry=last)
 
@@ -234,6 +237,7 @@ class EtcdFollower:
         return 0
 
     def _has_stopped(self) -> bool:
+        """Returns whether etcd has stopped. If so, its database stays locked, so that it cannot restart."""
         if self._lock < 0:
             try:
                 self._lock = self._files.lock()
@@ -246,13 +250,13 @@ class EtcdFollower:
         applied."""
         self._commit_max = self._database_index() - 1
         for entries in self._batches(reader, driver, is_growing=is_growing):
-            self._pass_on(entries, driver)
+            self._append_translated(entries, driver)
             await asyncio.sleep(0)
             while driver.unapplied > UNAPPLIED_MAX:  # noqa: ASYNC110  the driver is applying entries
                 await asyncio.sleep(0.001)
-            self._tell(driver, is_caught_up=False)
+            self._report_progress(driver, is_caught_up=False)
         self._send([], driver)  # etcd's commit index may have advanced in the meantime
-        await _applied(driver)
+        await _wait_until_applied(driver)
 
     def _batches(self, reader: wal.LogReader, driver: Driver, *, is_growing: bool) -> Iterator[list[Entry]]:
         """Yields consecutive entries after the member's commit index. The caller has to pass each batch on before it
@@ -260,7 +264,7 @@ class EtcdFollower:
         node, batch = driver.node, list[Entry]()
         for record in reader.records(is_growing=is_growing):
             if record.type == wal.STATE:
-                self._state = HardState.FromString(record.data)
+                self._hard_state = HardState.FromString(record.data)
             elif record.type == wal.METADATA:
                 ids = Metadata.FromString(record.data)
                 if (ids.node_id, f"{ids.cluster_id:x}") != (driver.member_id, self._record.cluster_id):
@@ -269,8 +273,8 @@ class EtcdFollower:
                 entry = Entry.FromString(record.data)
                 if entry.index <= node.commit:
                     # If an entry was replaced, all entries after it were replaced too.
-                    self._is_on_dead_branch = node.log.term(entry.index) not in (None, entry.term)
-                if entry.index <= node.commit or not self._is_on_dead_branch:
+                    self._is_reading_replaced_entries = node.log.term(entry.index) not in (None, entry.term)
+                if entry.index <= node.commit or not self._is_reading_replaced_entries:
                     wal.add(batch, entry, node.commit)
             if batch and (len(batch) >= STEP_ITEMS or record.type == wal.SNAPSHOT):
                 yield batch
@@ -281,41 +285,50 @@ class EtcdFollower:
                     raise wal.MissingEntries(
                         f"etcd received a snapshot in place of entries up to {mark.index}"
                     )
-                self._is_on_dead_branch &= mark.index < node.commit
+                self._is_reading_replaced_entries &= mark.index < node.commit
         if batch:
             yield batch
 
-    def _pass_on(self, entries: list[Entry], driver: Driver) -> None:
+    def _append_translated(self, entries: list[Entry], driver: Driver) -> None:
         """Translates the entries and appends them to the member's log, where they may replace uncommitted entries."""
-        known, batch = self._memberships, list[RaftEntry]()
-        while known[-1][0] >= entries[0].index:
-            known.pop()
+        memberships, batch = self._memberships, list[RaftEntry]()
+        while memberships[-1][0] >= entries[0].index:
+            memberships.pop()
         for entry in entries:
             if entry.type == wal.CONF_CHANGE:
-                translated, after = translate_change(entry, known[-1][1], self._max_learners)
-                known.append((entry.index, after))
+                translated, after = translate_change(entry, memberships[-1][1], self._max_learners)
+                memberships.append((entry.index, after))
             else:
                 translated = translate(entry, self._lease_ttl_min_s)
             batch.append(translated)
             # Raft assumes that entries with the same index and term are equal, but `etcd --force-new-cluster` rewrites
             # them.
-            own = driver.node.log
-            if entry.index > own.stored and own.term(entry.index) == entry.term:
-                if own.entry(entry.index).data != translated.data:
+            raft_log = driver.node.log
+            if entry.index > raft_log.stored and raft_log.term(entry.index) == entry.term:
+                if raft_log.entry(entry.index).data != translated.data:
                     raise wal.BadLog(f"etcd has rewritten entry {entry.index}")
         self._send(batch, driver)
 
     def _send(self, batch: list[RaftEntry], driver: Driver) -> None:
+        """Sends the entries and the commit index to the member, as an AppendEntries from etcd. Raises BadLog."""
         node, last = driver.node, driver.node.last_index
-        before = batch[0].index - 1 if batch else last
-        term = node.log.term(before)
-        if term is None:
-            raise wal.BadLog(f"{self._files.wal_dir}: entries {last + 1} to {before} are missing")
-        current = max(self._state.term, batch[-1].term if batch else 0, node.term)
-        commit = max(0, min(self._state.commit, self._commit_max))
-        driver.received([AppendEntries(ETCD, driver.member_id, current, before, term, batch, commit)])
+        previous_index = batch[0].index - 1 if batch else last
+        previous_term = node.log.term(previous_index)
+        if previous_term is None:
+            raise wal.BadLog(f"{self._files.wal_dir}: entries {last + 1} to {previous_index} are missing")
+        current_term = max(self._hard_state.term, batch[-1].term if batch else 0, node.term)
+        commit = max(0, min(self._hard_state.commit, self._commit_max))
+        driver.received(
+            [
+                AppendEntries(
+                    ETCD, driver.member_id, current_term, previous_index, previous_term, batch, commit
+                )
+            ]
+        )
 
-    def _tell(self, driver: Driver, *, is_caught_up: bool) -> None:
+    def _report_progress(self, driver: Driver, *, is_caught_up: bool) -> None:
+        """Logs once that the copy has caught up. Every REPORT_EVERY_S, also trims the member's log, extends the service
+        manager's start timeout, and logs the progress of a copy that is still behind."""
         now = time.monotonic()
         if is_caught_up and not self._has_caught_up and self._lock < 0:
             self._has_caught_up = True
@@ -324,24 +337,24 @@ class EtcdFollower:
                 revision=driver.machine.revision,
                 entry=driver.node.last_index,
             )
-        if now < self._told_at + TELL_EVERY_S:
+        if now < self._reported_at + REPORT_EVERY_S:
             return
-        self._told_at = now
+        self._reported_at = now
         driver.trimmer.trim()
-        extend_start_timeout(10 * TELL_EVERY_S)
+        extend_start_timeout(10 * REPORT_EVERY_S)
         if not is_caught_up:
             log.info("copying etcd's log", entry=driver.node.last_index)
 
-    def _tell_compared(self, revision: int, machine: StateMachine) -> None:
-        if (now := time.monotonic()) >= self._told_at + TELL_EVERY_S:
-            self._told_at = now
-            extend_start_timeout(10 * TELL_EVERY_S)
+    def _report_comparison(self, revision: int, machine: StateMachine) -> None:
+        if (now := time.monotonic()) >= self._reported_at + REPORT_EVERY_S:
+            self._reported_at = now
+            extend_start_timeout(10 * REPORT_EVERY_S)
             log.info(
                 "comparing the copy with etcd's database", revision=revision, last_revision=machine.revision
             )
 
 
-def _has_taken_part(node: RawNode, record: TakeoverRecord) -> bool:
+def _has_joined_election(node: RawNode, record: TakeoverRecord) -> bool:
     """Returns whether the member's Raft state has changed since it began ELECTING: whether it has voted, seen a later
     term or received an entry. Because of pre-vote, none of this happens until another member contacts this member."""
     if (node.term, node.vote) > (record.own_term, 0):
@@ -349,7 +362,7 @@ def _has_taken_part(node: RawNode, record: TakeoverRecord) -> bool:
     return (node.last_index, node.log.last_term) != (record.last_index, record.last_term)
 
 
-async def _applied(driver: Driver) -> None:
+async def _wait_until_applied(driver: Driver) -> None:
     """Returns when all committed entries are applied."""
     while driver.machine.applied_index < driver.node.commit:  # noqa: ASYNC110
         await asyncio.sleep(0.001)

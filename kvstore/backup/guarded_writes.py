@@ -22,6 +22,7 @@ TXN_BYTES = 1 << 20
 THROTTLED_ATTEMPTS = 100
 """The maximum number of attempts for a request that a rate quota rejects. Without this limit, the retries would never
 end if other clients use the whole quota."""
+# The reasons why a key was not written. Messages put them after the word "because".
 MODIFIED = "of a concurrent change"
 LEASE_EXPIRED = "the lease has just expired"
 TOO_LARGE = "a guarded write would exceed --max-request-bytes"
@@ -133,9 +134,8 @@ def _batches(changes: Sequence[Change]) -> Iterator[list[Change]]:
     batch: list[Change] = []
     total = 0
     for change in changes:
-        size = 2 * len(change.key) + len(
-            change.after.value if change.after else b""
-        )  # the guard repeats the key
+        # The key counts twice, because the guard repeats it.
+        size = 2 * len(change.key) + len(change.after.value if change.after else b"")
         if batch and (len(batch) == TXN_KEYS or total + size > TXN_BYTES):
             yield batch
             batch, total = [], 0

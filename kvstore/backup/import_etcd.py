@@ -79,10 +79,10 @@ class _Loading:
         loaded.finished_compaction = _revision_in(meta, schema.FINISHED_COMPACT)
         scheduled = _revision_in(meta, schema.SCHEDULED_COMPACT)
         loaded.compact_revision = max(scheduled, loaded.finished_compaction)
-        self._versions(self._leases())
+        self._load_versions(self._load_leases())
         # Compaction may have deleted all versions of the last revisions, but the revision itself must stay.
         loaded.revision = max(loaded.revision, loaded.compact_revision)
-        quotas = self._quotas()
+        quotas = self._load_quotas()
         self._count_usage(quotas)
         self._store({(QUOTAS, prefix): record for prefix, record in quotas.take_changed()})
         self._users()
@@ -90,7 +90,7 @@ class _Loading:
         loaded.members = sum(1 for _ in self._database.values(schema.MEMBERS))
         return loaded
 
-    def _versions(self, leases: set[int]) -> None:
+    def _load_versions(self, leases: set[int]) -> None:
         """Stores all versions of all keys, and attaches each key to the lease of its latest version, as etcd does at
         its start."""
         loaded = self.loaded
@@ -108,7 +108,8 @@ class _Loading:
         if operations:
             commit(self._env, self._tables, memoryview(encode_frame(0, [], [], [], operations)))
 
-    def _leases(self) -> set[int]:
+    def _load_leases(self) -> set[int]:
+        """Stores the leases, and returns their IDs."""
         operations: dict[tuple[int, bytes], bytes | None] = {}
         leases: set[int] = set()
         for _, value in self._database.values(schema.LEASE):
@@ -129,7 +130,7 @@ class _Loading:
         self.loaded.leases = len(leases)
         return leases
 
-    def _quotas(self) -> Quotas:
+    def _load_quotas(self) -> Quotas:
         """Loads the prefix quotas, which only kvstore's snapshots contain."""
         quotas = Quotas()
         for prefix, value in self._database.values(schema.QUOTAS):
@@ -141,6 +142,7 @@ class _Loading:
         return quotas
 
     def _users(self) -> None:
+        """Stores the users, the roles and whether authentication is enabled."""
         auth = users.from_etcd(
             *map(self._database.values, (schema.AUTH, schema.AUTH_ROLES, schema.AUTH_USERS))
         )
@@ -149,6 +151,8 @@ class _Loading:
         loaded.users, loaded.roles, loaded.auth_enabled = auth.users, auth.roles, auth.enabled
 
     def _count_usage(self, quotas: Quotas) -> None:
+        """Adds the existing keys to the usage of their quotas. Scanning the outermost prefixes covers nested quotas
+        too."""
         reader = Reader(self._env, self._tables)
         try:
             for quota in quotas.all():
@@ -161,5 +165,5 @@ class _Loading:
 
 
 def _revision_in(meta: dict[bytes, bytes], name: bytes) -> int:
-    found = meta.get(name)
-    return schema.decode_revision(found)[0] if found else 0
+    encoded = meta.get(name)
+    return schema.decode_revision(encoded)[0] if encoded else 0

@@ -41,22 +41,23 @@ from kvstore.backup.migration_stores import (
     MigrationStore,
     Revision,
     TooLarge,
-    at_once,
-    checked_key,
+    first_in_flight,
     gathered,
-    side_by_side,
+    paired_keys,
+    witness_key,
 )
 from kvstore.client.errors import ClientError, Compacted, LeaseNotFound, TooManyOperations, may_pass
 from kvstore.client.results import Event, WatchBatch
 from kvstore.pb.mvccpb_pb2 import KeyValue
 
+# The copy writes to the target whenever it has collected this many changes, or this many bytes.
 FLUSH_CHANGES = 2000
 FLUSH_BYTES = 8 << 20
 ATTEMPTS = 3
 DIFFERENCES_SHOWN = 10
 RETRY_PAUSE_S = 0.25
 CAUGHT_UP_S, CATCH_UP_ROUNDS = 0.1, 10  # limits for catching up before the source becomes read-only
-LOOK_EVERY_S = 0.25  # how often to check for a request to stop
+STOP_POLL_S = 0.25  # how often to check for a request to stop
 
 log = logging.getLogger(__name__)
 Report = Callable[[str, int, int], object]
@@ -65,7 +66,8 @@ Report = Callable[[str, int, int], object]
 
 @dataclass
 class Comparison:
-    """The result of the last step. The hashes are SHA-256 of every key, value and lease, in order."""
+    """The result of comparing the target with the source. The hashes are SHA-256 of every key, value and lease, in
+    order."""
 
     revision: int = 0
     source_keys: int = 0
@@ -113,7 +115,7 @@ class Migration:
         async with self._leases.copied():
             attempts = followed = 0
             while attempts < ATTEMPTS:
-                if followed < self.followed_revisions:  # the last attempt worked for a while
+                if followed < self.followed_revisions:  # the last attempt made progress, so it does not count
                     attempts, followed = 0, self.followed_revisions
                 attempts += 1
                 try:
@@ -122,15 +124,15 @@ class Migration:
                     await self._follow(stop, follow=follow)
                     if self._leases.is_lost:
                         continue
-                    compared = await self._compare()
-                    if cutover and compared.equal and not self._leases.is_lost:
-                        compared.revision = await self._cut_over(stop)
+                    comparison = await self._compare()
+                    if cutover and comparison.equal and not self._leases.is_lost:
+                        comparison.revision = await self._cut_over(stop)
                     elif not self._leases.is_lost:
                         await copy_auth(self._source, self._target, self.auth)
-                        if self._journal.continues and compared.equal:  # a restored target has passwords
+                        if self._journal.continues and comparison.equal:  # a restored target has passwords
                             await self._verify_auth()
                     if not self._leases.is_lost or self.forwards_clients:
-                        return compared
+                        return comparison
                 except TooLarge as problem:
                     if self._journal.continues:
                         raise MigrationFailed(f"{problem}, and run the same command again") from None
@@ -169,8 +171,8 @@ class Migration:
         start, done = journal.next_key or b"\0", 0
         changes: list[Change] = []
         size = 0
-        sides = side_by_side(self._source, journal.revision, self._target, target_revision, start)
-        async for source, target in sides:
+        pairs = paired_keys(self._source, journal.revision, self._target, target_revision, start)
+        async for source, target in pairs:
             change = self._difference(source, target)
             done += source is not None
             if change is not None:
@@ -188,7 +190,7 @@ class Migration:
     def _difference(self, source: KeyValue | None, target: KeyValue | None) -> Change | None:
         """Returns the change that makes the target's pair equal to the source's, or None if they are equal."""
         if source is None:
-            assert target is not None, "merged() yields at least one"
+            assert target is not None, "at least one cluster has the key"
             return Change(target.key, None)
         if target is not None and (target.value, target.lease) == (source.value, source.lease):
             return None
@@ -206,7 +208,7 @@ class Migration:
         ) as watch:
             while not self._leases.is_lost and (journal.revision < goal or follow):
                 with contextlib.suppress(TimeoutError):
-                    await self._apply(await watch.next(LOOK_EVERY_S))
+                    await self._apply(await watch.next(STOP_POLL_S))
                 if follow and stop.is_set():
                     follow, goal = False, (await self._source.header()).revision
                 self._report("follow", journal.revision, max(goal, journal.revision))
@@ -216,15 +218,15 @@ class Migration:
         forward its clients there. Returns the source's revision. After a failure before the last step, the source
         accepts writes again."""
         has_successor = await verify_successor(self._source, self._target)
-        verified = await self._copy_and_verify_auth()
+        verified_auth_version = await self._copy_and_verify_auth()
         # Many writes may have arrived during the comparison, and more arrive while the target catches up. The number of
         # rounds is limited, because the backlog grows forever if clients write faster than the target can.
         clock, behind = asyncio.get_running_loop().time, math.inf
         for _ in range(CATCH_UP_ROUNDS):
-            began, revision, before = clock(), self._journal.revision, behind
+            began, revision, previously_behind = clock(), self._journal.revision, behind
             await self._follow(stop, follow=False)
             behind = self._journal.revision - revision
-            if clock() - began < CAUGHT_UP_S or behind >= before:
+            if clock() - began < CAUGHT_UP_S or behind >= previously_behind:
                 break
         try:
             await self._source.set_read_only(True)
@@ -234,7 +236,7 @@ class Migration:
                 raise MigrationFailed("a lease has expired on the target only: run the same command again")
             await self._leases.renew_short()
             # READONLY does not stop changes of users and roles, so this check comes last.
-            if await auth_version(self._source) != verified:
+            if await auth_version(self._source) != verified_auth_version:
                 raise MigrationFailed(
                     "users or roles of the source changed during the cutover, so the source accepts writes again: "
                     "run the same command again"
@@ -319,9 +321,11 @@ class Migration:
         costs the target a log entry. The window therefore shrinks to the number of transactions that arrived in order.
         A target that reorders requests, as etcd does with authentication enabled, receives only a few at a time."""
         while revisions:
-            sent = at_once(revisions, self._window)
-            before = [b"", *(checked_key(changes) for _, changes in sent)]
-            written = await gathered([self._write_revision(*each) for each in zip(sent, before)])
+            sent = first_in_flight(revisions, self._window)
+            previous_keys = [b"", *(witness_key(changes) for _, changes in sent)]
+            written = await gathered(
+                [self._write_revision(*arguments) for arguments in zip(sent, previous_keys)]
+            )
             in_order = [*written, False].index(False)
             if in_order < len(sent):
                 self._window = max(1, in_order)
@@ -329,11 +333,11 @@ class Migration:
                 self._window = min(IN_FLIGHT_REVISIONS_MAX, self._window + 1)
             revisions = revisions[in_order:]
 
-    async def _write_revision(self, revision: Revision, after: bytes) -> bool:
+    async def _write_revision(self, revision: Revision, previous_key: bytes) -> bool:
         """Writes one revision. Returns False if the target does not have the preceding revision yet."""
         number, changes = revision
         try:
-            written = await self._target.write_revision(number, changes, after)
+            written = await self._target.write_revision(number, changes, previous_key)
         except TooManyOperations:
             count = len(changes)
             raise MigrationFailed(
@@ -361,14 +365,14 @@ class Migration:
         digests = hashlib.sha256(), hashlib.sha256()
         target_revision = (await self._target.header()).revision
         total = await self._source.count()
-        sides = side_by_side(self._source, revision, self._target, target_revision)
-        async for source, target in sides:
+        pairs = paired_keys(self._source, revision, self._target, target_revision)
+        async for source, target in pairs:
             for digest, kv in zip(digests, (source, target)):
                 if kv is not None:
                     digest.update(KeyValue(key=kv.key, value=kv.value, lease=kv.lease).SerializeToString())
             comparison.source_keys += source is not None
             comparison.target_keys += target is not None
-            if self._difference(source, target) is not None and len(comparison.differing) < 10:
+            if self._difference(source, target) is not None and len(comparison.differing) < DIFFERENCES_SHOWN:
                 comparison.differing.append((source or target or KeyValue()).key)
             self._report("compare", comparison.source_keys, total)
         comparison.source_hash, comparison.target_hash = (digest.hexdigest() for digest in digests)

@@ -75,37 +75,40 @@ async def _accounts_of(store: MigrationStore, name: str) -> Accounts:
     raise MigrationFailed(f"the users and roles of the {name} were not compared: {problem}")
 
 
-async def copy_auth(source: MigrationStore, target: MigrationStore, found: Copied) -> None:
+async def copy_auth(source: MigrationStore, target: MigrationStore, copied: Copied) -> None:
     """Adds missing roles with their permissions, and missing users with their roles. Authentication stays off, because
-    no user could log in without a password. Safe to repeat. Raises ClientError if a cluster does not respond."""
-    client, to_target = source.client, target.client.caller.read
+    no user could log in without a password. The result is recorded in `copied`, and the call is safe to repeat.
+    Raises ClientError if a cluster does not respond."""
+    client, send_to_target = source.client, target.client.caller.read
     try:
         roles = {name: await client.role_get(name) for name in await client.roles()}
         users = {name: await client.user_get(name) for name in await client.users()}
     except (PermissionDenied, Unauthenticated, Unimplemented) as error:
-        found.problem = f"cannot read users and roles of the source: {error}"
+        copied.problem = f"cannot read users and roles of the source: {error}"
         return
     if not roles and not users:
         return
-    found.roles = list(roles)
+    copied.roles = list(roles)
     try:
         existing = await target.client.roles()
         for name, permissions in roles.items():
             if name not in existing:
-                await to_target(ROLE_ADD, pb.AuthRoleAddRequest(name=name))
+                await send_to_target(ROLE_ADD, pb.AuthRoleAddRequest(name=name))
             for permission in permissions if name != ROOT else ():  # the root role always has all permissions
                 perm = {"permType": permission.kind, "key": permission.key, "range_end": permission.range_end}
-                await to_target(
+                await send_to_target(
                     ROLE_GRANT_PERMISSION, pb.AuthRoleGrantPermissionRequest(name=name, perm=perm)
                 )
         existing = await target.client.users()
         for name, granted in users.items():
             if name not in existing:
-                await to_target(USER_ADD, pb.AuthUserAddRequest(name=name, options={"no_password": True}))
-                found.users.append(name)
+                await send_to_target(
+                    USER_ADD, pb.AuthUserAddRequest(name=name, options={"no_password": True})
+                )
+                copied.users.append(name)
             for role in granted:
-                await to_target(USER_GRANT_ROLE, pb.AuthUserGrantRoleRequest(user=name, role=role))
+                await send_to_target(USER_GRANT_ROLE, pb.AuthUserGrantRoleRequest(user=name, role=role))
     except ClientError as error:
         if may_pass(error):
             raise
-        found.problem = f"the target rejected them: {error}"
+        copied.problem = f"the target rejected them: {error}"

@@ -11,11 +11,11 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 
-from kvstore.backup.migration_stores import MigrationStore, few_at_once
+from kvstore.backup.migration_stores import MigrationStore, for_each_concurrently
 from kvstore.client.errors import ClientError, LeaseNotFound
 
 POLL_S = 0.5
-SHORT_S = 10
+SHORT_TTL_S = 10
 MAX_TTL_S = 9_000_000_000  # etcd's maximum TTL
 
 
@@ -33,9 +33,8 @@ class KeptLeases:
         self._target = target
         self._ttls_s: dict[int, int] = {}  # by ID, for the leases on the target
         self._renew_at: dict[int, float] = {}
-        self._ended: dict[
-            int, int
-        ] = {}  # leases gone from the source -> a revision by which their keys were deleted
+        # Maps each lease that has ended on the source to a source revision by which its keys were deleted.
+        self._ended: dict[int, int] = {}
         self._copying = asyncio.Lock()
 
     def __contains__(self, lease_id: int) -> bool:
@@ -44,7 +43,7 @@ class KeptLeases:
     @contextlib.asynccontextmanager
     async def renewed(self) -> AsyncIterator[None]:
         """Renews the target's leases while the block runs, including those that the target already has."""
-        await few_at_once(self._adopt, await self._target.lease_ids())
+        await for_each_concurrently(self._adopt, await self._target.lease_ids())
         async with _repeated(self._renew_due):
             yield
 
@@ -63,14 +62,15 @@ class KeptLeases:
                 del self._ended[lease_id]  # granted again
             if ended := self._ttls_s.keys() - on_source - self._ended.keys():
                 self._ended.update(dict.fromkeys(ended, (await self._source.header()).revision))
-            for lease_id in [each for each, revision in self._ended.items() if revision <= self.followed]:
-                if not await self._target.has_keys(
-                    lease_id
-                ):  # a lease that etcd has lost may still have keys
+            for lease_id in [
+                ended_id for ended_id, revision in self._ended.items() if revision <= self.followed
+            ]:
+                # A lease that etcd has lost may still have keys.
+                if not await self._target.has_keys(lease_id):
                     del self._ended[lease_id]
                     self._ttls_s.pop(lease_id, None)
                     await self._target.revoke(lease_id)
-            await few_at_once(self.grant, on_source - self._ttls_s.keys())
+            await for_each_concurrently(self.grant, on_source - self._ttls_s.keys())
             return on_source
 
     async def grant(self, lease_id: int) -> None:
@@ -80,26 +80,31 @@ class KeptLeases:
         if not ttl_s:
             self._ended[lease_id] = (await self._source.header()).revision
         await self._target.grant(lease_id, ttl_s or MAX_TTL_S)
-        self._note(lease_id, ttl_s or MAX_TTL_S)
+        self._track(lease_id, ttl_s or MAX_TTL_S)
 
     async def _adopt(self, lease_id: int) -> None:
+        """Starts to renew a lease that the target already has."""
         if ttl_s := await self._target.granted_ttl(lease_id):
-            self._note(lease_id, ttl_s)
+            self._track(lease_id, ttl_s)
 
-    def _note(self, lease_id: int, ttl_s: int) -> None:
+    def _track(self, lease_id: int, ttl_s: int) -> None:
         self._ttls_s[lease_id], self._renew_at[lease_id] = ttl_s, 0.0
 
     async def renew(self) -> None:
         """Renews all leases now."""
-        await few_at_once(self._renew, [*self._ttls_s])
+        await for_each_concurrently(self._renew, [*self._ttls_s])
 
     async def renew_short(self) -> None:
         """Renews the leases with a short TTL, whose owners may need most of that time to switch to the target."""
-        await few_at_once(self._renew, [each for each, ttl_s in self._ttls_s.items() if ttl_s < SHORT_S])
+        await for_each_concurrently(
+            self._renew, [lease_id for lease_id, ttl_s in self._ttls_s.items() if ttl_s < SHORT_TTL_S]
+        )
 
     async def _renew_due(self) -> None:
         now = asyncio.get_running_loop().time()
-        await few_at_once(self._renew, [each for each in self._ttls_s if self._renew_at[each] <= now])
+        await for_each_concurrently(
+            self._renew, [lease_id for lease_id in self._ttls_s if self._renew_at[lease_id] <= now]
+        )
 
     async def _renew(self, lease_id: int) -> None:
         now = asyncio.get_running_loop().time()

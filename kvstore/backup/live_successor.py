@@ -54,14 +54,14 @@ async def verify_successor(source: MigrationStore, target: MigrationStore) -> bo
                 log.warning("not verified: %s", text)
             return True
         if clock() >= deadline:
-            raise _refusal("; ".join(pending))
+            raise _cutover_error("; ".join(pending))
         for text in sorted(set(pending) - reported):
             log.warning("waiting for the successor: %s", text)
         reported.update(pending)
         await asyncio.sleep(RETRY_PAUSE_S)
 
 
-def _refusal(reason: str) -> MigrationFailed:
+def _cutover_error(reason: str) -> MigrationFailed:
     return MigrationFailed(
         f"cannot cut over: {reason}. The file `successor` in the data directory of each member must have a client "
         "address of the target. Correct that, and run the same command again"
@@ -88,26 +88,33 @@ class _Check:
             caller.choice.pinned, InvalidAuthToken(), caller.token, caller.settings.timeout_s
         )
         endpoints = self.source.caller.choice.endpoints
-        known = dict(zip(await gathered([self._member_id(each) for each in endpoints]), endpoints))
+        endpoint_by_id = dict(
+            zip(await gathered([self._member_id(endpoint) for endpoint in endpoints]), endpoints)
+        )
 
         async def check(member_id: int, name: str, urls: list[str]) -> None:
-            endpoint = known.get(member_id)
+            endpoint = endpoint_by_id.get(member_id)
             for url in urls:
-                if endpoint is None and await self._member_id(at := parse_endpoints(url)[0]) == member_id:
-                    endpoint = at
+                if (
+                    endpoint is None
+                    and await self._member_id(candidate := parse_endpoints(url)[0]) == member_id
+                ):
+                    endpoint = candidate
             try:
                 if endpoint is not None:
                     await self._check_member(name, endpoint)
                     return
             except ClientError as error:
                 if not error.elsewhere:
-                    raise _refusal(f"member {name}: {error.message}") from None
+                    raise _cutover_error(f"member {name}: {error.message}") from None
                 self.pending.append(f"member {name}: {error.message}")
                 return
             self.skipped.append(f"member {name} does not respond, so check its file `successor` yourself")
 
         members = await self.source.members()
-        await gathered([check(each.id, each.name or f"{each.id:x}", [*each.client_urls]) for each in members])
+        await gathered(
+            [check(member.id, member.name or f"{member.id:x}", [*member.client_urls]) for member in members]
+        )
 
     async def _member_id(self, endpoint: Endpoint) -> int:
         """Returns the ID of the member at the endpoint, or 0 if it does not respond."""
@@ -130,11 +137,12 @@ class _Check:
                 raise
             self.without_file.append(f"member {name}: {error.message}")
             return
-        skipped = [await self._check_address(name, member, address) for address in addresses]
-        (self.pending if all(skipped) else self.skipped).extend(filter(None, skipped))
-        self.verified += not all(skipped)
+        skip_reasons = [await self._check_address(name, member, address) for address in addresses]
+        (self.pending if all(skip_reasons) else self.skipped).extend(filter(None, skip_reasons))
+        self.verified += not all(skip_reasons)
 
     async def _check_older_member(self, name: str, member: Endpoint) -> None:
+        """Checks a member without the RPC Successor, which passes only if it has no successor."""
         with contextlib.suppress(Unimplemented):
             if (await self.source.caller.at(member, CUTOVER, pb.AlarmRequest())).alarms:
                 raise MigrationFailed(
@@ -171,8 +179,8 @@ class _Check:
             except ClientError as error:
                 if error.elsewhere and not (isinstance(error, Unreachable) and error.by_tls):
                     raise Unreachable(f"{address.name} does not respond: {error.message}") from None
-                raise _refusal(f"{what} does not respond like the target: {error.message}") from None
-        raise _refusal(f"{what} is not the target cluster")
+                raise _cutover_error(f"{what} does not respond like the target: {error.message}") from None
+        raise _cutover_error(f"{what} is not the target cluster")
 
     @contextlib.asynccontextmanager
     async def _open(self, member: Endpoint, address: str) -> AsyncIterator[tuple[Relay, bytes]]:

@@ -42,9 +42,8 @@ CONCURRENT_REQUESTS = 8
 IN_FLIGHT_REVISIONS_MAX = 64
 PROBE_TTL_S = 60
 PROBE_LOOKUPS, PROBE_PAUSE_S = 50, 0.1
-REQUEST_OVERHEAD_BYTES = (
-    1024  # a server counts its own header, with the user's name, toward the size of a request
-)
+REQUEST_OVERHEAD_BYTES = 1024
+"""A server counts its own header, which includes the user's name, toward the size of a request."""
 
 
 class MigrationFailed(Exception):
@@ -74,6 +73,7 @@ class Change:
 
 
 Revision = tuple[int, Sequence[Change]]
+"""A revision of the source: (its number, its changes)."""
 
 
 @dataclass
@@ -140,35 +140,35 @@ class MigrationStore:
 
     async def write(self, changes: Sequence[Change]) -> None:
         """Writes changes of different keys, in concurrent transactions."""
-        await few_at_once(self.write_at_once, chunked(changes))
+        await for_each_concurrently(self.write_atomically, chunked(changes))
 
     async def follow(self, revisions: Sequence[Sequence[Change]]) -> None:
         """Writes the changes of several revisions in order. A revision is split only if it exceeds the limits of one
         transaction."""
         for batch in packed(revisions):
-            await self.write_at_once(batch)
+            await self.write_atomically(batch)
 
     async def write_revision(self, revision: int, changes: Sequence[Change], after: bytes = b"") -> int:
         """Writes the changes in one transaction, which takes effect only once even if it is retried. `after` is a key
         written by a put in the preceding revision. Returns the revision of the changes, or 0 if the preceding revision
         is missing."""
-        key = checked_key(changes)
+        key = witness_key(changes)
         request = pb.TxnRequest(success=[change.op() for change in changes])
         request.compare.add(result=pb.Compare.LESS, target=pb.Compare.MOD, key=key, mod_revision=revision)
         if after:
             request.compare.add(target=pb.Compare.MOD, key=after, mod_revision=revision - 1)
-        there = pb.RangeRequest(key=key, keys_only=True, min_mod_revision=revision)
-        request.failure.add(request_range=there)
-        reply = await self._txn(request, changes)
-        if not reply.succeeded:
-            return revision if reply.responses[0].response_range.kvs else 0
+        already_written = pb.RangeRequest(key=key, keys_only=True, min_mod_revision=revision)
+        request.failure.add(request_range=already_written)
+        response = await self._txn(request, changes)
+        if not response.succeeded:
+            return revision if response.responses[0].response_range.kvs else 0
         is_repeated = all(
             part.HasField("response_delete_range") and not part.response_delete_range.deleted
-            for part in reply.responses
+            for part in response.responses
         )
-        return min(reply.header.revision, revision) if is_repeated else reply.header.revision
+        return min(response.header.revision, revision) if is_repeated else response.header.revision
 
-    async def write_at_once(self, changes: Sequence[Change]) -> None:
+    async def write_atomically(self, changes: Sequence[Change]) -> None:
         """Writes the changes in one transaction."""
         request = pb.TxnRequest(success=[change.op() for change in changes])
         await self._txn(request, changes)
@@ -183,18 +183,18 @@ class MigrationStore:
             if len(changes) > 1:
                 what = f"a transaction of {len(changes)} keys, the largest of which is {what}"
             limit = request.ByteSize() + REQUEST_OVERHEAD_BYTES
-            way_out = f"Start the target with --max-request-bytes={limit} or more"
+            remedy = f"Start the target with --max-request-bytes={limit} or more"
             if error.message.startswith("CLIENT:"):
-                way_out = f"Run kvctl with --max-request-bytes={limit} or more"
-            raise TooLarge(f"cannot write {what}: {error.message}. {way_out}") from None
+                remedy = f"Run kvctl with --max-request-bytes={limit} or more"
+            raise TooLarge(f"cannot write {what}: {error.message}. {remedy}") from None
 
     async def lease_ids(self) -> set[int]:
         return set(await self.client.leases())
 
     async def granted_ttl(self, lease_id: int) -> int:
         """Returns the TTL in seconds that the lease was granted with, or 0 if the lease does not exist."""
-        found = await self.client.lease_time_to_live(lease_id)
-        return found.granted_ttl_s if found.ttl_s >= 0 else 0
+        lease = await self.client.lease_time_to_live(lease_id)
+        return lease.granted_ttl_s if lease.ttl_s >= 0 else 0
 
     async def has_keys(self, lease_id: int) -> bool:
         return bool((await self.client.lease_time_to_live(lease_id, keys=True)).keys)
@@ -211,12 +211,14 @@ class MigrationStore:
         distinguish clusters: it is derived from the peer URLs and token, so all clusters started with the defaults have
         the same ID."""
         caller, request = self.client.caller, pb.LeaseTimeToLiveRequest(ID=lease_id)
-        answers = await asyncio.gather(
+        responses = await asyncio.gather(
             *(caller.at(endpoint, LEASE_TIME_TO_LIVE, request) for endpoint in caller.choice.endpoints),
             return_exceptions=True,
         )
         return {
-            (each.header.cluster_id, each.TTL > 0) for each in answers if not isinstance(each, BaseException)
+            (response.header.cluster_id, response.TTL > 0)
+            for response in responses
+            if not isinstance(response, BaseException)
         }
 
     @contextlib.asynccontextmanager
@@ -225,7 +227,7 @@ class MigrationStore:
         lease_id = secrets.randbits(62) + 1
         await self.grant(lease_id, PROBE_TTL_S)
         try:
-            # The leader answers lookups, and an etcd leader may apply the grant later than the member that acknowledged
+            # The leader serves lookups, and an etcd leader may apply the grant later than the member that acknowledged
             # the grant.
             for _ in range(PROBE_LOOKUPS):
                 if await self.granted_ttl(lease_id):
@@ -235,10 +237,10 @@ class MigrationStore:
         finally:
             await self.revoke(lease_id)
 
-    async def set_read_only(self, wanted: bool) -> None:
+    async def set_read_only(self, read_only: bool) -> None:
         """Makes a kvstore cluster reject all writes, or accept them again."""
         request = pb.AlarmRequest(action=pb.AlarmRequest.DEACTIVATE, alarm=pb.AlarmType.READONLY)
-        if wanted:
+        if read_only:
             request.action, request.memberID = pb.AlarmRequest.ACTIVATE, (await self.header()).member_id
         await self.client.caller.read(CUTOVER, request)
 
@@ -287,15 +289,15 @@ async def snapshot_revision(source: MigrationStore, target: MigrationStore) -> i
     if not await target.count() or revision > (await source.header()).revision:
         return 0
     try:
-        async for one, other in side_by_side(source, revision, target, revision):
-            if one != other:
+        async for source_kv, target_kv in paired_keys(source, revision, target, revision):
+            if source_kv != target_kv:
                 return 0
     except Compacted:
         return 0
     return revision
 
 
-async def side_by_side(
+async def paired_keys(
     source: MigrationStore,
     revision: int,
     target: MigrationStore,
@@ -307,22 +309,24 @@ async def side_by_side(
 
     etcd counts all remaining keys of a range for each page, which takes minutes if there are millions of keys. Each
     request to etcd is therefore limited to the range that one page of the other cluster covers."""
-    by_source = not await source.is_etcd()
+    is_paged_by_source = not await source.is_etcd()
     first, second = (source, revision), (target, target_revision)
-    (leader, at_revision), (other, other_revision) = (first, second) if by_source else (second, first)
+    (paged, paged_revision), (other, other_revision) = (
+        (first, second) if is_paged_by_source else (second, first)
+    )
 
-    async def each(page: Sequence[KeyValue]) -> AsyncIterator[KeyValue]:
+    async def iterate(page: Sequence[KeyValue]) -> AsyncIterator[KeyValue]:
         for kv in page:
             yield kv
 
-    async for page in leader.pages(at_revision, start):
+    async for page in paged.pages(paged_revision, start):
         if page:
             end = page[-1].key + b"\0"
-            async for one, two in merged(each(page), other.pairs(other_revision, start, end)):
-                yield (one, two) if by_source else (two, one)
+            async for paged_kv, other_kv in merged(iterate(page), other.pairs(other_revision, start, end)):
+                yield (paged_kv, other_kv) if is_paged_by_source else (other_kv, paged_kv)
             start = end
     async for kv in other.pairs(other_revision, start):
-        yield (None, kv) if by_source else (kv, None)
+        yield (None, kv) if is_paged_by_source else (kv, None)
 
 
 async def merged(
@@ -342,19 +346,21 @@ async def merged(
             left, right = await anext(one, None), await anext(other, None)
 
 
-def checked_key(changes: Sequence[Change]) -> bytes:
+def witness_key(changes: Sequence[Change]) -> bytes:
     """Returns the key that shows whether the changes were applied, preferring a key that is put."""
     return next((change.key for change in changes if change.value is not None), changes[0].key)
 
 
-def at_once(revisions: Sequence[Revision], most: int = IN_FLIGHT_REVISIONS_MAX) -> Sequence[Revision]:
+def first_in_flight(
+    revisions: Sequence[Revision], max_revisions: int = IN_FLIGHT_REVISIONS_MAX
+) -> Sequence[Revision]:
     """Returns the first revisions that can be in flight together. A revision that only deletes keys ends the group,
     because the absence of a key does not show whether that revision has been applied."""
     size = 0
     for number, (_, changes) in enumerate(revisions, 1):
         size += sum(change.size for change in changes)
-        deletes = all(change.value is None for change in changes)
-        if deletes or number == most or size >= PAGE_BYTES:
+        only_deletes = all(change.value is None for change in changes)
+        if only_deletes or number == max_revisions or size >= PAGE_BYTES:
             return revisions[:number]
     return revisions
 
@@ -365,14 +371,18 @@ def packed(revisions: Sequence[Sequence[Change]]) -> list[list[Change]]:
     batches: list[list[Change]] = []
     size, keys = 0, set[bytes]()
     for changes in revisions:
-        own = sum(change.size for change in changes)
-        room = batches and len(batches[-1]) + len(changes) <= MAX_TXN_OPS and size + own <= MAX_TXN_BYTES
-        if room and keys.isdisjoint(change.key for change in changes):
+        revision_size = sum(change.size for change in changes)
+        fits = (
+            batches
+            and len(batches[-1]) + len(changes) <= MAX_TXN_OPS
+            and size + revision_size <= MAX_TXN_BYTES
+        )
+        if fits and keys.isdisjoint(change.key for change in changes):
             batches[-1] += changes
         else:
             batches += chunked(changes)
             size, keys = 0, set()
-        size += own
+        size += revision_size
         keys.update(change.key for change in changes)
     return batches
 
@@ -390,16 +400,18 @@ def chunked(changes: Sequence[Change], max_ops: int = MAX_TXN_OPS) -> list[list[
     return chunks
 
 
-async def few_at_once(request: Callable[[Item], Coroutine[Any, Any, Any]], items: Iterable[Item]) -> None:
+async def for_each_concurrently(
+    request: Callable[[Item], Coroutine[Any, Any, Any]], items: Iterable[Item]
+) -> None:
     """Calls `request` for each item, with at most CONCURRENT_REQUESTS running concurrently."""
-    left = iter(items)
-    while part := list(islice(left, CONCURRENT_REQUESTS)):
+    remaining = iter(items)
+    while part := list(islice(remaining, CONCURRENT_REQUESTS)):
         await gathered(list(map(request, part)))
 
 
 async def gathered(work: Sequence[Coroutine[Any, Any, Item]]) -> list[Item]:
     """Works like asyncio.gather(), but cancels the remaining tasks after the first error and waits for them."""
-    tasks = [asyncio.ensure_future(each) for each in work]
+    tasks = [asyncio.ensure_future(coroutine) for coroutine in work]
     try:
         return list(await asyncio.gather(*tasks))
     except BaseException:

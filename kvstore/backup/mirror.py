@@ -69,10 +69,10 @@ class Mirror:
                 "that does not begin with --prefix"
             )
         if not self._ttl_s:
-            await self._follow_for_good()
+            await self._follow_forever()
         while True:
             self._lease_id, self.next_revision = (await self._target.lease_grant(self._ttl_s)).id, 0
-            tasks = [asyncio.create_task(self._renew()), asyncio.create_task(self._follow_for_good())]
+            tasks = [asyncio.create_task(self._renew()), asyncio.create_task(self._follow_forever())]
             try:
                 ended, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
                 for task in ended:
@@ -96,7 +96,7 @@ class Mirror:
                 if not may_pass(error):
                     raise
 
-    async def _follow_for_good(self) -> NoReturn:
+    async def _follow_forever(self) -> NoReturn:
         """Follows the source indefinitely, and resumes after an outage."""
         warned_at = -1  # the revision of the last warning, so that each outage is reported once
         while True:
@@ -123,7 +123,7 @@ class Mirror:
             async for batch in watch:
                 for revision, events in groupby(batch.events, lambda event: event.kv.mod_revision):
                     changes = [
-                        (each.kv.key, None if each.type == "DELETE" else each.kv.value) for each in events
+                        (event.kv.key, None if event.type == "DELETE" else event.kv.value) for event in events
                     ]
                     await self._write([self._change(*change) for change in changes])
                     self.next_revision = revision + 1
@@ -137,7 +137,7 @@ class Mirror:
             has_warned = False
             while True:
                 try:
-                    await MigrationStore(self._target).write_at_once(part)
+                    await MigrationStore(self._target).write_atomically(part)
                     break
                 except LeaseNotFound:
                     raise CopyAgain(EXPIRED) from None

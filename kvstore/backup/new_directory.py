@@ -33,13 +33,13 @@ Rows = dict[tuple[int, bytes], bytes | None]
 """Maps (table, key) to a value, or to None for a deletion."""
 
 
-def database_dir(folder: str) -> str:
-    return os.path.join(folder, "member", "db")
+def database_dir(data_dir: str) -> str:
+    return os.path.join(data_dir, "member", "db")
 
 
 def write_state(
     source: str,
-    folder: str,
+    data_dir: str,
     conf: ConfState,
     members: Iterable[Member],
     position: Callable[[Loaded], tables.Applied],
@@ -49,19 +49,19 @@ def write_state(
     removed: Iterable[int] = (),
     follows_etcd: bool = False,
 ) -> Loaded:
-    """Creates the LMDB database under `folder` from etcd's database file `source`. Raises BadDatabase and OSError.
+    """Creates the LMDB database under `data_dir` from etcd's database file `source`. Raises BadDatabase and OSError.
 
     `position` returns the log index, term and revisions to store for the loaded state. `progress` is called with the
     bytes done and the total bytes. `removed` holds the IDs of former members. `follows_etcd` means that the member's
     log will be copied from the log of the etcd that wrote the database.
     """
-    os.makedirs(database_dir(folder), mode=0o700)
-    file = os.path.join(database_dir(folder), DATABASE)
+    os.makedirs(database_dir(data_dir), mode=0o700)
+    file = os.path.join(database_dir(data_dir), DATABASE)
     env = open_environment(file, map_bytes=MAP_BYTES, sync=False)
     try:
-        stores = open_tables(env, create=True)
+        lmdb_tables = open_tables(env, create=True)
         with Database(source) as database, syncing(lambda: env.sync(True)):
-            loaded = import_etcd.load(database, env, stores, lambda done: progress(done, database.size))
+            loaded = import_etcd.load(database, env, lmdb_tables, lambda done: progress(done, database.size))
         operations = cluster_rows(conf, members, position(loaded), loaded.keys)
         for member_id in removed:
             operations[META, tables.removed_key(member_id)] = b""
@@ -69,7 +69,7 @@ def write_state(
             operations[ALARMS, tables.ALARM.pack(alarm.alarm, alarm.memberID)] = b""
         if follows_etcd:
             operations[META, tables.batch_key(ETCD_ORIGIN)] = tables.BATCH_MARK.pack(1, 0)
-        commit(env, stores, memoryview(encode_frame(0, [], [], [], operations)))
+        commit(env, lmdb_tables, memoryview(encode_frame(0, [], [], [], operations)))
         env.sync(True)
     finally:
         env.close()
@@ -108,12 +108,12 @@ def syncing(sync: Callable[[], object]) -> Iterator[None]:
 
 
 def create_log(
-    folder: str, cluster_id: int, member_id: int, conf: ConfState, *, wal_dir: str = ""
+    data_dir: str, cluster_id: int, member_id: int, conf: ConfState, *, wal_dir: str = ""
 ) -> tuple[tables.Applied, int]:
     """Creates the log, which starts at the log index of the state, and syncs everything to disk. Returns the position
     of the state and its size in bytes. `wal_dir` is an empty directory for the log, or "" to keep the log in
-    `folder`."""
-    file = os.path.join(database_dir(folder), DATABASE)
+    `data_dir`."""
+    file = os.path.join(database_dir(data_dir), DATABASE)
     env = open_environment(file, map_bytes=MAP_BYTES, sync=True)
     try:
         env.sync(True)
@@ -123,19 +123,19 @@ def create_log(
     finally:
         env.close()
     os.unlink(file + "-lock")
-    sync_directory(database_dir(folder))
+    sync_directory(database_dir(data_dir))
     index, term = applied.entry_index, applied.term
     metadata = WalMetadata(cluster_id, member_id, secrets.randbits(63) | 1, int(time.time() * 1000))
-    link_log(DataDir(folder, lock_fd=-1), wal_dir)
+    link_log(DataDir(data_dir, lock_fd=-1), wal_dir)
     batch = Batch()
     batch.add(HardState(term, 0, index), SnapshotMeta(index, term, conf), [])
     try:
-        wal = Wal.create(os.path.join(folder, "member", "wal"), metadata, conf, RealDisk())
+        wal = Wal.create(os.path.join(data_dir, "member", "wal"), metadata, conf, RealDisk())
         wal.append(batch)
         wal.close()
     except WalFailed as error:
         raise error.error from None
-    os.mkdir(os.path.join(folder, "member", "snap"), mode=0o700)
-    sync_directory(os.path.join(folder, "member"))
-    sync_directory(folder)
+    os.mkdir(os.path.join(data_dir, "member", "snap"), mode=0o700)
+    sync_directory(os.path.join(data_dir, "member"))
+    sync_directory(data_dir)
     return applied, state_bytes

@@ -39,18 +39,18 @@ class SaveFailed(Exception):
 
 
 def save(
-    data_dir: str, path: str, wal_dir: str = "", progress: Progress = lambda what, done, whole: None
+    data_dir: str, path: str, wal_dir: str = "", progress: Progress = lambda what, done, total: None
 ) -> str:
     """Creates the snapshot file `path` atomically, without changing the data directory. `wal_dir` is the value of
     etcd's --wal-dir. Identical directories produce identical snapshots. Returns a warning if later writes may exist
     elsewhere, and otherwise "". Raises SaveFailed."""
     data_dir = os.path.abspath(data_dir)
-    folder = os.path.dirname(os.path.abspath(path))
+    output_dir = os.path.dirname(os.path.abspath(path))
     lock = -1
     try:
         with (
-            tempfile.TemporaryDirectory(prefix=".kvctl-snapshot-", dir=folder) as temp_dir,
-            lmdb_errors(folder),
+            tempfile.TemporaryDirectory(prefix=".kvctl-snapshot-", dir=output_dir) as temp_dir,
+            lmdb_errors(output_dir),
         ):
             data_dir = _current_data(data_dir, wal_dir)
             files = member_dir.find(data_dir, wal_dir)
@@ -71,7 +71,7 @@ def save(
             else:
                 raise SaveFailed(f"{data_dir} is not a data directory of etcd or kvstore")
             _export(os.path.join(database_dir(source), DATABASE), temp_dir, path)
-        sync_directory(folder)
+        sync_directory(output_dir)
         return warning
     except EtcdIsRunning as error:
         raise SaveFailed(
@@ -91,17 +91,17 @@ def save(
 def _current_data(data_dir: str, wal_dir: str) -> str:
     """Returns kvstore's directory inside `data_dir` if kvstore has taken over from etcd there, and otherwise
     `data_dir`. Raises SaveFailed if both servers have written since the takeover."""
-    record, own = take_over.load_record(data_dir), take_over.kvstore_dir(data_dir)
+    record, kvstore_dir = take_over.load_record(data_dir), take_over.kvstore_dir(data_dir)
     if record is None or record.phase is not Phase.SERVING:
         return data_dir
     files = member_dir.find(data_dir, wal_dir)
     if files is not None and files.has_database and (conflict := take_over.divergence(files, record)):
         raise SaveFailed(
             f"{data_dir} holds two histories, because etcd has written here since kvstore took its data over at "
-            f"{record.taken_over}: {conflict}. To save kvstore's data, name the directory {own}; to save etcd's, "
-            "move that directory aside"
+            f"{record.taken_over}: {conflict}. To save kvstore's data, name the directory {kvstore_dir}; to save "
+            "etcd's, move that directory aside"
         )
-    return own
+    return kvstore_dir
 
 
 def _export(database: str, temp_dir: str, path: str) -> None:
@@ -137,15 +137,15 @@ def _with_all_tables(database: str, temp_dir: str) -> str:
     return copy
 
 
-def _replay(folder: str, files: EtcdFiles, etcd: EtcdMember, progress: Progress) -> None:
-    """Applies the entries that are only in etcd's log to the database below `folder`. Raises SaveFailed if the result
+def _replay(data_dir: str, files: EtcdFiles, etcd: EtcdMember, progress: Progress) -> None:
+    """Applies the entries that are only in etcd's log to the database below `data_dir`. Raises SaveFailed if the result
     of an entry is uncertain."""
-    machine = StateMachine(database_dir(folder), backend="sync", sync=False)
+    machine = StateMachine(database_dir(data_dir), backend="sync", sync=False)
     try:
         entries = [translate(entry, MIN_LEASE_TTL_S) for entry in etcd.entries]  # a snapshot has no members
         if doubt := tail.first_doubt(machine, entries):
             raise SaveFailed(
-                f"{doubt}: {tail.WAY_OUT}, and run the command again. If etcd cannot start, restore {files.database} "
+                f"{doubt}: {tail.REMEDY}, and run the command again. If etcd cannot start, restore {files.database} "
                 f"with --skip-hash-check; it lacks the last {len(entries)} log entries"
             )
         for done, entry in enumerate(entries, 1):

@@ -89,7 +89,7 @@ class Reached:
     warnings: tuple[str, ...] = ()
 
 
-def save(moment: Moment, path: str, progress: Progress = lambda done, whole: None) -> Reached:
+def save(moment: Moment, path: str, progress: Progress = lambda done, total: None) -> Reached:
     """Creates the snapshot file `path`. The same position always produces an identical file. Raises NotArchived and
     OSError."""
     with replayed(moment, os.path.dirname(os.path.abspath(path)), progress) as (machine, reached):
@@ -108,17 +108,22 @@ def save_database(moment: Moment, path: str, progress: Progress) -> Reached:
 
 
 @contextmanager
-def replayed(moment: Moment, folder: str, progress: Progress) -> Iterator[tuple[StateMachine, Reached]]:
-    """Yields the state at `moment`, in a temporary directory below `folder`. Raises NotArchived and OSError."""
+def replayed(moment: Moment, parent_dir: str, progress: Progress) -> Iterator[tuple[StateMachine, Reached]]:
+    """Yields the state at `moment`, in a temporary directory below `parent_dir`. Raises NotArchived and OSError."""
     repository, catalog = moment.archive.open()
     if moment.position is not None:
         catalog = only(catalog, moment.position.history, is_whole=True)
     candidates = [choose(catalog, at_ms=moment.at_ms, revision=moment.revision)]
     store = by_store(catalog.values())[candidates[0].store_id]
     if moment.position is not None:  # The histories of a store overlap, and may need different keys.
-        candidates = [each for each in reversed(store) if _has(each.history, moment.position)] or candidates
-    with tempfile.TemporaryDirectory(prefix=".kvctl-archive-", dir=folder) as directory, lmdb_errors(folder):
-        recoveries = [_Recovery(repository, each, store, directory, progress) for each in candidates]
+        candidates = [
+            entry for entry in reversed(store) if _covers(entry.history, moment.position)
+        ] or candidates
+    with (
+        tempfile.TemporaryDirectory(prefix=".kvctl-archive-", dir=parent_dir) as directory,
+        lmdb_errors(parent_dir),
+    ):
+        recoveries = [_Recovery(repository, entry, store, directory, progress) for entry in candidates]
         try:
             with store_errors():
                 recovery, replay = _first_to_reach(recoveries, moment)
@@ -133,11 +138,11 @@ def replayed(moment: Moment, folder: str, progress: Progress) -> Iterator[tuple[
         except FromNewerMember as error:
             raise NotArchived(str(error)) from None
         finally:
-            for each in recoveries:
-                each.close()
+            for attempt in recoveries:
+                attempt.close()
 
 
-def _has(history: History, position: Position) -> bool:
+def _covers(history: History, position: Position) -> bool:
     return any(span.base.last <= position.last <= span.end.last for span in history.spans())
 
 
@@ -168,8 +173,8 @@ class _Recovery:
         self.bad: dict[str, BadFile] = {}
         self._repository = repository
         self._listed = chosen.history
-        self._others = [each.history for each in store if each is not chosen]
-        self._learned = set[str]()
+        self._others = [entry.history for entry in store if entry is not chosen]
+        self._files_recorded = set[str]()
         """The files whose records the replay has been given."""
         self._directory = directory
         self._progress = progress
@@ -182,7 +187,7 @@ class _Recovery:
     def close(self) -> None:
         if self._replay is not None:
             self._replay.machine.abandon()
-            self._replay, self._learned = None, set()
+            self._replay, self._files_recorded = None, set()
 
     def run(self, moment: Moment) -> Replay:
         """Returns the replay when it has reached the target. Raises NotArchived and StoreFailed."""
@@ -218,6 +223,7 @@ class _Recovery:
         return Position(self.chosen.store_id, last)
 
     def _retrying(self, step: Callable[[], Result]) -> Result:
+        """Repeats `step` until it succeeds, each time without the unusable file that made it fail."""
         while True:
             try:
                 return step()
@@ -225,12 +231,15 @@ class _Recovery:
                 self._rule_out(bad)
 
     def _rule_out(self, bad: BadFile) -> None:
+        """Excludes an unusable file from later attempts. A missing file may have been merged, so the history is listed
+        again."""
         if bad.is_missing:
             self._listed = self._repository.history(self._listed.id)
         if any(file.name == bad.file.name for file in self._listed.files):
             self.bad[bad.file.name] = bad
 
     def _first_conflict(self) -> int | None:
+        """Returns the first log index for which the history has two different entries, or None."""
         for group in self._listed.overlaps():
             conflict = self._repository.first_conflict(self._listed, group, lambda bad: None)
             if conflict is not None:
@@ -246,6 +255,7 @@ class _Recovery:
             )
 
     def _resolve(self, at_ms: int) -> int:
+        """Returns the log index of the state at a Unix time in milliseconds. Raises NotArchived."""
         history = self._history
         cuts = archive_time.find_cuts(history, at_ms, partial(self._repository.entries, history))
         last = archive_time.resolved(cuts)
@@ -281,15 +291,22 @@ class _Recovery:
         else:
             is_reachable = history.reach(start) >= last
         if not is_reachable:
-            raise self._unavailable(target, self._last_before_gap(history, base, last))
+            raise self._unavailable(target, self._gap_hint(history, base, last))
         size = sum(segment.size for segment in segments) + (base.size if self._replay is None else 0)
         count_reads(self._repository, self._progress, size)
         replay = self._replay = self._replay or Replay(self._repository, history, base, self._directory)
-        path = history.after(start)
-        files = [*path, *(each for each in history.heartbeats if path and each.last == path[-1].last)]
+        later_segments = history.after(start)
+        files = [
+            *later_segments,
+            *(
+                heartbeat
+                for heartbeat in history.heartbeats
+                if later_segments and heartbeat.last == later_segments[-1].last
+            ),
+        ]
         for number, segment in enumerate(segments):
             if not replay.has_stopped:
-                self._learn(replay, files[number : number + LOOKAHEAD_FILES])
+                self._load_records(replay, files[number : number + LOOKAHEAD_FILES])
                 replay.apply(self._repository.entries(history, segment), last, revision)
         machine = replay.machine
         if revision not in (None, machine.revision) or not (is_open_ended or machine.applied_index == last):
@@ -302,14 +319,14 @@ class _Recovery:
             and self._listed.after(machine.applied_index)
             and machine.applied_index < last
         ):
-            raise self._unavailable(target, self._last_before_gap(history, base, last))
+            raise self._unavailable(target, self._gap_hint(history, base, last))
         return replay
 
-    def _learn(self, replay: Replay, files: Sequence[File]) -> None:
+    def _load_records(self, replay: Replay, files: Sequence[File]) -> None:
         """Gives the replay the records in these files. Raises BadFile for the first file, which is replayed next."""
         history = self._listed
         for file in files:
-            if file.name not in self._learned:
+            if file.name not in self._files_recorded:
                 try:
                     header = None if history.is_format_1 else self._repository.header(history, file)
                 except BadFile:
@@ -317,9 +334,10 @@ class _Recovery:
                         raise
                     continue
                 replay.recorded.add(file, header)
-                self._learned.add(file.name)
+                self._files_recorded.add(file.name)
 
-    def _last_before_gap(self, history: History, base: Base, last: int) -> str:
+    def _gap_hint(self, history: History, base: Base, last: int) -> str:
+        """Returns the end of an error message that names the last position before a gap, or "" if there is no gap."""
         reached = history.reach(base.last)
         if reached >= min(last, self._listed.last):
             return ""

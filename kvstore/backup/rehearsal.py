@@ -78,12 +78,12 @@ def _etcd_hash(machine: StateMachine) -> int:
     only if they are still the newest version of their key."""
     machine.flush()
     reader, compacted = machine.storage.reader, machine.compact_revision if machine.keyspace.key_count else 0
-    value: int = google_crc32c.value(schema.KEY)
+    crc: int = google_crc32c.value(schema.KEY)
     for revision, version in History(reader).items():
         main, sub, _ = schema.decode_revision(revision)
         if main <= compacted:
             latest = reader.latest(KeyValue.FromString(version).key)
             if latest is None or latest[: REVISION.size] != REVISION.pack(main, sub):
                 continue
-        value = google_crc32c.extend(google_crc32c.extend(value, revision), version)
-    return value
+        crc = google_crc32c.extend(google_crc32c.extend(crc, revision), version)
+    return crc

@@ -82,10 +82,12 @@ def translate(entry: Entry, lease_ttl_min_s: int) -> RaftEntry:
     decoded = decode(entry)
     if decoded is None and (published := published_by(entry)):
         return _command(entry, Kind.MEMBER_PUBLISH, MemberRecord(member=published).SerializeToString())
-    payload = b"" if decoded is None else _normalized(entry.index, decoded[0], decoded[1], lease_ttl_min_s)
-    if decoded is None or payload is None:
+    if decoded is None:
         return RaftEntry(entry.index, entry.term, b"")
-    name, _, header = decoded
+    name, request, header = decoded
+    payload = _normalized(entry.index, name, request, lease_ttl_min_s)
+    if payload is None:
+        return RaftEntry(entry.index, entry.term, b"")
     command = AuthorizedCommand(
         user=header.username, revision=header.auth_revision, kind=COMMANDS[name], payload=payload
     )
@@ -133,11 +135,12 @@ def _normalized(index: int, name: str, payload: bytes, lease_ttl_min_s: int) -> 
     return payload
 
 
-def _hashed(password: bytes, place: str) -> str:
-    """Hashes a password with a salt derived from `place`, the request's position in the log, so that all members store
-    the same hash."""
+def _hashed(password: bytes, salt_seed: str) -> str:
+    """Hashes a password with a salt derived from `salt_seed`, the request's position in the log, so that all members
+    store the same hash."""
     import bcrypt
 
-    digest = base64.b64encode(hashlib.sha256(place.encode()).digest(), b"./")
-    salt = BCRYPT_COST + digest[:21] + b"."  # 22 characters for 16 bytes: the last has no more than two bits
+    digest = base64.b64encode(hashlib.sha256(salt_seed.encode()).digest(), b"./")
+    # A salt is 16 bytes in 22 characters. The last character holds only two bits, so it is fixed.
+    salt = BCRYPT_COST + digest[:21] + b"."
     return base64.b64encode(bcrypt.hashpw(password[:MAX_PASSWORD_BYTES], salt)).decode()

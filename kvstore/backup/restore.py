@@ -88,7 +88,7 @@ def restore(
     source: str | Moment,
     settings: Config,
     choices: Choices,
-    progress: Progress = lambda what, done, whole: None,
+    progress: Progress = lambda what, done, total: None,
     *,
     temp_dir: str | None = None,
 ) -> Restored:
@@ -103,15 +103,15 @@ def restore(
         with staged(settings.data_dir, settings.wal_dir) as staging, contextlib.ExitStack() as stack:
             if isinstance(source, Moment) or os.path.isdir(source):
                 volume = temp_dir or settings.data_dir
-                folder = stack.enter_context(work_directory(temp_dir or staging.scratch_dir))
-                path = os.path.join(folder, "snapshot")
+                work_dir = stack.enter_context(work_directory(temp_dir or staging.scratch_dir))
+                path = os.path.join(work_dir, "snapshot")
                 if isinstance(source, Moment):
                     reached = point_in_time.save_database(
-                        source, path, lambda done, whole: progress("replay", done, whole)
+                        source, path, lambda done, total: progress("replay", done, total)
                     )
                 else:
                     warning = offline.save(
-                        source, path, progress=lambda what, done, whole: progress("load", done, whole)
+                        source, path, progress=lambda what, done, total: progress("load", done, total)
                     )
                 volume = settings.data_dir
             else:
@@ -125,8 +125,8 @@ def restore(
                     path, staging.data_dir, staging.wal_dir, settings, choices, digest, progress
                 )
             except BadDatabase as error:
-                named = str(error).startswith(path)
-                raise RestoreFailed(str(error) if named else f"{name}: {error}") from None
+                names_file = str(error).startswith(path)
+                raise RestoreFailed(str(error) if names_file else f"{name}: {error}") from None
         return replace(restored, warning=warning, reached=reached)
     except (BadDatabase, BadLog) as error:
         raise RestoreFailed(f"cannot read etcd's data in {settings.data_dir}: {error}") from None
@@ -148,9 +148,9 @@ def restore(
         ) from None
 
 
-def _record_parent(folder: str, history: str) -> None:
+def _record_parent(data_dir: str, history: str) -> None:
     """Records the history that the new cluster was restored from, so that its archive can name the parent history."""
-    path = DataDir(folder, lock_fd=-1).restored_from_file
+    path = DataDir(data_dir, lock_fd=-1).restored_from_file
     os.makedirs(os.path.dirname(path), mode=0o700, exist_ok=True)
     with open(path, "w") as file:
         file.write(history)
@@ -200,15 +200,15 @@ def _check(path: str, choices: Choices, progress: Progress) -> bytes:
 
 def _create_files(
     path: str,
-    folder: str,
+    data_dir: str,
     wal_dir: str,
     settings: Config,
     choices: Choices,
     digest: bytes | None,
     progress: Progress,
 ) -> Restored:
-    """Creates the member's files under `folder`. `path` is a snapshot whose content has the SHA-256 `digest`, or,
-    if `digest` is None, a database that was replayed from an archive. That database is moved into `folder`."""
+    """Creates the member's files under `data_dir`. `path` is a snapshot whose content has the SHA-256 `digest`, or,
+    if `digest` is None, a database that was replayed from an archive. That database is moved into `data_dir`."""
     ids = initial_cluster.initial_members(settings.initial_cluster, settings.initial_cluster_token)
     member_id, cluster_id = ids[settings.name], initial_cluster.cluster_id(ids.values())
     conf = membership.initial(tuple(ids.values()))
@@ -221,20 +221,20 @@ def _create_files(
         compact_revision = revision if choices.mark_compacted else loaded.compact_revision
         return tables.Applied(INDEX, TERM, revision, compact_revision, loaded.finished_compaction)
 
-    database = os.path.join(database_dir(folder), DATABASE)
+    database = os.path.join(database_dir(data_dir), DATABASE)
     if digest is None:
-        os.makedirs(database_dir(folder), mode=0o700)
+        os.makedirs(database_dir(data_dir), mode=0o700)
         shutil.move(path, database, shutil.copyfile)
         loaded, digest = adopt(
             database, lambda loaded: cluster_rows(conf, members, position(loaded), loaded.keys)
         )
     else:
         loaded = write_state(
-            path, folder, conf, members, position, lambda done, whole: progress("load", done, whole)
+            path, data_dir, conf, members, position, lambda done, total: progress("load", done, total)
         )
     if choices.new_cluster_id:
         cluster_id = _new_cluster_id(cluster_id, digest, choices)
-    applied, state_bytes = create_log(folder, cluster_id, member_id, conf, wal_dir=wal_dir)
+    applied, state_bytes = create_log(data_dir, cluster_id, member_id, conf, wal_dir=wal_dir)
     file_checksum.store(database)  # as after a clean shutdown, so that the start need not check every record
     return Restored(loaded, applied.revision, applied.compact_revision, cluster_id, member_id, state_bytes)
 

@@ -64,9 +64,8 @@ class TakeoverRecord:
     cluster_id: str  # in hexadecimal, as etcd shows it
     last_index: int
     last_term: int
-    log: list[
-        list[object]
-    ]  # [name, size, modification time] of each file of etcd's log; empty while etcd may still run
+    # [name, size, modification time] of each file of etcd's log. The list is empty while etcd may still run.
+    log: list[list[object]]
     follows: bool = False  # true in the phases FOLLOWING and ELECTING
     own_term: int = 0  # the term in which this member began ELECTING; 0 while it is FOLLOWING
 
@@ -102,7 +101,7 @@ def take_over(
     *,
     saved: str = "",
     wal_dir: str = "",
-    progress: Progress = lambda what, done, whole: None,
+    progress: Progress = lambda what, done, total: None,
 ) -> tuple[Loaded, int]:
     """Moves from ABSENT to FOLLOWING by creating kvstore's data directory atomically. Returns what was loaded and the
     size of the state in bytes. `saved` is a snapshot to use instead of etcd's database. `wal_dir` is the directory for
@@ -129,32 +128,32 @@ def take_over(
     return loaded, state_bytes
 
 
-def advance(folder: str, record: TakeoverRecord, phase: Phase, *, own_term: int = 0) -> TakeoverRecord:
-    """Moves kvstore's data directory `folder` to another phase, atomically and durably, and returns the new record.
+def advance(data_dir: str, record: TakeoverRecord, phase: Phase, *, own_term: int = 0) -> TakeoverRecord:
+    """Moves kvstore's data directory `data_dir` to another phase, atomically and durably, and returns the new record.
     `own_term` is required for ELECTING. Moving to ABSENT deletes the directory."""
     if phase not in TRANSITIONS[record.phase]:
         raise AssertionError(f"a takeover cannot move from {record.phase.name} to {phase.name}")
     if phase is Phase.ABSENT:
-        log_dir, part = os.path.realpath(os.path.join(folder, "member", "wal")), f"{folder}.part"
+        log_dir, part = os.path.realpath(os.path.join(data_dir, "member", "wal")), f"{data_dir}.part"
         shutil.rmtree(part, ignore_errors=True)
-        os.rename(folder, part)
-        sync_directory(os.path.dirname(folder))
-        for each in (log_dir, part):  # log_dir still exists if it is inside --wal-dir
-            shutil.rmtree(each, ignore_errors=True)
+        os.rename(data_dir, part)
+        sync_directory(os.path.dirname(data_dir))
+        for path in (log_dir, part):  # log_dir still exists if it is inside --wal-dir
+            shutil.rmtree(path, ignore_errors=True)
         return record
     record = replace(record, follows=phase is not Phase.SERVING, own_term=own_term)
-    write_record(folder, record)
+    write_record(data_dir, record)
     return record
 
 
-def write_base(source: str, etcd: EtcdMember, folder: str, progress: Progress) -> Loaded:
-    """Creates the LMDB database below `folder` from etcd's database file `source`."""
+def write_base(source: str, etcd: EtcdMember, data_dir: str, progress: Progress) -> Loaded:
+    """Creates the LMDB database below `data_dir` from etcd's database file `source`."""
     with Database(source) as database:
         alarms = [AlarmMember.FromString(key) for key, _ in database.values(schema.ALARM)]
     membership = etcd.applied_membership
     return write_state(
         source,
-        folder,
+        data_dir,
         raft_conf(membership),
         membership.members.values(),
         lambda loaded: tables.Applied(
@@ -164,7 +163,7 @@ def write_base(source: str, etcd: EtcdMember, folder: str, progress: Progress) -
             loaded.compact_revision,
             loaded.finished_compaction,
         ),
-        lambda done, whole: progress("keys", done, whole),
+        lambda done, total: progress("keys", done, total),
         alarms=alarms,
         removed=membership.removed,
         follows_etcd=True,
@@ -178,15 +177,15 @@ def new_record(
     return TakeoverRecord(now, f"{cluster_id:x}", last_index, last_term, _log_files(files), follows)
 
 
-def write_record(folder: str, record: TakeoverRecord) -> None:
+def write_record(data_dir: str, record: TakeoverRecord) -> None:
     """Replaces the record atomically."""
-    path = os.path.join(folder, RECORD)
+    path = os.path.join(data_dir, RECORD)
     with open(f"{path}.part", "w", encoding="utf-8") as file:
         json.dump(asdict(record), file)
         file.flush()
         disk_sync.fsync(file.fileno())
     os.rename(f"{path}.part", path)
-    sync_directory(folder)
+    sync_directory(data_dir)
 
 
 def is_unchanged(files: EtcdFiles, record: TakeoverRecord) -> bool:
@@ -219,6 +218,6 @@ def divergence(files: EtcdFiles, record: TakeoverRecord) -> str:
 def _log_files(files: EtcdFiles) -> list[list[object]]:
     listed: list[list[object]] = []
     for name, _ in wal.segments(files.wal_dir):
-        found = os.stat(os.path.join(files.wal_dir, name))
-        listed.append([name, found.st_size, found.st_mtime_ns])
+        stat = os.stat(os.path.join(files.wal_dir, name))
+        listed.append([name, stat.st_size, stat.st_mtime_ns])
     return listed

@@ -48,9 +48,11 @@ BLOCKS_PER_RUN = 128
 _REVISION_MAX = (1 << 63) - 1
 _ENTRY = struct.Struct(f">{PREVIOUS_AT}s{KV_AT - PREVIOUS_AT}sQIB")
 _UNLINKED_ENTRY = struct.Struct(f">QI{FLAGS_AT - PREVIOUS_AT}xBQIB")
+"""An _ENTRY whose links are still zero: (main revision, sub revision, is tombstone, start, size, is irregular)."""
 ENTRY_BYTES = _ENTRY.size
 _Entry = tuple[bytes, bytes, int, int, int]
-_KEY_TAG = 0x0A
+"""An unpacked _ENTRY: (position, the rest of the record's header, start, size, is irregular)."""
+_KEY_TAG = 0x0A  # the protobuf tag of KeyValue.key
 _MARSHAL_VERSION = 2  # later versions spend time on finding repeated objects
 
 
@@ -68,7 +70,8 @@ class Run(NamedTuple):
     first: bytes  # etcd's first and last revision in the batch
     last: bytes
     entries: range  # offsets in the index file
-    # The first key of each block, cut to SHORT_MAX bytes so that no fence divides a bucket.
+    # The first key of each block. It is cut to SHORT_MAX bytes, because longer keys with the same first bytes share a
+    # row (a bucket), which must not be divided between batches.
     fences: list[bytes]
     offsets: list[int]  # the start of each block in the runs file, and the end of the last block
 
@@ -91,9 +94,9 @@ class Batches:
         if self._index is not None:
             self._index.close()
 
-    def index(self, leaves: list[Leaf], at: int) -> Run:
-        """Validates the versions in the leaves, writes their entries at offset `at` of the index file, and appends a
-        run to the runs file. Raises BadDatabase and DecodeError."""
+    def index(self, leaves: list[Leaf], offset: int) -> Run:
+        """Validates the versions in the leaves, writes their entries at `offset` in the index file, and appends
+        a run to the runs file. Raises BadDatabase and DecodeError."""
         keys: list[bytes] = []
         entries: list[bytes] = []
         first = revision = b""
@@ -118,19 +121,21 @@ class Batches:
                 entries.append(
                     pack(main, sub, tombstone, start, end - start, tombstone or value[0] != _KEY_TAG)
                 )
-        _write(self._files.entries, b"".join(entries), at)
+        _write(self._files.entries, b"".join(entries), offset)
         order = sorted(range(len(keys)), key=keys.__getitem__)
-        keys, places = [keys[i] for i in order], [at + ENTRY_BYTES * i for i in order]
-        step = len(keys) // BLOCKS_PER_RUN + 1
+        keys, entry_offsets = [keys[i] for i in order], [offset + ENTRY_BYTES * i for i in order]
+        block_keys = len(keys) // BLOCKS_PER_RUN + 1
         blocks = [
-            marshal.dumps((keys[i : i + step], places[i : i + step]), _MARSHAL_VERSION)
-            for i in range(0, len(keys), step)
+            marshal.dumps((keys[i : i + block_keys], entry_offsets[i : i + block_keys]), _MARSHAL_VERSION)
+            for i in range(0, len(keys), block_keys)
         ]
         self._await_turn()
         offsets = list(accumulate(map(len, blocks), initial=os.fstat(self._files.runs).st_size))
         _write(self._files.runs, b"".join(blocks), offsets[0])
-        fences = [key[:SHORT_MAX] for key in keys[::step]]
-        return Run(first, revision, range(at, at + ENTRY_BYTES * len(keys), ENTRY_BYTES), fences, offsets)
+        fences = [key[:SHORT_MAX] for key in keys[::block_keys]]
+        return Run(
+            first, revision, range(offset, offset + ENTRY_BYTES * len(keys), ENTRY_BYTES), fences, offsets
+        )
 
     def keys(
         self, low: bytes, high: bytes | None, runs: list[list[int]], with_leases: bool
@@ -160,7 +165,7 @@ class Batches:
         data = os.pread(self._files.entries, entries.stop - entries.start, entries.start)
         with mmap.mmap(self._files.source, 0, access=mmap.ACCESS_READ) as source:
             positions, remainders = _records(
-                _ENTRY.iter_unpack(data), lambda size, at: source[at : at + size]
+                _ENTRY.iter_unpack(data), lambda size, start: source[start : start + size]
             )
         checks = list(checks_of(zip(positions, remainders)))
         self._append(
@@ -175,9 +180,9 @@ class Batches:
         """Yields the (key, offset of its entry) in the range, block by block. The versions of a key are in order."""
         for offsets in runs:
             for start, end in pairwise(offsets):
-                keys, places = marshal.loads(os.pread(self._files.runs, end - start, start))
+                keys, entry_offsets = marshal.loads(os.pread(self._files.runs, end - start, start))
                 first, stop = bisect_left(keys, low), None if high is None else bisect_left(keys, high)
-                yield zip(keys[first:stop], places[first:stop])
+                yield zip(keys[first:stop], entry_offsets[first:stop])
 
     def _link(self, blocks: Iterable[Iterable[tuple[bytes, int]]]) -> dict[bytes, int]:
         """Links each entry to the previous entry of its key. Returns the offset of each key's last entry."""
@@ -186,15 +191,15 @@ class Batches:
         index = self._index
         newest: dict[bytes, int] = {}
         for block in blocks:
-            for key, at in block:
+            for key, offset in block:
                 if key in newest:
                     previous = newest[key]
-                    before = index[previous : previous + FLAGS_AT]
-                    depth, position = before[DEPTH_AT], before[:PREVIOUS_AT]
-                    anchor = before[ANCHOR_AT:DEPTH_AT] if depth else position
-                    index[at + PREVIOUS_AT : at + DEPTH_AT] = position + anchor
-                    index[at + DEPTH_AT] = (depth + 1) % ANCHOR_EVERY
-                newest[key] = at
+                    previous_header = index[previous : previous + FLAGS_AT]
+                    depth, position = previous_header[DEPTH_AT], previous_header[:PREVIOUS_AT]
+                    anchor = previous_header[ANCHOR_AT:DEPTH_AT] if depth else position
+                    index[offset + PREVIOUS_AT : offset + DEPTH_AT] = position + anchor
+                    index[offset + DEPTH_AT] = (depth + 1) % ANCHOR_EVERY
+                newest[key] = offset
         return newest
 
     def _portions(self, newest: dict[bytes, int]) -> Iterator[tuple[list[bytes], list[_Entry]]]:
@@ -202,7 +207,7 @@ class Batches:
         assert self._index is not None
         index, keys = self._index, sorted(newest)
         entries = [_ENTRY.unpack_from(index, newest[key]) for key in keys]
-        sizes = list(accumulate([entry[3] for entry in entries], initial=0))
+        sizes = list(accumulate([size for _, _, _, size, _ in entries], initial=0))
         start = 0
         while start < len(keys):
             end = bisect_left(sizes, sizes[start] + 2 * self._batch_bytes, start + 1, len(keys))
@@ -216,8 +221,8 @@ class Batches:
         self._await_turn()
         with self._env.begin(write=True) as txn:
             for number, items in rows.items():
-                given, stored = txn.cursor(self._tables[number]).putmulti(items, append=True)
-                if stored != given:
+                consumed, stored = txn.cursor(self._tables[number]).putmulti(items, append=True)
+                if stored != consumed:
                     raise AssertionError(f"the rows of table {number} are out of order")
             sums = load_sums(txn, self._tables)
             sums[table] += added
@@ -249,8 +254,8 @@ def _in_buckets(items: list[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
     return rows
 
 
-def _write(descriptor: int, data: bytes, at: int) -> None:
+def _write(descriptor: int, data: bytes, offset: int) -> None:
     view = memoryview(data)
     while view:
-        count = os.pwrite(descriptor, view, at)
-        view, at = view[count:], at + count
+        count = os.pwrite(descriptor, view, offset)
+        view, offset = view[count:], offset + count

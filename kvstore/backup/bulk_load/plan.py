@@ -32,11 +32,11 @@ class Plan:
     def __init__(self, database: Database, env: Any, tables: list[Any], progress: Progress) -> None:
         self._database = database
         self._progress = progress
-        self._modified = os.fstat(database.fileno()).st_mtime_ns
+        self._source_mtime_ns = os.fstat(database.fileno()).st_mtime_ns
         self._runs: list[Run] = []
         with contextlib.ExitStack() as stack:
-            folder = os.path.dirname(env.path())
-            index, runs = (stack.enter_context(tempfile.TemporaryFile(dir=folder)) for _ in range(2))
+            directory = os.path.dirname(env.path())
+            index, runs = (stack.enter_context(tempfile.TemporaryFile(dir=directory)) for _ in range(2))
             files = Files(database.fileno(), index.fileno(), runs.fileno())
             self._workers = Workers(_worker_count(database.size), files, env, tables, BATCH_BYTES)
             stack.callback(self._workers.close)
@@ -76,7 +76,7 @@ class Plan:
         batches = ((run.entries,) for run in self._runs)
         for done, _ in enumerate(self._workers.map(Batches.history, batches), 1):
             self._report(2, done / len(self._runs))
-        if os.fstat(self._database.fileno()).st_mtime_ns != self._modified:
+        if os.fstat(self._database.fileno()).st_mtime_ns != self._source_mtime_ns:
             raise BadDatabase("the file was modified while it was read: try again when nothing writes to it")
 
     def _revision_ranges(self) -> Iterator[tuple[list[Leaf], int]]:
@@ -84,23 +84,23 @@ class Plan:
         bucket = self._database.bucket(schema.KEY)
         assert bucket is not None
         leaves: list[Leaf] = []
-        at = size = versions = done = 0
+        index_offset = size = versions = done_bytes = 0
         for leaf in bucket.leaves():
             start, end, count = leaf
             leaves.append(leaf)
             size += end - start
             versions += count
             if size + VERSION_BYTES * versions >= BATCH_BYTES:
-                yield leaves, at
-                at, done = at + ENTRY_BYTES * versions, done + size
+                yield leaves, index_offset
+                index_offset, done_bytes = index_offset + ENTRY_BYTES * versions, done_bytes + size
                 leaves, size, versions = [], 0, 0
-                self._report(0, done / self._database.size)
+                self._report(0, done_bytes / self._database.size)
         if leaves:
-            yield leaves, at
+            yield leaves, index_offset
 
-    def _report(self, step: int, part: float) -> None:
-        """Reports that `part` of a step is done. The three steps take about equally long."""
-        self._progress(int(self._database.size * (step + part) / 3))
+    def _report(self, step: int, fraction: float) -> None:
+        """Reports that `fraction` of a step is done. The three steps take about equally long."""
+        self._progress(int(self._database.size * (step + fraction) / 3))
 
 
 def _blocks(run: Run, low: bytes, high: bytes | None) -> list[int]:

@@ -24,6 +24,7 @@ from kvstore.member.state.storage.disk_room import lmdb_errors
 from kvstore.member.state.storage.process import open_environment, open_tables
 
 _TURN = "write"
+"""The message that permits a worker to write its batch."""
 
 
 class Workers:
@@ -34,14 +35,14 @@ class Workers:
         self._processes: dict[Connection, ChildProcess] = {}
         try:
             for _ in range(count if count > 1 else 0):
-                near, far = Pipe()
-                with far:
-                    numbers = far.fileno(), env.info()["map_size"], batch_bytes, *files
-                    self._processes[near] = ChildProcess(
+                parent_end, child_end = Pipe()
+                with child_end:
+                    numbers = child_end.fileno(), env.info()["map_size"], batch_bytes, *files
+                    self._processes[parent_end] = ChildProcess(
                         __name__,
                         env.path(),
                         *map(str, numbers),
-                        pass_fds=(far.fileno(), *files),
+                        pass_fds=(child_end.fileno(), *files),
                         is_service=True,
                         is_minimal=True,
                     )
@@ -70,13 +71,13 @@ class Workers:
         if busy:
             self._send(busy[0], _TURN)
         while busy:
-            following = next(remaining, None)
+            next_batch = next(remaining, None)
             worker = busy.popleft()
             result = self._receive(worker)
             if busy:
                 self._send(busy[0], _TURN)
-            if following is not None:
-                self._send(worker, (method, following))
+            if next_batch is not None:
+                self._send(worker, (method, next_batch))
                 busy.append(worker)
             yield result
 

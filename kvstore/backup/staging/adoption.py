@@ -42,10 +42,10 @@ def adopt(path: str, cluster_rows: Callable[[Loaded], Rows]) -> tuple[Loaded, by
     new cluster. Returns what the database contains, and a digest that is equal for all databases with the same state at
     the same log position. Raises lmdb.Error."""
     with closing(open_environment(path, map_bytes=MAP_BYTES, sync=False)) as env:
-        stores = open_tables(env, create=False)
+        lmdb_tables = open_tables(env, create=False)
         with env.begin() as txn:
-            counts = [txn.stat(store)["entries"] for store in stores]
-        with closing(Reader(env, stores)) as reader:
+            counts = [txn.stat(table)["entries"] for table in lmdb_tables]
+        with closing(Reader(env, lmdb_tables)) as reader:
             applied, conf = tables.load_applied(reader), reader.get(META, tables.CONF_KEY)
             auth = users.from_etcd(*users.to_etcd(reader))
             loaded = Loaded(
@@ -67,9 +67,9 @@ def adopt(path: str, cluster_rows: Callable[[Loaded], Rows]) -> tuple[Loaded, by
             rows |= _restarted_leases(reader) | auth.operations | cluster_rows(loaded)
         if counts[BODIES]:  # only split records keep older versions from opening the database
             rows[META, tables.FEATURE_VERSION_KEY] = tables.ID.pack(SPLIT_VERSION)
-        _clear(env, stores, MEMBERS, ALARMS, AUTH, CHANGES)
-        commit(env, stores, memoryview(encode_frame(0, [], [], [], rows)))
-        with closing(Reader(env, stores)) as reader:
+        _clear(env, lmdb_tables, MEMBERS, ALARMS, AUTH, CHANGES)
+        commit(env, lmdb_tables, memoryview(encode_frame(0, [], [], [], rows)))
+        with closing(Reader(env, lmdb_tables)) as reader:
             state = applied.entry_index, applied.term, applied.revision, conf, tables.comparable_sums(reader)
     os.unlink(path + "-lock")
     return loaded, hashlib.sha256(repr(state).encode()).digest()
@@ -85,10 +85,11 @@ def _restarted_leases(reader: Reader) -> Rows:
     return rows
 
 
-def _clear(env: Any, stores: list[Any], *numbers: int) -> None:
+def _clear(env: Any, lmdb_tables: list[Any], *numbers: int) -> None:
+    """Empties the tables with these numbers, and resets their checksums."""
     with env.begin(write=True) as txn:
-        sums = load_sums(txn, stores)
+        sums = load_sums(txn, lmdb_tables)
         for number in numbers:
-            txn.drop(stores[number], delete=False)
+            txn.drop(lmdb_tables[number], delete=False)
             sums[number] = 0
-        store_sums(txn, stores, sums)
+        store_sums(txn, lmdb_tables, sums)

@@ -15,7 +15,7 @@ from kvstore.backup.staging.work_directory import PREFIX, remove_abandoned, work
 from kvstore.etcd_db import member_dir
 from kvstore.member.settings.data_dir import DataDir, DataDirError, link_log, sync_directory
 
-_RELEASED_PREFIX = ".restoring-"
+_LEGACY_PREFIX = ".restoring-"
 """The prefix of the work directories of earlier releases."""
 
 
@@ -76,9 +76,9 @@ def _stopped(etcd: member_dir.EtcdFiles) -> Iterator[tuple[int, int, int]]:
 
 
 def _require_empty(data_dir: str) -> None:
-    """Raises DataDirError unless the directory is empty apart from lost+found. Removes what killed restores left."""
+    """Raises DataDirError unless the directory is empty apart from lost+found. Removes abandoned work directories."""
     problem = f'data-dir "{data_dir}" not empty or could not be read'
-    for prefix in (PREFIX, _RELEASED_PREFIX):
+    for prefix in (PREFIX, _LEGACY_PREFIX):
         remove_abandoned(data_dir, prefix)
     try:
         names = sorted(set(os.listdir(data_dir)) - {"lost+found"})
@@ -121,8 +121,8 @@ def _publish(staging: Staging, source: str, destination: str) -> None:
     owner = os.stat(parent)
     if os.geteuid() == 0 != owner.st_uid:
         for top in filter(None, (source, staging.wal_dir)):
-            for folder, _, names in os.walk(os.path.realpath(top)):
-                for path in (folder, *(os.path.join(folder, name) for name in names)):
+            for directory, _, names in os.walk(os.path.realpath(top)):
+                for path in (directory, *(os.path.join(directory, name) for name in names)):
                     os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)
     os.rename(source, destination)
     sync_directory(parent)

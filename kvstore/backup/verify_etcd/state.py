@@ -36,7 +36,7 @@ def summary_difference(machine: StateMachine, database: Database) -> str:
     machine.flush()
     reader, meta = machine.storage.reader, dict(database.values(schema.META))
     compactions = (meta.get(name) for name in (schema.SCHEDULED_COMPACT, schema.FINISHED_COMPACT))
-    compacted = max((schema.decode_revision(each)[0] for each in compactions if each), default=0)
+    compacted = max((schema.decode_revision(value)[0] for value in compactions if value), default=0)
     if machine.compact_revision != compacted:
         return f"the copy is compacted at revision {machine.compact_revision}, and etcd at {compacted}"
     keys = database.bucket(schema.KEY)
@@ -46,22 +46,24 @@ def summary_difference(machine: StateMachine, database: Database) -> str:
         return f"the copy is at revision {machine.revision}, and etcd at {revision}"
     records = (LeaseRecord.FromString(value) for _, value in reader.table(LEASES))
     leases = (Lease.FromString(value) for _, value in database.values(schema.LEASE))
-    if found := _unequal(
-        {record.ID: -(-record.ttl_ms // 1000) for record in records}, {each.ID: each.TTL for each in leases}
+    if lease_ids := _unequal(
+        {record.ID: -(-record.ttl_ms // 1000) for record in records},
+        {lease.ID: lease.TTL for lease in leases},
     ):
-        return f"lease {min(found):x} differs"
+        return f"lease {min(lease_ids):x} differs"
     alarms = (AlarmMember.FromString(key) for key, _ in database.values(schema.ALARM))
     if {(a.memberID, a.alarm) for a in machine.alarms} != {(a.memberID, a.alarm) for a in alarms}:
         return "the alarms differ"
     ours, theirs = accounts.decode(*users.to_etcd(reader)), accounts.read(database)
-    if named := accounts.differences(ours, theirs):
-        return named[0]
+    if differences := accounts.differences(ours, theirs):
+        return differences[0]
     if ours.revision != theirs.revision:
         return f"the copy is at auth revision {ours.revision}, and etcd at {theirs.revision}"
     return ""
 
 
 def _unequal(one: Mapping[int, int], other: Mapping[int, int]) -> set[int]:
+    """Returns the keys that have different values in the two mappings, or are in only one of them."""
     return {key for key, _ in one.items() ^ other.items()}
 
 
@@ -76,29 +78,29 @@ def _history_difference(machine: StateMachine, database: Database, progress: Cal
         key = KeyValue.FromString(value).key
         if not key:
             continue  # the marker that `etcdutl snapshot restore --bump-revision` writes
-        own = _revision_of(reader, key, compacted)
-        if is_ours or main > compacted or 0 < own <= main:
+        our_revision = _revision_of(reader, key, compacted)
+        if is_ours or main > compacted or 0 < our_revision <= main:
             return f"the key {_shown(key)} differs at revision {main}"
         if is_tombstone:
             missing.discard(key)
-        elif not own:
+        elif not our_revision:
             missing.add(key)
     return f"the copy lacks the key {_shown(min(missing))}" if missing else ""
 
 
 def _unmatched(ours: Iterator[Version], theirs: Iterator[Version]) -> Iterator[tuple[bool, Version]]:
     """Yields (whether it is ours, version) for each version that only one of two sorted sequences contains."""
-    own = next(ours, None)
+    our_version = next(ours, None)
     for version in theirs:
-        while own is not None and own < version:
-            yield True, own
-            own = next(ours, None)
-        if own == version:
-            own = next(ours, None)
+        while our_version is not None and our_version < version:
+            yield True, our_version
+            our_version = next(ours, None)
+        if our_version == version:
+            our_version = next(ours, None)
         else:
             yield False, version
-    if own is not None:
-        yield True, own
+    if our_version is not None:
+        yield True, our_version
         yield from ((True, version) for version in ours)
 
 

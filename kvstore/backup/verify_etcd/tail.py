@@ -2,7 +2,7 @@
 
 A killed etcd leaves such entries, and they include acknowledged writes. etcd records a request before it accepts or
 rejects it, and never records the decision. For most requests, kvstore and all releases of etcd decide alike. This
-module finds the other requests, so that nothing has to guess their result. It errs on the side of doubt.
+module finds the other requests, so that nothing has to guess their result. When in doubt, it reports a request.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.internal_pb2 import AuthorizedCommand
 from raft import Entry, EntryKind
 
-WAY_OUT = "start etcd, wait until it serves, stop it with SIGTERM so that it stores its whole log"
+REMEDY = "start etcd, wait until it serves, stop it with SIGTERM so that it stores its whole log"
 _CHANGES_AUTH = frozenset(kind for name, kind in COMMANDS.items() if name.startswith("auth_"))
 
 
@@ -46,11 +46,10 @@ class _Tail:
     def __init__(self, machine: StateMachine) -> None:
         self._machine = machine
         self._may_authenticate = machine.auth.enabled
-        self._may_lack_space = any(each.alarm == pb.AlarmType.NOSPACE for each in machine.alarms)
+        self._may_lack_space = any(alarm.alarm == pb.AlarmType.NOSPACE for alarm in machine.alarms)
         self._auth_may_differ = False
-        self._attached: defaultdict[int, set[bytes]] = defaultdict(
-            set
-        )  # keys that each lease may have gained
+        # The keys that the entries may have attached to each lease.
+        self._attached: defaultdict[int, set[bytes]] = defaultdict(set)
 
     def doubt(self, command: AuthorizedCommand) -> str:
         """Describes the next command if its result is uncertain, and otherwise returns ""."""
@@ -74,7 +73,7 @@ class _Tail:
 
     def _doubt_txn(self, command: AuthorizedCommand, request: pb.TxnRequest) -> str:
         puts = list(_puts_of(request))
-        is_nested = any(each.HasField("request_txn") for each in (*request.success, *request.failure))
+        is_nested = any(op.HasField("request_txn") for op in (*request.success, *request.failure))
         if is_nested and puts and self._may_lack_space:
             return "a nested transaction while the quota was exceeded"
         # Every release checks the keys of plain operations. Only some check nested operations, leases and prev_kv.
@@ -95,7 +94,9 @@ class _Tail:
         except errors.PermissionDenied:
             return False
         leases = {put.lease for put in puts if put.lease}
-        return access.is_root or all(access.may_write(key) for each in leases for key in self._attached[each])
+        return access.is_root or all(
+            access.may_write(key) for lease in leases for key in self._attached[lease]
+        )
 
     def _access(self, command: AuthorizedCommand) -> Access | None:
         """Returns the permissions of the command's user, or None if they are not known."""
