@@ -40,29 +40,30 @@ def decode(state: Items, roles: Items, users: Items) -> Accounts:
 
 def differences(one: Accounts, other: Accounts) -> list[str]:
     """Describes each difference that affects who may do what. The auth revision is not such a difference."""
-    found = ["authentication is enabled on only one side"] if one.enabled != other.enabled else []
+    messages = ["authentication is enabled on only one side"] if one.enabled != other.enabled else []
     for name in sorted(one.users.keys() | other.users.keys()):
         user, counterpart = one.users.get(name), other.users.get(name)
         if user is None or counterpart is None:
-            found.append(f"user {_shown(name)} exists on only one side")
+            messages.append(f"user {_shown(name)} exists on only one side")
             continue
         if (user.password, user.options.no_password) != (
             counterpart.password,
             counterpart.options.no_password,
         ):
-            found.append(f"the password of user {_shown(name)} differs")
+            messages.append(f"the password of user {_shown(name)} differs")
         if set(user.roles) != set(counterpart.roles):
-            found.append(f"the roles of user {_shown(name)} differ")
+            messages.append(f"the roles of user {_shown(name)} differ")
     for name in sorted(one.roles.keys() | other.roles.keys()):
         if name not in one.roles or name not in other.roles:
-            found.append(f"role {_shown(name)} exists on only one side")
+            messages.append(f"role {_shown(name)} exists on only one side")
         elif _permissions(one.roles[name]) != _permissions(other.roles[name]):
-            found.append(f"the permissions of role {_shown(name)} differ")
-    return found
+            messages.append(f"the permissions of role {_shown(name)} differ")
+    return messages
 
 
 def _permissions(role: Role) -> set[tuple[int, bytes, bytes]]:
-    return {(each.permType, each.key, each.range_end) for each in role.keyPermission}
+    """Returns (type, key, range end) for each permission of the role."""
+    return {(permission.permType, permission.key, permission.range_end) for permission in role.keyPermission}
 
 
 def _shown(name: bytes) -> str:

@@ -38,9 +38,9 @@ from kvstore.pb.etcdlog_pb2 import (
 from kvstore.pb.etcdserverpb_pb2 import Member
 
 _SNAPSHOT_NAME = re.compile(r"([0-9a-f]{16})-([0-9a-f]{16})\.snap")
-_OF_INTEREST = re.compile(rb"/0/members/[0-9a-f]+/attributes|/1/|\xaa\x51")
+_PUBLISH_OR_V2_WRITE = re.compile(rb"/0/members/[0-9a-f]+/attributes|/1/|\xaa\x51")
 """Matches the start of an entry that may publish a member (by its v2 path or its protobuf tag) or write a v2 key."""
-_START_BYTES = 100
+_SEARCHED_BYTES = 100  # how much of an entry is searched for that pattern
 _FLOCK = struct.Struct("hhqqi4x")  # Linux's struct flock: type, whence, start, length, process ID
 
 
@@ -70,19 +70,19 @@ class EtcdFiles:
     def lock(self, *, alone: bool = False) -> int:
         """Returns a file descriptor that keeps etcd from starting in this directory until it is closed. With `alone`,
         it also excludes other callers of lock(). Raises EtcdIsRunning and OSError."""
-        running = EtcdIsRunning(f"another process, such as a running etcd, has {self.database} open")
+        running_error = EtcdIsRunning(f"another process, such as a running etcd, has {self.database} open")
         if self._log_is_locked():
-            raise running
+            raise running_error
         handle = os.open(self.database, os.O_RDONLY | os.O_CLOEXEC)
         try:
             fcntl.flock(handle, (fcntl.LOCK_EX if alone else fcntl.LOCK_SH) | fcntl.LOCK_NB)
             # etcd may have started, or replaced the file, since the first check.
             if self._log_is_locked() or not os.path.samestat(os.fstat(handle), os.stat(self.database)):
-                raise running
+                raise running_error
         except BaseException as error:
             os.close(handle)
             if isinstance(error, BlockingIOError):
-                raise running from None
+                raise running_error from None
             raise
         return handle
 
@@ -94,9 +94,8 @@ class EtcdFiles:
             with Database(self.database) as later:  # bbolt reuses pages only after a later commit
                 if later.meta != database.meta:
                     raise BadDatabase(f"{self.database} changed while it was read")
-        return int.from_bytes(meta.get(schema.CONSISTENT_INDEX, b"")), int.from_bytes(
-            meta.get(schema.TERM, b"")
-        )
+        index = int.from_bytes(meta.get(schema.CONSISTENT_INDEX, b""))
+        return index, int.from_bytes(meta.get(schema.TERM, b""))
 
     def _log_is_locked(self) -> bool:
         """Tests for etcd's locks without taking a lock, because taking one would make a starting etcd fail. The
@@ -161,26 +160,26 @@ def _read(files: EtcdFiles, saved: str, max_learners: int) -> EtcdMember:
     with Database(saved or files.database) as database:
         meta = dict(database.values(schema.META))
         # After a restore with etcd 3.4, the stored members may be those of the old cluster.
-        stored = [schema.decode_member(value) for _, value in database.values(schema.MEMBERS)]
+        stored_members = [schema.decode_member(value) for _, value in database.values(schema.MEMBERS)]
         removed = frozenset(int(key, 16) for key, _ in database.values(schema.MEMBERS_REMOVED))
-    named = {member.ID for member in stored}
+    stored_ids = {member.ID for member in stored_members}
     applied, applied_term = (
         int.from_bytes(meta.get(name, b""), "big") for name in (schema.CONSISTENT_INDEX, schema.TERM)
     )
     snapshot, v2_store = _newest_snapshot(files, applied)
     has_v2_keys = bool(_children(v2_store, "1"))
 
-    def wanted(entry: Entry) -> object:
+    def needs_data(entry: Entry) -> object:
         is_needed = entry.type == wal.CONF_CHANGE or entry.index > applied
-        return is_needed or _OF_INTEREST.search(entry.data[:_START_BYTES])
+        return is_needed or _PUBLISH_OR_V2_WRITE.search(entry.data[:_SEARCHED_BYTES])
 
     try:
-        log = wal.read(files.wal_dir, snapshot.index, wanted)
+        log = wal.read(files.wal_dir, snapshot.index, needs_data)
         if snapshot.index < applied and not log.entries:
             raise wal.MissingEntries(
                 f"{files.wal_dir}: entries {snapshot.index + 1} to {applied} are missing"
             )
-        membership = _membership(snapshot.conf_state, *_v2_members(v2_store, stored))
+        membership = _membership(snapshot.conf_state, *_v2_members(v2_store, stored_members))
         # The database is ahead of the log if etcd applied entries before it had written them.
         is_complete = snapshot.index + len(log.entries) >= applied
     except wal.MissingEntries:
@@ -188,7 +187,7 @@ def _read(files: EtcdFiles, saved: str, max_learners: int) -> EtcdMember:
             raise
         log, is_complete = wal.read(files.wal_dir, applied), False
     if not is_complete and schema.CONF_STATE in meta:
-        membership = _membership(_conf_state(meta[schema.CONF_STATE]), stored, removed)
+        membership = _membership(_conf_state(meta[schema.CONF_STATE]), stored_members, removed)
         log.entries = [entry for entry in log.entries if entry.index > applied]
     applied_membership, last_term = membership, max(snapshot.term, applied_term)
     for entry in log.entries:
@@ -196,10 +195,10 @@ def _read(files: EtcdFiles, saved: str, max_learners: int) -> EtcdMember:
         if entry.type == wal.CONF_CHANGE:
             change = ConfChange.FromString(entry.data)
             limit = max_learners
-            if entry.index <= applied and change.node_id in named | removed:
+            if entry.index <= applied and change.node_id in stored_ids | removed:
                 limit = sys.maxsize  # etcd accepted this member, whatever its limit was at the time
             membership = membership.after(change, limit) or membership
-        elif _OF_INTEREST.search(entry.data[:_START_BYTES]):
+        elif _PUBLISH_OR_V2_WRITE.search(entry.data[:_SEARCHED_BYTES]):
             if published := published_by(entry):
                 membership = membership.after_publishing(published)
             has_v2_keys = has_v2_keys or _writes_v2_key(entry)
@@ -218,14 +217,14 @@ def _read(files: EtcdFiles, saved: str, max_learners: int) -> EtcdMember:
         entries=[entry for entry in log.entries if entry.index > applied],
         members=[member for _, member in sorted(membership.members.items())],
         has_v2_keys=has_v2_keys,
-        is_of_cluster=not named or not named.isdisjoint(membership.members),
+        is_of_cluster=not stored_ids or not stored_ids.isdisjoint(membership.members),
     )
 
 
-def _membership(conf: ConfState, described: list[Member], removed: frozenset[int]) -> Membership:
+def _membership(conf: ConfState, details: list[Member], removed: frozenset[int]) -> Membership:
     """Combines Raft's configuration with the names and URLs of the members."""
-    members = {each: Member(ID=each) for each in (*conf.voters, *conf.learners)}
-    for member in described:
+    members = {member_id: Member(ID=member_id) for member_id in (*conf.voters, *conf.learners)}
+    for member in details:
         if member.ID in members:
             members[member.ID].MergeFrom(member)
             members[member.ID].isLearner = False
@@ -234,8 +233,10 @@ def _membership(conf: ConfState, described: list[Member], removed: frozenset[int
 
 def _conf_state(value: bytes) -> ConfState:
     """Decodes the configuration as of the database's last entry, which etcd has stored since 3.5."""
-    found = json.loads(value)
-    voters, learners = ([int(each) for each in found.get(name) or ()] for name in ("voters", "learners"))
+    fields = json.loads(value)
+    voters, learners = (
+        [int(member_id) for member_id in fields.get(name) or ()] for name in ("voters", "learners")
+    )
     return ConfState(voters=voters, learners=learners)
 
 
@@ -272,6 +273,7 @@ def _v2_members(root: dict[str, Any], default: list[Member]) -> tuple[list[Membe
 
 
 def _children(node: dict[str, Any], *path: str) -> dict[str, Any]:
+    """Returns the children of the node at `path` below a node of a v2 store."""
     for name in path:
         node = (node.get("Children") or {}).get(name) or {}
     return node.get("Children") or {}

@@ -1,4 +1,4 @@
-"""The members of an etcd cluster, and how the entries of its log change them. Pure.
+"""The members of an etcd cluster, and how the entries of its log change them. This module performs no I/O.
 
 etcd commits a membership change first and validates it when it applies the entry. Its log therefore also contains the
 changes that it rejected, and code that replays the log has to reject the same changes.
@@ -33,31 +33,33 @@ class Membership:
 
     def after(self, change: ConfChange, max_learners: int) -> Membership | None:
         """Returns the membership after a change, or None if etcd rejects the change. Raises BadLog."""
-        node = change.node_id
+        node_id = change.node_id
         try:
             context = json.loads(change.context) if change.context else {}
         except ValueError as error:
-            raise wal.BadLog(f"cannot parse the change of member {node:x}: {error}") from None
+            raise wal.BadLog(f"cannot parse the change of member {node_id:x}: {error}") from None
         urls = context.get("peerURLs") or []
-        others = {each: member for each, member in self.members.items() if each != node}
+        others = {member_id: member for member_id, member in self.members.items() if member_id != node_id}
         url_is_taken = any(url in member.peerURLs for member in others.values() for url in urls)
         if change.type == wal.REMOVE:
-            if node not in self.members:
+            if node_id not in self.members:
                 return None
-            return Membership(others, self.learners - {node}, self.removed | {node})
+            return Membership(others, self.learners - {node_id}, self.removed | {node_id})
         if change.type == wal.UPDATE:
-            if node not in self.members or url_is_taken:
+            if node_id not in self.members or url_is_taken:
                 return None
-            old = self.members[node]
-            return self._with(Member(ID=node, name=old.name, peerURLs=urls, clientURLs=old.clientURLs))
+            old = self.members[node_id]
+            return self._with(Member(ID=node_id, name=old.name, peerURLs=urls, clientURLs=old.clientURLs))
         if context.get("isPromote"):
-            return replace(self, learners=self.learners - {node}) if node in self.learners else None
-        learners = self.learners | {node} if change.type == wal.ADD_LEARNER else self.learners
-        if node in self.members or node in self.removed or url_is_taken:
+            return replace(self, learners=self.learners - {node_id}) if node_id in self.learners else None
+        learners = self.learners | {node_id} if change.type == wal.ADD_LEARNER else self.learners
+        if node_id in self.members or node_id in self.removed or url_is_taken:
             return None
-        if node in learners and len(learners) > max_learners:
+        if node_id in learners and len(learners) > max_learners:
             return None
-        added = Member(ID=node, name=context.get("name"), peerURLs=urls, clientURLs=context.get("clientURLs"))
+        added = Member(
+            ID=node_id, name=context.get("name"), peerURLs=urls, clientURLs=context.get("clientURLs")
+        )
         return replace(self._with(added), learners=learners)
 
     def after_publishing(self, published: Member) -> Membership:

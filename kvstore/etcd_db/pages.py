@@ -1,4 +1,4 @@
-"""bbolt's file format: pages, their elements and the file header. Pure.
+"""bbolt's file format: pages, their elements and the file header. This module performs no I/O.
 
     file    := meta | meta | page *                                        (little-endian; pages of one size)
     page    := header | content                      large content continues in the next `overflow` pages
@@ -57,10 +57,10 @@ class Meta:
 
 def fnv1a(data: bytes) -> int:
     """Returns the 64-bit FNV-1a hash (http://www.isthe.com/chongo/tech/comp/fnv)."""
-    value = 0xCBF29CE484222325
+    digest = 0xCBF29CE484222325
     for byte in data:
-        value = (value ^ byte) * 0x100000001B3 & 0xFFFF_FFFF_FFFF_FFFF
-    return value
+        digest = (digest ^ byte) * 0x100000001B3 & 0xFFFF_FFFF_FFFF_FFFF
+    return digest
 
 
 def encode_meta(meta: Meta, page_id: int) -> bytes:
@@ -122,6 +122,7 @@ def leaf_parts(
 
 
 def _elements(flags: Sequence[int], key_sizes: Sequence[int], value_sizes: Sequence[int]) -> bytes:
+    """Encodes the elements of a leaf, four numbers each: flags, position, key length and value length."""
     count = len(key_sizes)
     # No loop in Python, because a snapshot has millions of elements.
     starts = accumulate(map(add, key_sizes, value_sizes), initial=ELEMENT_BYTES * count)

@@ -35,6 +35,7 @@ from kvstore.etcd_db.pages import (
 MAX_DEPTH = 64  # limits both the depth of a tree and the nesting of buckets
 _RELEASE_EVERY_BYTES = 64 << 20
 _PAGE_SIZES = [512 << shift for shift in range(8)]
+_GZIP_MAGIC = b"\x1f\x8b"
 
 Leaf = tuple[int, int, int]
 """The start and end of a leaf in the file, and the number of its elements."""
@@ -86,9 +87,9 @@ class Database:
 
     def bucket(self, name: bytes) -> Bucket | None:
         """Returns a top-level bucket, or None if it does not exist."""
-        for key, found in self.root:
-            if key == name and isinstance(found, Bucket):
-                return found
+        for key, element in self.root:
+            if key == name and isinstance(element, Bucket):
+                return element
         return None
 
     def values(self, name: bytes) -> Iterator[tuple[bytes, bytes]]:
@@ -104,11 +105,11 @@ class Database:
         if not 2 <= page_id < count:
             raise BadDatabase(f"page {page_id} is out of range: the file has {count} pages")
         start = page_id * page_bytes
-        own_id, kind, elements, overflow = HEADER.unpack_from(self._map, start)
+        stored_id, kind, elements, overflow = HEADER.unpack_from(self._map, start)
         end = page_id + 1 + overflow
-        if own_id != page_id or end > count:
+        if stored_id != page_id or end > count:
             raise BadDatabase(
-                f"page {page_id} has an invalid header: it has ID {own_id} and ends at {end} of {count}"
+                f"page {page_id} has an invalid header: it has ID {stored_id} and ends at {end} of {count}"
             )
         if self.claimed is not None:
             self._claim(page_id, end)
@@ -128,7 +129,7 @@ class Database:
     def begin_verify(self) -> None:
         """Starts to record the pages that are read. From then on, reading a page twice raises BadDatabase."""
         self.claimed = bytearray(self.meta.page_count)
-        self.claimed[:2] = b"\1\1"
+        self.claimed[:2] = b"\1\1"  # the two meta pages
 
     def end_verify(self) -> None:
         """Call this after all buckets were read once. Raises BadDatabase unless exactly the unread pages are in the
@@ -140,13 +141,13 @@ class Database:
         kind, count, start, end = self.page(self.meta.freelist)
         for page_id in range(start // self.meta.page_bytes, end // self.meta.page_bytes):
             _mark(claimed, page_id, "the freelist's own")
-        at = start + HEADER.size
+        offset = start + HEADER.size
         if count == LONG_FREELIST:
-            (count,) = struct.unpack_from("<Q", self._map, at)
-            at += 8
-        if kind != FREELIST or at + 8 * count > end:
+            (count,) = struct.unpack_from("<Q", self._map, offset)
+            offset += 8
+        if kind != FREELIST or offset + 8 * count > end:
             raise BadDatabase(f"page {self.meta.freelist} is not a freelist")
-        for page_id in struct.unpack_from(f"<{count}Q", self._map, at):
+        for page_id in struct.unpack_from(f"<{count}Q", self._map, offset):
             _mark(claimed, page_id, "in the freelist")
         unreached = claimed.find(0)
         if unreached >= 0:
@@ -164,7 +165,7 @@ class Database:
         sizes = [candidates[0].page_bytes] if candidates[0] is not None else _PAGE_SIZES
         candidates += [decode_meta(self._map[size : size + META_BYTES]) for size in sizes]
         valid = [meta for meta in candidates if meta is not None]
-        if self._map[:2] == b"\x1f\x8b":
+        if self._map[:2] == _GZIP_MAGIC:
             raise BadDatabase(f"{path} is compressed: unpack it first (gunzip)")
         if not valid:
             raise BadDatabase(f"{path} is not a bbolt database")
@@ -184,11 +185,11 @@ class Bucket:
         self._depth = depth
 
     def __iter__(self) -> Iterator[tuple[bytes, Element]]:
-        before = b""
+        previous_key = b""
         for leaf in self.leaves():
-            for is_bucket, key, start, end in elements(self._database.bytes_, [leaf], before):
+            for is_bucket, key, start, end in elements(self._database.bytes_, [leaf], previous_key):
                 yield key, self._nested(start, end) if is_bucket else self._database.bytes_[start:end]
-                before = key
+                previous_key = key
 
     def last_key(self) -> bytes:
         """Returns the highest key, or b"" if the bucket is empty. It reads only one path through the tree."""
@@ -229,10 +230,11 @@ class Bucket:
                 raise BadDatabase(f"page {page_id} of kind {kind} with {count} elements in a tree")
 
     def _children(self, page_id: int, start: int, end: int, count: int) -> Iterator[int]:
+        """Returns the page IDs of the children of a branch page."""
         if start + HEADER.size + count * ELEMENT_BYTES > end:
             raise BadDatabase(f"page {page_id} is too small for {count} elements")
-        data, at = self._database.bytes_, start + HEADER.size
-        return iter([BRANCH_ELEMENT.unpack_from(data, at + 16 * i)[2] for i in range(count)])
+        data, offset = self._database.bytes_, start + HEADER.size
+        return iter([BRANCH_ELEMENT.unpack_from(data, offset + ELEMENT_BYTES * i)[2] for i in range(count)])
 
     def _nested(self, start: int, end: int) -> Bucket:
         if end - start < BUCKET.size:
@@ -244,28 +246,32 @@ class Bucket:
 Element = bytes | Bucket
 
 
-def elements(data: mmap.mmap, leaves: Iterable[Leaf], before: bytes) -> Iterator[tuple[int, bytes, int, int]]:
+def elements(
+    data: mmap.mmap, leaves: Iterable[Leaf], previous_key: bytes
+) -> Iterator[tuple[int, bytes, int, int]]:
     """Yields (whether it is a bucket, key, start of the value, end of the value) for each element of the leaves. All
-    keys must be greater than `before`. Raises BadDatabase."""
+    keys must be greater than `previous_key`. Raises BadDatabase."""
     for start, end, count in leaves:
-        at = start + HEADER.size
-        if at + count * ELEMENT_BYTES > end:
+        offset = start + HEADER.size
+        if offset + count * ELEMENT_BYTES > end:
             raise BadDatabase(f"the leaf at byte {start} is too small for {count} elements")
         for flags, position, key_size, value_size in LEAF_ELEMENT.iter_unpack(
-            data[at : at + count * ELEMENT_BYTES]
+            data[offset : offset + count * ELEMENT_BYTES]
         ):
-            middle = at + position + key_size
-            if middle + value_size > end:
+            value_start = offset + position + key_size
+            if value_start + value_size > end:
                 raise BadDatabase(f"an element of the leaf at byte {start} extends past the leaf's end")
-            key = data[middle - key_size : middle]
-            if not before < key:
+            key = data[value_start - key_size : value_start]
+            if not previous_key < key:
                 raise BadDatabase(f"keys do not ascend in the leaf at byte {start}: {key[:64]!r}")
-            before = key
-            yield flags & IS_BUCKET, key, middle, middle + value_size
-            at += ELEMENT_BYTES
+            previous_key = key
+            yield flags & IS_BUCKET, key, value_start, value_start + value_size
+            offset += ELEMENT_BYTES
 
 
 def _mark(claimed: bytearray, page_id: int, use: str) -> None:
+    """Marks a page as accounted for. Raises BadDatabase, whose message includes `use`, if it is marked already or out
+    of range."""
     if not page_id < len(claimed) or claimed[page_id]:
         raise BadDatabase(f"page {page_id} is {use} and something else too")
     claimed[page_id] = 1

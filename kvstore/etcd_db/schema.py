@@ -1,4 +1,4 @@
-"""The buckets of etcd 3.5's database, with their keys and values. Pure.
+"""The buckets of etcd 3.5's database, with their keys and values. This module performs no I/O.
 
 alarm            encoded etcdserverpb.AlarmMember -> b""
 auth             authEnabled -> 1 or 0 (one byte); authRevision -> u64
@@ -39,20 +39,20 @@ REMOVED = b"removed"
 _REVISION = struct.Struct(">QcQ")
 REVISION_BYTES = _REVISION.size
 U64 = struct.Struct(">Q")
-_MARK, _TOMBSTONE = b"_", b"t"
+_SEPARATOR, _TOMBSTONE = b"_", b"t"
 
 
 def encode_revision(main: int, sub: int) -> bytes:
     """Encodes the revision of a version that is not a tombstone."""
-    return _REVISION.pack(main, _MARK, sub)
+    return _REVISION.pack(main, _SEPARATOR, sub)
 
 
 def decode_revision(key: bytes) -> tuple[int, int, bool]:
     """Returns (main, sub, whether the version is a tombstone). Raises BadDatabase."""
     size = len(key)
     if size == REVISION_BYTES or (size == REVISION_BYTES + 1 and key.endswith(_TOMBSTONE)):
-        main, mark, sub = _REVISION.unpack_from(key)
-        if mark == _MARK:
+        main, separator, sub = _REVISION.unpack_from(key)
+        if separator == _SEPARATOR:
             return main, sub, size > REVISION_BYTES
     raise BadDatabase(f"{key[:64]!r} is not a revision")
 

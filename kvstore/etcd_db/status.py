@@ -83,32 +83,32 @@ def status(path: str, progress: Progress | None = None) -> Status:
     Raises BadDatabase."""
     with Database(path) as database:
         database.begin_verify()
-        value, keys, revision = 0, 0, 0
+        crc, keys, revision = 0, 0, 0
         for name, bucket in database.root:
             if not isinstance(bucket, Bucket):
                 raise BadDatabase(f"{name[:64]!r} is not a bucket")
-            value = google_crc32c.extend(value, name)
-            last = b""
+            crc = google_crc32c.extend(crc, name)
+            last_key = b""
             for key, content in bucket:
                 if not isinstance(content, bytes):
                     raise BadDatabase(f"unexpected bucket within {name[:64]!r}")
-                value = google_crc32c.extend(google_crc32c.extend(value, key), content)
-                last = key
+                crc = google_crc32c.extend(google_crc32c.extend(crc, key), content)
+                last_key = key
                 keys += 1
                 if progress is not None and not keys % _REPORT_EVERY:
                     progress(keys)
-            if name == schema.KEY and last:
-                revision = schema.decode_revision(last)[0]
+            if name == schema.KEY and last_key:
+                revision = schema.decode_revision(last_key)[0]
         database.end_verify()
-        return Status(value, revision, keys, database.size)
+        return Status(crc, revision, keys, database.size)
 
 
 def hash_of(buckets: Iterable[tuple[bytes, Iterable[tuple[bytes, bytes]]]]) -> int:
     """Returns the value of Maintenance.Hash: the CRC-32C of names, keys and values, without IGNORED_BY_HASH."""
-    value = 0
+    crc = 0
     for name, items in buckets:
-        value = google_crc32c.extend(value, name)
+        crc = google_crc32c.extend(crc, name)
         for key, content in items:
             if (name, key) not in IGNORED_BY_HASH:
-                value = google_crc32c.extend(google_crc32c.extend(value, key), content)
-    return value
+                crc = google_crc32c.extend(google_crc32c.extend(crc, key), content)
+    return crc

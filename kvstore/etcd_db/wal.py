@@ -24,9 +24,9 @@ from google.protobuf.message import DecodeError
 
 from kvstore.pb.etcdlog_pb2 import Entry, Metadata, Record, SnapshotMark
 
-METADATA, ENTRY, STATE, CHECKSUM, SNAPSHOT = 1, 2, 3, 4, 5
+METADATA, ENTRY, STATE, CHECKSUM, SNAPSHOT = 1, 2, 3, 4, 5  # types of records
 REQUEST, CONF_CHANGE = 0, 1  # types of entries
-ADD, REMOVE, UPDATE, ADD_LEARNER = range(4)  # types of changes
+ADD, REMOVE, UPDATE, ADD_LEARNER = range(4)  # types of membership changes
 _NAME = re.compile(r"([0-9a-f]{16})-([0-9a-f]{16})\.wal")
 _LENGTH_BYTES = 8
 _LENGTH_MASK = (1 << 56) - 1
@@ -61,7 +61,7 @@ def segments(directory: str) -> list[tuple[str, int]]:
 def read(directory: str, after: int, wanted: Callable[[Entry], object] = lambda entry: True) -> Log:
     """Reads the entries after index `after`. Entries for which `wanted` returns false are returned without their data,
     to save memory. Raises BadLog if the log is corrupt or no longer contains all entries after `after`."""
-    log, term = Log(), 0  # term: of the entry at `after`
+    log, term = Log(), 0  # `term` is the term of the entry at index `after`
     try:
         for record in LogReader(directory, after).records():
             if record.type == ENTRY:
@@ -90,10 +90,10 @@ def add(
         entries.clear()
         return
     if entries:
-        at = entry.index - entries[0].index
-        if at > len(entries):
+        position = entry.index - entries[0].index
+        if position > len(entries):
             raise MissingEntries(f"entry {entry.index} follows entry {entries[-1].index}")
-        del entries[max(at, 0) :]
+        del entries[max(position, 0) :]
     if not wanted(entry):
         entry.data = b""
     entries.append(entry)
@@ -108,7 +108,7 @@ class LogReader:
             raise BadLog(f"{directory} has no write-ahead log of etcd")
         self._directory = directory
         self._name = next((name for name, index in reversed(files) if index <= after + 1), files[0][0])
-        self._at = 0  # the offset of the next record in this file
+        self._offset = 0  # the offset of the next record in this file
         self._crc = 0
 
     def records(self, *, is_growing: bool = False) -> Iterator[Record]:
@@ -126,13 +126,13 @@ class LogReader:
                         yield from self._in_file(path, data, is_last=not later, is_growing=is_growing)
             if not later:
                 return
-            self._name, self._at = later[0], 0
+            self._name, self._offset = later[0], 0
 
     def _in_file(self, path: str, data: mmap.mmap, *, is_last: bool, is_growing: bool) -> Iterator[Record]:
         """Yields the records of one file. If a file other than the last is truncated, the checksum at the start of the
         next file reveals the truncation."""
-        while frame := _frame_at(data, self._at):
-            begin, end, padded = frame
+        while frame := _frame_at(data, self._offset):
+            begin, end, padded_end = frame
             try:
                 record = Record.FromString(data[begin:end])
             except DecodeError:
@@ -142,28 +142,28 @@ class LogReader:
                 raise BadLog(f"{path} does not follow the file before it")
             crc = record.crc if is_checksum else google_crc32c.extend(self._crc, record.data)
             if not record.type or crc != record.crc:
-                if is_last and (is_growing or _is_torn(data, begin, padded)):
+                if is_last and (is_growing or _is_torn(data, begin, padded_end)):
                     return
                 raise BadLog(f"{path}: the record at byte {begin} fails its checksum")
-            self._crc, self._at = crc, padded
+            self._crc, self._offset = crc, padded_end
             if not is_checksum:
                 yield record
 
 
-def _frame_at(data: mmap.mmap, at: int) -> tuple[int, int, int] | None:
+def _frame_at(data: mmap.mmap, offset: int) -> tuple[int, int, int] | None:
     """Returns (start, end, end including padding) of the record whose frame begins here; None at the end."""
-    length = int.from_bytes(data[at : at + _LENGTH_BYTES], "little")
-    begin = at + _LENGTH_BYTES
+    length = int.from_bytes(data[offset : offset + _LENGTH_BYTES], "little")
+    begin = offset + _LENGTH_BYTES
     end = begin + (length & _LENGTH_MASK)
-    padded = end + (length >> 56 & 7 if length >> 63 else 0)
-    return (begin, end, padded) if length and padded <= len(data) else None
+    padded_end = end + (length >> 56 & 7 if length >> 63 else 0)
+    return (begin, end, padded_end) if length and padded_end <= len(data) else None
 
 
 def _is_torn(data: mmap.mmap, begin: int, end: int) -> bool:
     """Returns whether a record is incomplete because etcd was killed, which leaves at least one sector all zeros."""
     while begin < end:
-        until = min(begin - begin % _SECTOR_BYTES + _SECTOR_BYTES, end)
-        if not data[begin:until].strip(b"\0"):
+        sector_end = min(begin - begin % _SECTOR_BYTES + _SECTOR_BYTES, end)
+        if not data[begin:sector_end].strip(b"\0"):
             return True
-        begin = until
+        begin = sector_end
     return False

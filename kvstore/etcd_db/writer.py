@@ -13,6 +13,7 @@ Pages are filled completely. bbolt leaves room for new keys, but a snapshot is o
 
 from __future__ import annotations
 
+import os
 from array import array
 from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
@@ -61,7 +62,7 @@ def write_database(file: BinaryIO, buckets: Items) -> int:
     root, _ = _tree(pages, buckets, may_be_inline=False)
     file.seek(0)
     file.write(_first_pages(root, pages.next_id))
-    file.seek(0, 2)
+    file.seek(0, os.SEEK_END)
     return pages.next_id * PAGE_BYTES
 
 
@@ -78,9 +79,10 @@ class Layout:
         self._others: list[Buffer] = []
         pages = _Pages(lambda parts, size: self._others.extend(parts), _FIRST_FREE_PAGE)
         buckets = {other: _bucket(pages, content) for other, content in others}
-        self._first = pages.next_id
+        self._first_leaf_id = pages.next_id
         self._spans = array("I", map(page_span, run_sizes))
-        counted = _Pages(lambda parts, size: None, self._first)
+        # A dry run, which only counts the remaining pages.
+        counted = _Pages(lambda parts, size: None, self._first_leaf_id)
         branches = _Branches(counted, key_bytes)
         for span in self._spans:
             branches.add(b"", counted.next_id)
@@ -98,18 +100,18 @@ class Layout:
     def write(self, write: Write, runs: Iterable[Run]) -> None:
         """Writes the file sequentially. Raises ValueError if the runs do not match `run_sizes` or are not in ascending
         order."""
-        first = _first_pages(self._root, self._page_count)
-        write((first,), len(first))
+        header_pages = _first_pages(self._root, self._page_count)
+        write((header_pages,), len(header_pages))
         write(self._others, sum(map(len, self._others)))
-        pages = _Pages(write, self._first)
-        branches, before = _Branches(pages, self._key_bytes), b""
+        pages = _Pages(write, self._first_leaf_id)
+        branches, previous_key = _Branches(pages, self._key_bytes), b""
         for span, (keys, values) in zip(self._spans, runs, strict=True):
             first_key = keys[0] if keys else b""
-            if keys and (not before < first_key or not all(map(lt, keys, islice(keys, 1, None)))):
-                raise ValueError(f"keys do not ascend after {before[:64]!r}")
+            if keys and (not previous_key < first_key or not all(map(lt, keys, islice(keys, 1, None)))):
+                raise ValueError(f"keys do not ascend after {previous_key[:64]!r}")
             if len(first_key) > self._key_bytes:
-                raise ValueError(f"a key of {len(first_key)} bytes after {before[:64]!r}")
-            page_id, before = pages.next_id, keys[-1] if keys else b""
+                raise ValueError(f"a key of {len(first_key)} bytes after {previous_key[:64]!r}")
+            page_id, previous_key = pages.next_id, keys[-1] if keys else b""
             parts, size = leaf_parts(page_id, [0] * len(keys), keys, values, span)
             pages.write(parts, size, span)
             branches.add(first_key, page_id)
@@ -124,6 +126,7 @@ class _BucketValue(bytes):
 
 
 def _first_pages(root: int, page_count: int) -> bytes:
+    """Encodes the two meta pages and the freelist, with which the file begins."""
     metas = [Meta(PAGE_BYTES, root, _FREELIST_PAGE, page_count, transaction) for transaction in (2, 1)]
     freelist = encode_freelist(_FREELIST_PAGE).ljust(PAGE_BYTES, b"\0")
     return b"".join([*(encode_meta(meta, page_id) for page_id, meta in enumerate(metas)), freelist])
@@ -163,7 +166,7 @@ class _Branches:
     def add(self, key: bytes, child: int) -> None:
         """Adds a child page. A full branch page is written only when MIN_BRANCH_KEYS further keys are available for the
         next branch page."""
-        self._size += self._needed(key)
+        self._size += self._element_bytes(key)
         if not self._full_count and self._size > PAGE_BYTES and len(self._keys) >= MIN_BRANCH_KEYS:
             self._full_count = len(self._keys)
         self._keys.append(key)
@@ -186,23 +189,25 @@ class _Branches:
     def empty(self) -> bool:
         return self._above is None and not self._keys
 
-    def _needed(self, key: bytes) -> int:
+    def _element_bytes(self, key: bytes) -> int:
         return ELEMENT_BYTES + max(len(key), self._key_bytes)
 
     def _write(self, count: int) -> None:
+        """Writes a page with the first `count` children, and adds it to the level above."""
         first, page_id = self._write_page(count)
         if self._above is None:
             self._above = _Branches(self._pages, self._key_bytes)
         self._above.add(first, page_id)
 
     def _write_page(self, count: int) -> tuple[bytes, int]:
+        """Writes a page with the first `count` children. Returns its first key and its page ID."""
         page_id = self._pages.next_id
         keys, self._keys = self._keys[:count], self._keys[count:]
         children, self._children = self._children[:count], self._children[count:]
         page = encode_branch(page_id, keys, children)
         self._pages.write([page], len(page))
         self._full_count = 0
-        self._size = HEADER.size + sum(map(self._needed, self._keys))
+        self._size = HEADER.size + sum(map(self._element_bytes, self._keys))
         return keys[0], page_id
 
 
@@ -211,12 +216,12 @@ def _tree(pages: _Pages, items: Items, *, may_be_inline: bool) -> tuple[int, byt
     flags: list[int] = []
     keys: list[bytes] = []
     values: list[bytes] = []
-    size, before, has_buckets = HEADER.size, b"", False
+    size, previous_key, has_buckets = HEADER.size, b"", False
     branches = _Branches(pages)
     for key, content in items:
-        if not before < key or len(key) > MAX_KEY_BYTES:
-            raise ValueError(f"key {key[:64]!r} of {len(key)} bytes after {before[:64]!r}")
-        before, flag = key, 0
+        if not previous_key < key or len(key) > MAX_KEY_BYTES:
+            raise ValueError(f"key {key[:64]!r} of {len(key)} bytes after {previous_key[:64]!r}")
+        previous_key, flag = key, 0
         value = content if isinstance(content, bytes) else _bucket(pages, content)
         if isinstance(value, _BucketValue):
             flag, has_buckets = IS_BUCKET, True
