@@ -65,7 +65,7 @@ class Authority:
     @property
     def intermediates(self) -> list[x509.Certificate]:
         """The certificates that a holder presents after its own, for peers that trust only the root."""
-        return [each for each in (self.certificate, *self.issuers) if each.issuer != each.subject]
+        return [ca for ca in (self.certificate, *self.issuers) if ca.issuer != ca.subject]
 
     @classmethod
     def create(cls, key: Key, valid_for: timedelta) -> Authority:
@@ -104,10 +104,10 @@ class Authority:
 
     def _key_identifier(self) -> x509.AuthorityKeyIdentifier:
         try:  # a CA from another tool may have derived its identifier in another way
-            own = self.certificate.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
+            identifier = self.certificate.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
         except x509.ExtensionNotFound:
             return x509.AuthorityKeyIdentifier.from_issuer_public_key(self.key.public_key())
-        return x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(own)
+        return x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(identifier)
 
 
 def has_issued(ca: x509.Certificate, certificate: x509.Certificate) -> bool:
@@ -130,7 +130,9 @@ def label_of(certificate: x509.Certificate) -> str:
 def issuers_of(ca: x509.Certificate, candidates: Sequence[x509.Certificate]) -> tuple[x509.Certificate, ...]:
     """Returns the candidates that are above a CA, from the bottom up."""
     chain = [ca]
-    while above := [each for each in candidates if each not in chain and has_issued(each, chain[-1])]:
+    while above := [
+        candidate for candidate in candidates if candidate not in chain and has_issued(candidate, chain[-1])
+    ]:
         chain += above
     return tuple(chain[1:])
 

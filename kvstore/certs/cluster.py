@@ -33,16 +33,18 @@ def create_cluster(
     peers = {member.name: ports.peer_url(member) for member in members}
     existing = {holder: settings.read(holder) for holder in directory.holders() if holder.kind == "member"}
     token = next(
-        (each.get("ETCD_INITIAL_CLUSTER_TOKEN") for each in existing.values()), ""
+        (stored.get("ETCD_INITIAL_CLUSTER_TOKEN") for stored in existing.values()), ""
     ) or secrets.token_hex(8)
     holders = {directory.holder("member", member.name): member for member in members}
-    wanted = {holder: settings.member_settings(one, ports, peers, token) for holder, one in holders.items()}
+    new_settings = {
+        holder: settings.member_settings(member, ports, peers, token) for holder, member in holders.items()
+    }
     identities = {
-        holder: Identity.of_member(one) for holder, one in holders.items() if holder not in existing
+        holder: Identity.of_member(member) for holder, member in holders.items() if holder not in existing
     }
     if not (root := directory.holder("client", "root")).path.exists():
         identities[root] = Identity.of_user("root")
-    if not identities or any(wanted.get(holder) != found for holder, found in existing.items()):
+    if not identities or any(new_settings.get(holder) != stored for holder, stored in existing.items()):
         raise CertsError(
             f"{directory.path} already has members: add one with `kvctl host add`, "
             "or choose another --dir for a new cluster"
@@ -50,7 +52,9 @@ def create_cluster(
     if not directory.has_ca:
         directory.create_ca(ca_valid_for)
     directory.create(
-        identities, valid_for, {holder: settings.member_file(each) for holder, each in wanted.items()}
+        identities,
+        valid_for,
+        {holder: settings.member_file(values) for holder, values in new_settings.items()},
     )
     settings.update_membership(directory, ports, peers)
     return list(identities)
@@ -68,11 +72,13 @@ def create_members(
     extra_files = {}
     if membership is not None:
         ports, peers = membership
-        for holder, one in holders.items():
-            own = settings.member_settings(one, ports, {**peers, one.name: ports.peer_url(one)})
-            extra_files[holder] = settings.member_file(own)
+        for holder, member in holders.items():
+            member_settings = settings.member_settings(
+                member, ports, {**peers, member.name: ports.peer_url(member)}
+            )
+            extra_files[holder] = settings.member_file(member_settings)
     directory.create(
-        {holder: Identity.of_member(one) for holder, one in holders.items()}, valid_for, extra_files
+        {holder: Identity.of_member(member) for holder, member in holders.items()}, valid_for, extra_files
     )
     return list(holders)
 

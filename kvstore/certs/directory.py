@@ -50,7 +50,8 @@ class Holder:
         return files.read_certificates(self.certificate_path)[0]
 
     def named(self) -> str:
-        """Returns the label that the certificate names, or "" if the certificate is unreadable."""
+        """Returns the label of the holder that the certificate was issued to, or "" if the certificate is
+        unreadable."""
         try:
             return label_of(self.certificate())
         except (CertsError, OSError):
@@ -82,15 +83,15 @@ class Directory:
     def find(self, names: Sequence[str]) -> list[Holder]:
         """Returns the directories with these names or labels."""
         self.trusted()
-        holders, found = self.holders(), []
+        holders, selected = self.holders(), []
         for name in names:
-            matches = [each for each in holders if name.rstrip("/") in (each.label, each.path.name)]
+            matches = [holder for holder in holders if name.rstrip("/") in (holder.label, holder.path.name)]
             if len(matches) != 1:
-                labels = ", ".join(each.label for each in matches or holders) or "none"
+                labels = ", ".join(holder.label for holder in matches or holders) or "none"
                 problem = "several certificates" if matches else "no certificate"
                 raise CertsError(f'{self.path} has {problem} named "{name}"; choose from: {labels}')
-            found += matches
-        return list(dict.fromkeys(found))
+            selected += matches
+        return list(dict.fromkeys(selected))
 
     def trusted(self) -> list[x509.Certificate]:
         """Returns the CA certificates. There are two during a rotation."""
@@ -113,7 +114,7 @@ class Directory:
         raise CertsError(f"{path} is not the key of {self.path / CA_CERT}: restore both from the same copy")
 
     def ledger(self) -> Ledger:
-        """Returns the record of what was issued, completed with the directories that an earlier release created."""
+        """Returns the record of issued certificates. It includes directories that earlier releases did not record."""
         ledger = Ledger(self.path)
         for holder in self.holders():
             ledger.records.setdefault(holder.label, Record())
@@ -187,19 +188,19 @@ class Directory:
         return Identity.of_certificate(certificate)
 
     def has_lapsed(self, holder: Holder) -> bool:
-        """Returns whether a user's certificate has run out, which may be intended. Members and root are always needed,
-        and a certificate that expired with its CA was cut short."""
-        if holder.kind == "member" or holder.label == "clients/root" or self._ends_with_ca(holder):
+        """Returns whether a user's certificate has expired, which the operator may have intended. That is never assumed
+        for members and root, or for a certificate whose validity was limited by the expiry of its CA."""
+        if holder.kind == "member" or holder.label == "clients/root" or self._expires_with_ca(holder):
             return False
         return holder.certificate().not_valid_after_utc <= datetime.now(UTC)
 
-    def _ends_with_ca(self, holder: Holder) -> bool:
+    def _expires_with_ca(self, holder: Holder) -> bool:
         expiry = holder.certificate().not_valid_after_utc
         return any(ca.not_valid_after_utc == expiry for ca in self.trusted())
 
     def _period(self, holder: Holder, longest: timedelta) -> timedelta:
         """Returns the validity period that a user's certificate was issued for, up to `longest`."""
-        if holder.kind == "member" or self._ends_with_ca(holder):
+        if holder.kind == "member" or self._expires_with_ca(holder):
             return longest
         certificate = holder.certificate()
         period = certificate.not_valid_after_utc - certificate.not_valid_before_utc - CLOCK_SKEW
@@ -215,7 +216,8 @@ class Directory:
         authority: Authority | None = None,
     ) -> None:
         """Replaces certificates. Keys are kept by default: then only one file changes, so a process that starts during
-        the renewal cannot read a mismatched pair. With `keeps_periods`, short-term users stay short-term."""
+        the renewal cannot read a mismatched pair. With `keeps_periods`, a user's new certificate is valid no longer
+        than the old one was."""
         authority, renewed = authority or self.authority(), []
         ledger = self.ledger()
         for holder in holders:

@@ -36,7 +36,9 @@ def read_key(path: Path) -> Key:
 
 def write_certificates(path: Path, certificates: Iterable[x509.Certificate]) -> None:
     """Creates or replaces a certificate file."""
-    write(path, b"".join(each.public_bytes(serialization.Encoding.PEM) for each in certificates))
+    write(
+        path, b"".join(certificate.public_bytes(serialization.Encoding.PEM) for certificate in certificates)
+    )
 
 
 def write_key(path: Path, key: Key, *, replace: bool = False) -> None:

@@ -24,9 +24,9 @@ FILE = "issued.json"
 class Record:
     """What is known about one holder. Each field is the start of a validity period in Unix time, or 0."""
 
-    latest: int = 0
+    latest: int = 0  # the newest certificate
     key_replaced: int = 0  # the first certificate for the current key, if there was an earlier key
-    revoked_until: int = 0
+    revoked_until: int = 0  # the newest revoked certificate; all that start earlier are revoked too
 
 
 def start_of(certificate: x509.Certificate) -> int:
@@ -35,7 +35,7 @@ def start_of(certificate: x509.Certificate) -> int:
 
 
 def backdated_now() -> int:
-    """Returns the latest start that a certificate issued up to now has by the clock alone."""
+    """Returns the current Unix time minus CLOCK_SKEW, which is the usual start of a certificate that is issued now."""
     return int((datetime.now(UTC) - CLOCK_SKEW).timestamp())
 
 
@@ -76,7 +76,7 @@ class Ledger:
 
     def revocations(self) -> dict[str, int]:
         """Returns the time up to which certificates are revoked, by label."""
-        return {label: each.revoked_until for label, each in self.records.items() if each.revoked_until}
+        return {label: record.revoked_until for label, record in self.records.items() if record.revoked_until}
 
     def save(self) -> None:
         stored = {label: asdict(record) for label, record in sorted(self.records.items())}

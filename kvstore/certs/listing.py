@@ -32,19 +32,23 @@ class Entry:
 
 
 def entries(directory: Directory, now: datetime) -> list[Entry]:
-    """Returns the CAs, members and clients. A damaged member or client directory does not hide the others."""
+    """Returns the CAs, members and clients. An unreadable member or client directory does not hide the others."""
     trusted = directory.trusted()
-    found = [
+    result = [
         Entry("ca", short_name(ca.subject), _expiry(ca), validity(ca, now), short_name(ca.issuer))
         for ca in trusted
     ]
-    own = [Holder(kind, directory.path) for kind in KINDS]
-    for holder in [*(each for each in own if each.certificate_path.exists()), *directory.holders()]:
+    # The directory may itself be a member or client directory.
+    top_level = [Holder(kind, directory.path) for kind in KINDS]
+    for holder in [
+        *(candidate for candidate in top_level if candidate.certificate_path.exists()),
+        *directory.holders(),
+    ]:
         try:
-            found.append(_entry(holder, trusted, now))
+            result.append(_entry(holder, trusted, now))
         except (CertsError, OSError) as error:
-            found.append(Entry(holder.kind, holder.path.name, "", f"unreadable: {error}", ""))
-    return found
+            result.append(Entry(holder.kind, holder.path.name, "", f"unreadable: {error}", ""))
+    return result
 
 
 def _entry(holder: Holder, trusted: list[x509.Certificate], now: datetime) -> Entry:
@@ -69,12 +73,13 @@ def _entry(holder: Holder, trusted: list[x509.Certificate], now: datetime) -> En
 
 
 def validity(certificate: x509.Certificate, now: datetime) -> str:
-    left = certificate.not_valid_after_utc - now
-    if left <= timedelta(0):
+    """Returns "ok", "expires soon", "expired" or "not valid yet"."""
+    remaining = certificate.not_valid_after_utc - now
+    if remaining <= timedelta(0):
         return "expired"
     if certificate.not_valid_before_utc > now:
         return "not valid yet"
-    return "expires soon" if left < EXPIRES_SOON else "ok"
+    return "expires soon" if remaining < EXPIRES_SOON else "ok"
 
 
 def _expiry(certificate: x509.Certificate) -> str:

@@ -32,7 +32,7 @@ class MemberState:
     revocations: Mapping[str, int] = field(default_factory=dict)
 
     @property
-    def own(self) -> list[x509.Certificate]:
+    def leaf_certificates(self) -> list[x509.Certificate]:
         """The member's certificates, without their chains."""
         return list(dict.fromkeys(chain[0] for chain in self.certificates.values() if chain))
 
@@ -46,7 +46,7 @@ class MemberState:
 
 
 def names(certificates: frozenset[x509.Certificate]) -> list[str]:
-    return sorted(listing.short_name(each.subject) for each in certificates)
+    return sorted(listing.short_name(certificate.subject) for certificate in certificates)
 
 
 def findings(
@@ -58,15 +58,17 @@ def findings(
         revocations |= {label: member.revocations[label] for label in _newer(member, revocations)}
     problems, warnings = list[str](), list[str]()
     for member in members:
-        found = [member.error] if member.error else _disagreements(member, members, directory, revocations)
-        problems += [f"{member.address}: {text}" for text in dict.fromkeys(found)]
-        in_use = {each for chain in member.certificates.values() for each in chain} | member.cas
-        for each in sorted(in_use, key=lambda certificate: certificate.not_valid_after_utc):
-            if (status := listing.validity(each, now)) != "ok":
-                remedy = "run `kvctl certs renew`" if each in member.own else "rotate the CA"
+        messages = [member.error] if member.error else _disagreements(member, members, directory, revocations)
+        problems += [f"{member.address}: {text}" for text in dict.fromkeys(messages)]
+        in_use = {certificate for chain in member.certificates.values() for certificate in chain} | member.cas
+        for certificate in sorted(in_use, key=lambda certificate: certificate.not_valid_after_utc):
+            if (status := listing.validity(certificate, now)) != "ok":
+                remedy = (
+                    "run `kvctl certs renew`" if certificate in member.leaf_certificates else "rotate the CA"
+                )
                 text = (
-                    f'{member.address}: certificate "{listing.short_name(each.subject)}": {status} '
-                    f"(valid until {each.not_valid_after_utc:%Y-%m-%d}); {remedy}, and copy the directories"
+                    f'{member.address}: certificate "{listing.short_name(certificate.subject)}": {status} '
+                    f"(valid until {certificate.not_valid_after_utc:%Y-%m-%d}); {remedy}, and copy the directories"
                 )
                 (warnings if status == "expires soon" else problems).append(text)
     for holder in directory.holders() if directory else ():
@@ -84,6 +86,7 @@ def findings(
 
 
 def _newer(member: MemberState, revocations: Mapping[str, int]) -> list[str]:
+    """Returns the labels for which the member has a later revocation than `revocations`."""
     return [label for label, until_s in member.revocations.items() if until_s > revocations.get(label, 0)]
 
 
@@ -93,24 +96,29 @@ def _disagreements(
     directory: Directory | None,
     revocations: Mapping[str, int],
 ) -> Iterator[str]:
+    """Yields each way in which a member differs from the operator's directory, or without one from most members."""
     if not member.certificates:
         yield "the member does not use TLS: start it with --certs-dir"
         return
-    label = label_of(member.own[0]) if member.own else ""
-    holder = next((each for each in directory.holders() if each.label == label), None) if directory else None
-    copy = f"copy {holder.path} to that host" if holder else "update the files on that host"
+    label = label_of(member.leaf_certificates[0]) if member.leaf_certificates else ""
+    holder = (
+        next((candidate for candidate in directory.holders() if candidate.label == label), None)
+        if directory
+        else None
+    )
+    remedy = f"copy {holder.path} to that host" if holder else "update the files on that host"
     if member.reload_error:
-        yield f"the member cannot use its changed files ({member.reload_error}): {copy}"
+        yield f"the member cannot use its changed files ({member.reload_error}): {remedy}"
     for side, trusted in member.trusted.items():
         if directory:
             expected, source = frozenset(directory.trusted()), f"{directory.path} has"
         else:
-            counts = Counter(each.trusted[side] for each in members if side in each.trusted)
+            counts = Counter(other.trusted[side] for other in members if side in other.trusted)
             expected, source = counts.most_common(1)[0][0], "other members trust"
         if trusted != expected:
-            found, wanted = (", ".join(names(each)) or "no CA" for each in (trusted, expected))
-            yield f"the member trusts {found}, but {source} {wanted}: {copy}"
-    if holder and holder.named() and member.own != [holder.certificate()]:
-        yield f"the member does not use its latest certificate: {copy}"
+            actual_names, expected_names = (", ".join(names(cas)) or "no CA" for cas in (trusted, expected))
+            yield f"the member trusts {actual_names}, but {source} {expected_names}: {remedy}"
+    if holder and holder.named() and member.leaf_certificates != [holder.certificate()]:
+        yield f"the member does not use its latest certificate: {remedy}"
     if missing := member.lacks(revocations):
         yield f"the member accepts the revoked certificates of {', '.join(missing)}: run `{REAPPLY}`"

@@ -1,4 +1,4 @@
-"""Validates the member names, user names and hosts that go into certificates and paths. Pure."""
+"""Validates the member names, user names and hosts that go into certificates and paths. It performs no I/O."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def parse_members(words: Sequence[str]) -> list[Member]:
     members = []
     for word in words:
         name, equals, listed = word.rpartition("=")
-        hosts = tuple(dict.fromkeys(_host(each) for each in listed.split(",")))
+        hosts = tuple(dict.fromkeys(_host(host) for host in listed.split(",")))
         name = name if equals else hosts[0].replace(":", "_")
         if not re.fullmatch(r"\w[\w.-]*", name, re.ASCII) or len(name) > NAME_BYTES_MAX:
             raise CertsError(

@@ -41,6 +41,7 @@ def plan(directory: Directory, names: Sequence[str], *, keeps_current: bool) -> 
 
 
 def _find(directory: Directory, ledger: Ledger, name: str) -> str:
+    """Returns the label for a name that the user typed. Raises CertsError."""
     matches = [label for label in ledger.records if name in (label, label.partition("/")[2])]
     if len(matches) > 1:
         raise CertsError(f'several certificates are named "{name}"; choose from: {", ".join(matches)}')

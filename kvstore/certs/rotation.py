@@ -59,13 +59,13 @@ def reissue(directory: Directory, valid_for: timedelta, *, keeps_periods: bool =
         raise CertsError("no rotation is in progress: run `kvctl certs rotate-ca start` first")
     authority = _next_authority(directory) if stage == "reissue" else directory.authority()
     if authority is None or any(
-        authority.certificate not in files.read_certificates(each.path / CA_CERT) for each in holders
+        authority.certificate not in files.read_certificates(holder.path / CA_CERT) for holder in holders
     ):
         raise CertsError(
             "not every directory trusts the new CA: run `kvctl certs rotate-ca start` again, and copy the directories"
         )
-    outdated = [each for each in holders if not has_issued(authority.certificate, each.certificate())]
-    if lapsed := [each.label for each in outdated if directory.has_lapsed(each)]:
+    outdated = [holder for holder in holders if not has_issued(authority.certificate, holder.certificate())]
+    if lapsed := [holder.label for holder in outdated if directory.has_lapsed(holder)]:
         raise CertsError(
             f"reissuing would revive the expired certificates of {', '.join(lapsed)}: renew them by name, "
             "or remove them with `kvctl certs revoke` or by deleting their directories"
@@ -83,7 +83,9 @@ def finish(directory: Directory) -> None:
         raise CertsError("no rotation is in progress: there is no old CA to remove")
     authority = directory.authority()
     current = authority.certificate
-    if stage == "reissue" or not all(has_issued(current, each.certificate()) for each in directory.holders()):
+    if stage == "reissue" or not all(
+        has_issued(current, holder.certificate()) for holder in directory.holders()
+    ):
         raise CertsError(
             "certificates from the old CA are still in use: run `kvctl certs rotate-ca reissue` first, "
             "and copy the directories"

@@ -42,15 +42,16 @@ def member_settings(
     an existing cluster. The prefix ETCD_ has the lower precedence, so the operator's own file can override a setting
     with either prefix."""
     host = member.hosts[0]
-    # A name may resolve to a loopback address on its own host, and further hosts are further interfaces.
+    # A member listens on all interfaces if it has several hosts, or a DNS name, which may resolve to a loopback address
+    # on its own host.
     is_single_address = ip_address(host) is not None and len(member.hosts) == 1
-    listened = host if is_single_address or host == "localhost" else "::" if ":" in host else "0.0.0.0"
+    listen_host = host if is_single_address or host == "localhost" else "::" if ":" in host else "0.0.0.0"
     return {
         "ETCD_NAME": member.name,
         "ETCD_CERTS_DIR": INSTALLED_AT,
-        "ETCD_LISTEN_CLIENT_URLS": _url(listened, ports.client),
+        "ETCD_LISTEN_CLIENT_URLS": _url(listen_host, ports.client),
         "ETCD_ADVERTISE_CLIENT_URLS": ports.client_url(member),
-        "ETCD_LISTEN_PEER_URLS": _url(listened, ports.peer),
+        "ETCD_LISTEN_PEER_URLS": _url(listen_host, ports.peer),
         "ETCD_INITIAL_ADVERTISE_PEER_URLS": ports.peer_url(member),
         "ETCD_INITIAL_CLUSTER": _peer_list(peers),
         **({"ETCD_INITIAL_CLUSTER_TOKEN": token} if token else {"ETCD_INITIAL_CLUSTER_STATE": "existing"}),
@@ -63,7 +64,7 @@ def member_file(settings: Mapping[str, str]) -> dict[str, str]:
 
 
 def read(holder: Holder) -> dict[str, str]:
-    """Returns the settings in a member or client directory, or nothing if it has none."""
+    """Returns the settings in a member or client directory, or an empty dict if it has none."""
     path = holder.path / (MEMBER_FILE if holder.kind == "member" else CLIENT_FILE)
     lines = path.read_text().splitlines() if path.exists() else []
     return dict(line.split("=", 1) for line in lines if "=" in line and not line.startswith("#"))
@@ -71,8 +72,8 @@ def read(holder: Holder) -> dict[str, str]:
 
 def members(directory: Directory) -> dict[Holder, dict[str, str]]:
     """Returns the settings of every member directory that has any."""
-    found = {holder: read(holder) for holder in directory.holders() if holder.kind == "member"}
-    return {holder: settings for holder, settings in found.items() if "ETCD_INITIAL_CLUSTER" in settings}
+    by_holder = {holder: read(holder) for holder in directory.holders() if holder.kind == "member"}
+    return {holder: settings for holder, settings in by_holder.items() if "ETCD_INITIAL_CLUSTER" in settings}
 
 
 def membership(directory: Directory) -> tuple[Ports, dict[str, str]] | None:
@@ -112,8 +113,8 @@ def update_clients(directory: Directory, ports: Ports, peers: Mapping[str, str])
             files.write(holder.path / CLIENT_FILE, _text(settings, "kvctl.env").encode())
 
 
-def _text(settings: Mapping[str, str], own_file: str) -> str:
-    return _HEADER.format(own_file) + "".join(f"{name}={value}\n" for name, value in settings.items())
+def _text(settings: Mapping[str, str], override_file: str) -> str:
+    return _HEADER.format(override_file) + "".join(f"{name}={value}\n" for name, value in settings.items())
 
 
 def _peer_list(peers: Mapping[str, str]) -> str:

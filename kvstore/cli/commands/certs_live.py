@@ -31,6 +31,7 @@ from kvstore.shared.certs_layout import CA_KEY, revocation_role
 __all__ = ["certs"]
 POLL_S = 0.1
 LEADER_WITHIN_S = 1.0
+"""Seconds to wait for a linearizable member list before falling back to one member's own list."""
 
 REVOKE_EXAMPLES = """\b
 Examples:
@@ -53,62 +54,67 @@ def revoke(directory: Directory, names: Sequence[str], keep_current: bool, reapp
     settings: Settings = click.get_current_context().obj
     directory.authority()
     planned = revocation.plan(directory, names, keeps_current=keep_current)
-    wanted = directory.ledger().revocations() | planned
-    if not wanted:
+    revocations = directory.ledger().revocations() | planned
+    if not revocations:
         raise CertsError(f"{directory.path} has no record of a revocation")
 
-    async def do(client: aio.Client) -> list[MemberState]:
+    async def send_revocations(client: aio.Client) -> list[MemberState]:
         members = await _ask_members(client)
         _check_cluster(directory, members)
-        _check_lockout(settings, members, wanted)
+        _check_lockout(settings, members, revocations)
         # The cluster changes first, so that a rejected command leaves the files alone.
         existing = (await client.caller.read(methods.ROLE_LIST, pb.AuthRoleListRequest())).roles
-        for label, until_s in wanted.items():
+        for label, until_s in revocations.items():
             if (role := revocation_role(label, until_s)) not in existing:
                 await client.caller.write(methods.ROLE_ADD, pb.AuthRoleAddRequest(name=role))
         revocation.record(directory, planned, keeps_current=keep_current)
-        return await _unconfirmed(client, wanted, settings.command_timeout_s)
+        return await _unconfirmed(client, revocations, settings.command_timeout_s)
 
-    if unconfirmed := with_client(settings, do):
-        reasons = "; ".join(f"{each.address}: {each.error or 'it is lagging'}" for each in unconfirmed)
+    if unconfirmed := with_client(settings, send_revocations):
+        reasons = "; ".join(f"{member.address}: {member.error or 'it is lagging'}" for member in unconfirmed)
         raise CommandFailed(
             f"the cluster has stored the revocation, but not every member has confirmed it ({reasons}); a member "
             "enforces it once it has caught up, which `kvctl certs status` shows"
         )
     if reapply:
-        click.echo(f"Every member enforces the revocations of {', '.join(wanted)}")
+        click.echo(f"Every member enforces the revocations of {', '.join(revocations)}")
     for label in planned:
         which = "the certificates for the earlier keys" if keep_current else "all certificates"
         click.echo(f"Revoked {which} of {label} on every member")
 
 
 def _check_cluster(directory: Directory, members: Sequence[MemberState]) -> None:
-    if all(each.error for each in members):
-        raise CertsError("; ".join(f"{each.address}: {each.error}" for each in members))
-    if not any(each.cas.intersection(directory.trusted()) for each in members):
+    """Raises CertsError unless a member responds and trusts the directory's CA."""
+    if all(member.error for member in members):
+        raise CertsError("; ".join(f"{member.address}: {member.error}" for member in members))
+    if not any(member.cas.intersection(directory.trusted()) for member in members):
         raise CertsError(
             f"no member at these endpoints trusts the CA in {directory.path}: pass this cluster's directory with --dir"
         )
 
 
-def _check_lockout(settings: Settings, members: Sequence[MemberState], wanted: Mapping[str, int]) -> None:
+def _check_lockout(
+    settings: Settings, members: Sequence[MemberState], revocations: Mapping[str, int]
+) -> None:
     """Raises CertsError if the revocations cover this command's own certificate, or possibly a member's."""
     tls = settings.tls()
     if tls is not None and tls.cert_file:
-        own = files.read_certificates(Path(tls.cert_file))[0]
-        if revocation.is_revoked(own, wanted):
-            label = shlex.quote(label_of(own))
+        own_certificate = files.read_certificates(Path(tls.cert_file))[0]
+        if revocation.is_revoked(own_certificate, revocations):
+            label = shlex.quote(label_of(own_certificate))
             raise CertsError(
                 f"this command connects with a certificate of {label}, so revoking it would lock you out: run "
                 f"`kvctl certs renew {label} --new-key`, and then, with the new certificate, "
                 f"`kvctl certs revoke {label} --keep-current`"
             )
-    enforced = [each for each in members if not each.error]
+    responding = [other for other in members if not other.error]
     for member in members:
-        labels = [label_of(each) for each in member.own if revocation.is_revoked(each, wanted)]
+        labels = [
+            label_of(leaf) for leaf in member.leaf_certificates if revocation.is_revoked(leaf, revocations)
+        ]
         if member.error:  # Its certificate is unknown, so any new revocation of its name may cover it.
-            new = {label for each in enforced for label in each.lacks(wanted)}
-            labels = [label for label in new if label == f"members/{member.name}"]
+            new_labels = {label for other in responding for label in other.lacks(revocations)}
+            labels = [label for label in new_labels if label == f"members/{member.name}"]
         if labels:
             raise CertsError(
                 f"{labels[0]} is a current member ({member.address}): remove or replace it first, or run "
@@ -116,13 +122,19 @@ def _check_lockout(settings: Settings, members: Sequence[MemberState], wanted: M
             )
 
 
-async def _unconfirmed(client: aio.Client, wanted: Mapping[str, int], timeout_s: float) -> list[MemberState]:
+async def _unconfirmed(
+    client: aio.Client, revocations: Mapping[str, int], timeout_s: float
+) -> list[MemberState]:
     """Returns the members that do not enforce the revocations in time. A member that has never started is left out,
     because it serves no request before it has the cluster's data."""
     clock = asyncio.get_running_loop().time
     deadline = clock() + timeout_s
     while True:
-        waiting = [each for each in await _ask_members(client) if each.has_started and each.lacks(wanted)]
+        waiting = [
+            member
+            for member in await _ask_members(client)
+            if member.has_started and member.lacks(revocations)
+        ]
         if not waiting or clock() >= deadline:
             return waiting
         await asyncio.sleep(POLL_S)
@@ -145,15 +157,20 @@ def status(directory: Directory) -> None:
     members = with_client(settings, _ask_members)
     records = [
         {
-            "member": each.name,
-            "address": each.address,
-            "expires": min((f"{one.not_valid_after_utc:%Y-%m-%d}" for one in each.own), default=""),
-            "trusts": live.names(each.cas),
-            "revoked": sorted(each.revocations),
+            "member": member.name,
+            "address": member.address,
+            "expires": min(
+                (f"{leaf.not_valid_after_utc:%Y-%m-%d}" for leaf in member.leaf_certificates), default=""
+            ),
+            "trusts": live.names(member.cas),
+            "revoked": sorted(member.revocations),
         }
-        for each in members
+        for member in members
     ]
-    rows = [[cell if isinstance(cell, str) else " + ".join(cell) for cell in one.values()] for one in records]
+    rows = [
+        [cell if isinstance(cell, str) else " + ".join(cell) for cell in record.values()]
+        for record in records
+    ]
     write(printer.rows(("Member", "Address", "Expires", "Trusts", "Revoked"), rows, records))
     problems, warnings = live.findings(members, directory if is_compared else None, datetime.now(UTC))
     for text in warnings:
@@ -174,11 +191,11 @@ def status(directory: Directory) -> None:
 
 async def _ask_members(client: aio.Client) -> list[MemberState]:
     listed = None
-    with contextlib.suppress(aio.NoLeader, aio.RequestTimeout):  # mismatched CAs can cost the quorum
+    with contextlib.suppress(aio.NoLeader, aio.RequestTimeout):  # mismatched CAs can prevent a quorum
         listed = await members_of(client, timeout_s=LEADER_WITHIN_S)
     listed = listed or await members_of(client, linearizable=False)
-    states = await asyncio.gather(*(_ask_member(client, each) for each in listed.members))
-    return sorted(states, key=lambda each: each.address)
+    states = await asyncio.gather(*(_ask_member(client, member) for member in listed.members))
+    return sorted(states, key=lambda member: member.address)
 
 
 async def _ask_member(client: aio.Client, member: pb.Member) -> MemberState:
@@ -188,7 +205,7 @@ async def _ask_member(client: aio.Client, member: pb.Member) -> MemberState:
         return MemberState(
             name, url, has_started=False, error="the member has not started: start or remove it"
         )
-    url = max(member.clientURLs, key=lambda each: each.startswith("https:"))
+    url = max(member.clientURLs, key=lambda candidate: candidate.startswith("https:"))
     method = methods.CERTIFICATES_STATUS
     try:
         response = await client.caller.at(parse_endpoints([url])[0], method, method.request())
@@ -205,8 +222,8 @@ async def _ask_member(client: aio.Client, member: pb.Member) -> MemberState:
     return MemberState(
         member.name,
         url,
-        certificates={each.side: [load(der) for der in each.certificates] for each in response.sides},
-        trusted={each.side: frozenset(map(load, each.trusted)) for each in response.sides},
-        reload_error=next((each.reload_error for each in response.sides if each.reload_error), ""),
-        revocations={each.holder: each.issued_until_s for each in response.revocations},
+        certificates={tls.side: [load(der) for der in tls.certificates] for tls in response.sides},
+        trusted={tls.side: frozenset(map(load, tls.trusted)) for tls in response.sides},
+        reload_error=next((tls.reload_error for tls in response.sides if tls.reload_error), ""),
+        revocations={entry.holder: entry.issued_until_s for entry in response.revocations},
     )
