@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 
 from kvstore.guarantees import leases, linearizability, watches
 from kvstore.guarantees.history import History, Operation, Violation
@@ -33,8 +34,8 @@ def find_violations(history: History, counts: Counter[str]) -> list[Violation]:
         ("leases", lambda: leases.check(history, timeline)),
     ]
     for watch in history.watches:
-        one = replace(history, watches=[watch])
-        checks.append(("watch_events", lambda one=one: watches.check(one, timeline)))  # type: ignore[misc]
+        with_one_watch = replace(history, watches=[watch])
+        checks.append(("watch_events", partial(watches.check, with_one_watch, timeline)))
     for name, check in checks:
         try:
             counts[name] += check()

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from kvstore.pb.etcdserverpb_pb2 import WatchCreateRequest, WatchResponse
 
 FOREVER = 1 << 62
+"""A sequence number or time that is later than any event."""
 
 
 class KeyValue(NamedTuple):
@@ -73,7 +74,9 @@ class Operation:
     request: Any
     response: Any = None  # without its header
     revision: int = 0  # from the response's header
-    error: str = ""  # a class of kvstore/errors.py, or "unknown" if the call may or may not have taken effect
+    error: str = (
+        ""  # a class of kvstore/errors.py, or "unknown" if the request may or may not have taken effect
+    )
     invoked_s: float = 0.0
     returned_s: float = 0.0
 

@@ -73,8 +73,10 @@ def _check_lease_list(operation: Operation, starts: dict[int, LeaseStart], ends:
             raise Violation("lease reported", f"{operation}, lease {lease} existed from {start} to {end}")
     for start in starts.values():
         end = ends.get(start.lease)
-        lives = start.order < operation.invoked and (end is None or end.order > operation.returned)
-        if lives and start.lease not in listed:
+        exists_throughout = start.order < operation.invoked and (
+            end is None or end.order > operation.returned
+        )
+        if exists_throughout and start.lease not in listed:
             raise Violation("lease reported", f"{operation} without {start}, which ended as {end}")
 
 
@@ -118,7 +120,7 @@ def _check_late(history: History, starts: dict[int, LeaseStart], ends: dict[int,
 def _check_grants_and_revocations(
     history: History, starts: dict[int, LeaseStart], ends: dict[int, LeaseEnd]
 ) -> None:
-    revoked: dict[int, int] = {}
+    revoked: dict[int, int] = {}  # by lease, the earliest invocation of a revocation that may have succeeded
     for operation in history.operations:
         request = operation.request
         if isinstance(request, pb.LeaseGrantRequest) and operation.succeeded:
@@ -175,7 +177,9 @@ def _keys_before_end(history: History) -> dict[tuple[int, int], list[bytes]]:
     for revision in history.log:
         lease = ending_leases.get(revision.number)
         if lease is not None:
-            keys[lease, revision.number - 1] = sorted(k for k, each in leases.items() if each == lease)
+            keys[lease, revision.number - 1] = sorted(
+                key for key, key_lease in leases.items() if key_lease == lease
+            )
         for kv in revision.events:
             leases[kv.key] = kv.lease
     return keys

@@ -32,23 +32,23 @@ def check(history: History, timeline: Timeline) -> int:
     _check_real_time(history.operations)
     writers: dict[int, Operation] = {}
     unknown: list[Operation] = []
-    floors = _lower_bounds(history.operations)
+    lower_bounds = _lower_bounds(history.operations)
     clock = _RevisionClock(history)
     compacted = _acknowledged_compactions(history.operations)
     checked = 0
-    for operation, lower_bound in zip(history.operations, floors, strict=True):
+    for operation, lower_bound in zip(history.operations, lower_bounds, strict=True):
         if operation.succeeded:
             checked += 1
             if operation.revision > clock.number_at(operation.returned):
                 raise Violation("real time", f"{operation} names a revision that did not exist yet")
             if isinstance(operation.request, _KEY_REQUESTS):
-                _check_answer(operation, timeline, writers)
+                _check_response(operation, timeline, writers)
                 _check_not_compacted(operation, compacted)
         elif operation.is_unknown and _may_write(operation.request):
             unknown.append(operation)
         elif operation.error in _READ_ERRORS:
             checked += 1
-            _check_refusal(operation, lower_bound, clock, timeline)
+            _check_error(operation, lower_bound, clock, timeline)
     _match_unexplained(history, timeline, writers, unknown)
     return checked
 
@@ -100,24 +100,25 @@ def _is_serializable(request: Any) -> bool:
 
 def _lower_bounds(operations: list[Operation]) -> list[int]:
     """Returns, for each operation, the highest revision in any response before its invocation."""
-    floors = [0] * len(operations)
-    ends = sorted((op.returned, op.revision) for op in operations if op.succeeded)
-    highest = at = 0
-    for number in sorted(range(len(operations)), key=lambda each: operations[each].invoked):
-        while at < len(ends) and ends[at][0] < operations[number].invoked:
-            highest = max(highest, ends[at][1])
-            at += 1
-        floors[number] = highest
-    return floors
+    bounds = [0] * len(operations)
+    # (time of the response, its revision), in the order of time.
+    responses = sorted((op.returned, op.revision) for op in operations if op.succeeded)
+    highest = consumed = 0
+    for number in sorted(range(len(operations)), key=lambda i: operations[i].invoked):
+        while consumed < len(responses) and responses[consumed][0] < operations[number].invoked:
+            highest = max(highest, responses[consumed][1])
+            consumed += 1
+        bounds[number] = highest
+    return bounds
 
 
 def _check_real_time(operations: list[Operation]) -> None:
     for operation, lower_bound in zip(operations, _lower_bounds(operations), strict=True):
         if not operation.succeeded or _is_serializable(operation.request):
             continue
-        least = lower_bound + makes_revision(operation)
-        if operation.revision < least:
-            raise Violation("real time", f"{operation}, after revision {lower_bound} was answered")
+        min_revision = lower_bound + makes_revision(operation)
+        if operation.revision < min_revision:
+            raise Violation("real time", f"{operation}, after a response had revision {lower_bound}")
 
 
 class _RevisionClock:
@@ -138,7 +139,7 @@ class _RevisionClock:
 # Responses
 
 
-def _check_answer(operation: Operation, timeline: Timeline, writers: dict[int, Operation]) -> None:
+def _check_response(operation: Operation, timeline: Timeline, writers: dict[int, Operation]) -> None:
     revision = operation.revision
     if not makes_revision(operation):
         expected = _expected(operation, timeline, revision)
@@ -155,7 +156,7 @@ def _check_answer(operation: Operation, timeline: Timeline, writers: dict[int, O
             raise Violation("lost", f"{operation} and revision {revision} is {entry.events}")
         other = writers.setdefault(revision, operation)
         if other is not operation:
-            raise Violation("unexplained", f"{operation} and {other} made one revision")
+            raise Violation("unexplained", f"{operation} and {other} created the same revision")
     if expected.response != operation.response:
         raise Violation("answers", f"{operation} instead of {shorten(expected.response)}")
 
@@ -163,16 +164,16 @@ def _check_answer(operation: Operation, timeline: Timeline, writers: dict[int, O
 def _expected(operation: Operation, timeline: Timeline, revision: int) -> Any:
     try:
         return evaluate(operation.request, timeline.at(revision), lambda lease: True)
-    except RequestFails as refusal:
-        raise Violation("answers", f"{operation} instead of {refusal.args[0]}") from None
+    except RequestFails as failure:
+        raise Violation("answers", f"{operation} instead of {failure.args[0]}") from None
 
 
 def _acknowledged_compactions(operations: list[Operation]) -> list[tuple[int, int]]:
     """Returns (time of the response, highest compacted revision by then), ascending."""
     compactions: list[tuple[int, int]] = []
     highest = 0
-    done = [op for op in operations if op.succeeded and isinstance(op.request, pb.CompactionRequest)]
-    for operation in sorted(done, key=lambda each: each.returned):
+    acknowledged = [op for op in operations if op.succeeded and isinstance(op.request, pb.CompactionRequest)]
+    for operation in sorted(acknowledged, key=lambda op: op.returned):
         highest = max(highest, operation.request.revision)
         compactions.append((operation.returned, highest))
     return compactions
@@ -188,23 +189,26 @@ def _check_not_compacted(operation: Operation, compacted: list[tuple[int, int]])
         raise Violation("compaction", f"{operation} reads below {before[-1]}, which is compacted")
 
 
-def _check_refusal(operation: Operation, lower_bound: int, clock: _RevisionClock, timeline: Timeline) -> None:
+def _check_error(operation: Operation, lower_bound: int, clock: _RevisionClock, timeline: Timeline) -> None:
     """Checks that an error was correct at some point between the invocation and the response."""
     request, error = operation.request, operation.error
     if not isinstance(request, (pb.PutRequest, pb.RangeRequest)):
         return
-    ceiling = clock.number_at(operation.returned)
+    upper_bound = clock.number_at(operation.returned)
     low = 0 if _is_serializable(request) else max(lower_bound, FIRST_REVISION)
     if error == "FutureRevision":
         if isinstance(request, pb.RangeRequest) and request.revision <= low:
-            raise Violation("answers", f"{operation}, which was there: {low}")
+            raise Violation("answers", f"{operation}, but revision {low} already existed")
     elif error == "KeyNotFound" and isinstance(request, pb.PutRequest):
         key = request.key
-        if all(timeline.version_at(key, each) for each in _revisions_of_key(timeline, key, low, ceiling)):
-            raise Violation("answers", f"{operation}, and the key was there all the time")
+        if all(
+            timeline.version_at(key, revision)
+            for revision in _revisions_of_key(timeline, key, low, upper_bound)
+        ):
+            raise Violation("answers", f"{operation}, but the key existed throughout the request")
     elif error == "Compacted" and isinstance(request, pb.RangeRequest):
-        if request.revision >= ceiling:
-            raise Violation("answers", f"{operation}: nothing can be compacted that far")
+        if request.revision >= upper_bound:
+            raise Violation("answers", f"{operation}, but that revision cannot have been compacted")
 
 
 def _revisions_of_key(timeline: Timeline, key: bytes, low: int, high: int) -> Iterable[int]:
@@ -224,17 +228,19 @@ def _match_unexplained(
     """Matches each revision that no response explains with the end of a lease or with a write of unknown outcome.
 
     `writers` maps a revision to the operation that reported it, and `unknown` lists the writes of unknown outcome."""
-    by_lease = {end.revision for end in history.lease_ends}
-    open_revisions = [each for each in history.log if each.events and each.number not in writers]
-    unclaimed = [each for each in open_revisions if each.number not in by_lease]
-    for number in by_lease:
+    lease_end_revisions = {end.revision for end in history.lease_ends}
+    unreported = [entry for entry in history.log if entry.events and entry.number not in writers]
+    unexplained = [entry for entry in unreported if entry.number not in lease_end_revisions]
+    for number in lease_end_revisions:
         if number in writers:
-            raise Violation("unexplained", f"{writers[number]} and the end of a lease made one revision")
+            raise Violation(
+                "unexplained", f"{writers[number]} and the end of a lease created the same revision"
+            )
     candidates: dict[int, list[int]] = {}
-    for revision in unclaimed:
+    for revision in unexplained:
         candidates[revision.number] = [
-            at
-            for at, operation in enumerate(unknown)
+            write
+            for write, operation in enumerate(unknown)
             if operation.invoked < revision.order
             and _may_write_key(operation.request, revision.events[0].key)  # a cheap filter
             and _would_write(operation, timeline, revision.number) == revision.events
@@ -253,13 +259,15 @@ def _assign(
     """Assigns a write to revision `number`, moving earlier assignments if necessary (bipartite matching by augmenting
     paths). `candidates` maps a revision to the writes that could have caused it, and `taken` maps a write to its
     revision."""
-    for at in options:
-        if at in tried:
+    for write in options:
+        if write in tried:
             continue
-        tried.add(at)
-        holder = taken.get(at)
-        if holder is None or _assign(holder, candidates[holder], candidates, taken, tried):
-            taken[at] = number
+        tried.add(write)
+        rival_revision = taken.get(write)
+        if rival_revision is None or _assign(
+            rival_revision, candidates[rival_revision], candidates, taken, tried
+        ):
+            taken[write] = number
             return True
     return False
 
@@ -279,6 +287,7 @@ def _may_write_key(request: Any, key: bytes) -> bool:
 
 
 def _would_write(operation: Operation, timeline: Timeline, number: int) -> tuple[KeyValue, ...]:
+    """Returns the versions that the operation would have written as revision `number`."""
     try:
         return evaluate(operation.request, timeline.at(number - 1), lambda lease: True).events
     except RequestFails:

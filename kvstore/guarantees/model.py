@@ -104,22 +104,22 @@ def range_response(request: pb.RangeRequest, view: View) -> pb.RangeResponse:
 
 
 def _put(request: pb.PutRequest, view: OverlayView) -> pb.PutResponse:
-    before = view.get(request.key)
+    previous = view.get(request.key)
     value, lease = request.value, request.lease
-    if before is not None:
-        value = before.value if request.ignore_value else value
-        lease = before.lease if request.ignore_lease else lease
+    if previous is not None:
+        value = previous.value if request.ignore_value else value
+        lease = previous.lease if request.ignore_lease else lease
     revision = view.next_revision
     view.events[request.key] = KeyValue(
         request.key,
         value,
-        before.create_revision if before else revision,
+        previous.create_revision if previous else revision,
         revision,
-        before.version + 1 if before else 1,
+        previous.version + 1 if previous else 1,
         lease,
     )
-    if request.prev_kv and before is not None:
-        return pb.PutResponse(prev_kv=to_proto(before))
+    if request.prev_kv and previous is not None:
+        return pb.PutResponse(prev_kv=to_proto(previous))
     return pb.PutResponse()
 
 

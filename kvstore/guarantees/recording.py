@@ -62,14 +62,16 @@ class Recording:
         self.open_watches: dict[int, WatchRecord] = {}  # id of the record -> record
         self.renewals: list[Renewal] = []
         self.terms: set[int] = set()  # the Raft terms seen; each election adds one
-        self._moments: list[float] = []
+        self._times_s: list[float] = []
 
     def next_order(self) -> int:
-        self._moments.append(time.monotonic())
-        return 2 * len(self._moments)
+        """Returns the sequence number for an event that is happening now, and records its time."""
+        self._times_s.append(time.monotonic())
+        return 2 * len(self._times_s)
 
     def seconds(self, order: int) -> float:
-        return self._moments[(order - 1) // 2]
+        """Returns the time of an observed event. A revision has the time of the event that follows it."""
+        return self._times_s[(order - 1) // 2]
 
     def follow(self, client: Client, name: str) -> Client:
         """Records the RPCs of this client, which must be used only in the running event loop."""
@@ -78,15 +80,15 @@ class Recording:
         caller.write = self._unary(caller.write, name)
         open_stream = caller.open_stream
 
-        def opened(endpoint: Any, method: Any, *more: Any) -> Any:
-            stream = open_stream(endpoint, method, *more)
+        def recorded_open_stream(endpoint: Any, method: Any, *arguments: Any) -> Any:
+            stream = open_stream(endpoint, method, *arguments)
             if method is WATCH:
                 self._follow_watch(stream, f"{name} at {endpoint.name}")
             elif method is LEASE_KEEP_ALIVE:
                 self._follow_renewals(stream)
             return stream
 
-        caller.open_stream = opened
+        caller.open_stream = recorded_open_stream
         return client
 
     def _unary(self, call: Callable[..., Awaitable[Any]], name: str) -> Callable[..., Awaitable[Any]]:
@@ -132,21 +134,21 @@ class Recording:
             try:
                 response: pb.WatchResponse = await read(timeout_s)
             except ClientError:
-                ended()
+                mark_ended()
                 raise
             records[0].responses.append(Received(response, self.next_order()))
             return response
 
-        def ended() -> None:
+        def mark_ended() -> None:
             for record in records:
                 self.open_watches.pop(id(record), None)
 
         async def recorded_close() -> None:
-            ended()
+            mark_ended()
             await close()
 
         def recorded_cancel() -> None:
-            ended()
+            mark_ended()
             cancel()
 
         stream.write, stream.read = recorded_write, recorded_read
@@ -162,15 +164,15 @@ class Recording:
 
         async def recorded_read(timeout_s: float | None) -> pb.LeaseKeepAliveResponse:
             response: pb.LeaseKeepAliveResponse = await read(timeout_s)
-            order, answered = sent.pop(0), self.next_order()
+            sent_order, response_order = sent.pop(0), self.next_order()
             self.renewals.append(
                 Renewal(
                     response.ID,
                     max(response.TTL, 0),
-                    order,
-                    answered,
-                    self.seconds(order),
-                    self.seconds(answered),
+                    sent_order,
+                    response_order,
+                    self.seconds(sent_order),
+                    self.seconds(response_order),
                 )
             )
             return response
@@ -186,8 +188,8 @@ class Recording:
         response was written by an unrelated client."""
         self.next_order()  # for revisions that appear in no response
         if shared:
-            shown = (number for number in self._first_shown({}) if number > FIRST_REVISION)
-            log = {**dict.fromkeys(shown, ()), **log}
+            revealed = (number for number in self._first_reveals({}) if number > FIRST_REVISION)
+            log = {**dict.fromkeys(revealed, ()), **log}
         ends = self._lease_ends(log)
         orders = self._revision_orders(log, ends)
         revisions = [
@@ -195,11 +197,9 @@ class Recording:
             for number in sorted(log)
         ]
         grants = [
-            each
-            for each in self.operations
-            if each.succeeded and isinstance(each.request, pb.LeaseGrantRequest)
+            op for op in self.operations if op.succeeded and isinstance(op.request, pb.LeaseGrantRequest)
         ]
-        compactions = [each for each in self.operations if isinstance(each.request, pb.CompactionRequest)]
+        compactions = [op for op in self.operations if isinstance(op.request, pb.CompactionRequest)]
         return History(
             log=revisions,
             shared=shared,
@@ -207,32 +207,33 @@ class Recording:
             watches=self.watches,
             renewals=self.renewals,
             lease_starts=[
-                LeaseStart(each.response.ID, each.response.TTL, each.invoked, each.invoked_s)
-                for each in grants
+                LeaseStart(op.response.ID, op.response.TTL, op.invoked, op.invoked_s) for op in grants
             ],
-            lease_ends=self._dated(ends, orders),
-            compactions=[Compaction(each.request.revision, each.invoked) for each in compactions],
+            lease_ends=self._timed_lease_ends(ends, orders),
+            compactions=[Compaction(op.request.revision, op.invoked) for op in compactions],
         )
 
     def _lease_ends(self, log: dict[int, Events]) -> dict[int, int]:
         """Maps each lease to the revision that deleted its keys, if no client request can have caused that revision."""
-        known = {operation.revision for operation in self.operations if makes_revision(operation)}
-        deletable = dict(self._maybe_deleted())
-        latest = self._revision_orders(log, {})
+        reported = {operation.revision for operation in self.operations if makes_revision(operation)}
+        maybe_deleted_at = dict(self._maybe_deleted())
+        revision_orders = self._revision_orders(log, {})
         leases: dict[bytes, int] = {}
         created: dict[bytes, int] = {}
         ends: dict[int, int] = {}
         for number in sorted(log):
             events = log[number]
-            holders = {leases.get(kv.key, 0) for kv in events}
-            is_end = all(kv.deleted for kv in events) and len(holders) == 1 and 0 not in holders
+            previous_leases = {leases.get(kv.key, 0) for kv in events}
+            is_end = (
+                all(kv.deleted for kv in events) and len(previous_leases) == 1 and 0 not in previous_leases
+            )
             is_deletion = any(
-                deletable.get((kv.key, revision), FOREVER) < latest[number]
+                maybe_deleted_at.get((kv.key, revision), FOREVER) < revision_orders[number]
                 for kv in events
                 for revision in (ANY, created.get(kv.key, ANY))
             )
-            if is_end and number not in known and not is_deletion:
-                ends.setdefault(holders.pop(), number)
+            if is_end and number not in reported and not is_deletion:
+                ends.setdefault(previous_leases.pop(), number)
             leases.update({kv.key: kv.lease for kv in events})
             created.update({kv.key: kv.create_revision for kv in events})
         return ends
@@ -243,48 +244,50 @@ class Recording:
         last."""
         for operation in reversed(self.operations):
             if operation.is_unknown and isinstance(operation.request, pb.TxnRequest):
-                asked = {
-                    each.key: each.create_revision
-                    for each in operation.request.compare
-                    if each.target == pb.Compare.CREATE and each.result == pb.Compare.EQUAL
+                required = {
+                    compare.key: compare.create_revision
+                    for compare in operation.request.compare
+                    if compare.target == pb.Compare.CREATE and compare.result == pb.Compare.EQUAL
                 }
                 for op in operation.request.success:
                     if op.HasField("request_delete_range"):
                         key = op.request_delete_range.key
-                        yield (key, asked.get(key, ANY)), operation.invoked
+                        yield (key, required.get(key, ANY)), operation.invoked
 
     def _revision_orders(self, log: dict[int, Events], ends: dict[int, int]) -> dict[int, int]:
         """Returns the latest possible moment of each revision, which is just before the first response that reveals
         that revision or a later revision."""
-        first_shown = self._first_shown(ends)
-        latest = 2 * len(self._moments)
+        first_reveals = self._first_reveals(ends)
+        latest = 2 * len(self._times_s)
         orders = {}
-        for number in sorted({*log, *first_shown}, reverse=True):
-            latest = min(latest, first_shown.get(number, latest))
+        for number in sorted({*log, *first_reveals}, reverse=True):
+            latest = min(latest, first_reveals.get(number, latest))
             orders[number] = latest - 1
         return orders
 
-    def _first_shown(self, ends: dict[int, int]) -> dict[int, int]:
+    def _first_reveals(self, ends: dict[int, int]) -> dict[int, int]:
         """Maps each revision to the sequence number of the first response that reveals it."""
-        first_shown: dict[int, int] = {}
+        first_reveals: dict[int, int] = {}
 
-        def show(revision: int, order: int) -> None:
-            first_shown[revision] = min(order, first_shown.get(revision, FOREVER))
+        def reveal(revision: int, order: int) -> None:
+            first_reveals[revision] = min(order, first_reveals.get(revision, FOREVER))
 
         for operation in self.operations:
             if operation.succeeded:
-                show(operation.revision, operation.returned)
+                reveal(operation.revision, operation.returned)
         for watch in self.watches:
             for received in watch.responses:
-                show(received.response.header.revision, received.sent)
+                reveal(received.response.header.revision, received.sent)
                 for event in received.response.events:
-                    show(event.kv.mod_revision, received.sent)
+                    reveal(event.kv.mod_revision, received.sent)
         for renewal in self.renewals:
             if not renewal.ttl_s and renewal.lease in ends:
-                show(ends[renewal.lease], renewal.answered)
-        return first_shown
+                reveal(ends[renewal.lease], renewal.answered)
+        return first_reveals
 
-    def _dated(self, ends: dict[int, int], orders: dict[int, int]) -> list[LeaseEnd]:
+    def _timed_lease_ends(self, ends: dict[int, int], orders: dict[int, int]) -> list[LeaseEnd]:
+        """Returns a LeaseEnd for each lease that is known to have ended. `ends` maps leases to the revisions that
+        deleted their keys, and `orders` maps revisions to sequence numbers."""
         revocations = [
             revocation
             for revocation in self.operations
@@ -331,6 +334,6 @@ class RevisionLog:
         for event in events:
             by_revision.setdefault(event.kv.mod_revision, []).append(from_proto(event.kv))
         for number, kvs in by_revision.items():
-            before = self.revisions.setdefault(number, tuple(kvs))
-            if before != tuple(kvs):
-                raise Violation("log", f"revision {number} was {before}, and is {tuple(kvs)}")
+            earlier = self.revisions.setdefault(number, tuple(kvs))
+            if earlier != tuple(kvs):
+                raise Violation("log", f"revision {number} was {earlier}, and is {tuple(kvs)}")

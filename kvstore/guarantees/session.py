@@ -60,12 +60,12 @@ class Session:
         the same history. Raises Violation if a check does not pass within `limit_s`, and ClientError if no member
         accepts a final write."""
         self.check()
-        lasting = [task for task in self._tasks if task.get_name() in ("follow", "one_watch")]
-        await _cancel([task for task in self._tasks if task not in lasting])
+        long_watches = [task for task in self._tasks if task.get_name() in ("follow", "one_watch")]
+        await _cancel([task for task in self._tasks if task not in long_watches])
         await self._check_leases_end(limit_s)
         await self._check_watches(limit_s)
         await self.read_again(members, limit_s)
-        await _cancel(lasting)
+        await _cancel(long_watches)
         self._tasks.clear()
 
     async def close(self) -> None:
@@ -76,12 +76,13 @@ class Session:
 
     async def _check_leases_end(self, limit_s: float) -> None:
         """Checks that all leases and locks expire, now that no client renews them."""
-        async with self.connect() as client, _limit("a lease or a lock does not end", limit_s):
+        async with self.connect() as client, _time_limit("a lease or a lock does not expire", limit_s):
             self.recording.follow(client, "last")
             while True:
                 with contextlib.suppress(ClientError):
-                    found = await client.get(self.traffic.prefix + b"l", prefix=True)
-                    if not any(kv.lease for kv in found.kvs):
+                    # "l" selects the keys of both workloads: lease/ and lock.
+                    result = await client.get(self.traffic.prefix + b"l", prefix=True)
+                    if not any(kv.lease for kv in result.kvs):
                         return
                 await asyncio.sleep(PAUSE_S)
 
@@ -89,11 +90,11 @@ class Session:
         async with self.connect() as client:
             self.recording.follow(client, "last")
             last = (await until_done(lambda: client.put(self.traffic.last_key, b"last"), limit_s)).revision
-        async with _limit(f"not all changes up to {last} arrive at a watch of everything", limit_s):
+        async with _time_limit(f"a watch of all keys lacks changes up to revision {last}", limit_s):
             await _until(lambda: self.log.last >= last)
         open_watches = self.recording.open_watches
-        async with _limit("a watch does not receive the last write", limit_s):
-            await _until(lambda: all(_has_received(each.responses, last) for each in open_watches.values()))
+        async with _time_limit("a watch does not receive the last write", limit_s):
+            await _until(lambda: all(_has_received(watch.responses, last) for watch in open_watches.values()))
         for record in open_watches.values():
             record.complete = True
 
@@ -101,11 +102,13 @@ class Session:
         """Reads the uncompacted history from each member, and checks that it matches what was seen before."""
         last = self.log.last
         requests = [operation.request for operation in self.recording.operations]
-        compacted = [each.revision + 1 for each in requests if isinstance(each, pb.CompactionRequest)]
+        compacted = [
+            request.revision + 1 for request in requests if isinstance(request, pb.CompactionRequest)
+        ]
         first = max([self.log.first, *compacted])
         for member in members:
             async with (
-                _limit(f"{member} does not return its history", limit_s),
+                _time_limit(f"{member} does not return its history", limit_s),
                 self.connect(member) as client,
                 client.watch(self.log.prefix, prefix=True, start_revision=first) as watch,
             ):
@@ -144,7 +147,8 @@ def _has_received(responses: Sequence[Any], revision: int) -> bool:
 
 
 @contextlib.asynccontextmanager
-async def _limit(text: str, limit_s: float) -> AsyncIterator[None]:
+async def _time_limit(text: str, limit_s: float) -> AsyncIterator[None]:
+    """Raises a Violation that begins with `text` if the block does not finish within `limit_s`."""
     try:
         async with asyncio.timeout(limit_s):
             yield

@@ -14,7 +14,7 @@ from kvstore.guarantees.linearizability import makes_revision
 from kvstore.pb.etcdserverpb_pb2 import WatchResponse
 
 TEXT_MAX = 160
-ANSWERS_SHOWN = 2
+RESPONSES_SHOWN = 2
 """The number of a watch's responses to show in addition to the first."""
 
 
@@ -23,38 +23,38 @@ def shortest(history: History, violation: Violation) -> list[str]:
     violation, the last responses of the affected watch, and the RPCs that wrote the revisions that the violation
     mentions."""
 
-    def shows(operations: Sequence[Operation], watches: Sequence[WatchRecord] = ()) -> bool:
+    def reproduces(operations: Sequence[Operation], watches: Sequence[WatchRecord] = ()) -> bool:
         part = replace(history, operations=list(operations), watches=list(watches))
         return str(violation) in map(str, find_violations(part, Counter()))
 
     lines: list[tuple[int, str]] = []
     kept: Sequence[Operation] = ()
-    if shows(history.operations):
-        kept = reduce(history.operations, shows)
+    if reproduces(history.operations):
+        kept = reduce(history.operations, reproduces)
     else:
         for watch in history.watches:
-            if shows((), [watch]):
-                lines = _end_of_watch(watch, lambda part: shows((), [part]))
+            if reproduces((), [watch]):
+                lines = _end_of_watch(watch, lambda part: reproduces((), [part]))
                 break
-    named = {
+    mentioned_revisions = {
         int(number) for number in re.findall(r"(?:(?<!create_)revision[= ]|progress )(\d+)", str(violation))
     }
-    writers = [each for each in history.operations if makes_revision(each) and each.revision in named]
-    calls = {id(each): each for each in (*kept, *writers)}
-    lines += [(each.invoked, _call(each)) for each in calls.values()]
+    writers = [op for op in history.operations if makes_revision(op) and op.revision in mentioned_revisions]
+    operations_by_id = {id(op): op for op in (*kept, *writers)}
+    lines += [(op.invoked, _describe_operation(op)) for op in operations_by_id.values()]
     return [line for _, line in sorted(lines)]
 
 
 def reduce(
-    operations: Sequence[Operation], shows: Callable[[Sequence[Operation]], bool]
+    operations: Sequence[Operation], reproduces: Callable[[Sequence[Operation]], bool]
 ) -> Sequence[Operation]:
-    """Removes ever smaller parts of the operations for as long as `shows` stays true (delta debugging)."""
+    """Removes ever smaller parts of the operations for as long as `reproduces` stays true (delta debugging)."""
     parts = 2
     while len(operations) > 1:
         size = -(-len(operations) // parts)
         for start in range(0, len(operations), size):
             fewer = [*operations[:start], *operations[start + size :]]
-            if shows(fewer):
+            if reproduces(fewer):
                 operations, parts = fewer, max(2, parts - 1)
                 break
         else:
@@ -64,29 +64,32 @@ def reduce(
     return operations
 
 
-def _end_of_watch(watch: WatchRecord, shows: Callable[[WatchRecord], bool]) -> list[tuple[int, str]]:
-    """Returns lines for the watch's request, its first response, and the last responses up to the violation."""
+def _end_of_watch(watch: WatchRecord, reproduces: Callable[[WatchRecord], bool]) -> list[tuple[int, str]]:
+    """Returns (sequence number, line) for the watch's request, its first response, and the last responses up to the
+    violation."""
     responses = watch.responses
     count = bisect.bisect_left(
         range(len(responses)),
         True,
-        key=lambda n: shows(replace(watch, responses=responses[:n], complete=False)),
+        key=lambda n: reproduces(replace(watch, responses=responses[:n], complete=False)),
     )
     lines = [(watch.requested, f"{watch.name} [{watch.requested}] watches ({shorten(watch.request)})")]
-    for at in sorted({0, *range(max(0, count - ANSWERS_SHOWN), count)}):
-        sent = responses[at].sent
-        lines.append((sent, f"{watch.name} [{sent}] answer {at + 1}: {_told(responses[at].response)}"))
+    for i in sorted({0, *range(max(0, count - RESPONSES_SHOWN), count)}):
+        sent = responses[i].sent
+        lines.append(
+            (sent, f"{watch.name} [{sent}] answer {i + 1}: {_describe_response(responses[i].response)}")
+        )
     return lines
 
 
-def _call(operation: Operation) -> str:
+def _describe_operation(operation: Operation) -> str:
     outcome = operation.error or f"revision {operation.revision}"
     text = shorten(operation.request)[:TEXT_MAX]
     moments = f"[{operation.invoked}..{'' if operation.returned == FOREVER else operation.returned}]"
     return f"{operation.client} {moments} {type(operation.request).__name__}({text}) -> {outcome}"
 
 
-def _told(response: WatchResponse) -> str:
+def _describe_response(response: WatchResponse) -> str:
     if response.created or response.canceled:
         return f"{'created' if response.created else 'cancelled'} at revision {response.header.revision}"
     if not response.events:

@@ -51,22 +51,22 @@ class Timeline:
         self.revision = number
 
     def _check(self, kv: KeyValue, number: int) -> None:
-        before = self.get(kv.key)
+        previous = self.get(kv.key)
         if kv.mod_revision != number:
             raise Violation("log", f"{kv} is in revision {number}")
         if kv.deleted:
-            if before is None:
-                raise Violation("log", f"revision {number} deletes {kv.key!r}, which is not there")
+            if previous is None:
+                raise Violation("log", f"revision {number} deletes {kv.key!r}, which does not exist")
             expected = (0, 0)
         else:
-            expected = (before.create_revision, before.version + 1) if before else (number, 1)
+            expected = (previous.create_revision, previous.version + 1) if previous else (number, 1)
         if (kv.create_revision, kv.version) != expected:
-            raise Violation("log", f"{kv} follows {before}")
+            raise Violation("log", f"{kv} follows {previous}")
 
     def revision_at(self, number: int) -> Revision | None:
         """Returns one revision of the log, or None if the log does not contain it."""
-        at = bisect.bisect_left(self._numbers, number)
-        return self._log[at] if at < len(self._log) and self._numbers[at] == number else None
+        i = bisect.bisect_left(self._numbers, number)
+        return self._log[i] if i < len(self._log) and self._numbers[i] == number else None
 
     def between(self, first: int, last: int) -> Sequence[Revision]:
         """Returns the revisions from `first` to `last`, inclusive."""
@@ -81,10 +81,10 @@ class Timeline:
         revisions = self._revisions.get(key)
         if not revisions:
             return None
-        at = bisect.bisect_right(revisions, revision) - 1
-        if at < 0:
+        i = bisect.bisect_right(revisions, revision) - 1
+        if i < 0:
             return None
-        kv = self._versions[key][at]
+        kv = self._versions[key][i]
         return kv if kv.version else None
 
     def keys(self, start: bytes, end: bytes | None) -> list[bytes]:

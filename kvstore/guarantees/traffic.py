@@ -45,6 +45,7 @@ class Traffic:
         return self.prefix + b"key/last"
 
     def new_folder(self) -> bytes:
+        """Returns one of FOLDERS key prefixes at random."""
         return self.prefix + b"key/%02d/" % self.random.randrange(FOLDERS)
 
     def new_value(self) -> bytes:
@@ -56,6 +57,7 @@ class Traffic:
         await asyncio.sleep(self.random.expovariate(1 / self.think_s))
 
     def key_of(self, folder: bytes) -> bytes:
+        """Returns a random key under a prefix from new_folder()."""
         return folder + b"%02d" % self.random.randrange(KEYS_IN_FOLDER)
 
     async def keys(self, client: Client) -> None:
@@ -78,9 +80,9 @@ class Traffic:
             await self.think()
 
     async def _compare_and_swap(self, client: Client, folder: bytes, key: bytes) -> None:
-        found = await client.get(key)
-        revision = found.kvs[0].mod_revision if found.kvs else 0
-        other = next(each for each in iter(lambda: self.key_of(folder), b"") if each != key)
+        result = await client.get(key)
+        revision = result.kvs[0].mod_revision if result.kvs else 0
+        other = next(candidate for candidate in iter(lambda: self.key_of(folder), b"") if candidate != key)
         await client.txn(
             [Compare.mod_revision(key) == revision],
             [Op.put(key, self.new_value()), Op.delete(other), Op.get(folder, prefix=True)],
@@ -98,14 +100,14 @@ class Traffic:
             folder = self.new_folder()
             key = random.choice((self.prefix + b"key/", folder, self.key_of(folder)))
             watch = client.watch(key, prefix=True, start_revision=start, prev_kv=random.random() < 0.3)
-            ends = time.monotonic() + random.uniform(0.2, 4)
+            deadline = time.monotonic() + random.uniform(0.2, 4)
             with contextlib.suppress(ClientError):
                 async with watch:
-                    while (left_s := ends - time.monotonic()) > 0:
+                    while (remaining_s := deadline - time.monotonic()) > 0:
                         if random.random() < 0.3:
                             await watch.request_progress()
                         with contextlib.suppress(TimeoutError):
-                            await watch.next(min(left_s, random.uniform(0.05, 0.5)))
+                            await watch.next(min(remaining_s, random.uniform(0.05, 0.5)))
             await self.think()
 
     async def one_watch(self, client: Client) -> None:
@@ -170,12 +172,12 @@ class Traffic:
         """Simulates applications that are interrupted by Ctrl-C, which asyncio turns into a cancellation, while they
         wait for the lock or hold it."""
         while True:
-            program = asyncio.create_task(self._hold_lock(client))
+            application = asyncio.create_task(self._hold_lock(client))
             try:
-                await asyncio.wait([program], timeout=self.random.uniform(0, 1))
+                await asyncio.wait([application], timeout=self.random.uniform(0, 1))
             finally:
-                program.cancel()
-                await asyncio.wait([program])
+                application.cancel()
+                await asyncio.wait([application])
             await asyncio.sleep(self.random.uniform(0.5, 2))
 
     async def _hold_lock(self, client: Client) -> None:
@@ -188,8 +190,8 @@ class Traffic:
         """Returns (workload, concurrency) for each client."""
         return [
             *([(self.keys, KEYS_IN_FLIGHT)] * 8),
-            *((each, 1) for each in (self.watches, self.watches, self.one_watch)),
+            *((workload, 1) for workload in (self.watches, self.watches, self.one_watch)),
             *([(self.compactions, 1)] if self.compacts else []),
             (self.interrupted_locks, 1),
-            *((each, 2) for each in (self.leases, self.leases, self.locks, self.locks)),
+            *((workload, 2) for workload in (self.leases, self.leases, self.locks, self.locks)),
         ]

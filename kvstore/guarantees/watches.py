@@ -38,8 +38,8 @@ class _WatchCheck:
         self.history = history
         self.timeline = timeline
         self.start, self.end = interval(watch.request.key or b"\0", watch.request.range_end)
-        self.puts = WatchCreateRequest.NOPUT not in watch.request.filters
-        self.deletes = WatchCreateRequest.NODELETE not in watch.request.filters
+        self.wants_puts = WatchCreateRequest.NOPUT not in watch.request.filters
+        self.wants_deletes = WatchCreateRequest.NODELETE not in watch.request.filters
         self.start_revision = 0  # the first revision that the watch requested
         self.next_revision = 0  # the first revision whose events the watch has not received
         self.is_ended = False
@@ -47,11 +47,11 @@ class _WatchCheck:
         self.fragments: list[Event] = []  # events of a response whose last fragment has not come
 
     def run(self) -> int:
-        for at, received in enumerate(self.watch.responses):
+        for i, received in enumerate(self.watch.responses):
             response = received.response
             if self.is_ended:
                 self.fail("end", f"after the cancellation: {response}")
-            if at == 0:
+            if i == 0:
                 self.check_created(received)
             elif response.created:
                 self.fail("created", "created twice")
@@ -85,19 +85,21 @@ class _WatchCheck:
 
     def check_canceled(self, received: Received) -> None:
         self.is_ended = True
-        point = received.response.compact_revision
+        compact_revision = received.response.compact_revision
         if received.response.events:
             self.fail("end", "events in the cancellation")
-        if not point:
+        if not compact_revision:
             return  # the client has cancelled it
-        if point <= self.next_revision:
+        if compact_revision <= self.next_revision:
             self.fail(
-                "compaction", f"cancelled for {point}, but it needs events from {self.next_revision} on"
+                "compaction",
+                f"cancelled for {compact_revision}, but it needs events from {self.next_revision} on",
             )
         if not any(
-            each.revision == point and each.order <= received.sent for each in self.history.compactions
+            compaction.revision == compact_revision and compaction.order <= received.sent
+            for compaction in self.history.compactions
         ):
-            self.fail("compaction", f"cancelled for {point}, which was not compacted")
+            self.fail("compaction", f"cancelled for {compact_revision}, which was not compacted")
 
     def check_progress(self, received: Received) -> None:
         revision = received.response.header.revision
@@ -153,8 +155,8 @@ class _WatchCheck:
         extra = [kv for kv in got if (kv.mod_revision, kv.key) not in known]
         if extra:
             self.fail("filter", f"{extra[0]}")
-        at = next(at for at, (one, other) in enumerate(zip(got, wanted, strict=True)) if one != other)
-        self.fail("content", f"{got[at]} instead of {wanted[at]}")
+        i = next(i for i, (one, other) in enumerate(zip(got, wanted, strict=True)) if one != other)
+        self.fail("content", f"{got[i]} instead of {wanted[i]}")
 
     def check_event(self, event: Event, kv: KeyValue, received: Received) -> None:
         if (event.type == Event.DELETE) != kv.deleted:
@@ -164,15 +166,18 @@ class _WatchCheck:
             if has_prev:
                 self.fail("prev_kv", f"{shorten(event)}, but the watch did not request it")
             return
-        before = self.timeline.version_at(kv.key, kv.mod_revision - 1)
+        previous = self.timeline.version_at(kv.key, kv.mod_revision - 1)
         if not has_prev:
-            if before is not None and kv.mod_revision > self.compact_revision_at(received.sent):
-                self.fail("prev_kv", f"{shorten(event)} does not contain {before}")
-        elif from_proto(event.prev_kv) != before:
-            self.fail("prev_kv", f"{shorten(event)} instead of {before}")
+            if previous is not None and kv.mod_revision > self.compact_revision_at(received.sent):
+                self.fail("prev_kv", f"{shorten(event)} does not contain {previous}")
+        elif from_proto(event.prev_kv) != previous:
+            self.fail("prev_kv", f"{shorten(event)} instead of {previous}")
 
     def compact_revision_at(self, order: int) -> int:
-        return max((each.revision for each in self.history.compactions if each.order <= order), default=0)
+        return max(
+            (compaction.revision for compaction in self.history.compactions if compaction.order <= order),
+            default=0,
+        )
 
     def expected(self, first: int, last: int) -> list[KeyValue]:
         """Returns the events that the watch must receive for revisions first to last."""
@@ -181,6 +186,6 @@ class _WatchCheck:
             for kv in revision.events:
                 if kv.key < self.start or (self.end is not None and kv.key >= self.end):
                     continue
-                if self.deletes if kv.deleted else self.puts:
+                if self.wants_deletes if kv.deleted else self.wants_puts:
                     events.append(kv)
         return events
