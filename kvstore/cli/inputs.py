@@ -24,10 +24,10 @@ def read_input(file: str = "-") -> bytes:
 
 def input_lines(readline: Callable[[int], str]) -> Iterator[str]:
     """Yields the lines of standard input as they arrive. Raises CommandFailed if they are too long in total."""
-    left = DATA_BYTES_MAX
+    remaining = DATA_BYTES_MAX
     with _reported("-"):
-        while line := readline(left + 1):
-            if (left := left - len(line)) < 0:
+        while line := readline(remaining + 1):
+            if (remaining := remaining - len(line)) < 0:
                 raise too_large(DATA_BYTES_MAX)
             yield line
 

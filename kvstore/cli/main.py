@@ -108,14 +108,18 @@ OTHER_NAMES = {"set": "put", "mk": "put", "ls": "get --prefix --keys-only", "rm"
 """Command names from etcd 2 and similar tools, with the kvctl command that the "did you mean" hint suggests."""
 
 
+INTERRUPTED_BY_SIGINT = 130
+"""The exit status after Ctrl-C: 128 plus the number of the signal, as in a shell."""
+
+
 def _unavailable(name: str, failed: CommandFailed) -> click.Command:
     """Returns a placeholder for a command, which accepts any arguments and raises `failed`."""
 
     def fail() -> None:
         raise failed
 
-    anything = {"ignore_unknown_options": True, "allow_extra_args": True}
-    return click.Command(name, anything, fail, help=failed.message, add_help_option=False)
+    accept_anything = {"ignore_unknown_options": True, "allow_extra_args": True}
+    return click.Command(name, accept_anything, fail, help=failed.message, add_help_option=False)
 
 
 class Root(CommandGroup):
@@ -139,9 +143,9 @@ class Root(CommandGroup):
         with Importing():
             if importlib.util.find_spec(module) is None:
                 return None
-            found = getattr(importlib.import_module(module), ATTRIBUTES.get(cmd_name, cmd_name))
-        assert isinstance(found, click.Command), f"{module} has no command {cmd_name}"
-        return found
+            command = getattr(importlib.import_module(module), ATTRIBUTES.get(cmd_name, cmd_name))
+        assert isinstance(command, click.Command), f"{module} has no command {cmd_name}"
+        return command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         rows = [(name, COMMANDS[name][1]) for name in self.list_commands(ctx) if name in COMMANDS]
@@ -200,10 +204,10 @@ def help_(context: click.Context, words: tuple[str, ...]) -> None:
             name = f"{inner.info_name} {word}"
             inner = click.Context(reserved[word], info_name=name, parent=inner.parent)
             continue
-        found = command.get_command(inner, word) if isinstance(command, click.Group) else None
-        if found is None:
+        subcommand = command.get_command(inner, word) if isinstance(command, click.Group) else None
+        if subcommand is None:
             raise click.UsageError(f"unknown help topic {' '.join(words)!r}")
-        inner = click.Context(found, info_name=word, parent=inner)
+        inner = click.Context(subcommand, info_name=word, parent=inner)
     click.echo(inner.get_help())
 
 
@@ -224,17 +228,17 @@ def main(arguments: Sequence[str] | None = None) -> int:
             hint = "; put -- before an argument that begins with -"
         _print_usage_error(unknown, f"unknown flag: {unknown.option_name}{hint}")
         return failures.ERROR
-    except click.ClickException as wrong:
-        _print_usage_error(wrong, wrong.format_message())
+    except click.ClickException as usage_error:
+        _print_usage_error(usage_error, usage_error.format_message())
         return failures.ERROR
-    except UnicodeEncodeError as wrong_name:  # keys are bytes; names of users, roles and members are text
-        click.echo(f"Error: {wrong_name.object!a} is not UTF-8; names must be valid UTF-8", err=True)
+    except UnicodeEncodeError as encode_error:  # keys are bytes; names of users, roles and members are text
+        click.echo(f"Error: {encode_error.object!a} is not UTF-8; names must be valid UTF-8", err=True)
         return failures.BAD_ARGUMENTS
     except (click.Abort, KeyboardInterrupt):
-        return 130
+        return INTERRUPTED_BY_SIGINT
     except RuntimeError as error:
         if isinstance(error.__cause__, KeyboardInterrupt):  # in a class statement, before Python 3.12
-            return 130
+            return INTERRUPTED_BY_SIGINT
         raise
     except OSError as error:
         if is_out_of_memory(error):
@@ -243,8 +247,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return status if isinstance(status, int) else 0
 
 
-def _print_usage_error(wrong: click.ClickException, message: str) -> None:
-    context = getattr(wrong, "ctx", None)
+def _print_usage_error(error: click.ClickException, message: str) -> None:
+    context = getattr(error, "ctx", None)
     path = context.command_path if isinstance(context, click.Context) else "kvctl"
     click.echo(f"Error: {message}\nRun '{path} --help' for usage.", err=True)
 

@@ -145,7 +145,7 @@ class Settings:
         if self.discovery_srv:
             given["endpoints"] = ",".join(self.endpoints)
         try:
-            name, found = contexts.select(self.context, given, os.environ)
+            name, context_settings = contexts.select(self.context, given, os.environ)
         except ValueError as error:
             raise CommandFailed(str(error)) from None
         self._warn_if_redirected(name)
@@ -153,8 +153,8 @@ class Settings:
             return replace(self, context="")
         if source := self._variable("endpoints"):
             click.echo(f'Warning: {source} overrides the endpoints of context "{name}"', err=True)
-        changes: dict[str, Any] = {key.replace("-", "_"): value for key, value in found.items()}
-        changes.update(context=name, endpoints=split_endpoints(found["endpoints"]))
+        changes: dict[str, Any] = {key.replace("-", "_"): value for key, value in context_settings.items()}
+        changes.update(context=name, endpoints=split_endpoints(context_settings["endpoints"]))
         return replace(self, **changes)
 
     def _variable(self, name: str) -> str:
@@ -169,8 +169,8 @@ class Settings:
         return list(filter(os.environ.get, variables))
 
     def _warn_if_redirected(self, selected: str) -> None:
-        """Warns if a variable sends the command elsewhere than `kvctl context use` selected. `selected` is the context
-        that applies, or "". The variable still wins, because scripts rely on it."""
+        """Warns if a variable sends the command to another cluster than the one that `kvctl context use` selected.
+        `selected` is the context that applies, or "". The variable still wins, because scripts rely on it."""
         name = next((name for name in ("discovery_srv", "endpoints", "context") if name in self.sources), "")
         path = location(os.environ)
         if not self._variable(name) or not os.path.isfile(path):
@@ -179,8 +179,8 @@ class Settings:
             file = contexts.load(path)
             if not file.current or file.current == selected:
                 return
-            own = split_endpoints(file.contexts.get(file.current, {}).get("endpoints", ""))
-            if name == "endpoints" and set(self.endpoints) <= set(own):
+            context_endpoints = split_endpoints(file.contexts.get(file.current, {}).get("endpoints", ""))
+            if name == "endpoints" and set(self.endpoints) <= set(context_endpoints):
                 return
             value = ",".join(self.endpoints) if name == "endpoints" else getattr(self, name)
             click.echo(
@@ -197,7 +197,7 @@ class Settings:
             return ()
         with contextlib.suppress(ValueError):  # Client reports the invalid endpoint later
             endpoints = parse_endpoints(self.endpoints)
-            if not any(each.secure or each.target.startswith("unix:") for each in endpoints):
+            if not any(endpoint.secure or endpoint.target.startswith("unix:") for endpoint in endpoints):
                 return endpoints
         return ()
 
@@ -272,7 +272,7 @@ class Settings:
 
 def one_of(*words: str) -> Callable[[click.Context, click.Parameter, str], list[str]]:
     """Returns the shell completion for a flag with a fixed set of values. The command itself checks the value."""
-    return lambda context, parameter, begun: [word for word in words if word.startswith(begun)]
+    return lambda context, parameter, incomplete: [word for word in words if word.startswith(incomplete)]
 
 
 def described(spec: str, text: str, to: str = "", **more: Any) -> tuple[list[str], dict[str, Any]]:
@@ -298,7 +298,9 @@ def switch(spec: str, text: str, to: str = "", **more: Any) -> Callable[[Any], A
 
 def all_of(*flags: Callable[[Any], Any]) -> Callable[[Any], Any]:
     """Combines several flag decorators into one."""
-    return lambda command: functools.reduce(lambda made, add: add(made), reversed(flags), command)
+    return lambda command: functools.reduce(
+        lambda decorated, decorator: decorator(decorated), reversed(flags), command
+    )
 
 
 def setting(spec: str, kind: Any, default: object, text: str, **more: Any) -> Callable[[Any], Any]:
@@ -412,7 +414,7 @@ class _CommonFlags:
         click does not support that form. click also reads -w=json as -w with the value "=json", so such an argument is
         split in two. As in Go, the last occurrence of a switch wins."""
         options = [param for param in self.params if isinstance(param, click.Option)]
-        named = {spelling: option for option in options for spelling in option.opts}
+        by_spelling = {spelling: option for option in options for spelling in option.opts}
         kept: list[str] = []
         values: dict[str, bool] = {}
         for position, argument in enumerate(arguments):
@@ -420,7 +422,7 @@ class _CommonFlags:
                 kept += arguments[position:]
                 break
             spelling, equals, value = argument.partition("=")
-            option = named.get(spelling)
+            option = by_spelling.get(spelling)
             name = option.name or "" if option else ""
             if option is None or not equals:
                 values.pop(name, None)
@@ -438,8 +440,8 @@ class _CommonFlags:
         try:
             kept, values = self.parse_switches(args)
             rest: list[str] = super().parse_args(ctx, kept)  # type: ignore[misc]
-        except click.UsageError as wrong:
-            wrong.ctx = wrong.ctx or ctx  # so that the error can suggest the command's --help
+        except click.UsageError as error:
+            error.ctx = error.ctx or ctx  # so that the error can suggest the command's --help
             raise
         ctx.params.update({name: value for name, value in values.items() if name in ctx.params})
         merge_settings(ctx)
@@ -497,10 +499,10 @@ class Command(_CommonFlags, click.Command):
             ctx.obj = ctx.obj.with_context()
         settings = ctx.obj
         if isinstance(settings, Settings) and settings.discovery_srv:
-            found = discover(
+            discovered = discover(
                 settings.discovery_srv, settings.discovery_srv_name, insecure=settings.insecure_discovery
             )
-            ctx.obj = replace(settings, endpoints=found or settings.endpoints)
+            ctx.obj = replace(settings, endpoints=discovered or settings.endpoints)
         return super().invoke(ctx)
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -528,9 +530,9 @@ class CommandGroup(_CommonFlags, click.Group):
                 return super().resolve_command(ctx, [matches[0], *args[1:]])
             import difflib
 
-            near = difflib.get_close_matches(args[0], self.list_commands(ctx), 1)
-            meant = self.other_names.get(args[0]) or "".join(near)
-            hint = f"; did you mean {meant}?" if meant else ""
+            similar = difflib.get_close_matches(args[0], self.list_commands(ctx), 1)
+            suggestion = self.other_names.get(args[0]) or "".join(similar)
+            hint = f"; did you mean {suggestion}?" if suggestion else ""
             raise click.UsageError(f'unknown command "{args[0]}" for "{ctx.command_path}"{hint}', ctx)
         return super().resolve_command(ctx, args)
 
@@ -543,7 +545,9 @@ class CommandGroup(_CommonFlags, click.Group):
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Lists the commands with the full first sentence of their help, which click would truncate."""
         commands = {name: self.get_command(ctx, name) for name in self.list_commands(ctx)}
-        rows = [(name, one.get_short_help_str(limit=1000)) for name, one in commands.items() if one]
+        rows = [
+            (name, command.get_short_help_str(limit=1000)) for name, command in commands.items() if command
+        ]
         if rows:
             with formatter.section("Commands"):
                 formatter.write_dl(rows)

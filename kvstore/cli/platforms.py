@@ -21,5 +21,5 @@ def require_platform(command: str) -> None:
     """Raises CommandFailed if the command cannot run on this operating system."""
     system: str = sys.platform
     if system != "linux" and is_among(command, LINUX_ONLY + NOT_ON_WINDOWS * (system == "win32")):
-        way_out = "in WSL or in a container" if system == "win32" else "in a container or on a Linux host"
-        raise CommandFailed(f"kvctl {command} requires Linux: run it {way_out}", BAD_FEATURE)
+        where = "in WSL or in a container" if system == "win32" else "in a container or on a Linux host"
+        raise CommandFailed(f"kvctl {command} requires Linux: run it {where}", BAD_FEATURE)

@@ -45,12 +45,16 @@ def parse_preset(text: str) -> Preset:
             return Preset(role, (Grant("readwrite", ROOT), Grant("readwrite", ROUTES_ROOT)))
         case ["announcer", service]:
             try:
-                own = prefix(service), claims_prefix(service)
+                prefixes = prefix(service), claims_prefix(service)
             except InvalidInstance as error:
                 raise bad_arguments(f'invalid preset "{text}": {error}') from None
             # An announcer reads the claims of other services to report conflicts, and to let a route's owner go first.
             return Preset(
-                role, (*(Grant("readwrite", each.decode()) for each in own), Grant("read", ROUTES_ROOT))
+                role,
+                (
+                    *(Grant("readwrite", keys_prefix.decode()) for keys_prefix in prefixes),
+                    Grant("read", ROUTES_ROOT),
+                ),
             )
         case ["router"]:
             return Preset(role, (Grant("read", ROOT), Grant("read", ROUTES_ROOT)))

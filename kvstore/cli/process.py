@@ -11,7 +11,8 @@ _ALLOCATION_FAILURES = (
     *("failed to map segment", "cannot map zero-fill pages", "annot allocate", "out of memory"),
     "can't start new thread",
 )
-"""How the dynamic loader, C libraries and the interpreter report a failed allocation other than by MemoryError."""
+"""How the dynamic loader, C libraries and the interpreter report a failed allocation other than by MemoryError. "annot"
+matches both "Cannot" and "cannot"."""
 
 
 class Importing:
@@ -19,14 +20,14 @@ class Importing:
     turn into any other error."""
 
     def __enter__(self) -> None:
-        self._before = signal.getsignal(signal.SIGINT)
+        self._previous_handler = signal.getsignal(signal.SIGINT)
         self._set(signal.SIG_DFL)
 
     def __exit__(self, *_: object) -> None:
-        self._set(self._before)
+        self._set(self._previous_handler)
 
     def _set(self, handler: object) -> None:
-        if self._before is signal.default_int_handler:
+        if self._previous_handler is signal.default_int_handler:
             try:
                 signal.signal(signal.SIGINT, handler)  # type: ignore[arg-type]
             except ValueError:  # only the main thread may set signal handlers

@@ -15,7 +15,7 @@ def progress(*, of_bytes: bool = True) -> Iterator[Advance]:
     """Yields a function that updates the progress line. `of_bytes` means that the amounts are bytes. Without a
     terminal, nothing is printed and rich is not imported."""
     if not sys.stderr.isatty():
-        yield lambda what, done, whole: None
+        yield lambda step, done, total: None
         return
     from rich.console import Console
     from rich.progress import (
@@ -36,14 +36,14 @@ def progress(*, of_bytes: bool = True) -> Iterator[Advance]:
         TimeRemainingColumn(),
         console=Console(stderr=True),
         transient=True,
-    ) as drawn:
-        task, current = drawn.add_task("", total=None), ""
+    ) as display:
+        task, current = display.add_task("", total=None), ""
 
-        def advance(what: str, done: int, whole: int) -> None:
+        def advance(step: str, done: int, total: int) -> None:
             nonlocal current
-            if what != current:
-                current = what
-                drawn.reset(task, description=what)
-            drawn.update(task, completed=done, total=max(whole, done) if whole else None)
+            if step != current:
+                current = step
+                display.reset(task, description=step)
+            display.update(task, completed=done, total=max(total, done) if total else None)
 
         yield advance

@@ -39,16 +39,16 @@ def show_lines(differences: Sequence[Difference], *, for_review: bool = False) -
 
     `for_review` prints one abbreviated line per value, and names leases even if they do not change.
     """
-    text = abbreviated if for_review else shown
+    render = abbreviated if for_review else shown
     for key, before, after in differences:
         lease_differs = (before.lease if before else 0) != (after.lease if after else 0)
         lines = [] if for_review else _line_diff(before, after)
         for sign, pair in (("-", before), ("+", after)):
             if pair is not None:
-                named = pair.lease and (for_review or lease_differs)
-                lease = f"  (lease {pair.lease % 2**64:x})" if named else ""
-                value = "" if lines else f"  {text(pair.value)}"
-                click.secho(f"{sign} {text(key)}{value}{lease}", fg=_COLORS[sign])
+                shows_lease = pair.lease and (for_review or lease_differs)
+                lease = f"  (lease {pair.lease % 2**64:x})" if shows_lease else ""
+                value = "" if lines else f"  {render(pair.value)}"
+                click.secho(f"{sign} {render(key)}{value}{lease}", fg=_COLORS[sign])
         for line in lines:
             click.secho(f"    {line}", fg=_COLORS.get(line[0]))
 

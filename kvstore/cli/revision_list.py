@@ -27,15 +27,15 @@ def parse_revisions(text: str) -> list[range]:
 def merged(ranges: Iterable[range]) -> list[range]:
     """Returns the same revisions as ascending ranges that neither overlap nor touch."""
     result: list[range] = []
-    for each in sorted(ranges, key=lambda each: each.start):
-        if result and each.start <= result[-1].stop:
-            result[-1] = range(result[-1].start, max(result[-1].stop, each.stop))
+    for span in sorted(ranges, key=lambda span: span.start):
+        if result and span.start <= result[-1].stop:
+            result[-1] = range(result[-1].start, max(result[-1].stop, span.stop))
         else:
-            result.append(each)
+            result.append(span)
     return result
 
 
 def format_revisions(ranges: Iterable[range]) -> str:
     return ",".join(
-        str(each.start) if each.start == each[-1] else f"{each.start}-{each[-1]}" for each in merged(ranges)
+        str(span.start) if span.start == span[-1] else f"{span.start}-{span[-1]}" for span in merged(ranges)
     )

@@ -148,12 +148,12 @@ def ask(
         if response is not None:
             return response
 
-    async def do(client: aio.Client) -> Response:
+    async def send(client: aio.Client) -> Response:
         if write:
             return await client.caller.write(method, request)
         return await client.caller.read(method, request, leader=leader)
 
-    return with_client(settings, do, failing=failing, status=status)
+    return with_client(settings, send, failing=failing, status=status)
 
 
 def _one_call(
@@ -173,10 +173,10 @@ def _one_call(
     host, _, port = endpoint.target.rpartition(":")
     server, data = Server(endpoint.name, host.strip("[]"), int(port)), request.SerializeToString()
     try:
-        answer = server.call(
-            method.path, data, is_write=write, leader=leader, answer_s=settings.command_timeout_s
+        payload = server.call(
+            method.path, data, is_write=write, leader=leader, timeout_s=settings.command_timeout_s
         )
-        return method.response.FromString(answer)
+        return method.response.FromString(payload)
     except Unusual:
         return None
     except Failed as failed:
@@ -190,17 +190,19 @@ def _one_call(
 
 
 At = Callable[[Endpoint, "Method[Any, Any]", Any], Awaitable[Any]]
-"""Makes one call at one endpoint, as Caller.at() does."""
+"""Sends one request to one endpoint, as Caller.at() does."""
 
 
-def read_plainly(settings: Settings, action: Callable[[At, Endpoint], Awaitable[Result]]) -> Result | None:
+def read_without_client(
+    settings: Settings, action: Callable[[At, Endpoint], Awaitable[Result]]
+) -> Result | None:
     """Runs a read-only action without an event loop. Returns None if the action needs the full client."""
 
     async def at(endpoint: Endpoint, method: Method[Any, Any], request: Any) -> Any:
-        answer = _one_call(settings, endpoint, method, request, write=False, leader=False)
-        if answer is None:
-            raise _TakesClient
-        return answer
+        response = _one_call(settings, endpoint, method, request, write=False, leader=False)
+        if response is None:
+            raise _NeedsClient
+        return response
 
     endpoints = settings.plain_endpoints()
     if len(endpoints) != 1:
@@ -209,12 +211,12 @@ def read_plainly(settings: Settings, action: Callable[[At, Endpoint], Awaitable[
         next(action(at, endpoints[0]).__await__())  # the action never suspends, so this runs it to completion
     except StopIteration as end:
         return cast(Result, end.value)
-    except (aio.ClientError, _TakesClient):
+    except (aio.ClientError, _NeedsClient):
         return None
     raise AssertionError("the action awaited something other than its requests")
 
 
-class _TakesClient(Exception):
+class _NeedsClient(Exception):
     """The request could not be completed without the full client."""
 
 

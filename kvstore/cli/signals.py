@@ -81,6 +81,6 @@ async def until_any(task: asyncio.Task[Any] | Coroutine[Any, Any, Any], *events:
         main.result()
         return True
     finally:
-        for each in (main, *others):
-            each.cancel()
+        for pending in (main, *others):
+            pending.cancel()
         await asyncio.gather(main, *others, return_exceptions=True)

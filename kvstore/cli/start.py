@@ -29,9 +29,8 @@ def main() -> int:
 
 def _run() -> int:
     end_by_sigterm()
-    if (
-        sys.platform == "win32"
-    ):  # Keys are printed as UTF-8, but text for a pipe would use the ANSI code page.
+    # Keys are printed as UTF-8, but on Windows, text for a pipe would use the ANSI code page.
+    if sys.platform == "win32":
         for stream in (sys.stdout, sys.stderr):
             if isinstance(stream, io.TextIOWrapper):
                 stream.reconfigure(encoding="utf-8", errors=stream.errors)

@@ -38,19 +38,19 @@ def format_duration(seconds: float) -> str:
         return "0s"
     for limit, unit in ((1_000, "ns"), (1_000_000, "µs"), (1_000_000_000, "ms")):
         if nanoseconds < limit:
-            return _plain(nanoseconds * 1000, limit) + unit
+            return _decimal(nanoseconds * 1000, limit) + unit
     minutes, rest = divmod(nanoseconds, 60 * 10**9)
     hours, minutes = divmod(minutes, 60)
     head = f"{hours}h{minutes}m" if hours else f"{minutes}m" if minutes else ""
-    return head + _plain(rest, 10**9) + "s"
+    return head + _decimal(rest, 10**9) + "s"
 
 
 def parse_int(text: str, base: int = 10, *, signed: bool = True) -> int:
     """Parses a 64-bit integer. Raises ValueError with Go's message."""
     digits, problem = "0-9" if base == 10 else "0-9a-fA-F", "invalid syntax"
     if re.fullmatch(f"{'[+-]?' if signed else ''}[{digits}]+", text):
-        number, least = int(text, base), -(2**63) if signed else 0
-        if least <= number < least + 2**64:
+        number, minimum = int(text, base), -(2**63) if signed else 0
+        if minimum <= number < minimum + 2**64:
             return number
         problem = "value out of range"
     raise ValueError(f"strconv.Parse{'Int' if signed else 'Uint'}: parsing {quote(text)}: {problem}")
@@ -136,7 +136,8 @@ def _quoted(character: str) -> str:
     return f"\\u{code:04x}" if code < 0x10000 else f"\\U{code:08x}"
 
 
-def _plain(numerator: int, denominator: int) -> str:
+def _decimal(numerator: int, denominator: int) -> str:
+    """Formats a fraction as a decimal without trailing zeros. `denominator` must be a power of ten."""
     whole, rest = divmod(numerator, denominator)
     decimals = f"{rest:0{len(str(denominator)) - 1}d}".rstrip("0")
     return f"{whole}.{decimals}" if decimals else str(whole)

@@ -32,6 +32,7 @@ def parse_time_ms(text: str, now_ms: int) -> int:
             return max(1, now_ms - parse_duration_ns(word.removesuffix(" ago")) // 10**6)
     try:
         moment = _moment(word.upper(), _EPOCH + now_ms * _MILLISECOND)
+        # The two folds differ for a local time that is skipped or repeated by daylight saving time.
         candidates = {(moment.replace(fold=fold).astimezone(UTC) - _EPOCH) // _MILLISECOND for fold in (0, 1)}
     except (ValueError, OverflowError):
         raise ValueError(
@@ -51,6 +52,6 @@ def _moment(word: str, now: datetime) -> datetime:
         return datetime.fromisoformat(word)
     if not re.match(r"[0-9]{1,2}:", word):
         raise ValueError(word)
-    clock = time.fromisoformat("0" * (word[1] == ":") + word)
+    clock = time.fromisoformat("0" * (word[1] == ":") + word)  # 9:30 becomes 09:30
     today = datetime.combine(now.astimezone(clock.tzinfo).date(), clock)
     return today if today.astimezone(UTC) <= now else today - timedelta(days=1)

@@ -26,7 +26,9 @@ from kvstore.shared.durations import parse_duration
 VALIDITY, CA_VALIDITY = "365d", "3650d"
 VALIDITY_MAX_S = 36_500 * 86_400
 MEMBERS = "[NAME=]HOST[,HOST]..."
-COPY = "Copy the directories to their hosts. Running members and clients reload them without a restart."
+COPY_ADVICE = (
+    "Copy the directories to their hosts. Running members and clients reload them without a restart."
+)
 
 
 def _duration(context: click.Context, parameter: click.Parameter, text: str) -> timedelta:
@@ -69,9 +71,8 @@ def in_directory(function: Callable[..., None], *, connects: bool = False) -> Ca
     @functools.wraps(function)
     def run(path: str, **flags: Any) -> None:
         context: click.Context | None = click.get_current_context()
-        while (
-            context is not None and not connects
-        ):  # ignoring the similar flag would change the wrong directory
+        # --certs-dir is easily confused with --dir, and ignoring it would change the wrong directory.
+        while context is not None and not connects:
             if context.get_parameter_source("certs_dir") is ParameterSource.COMMANDLINE:
                 raise bad_arguments("--certs-dir is for connecting to a cluster: `kvctl certs` takes --dir")
             context = context.parent
@@ -199,15 +200,18 @@ def list_(directory: Directory) -> None:
     settings: Settings = click.get_current_context().obj
     printer = settings.printer(table=True, fields=False, protobuf=False)
     now = datetime.now(UTC)
-    found = listing.entries(directory, now)
-    rows = [[one.kind, one.name, one.expires, one.status, one.issuer, " ".join(one.hosts)] for one in found]
+    entries = listing.entries(directory, now)
+    rows = [
+        [entry.kind, entry.name, entry.expires, entry.status, entry.issuer, " ".join(entry.hosts)]
+        for entry in entries
+    ]
     columns = ("Kind", "Name", "Expires", "Status", "Issuer", "Hosts")
-    write(printer.rows(columns, rows, [asdict(one) for one in found]))
+    write(printer.rows(columns, rows, [asdict(entry) for entry in entries]))
     if (directory.path / "ca.key").exists() and (stage := rotation.next_stage(directory)) != "start":
         click.echo(
             f"A CA rotation is in progress; the next stage is `kvctl certs rotate-ca {stage}`", err=True
         )
-    if expired := [f"{one.kind} {one.name}" for one in found if one.has_expired(now)]:
+    if expired := [f"{entry.kind} {entry.name}" for entry in entries if entry.has_expired(now)]:
         raise CommandFailed(f"expired: {', '.join(expired)}; see `kvctl certs renew --help`")
 
 
@@ -230,7 +234,7 @@ def renew(directory: Directory, names: Sequence[str], valid_for: timedelta, new_
     """
     directory.authority()
     holders = directory.find(names) if names else directory.holders()
-    for holder in [] if names else [each for each in holders if directory.has_lapsed(each)]:
+    for holder in [] if names else [candidate for candidate in holders if directory.has_lapsed(candidate)]:
         holders.remove(holder)
         remedy = f"kvctl certs renew {shlex.quote(holder.label)}"
         click.echo(f"Skipped {holder.path}, which has expired; to revive it, run `{remedy}`", err=True)
@@ -238,7 +242,7 @@ def renew(directory: Directory, names: Sequence[str], valid_for: timedelta, new_
         raise CommandFailed(f"{directory.path} has no member or client certificates to renew")
     directory.renew(holders, valid_for, new_keys=new_key, keeps_periods=not names and has_default_validity())
     _report("Renewed", directory, holders)
-    click.echo(COPY)
+    click.echo(COPY_ADVICE)
 
 
 @certs.group("rotate-ca", cls=CommandGroup)
@@ -255,7 +259,7 @@ def rotate_ca() -> None:
 def start(directory: Directory, valid_for: timedelta) -> None:
     """Stage 1: create a new CA, and trust both CAs."""
     rotation.start(directory, valid_for)
-    click.echo(f"Every directory in {directory.path} trusts the old and the new CA.\n{COPY}")
+    click.echo(f"Every directory in {directory.path} trusts the old and the new CA.\n{COPY_ADVICE}")
     click.echo("When all members and clients have their copy, run `kvctl certs rotate-ca reissue`.")
 
 
@@ -266,7 +270,9 @@ def reissue(directory: Directory, valid_for: timedelta) -> None:
     """Stage 2: issue new keys and certificates from the new CA, and delete the old CA's key."""
     rotation.reissue(directory, valid_for, keeps_periods=has_default_validity())
     _report("Reissued", directory, directory.holders())
-    click.echo(f"{COPY}\nWhen all members and clients have their copy, run `kvctl certs rotate-ca finish`.")
+    click.echo(
+        f"{COPY_ADVICE}\nWhen all members and clients have their copy, run `kvctl certs rotate-ca finish`."
+    )
 
 
 @rotate_ca.command("finish", example="certs rotate-ca finish")
@@ -274,7 +280,7 @@ def reissue(directory: Directory, valid_for: timedelta) -> None:
 def finish(directory: Directory) -> None:
     """Stage 3: stop trusting the old CA."""
     rotation.finish(directory)
-    click.echo(f"Every directory in {directory.path} trusts only the new CA.\n{COPY}")
+    click.echo(f"Every directory in {directory.path} trusts only the new CA.\n{COPY_ADVICE}")
     click.echo(
         "A member without its copy still accepts the old certificates: confirm with `kvctl certs status`."
     )

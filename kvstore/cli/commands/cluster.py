@@ -15,12 +15,14 @@ from kvstore.cli.commands.member import members_of
 from kvstore.cli.failures import ERROR, CommandFailed, bad_arguments
 from kvstore.cli.lazy import methods, output, pb
 from kvstore.cli.options import DEFRAG_TIMEOUT_S, INT64, Command, CommandGroup, Settings, flag, switch, takes
-from kvstore.cli.run import WRONG_LOGIN, At, ask, read_plainly, with_client, write
+from kvstore.cli.run import WRONG_LOGIN, At, ask, read_without_client, with_client, write
 from kvstore.client.endpoints import Endpoint, parse_endpoints
 
 Result = TypeVar("Result")
-SILENT_AFTER_S = 0.5
+SLOW_AFTER_S = 0.5
+"""Seconds after which the responses so far are printed, without waiting for the remaining servers."""
 LEADER_WITHIN_S = 1.0
+"""Seconds to wait for a linearizable member list before falling back to one member's own list."""
 CLUSTER = "kvctl.cluster"  # in click's context: whether --cluster was given before the subcommand
 
 cluster_option = switch("--cluster", "Use all members of the cluster instead of --endpoints.")
@@ -73,16 +75,16 @@ def health(settings: Settings, cluster: bool) -> None:
     async def get(at: At, target: Endpoint) -> output.EndpointHealth:
         started = time.monotonic()
         try:
-            problem = await _problem(at, target)
+            problem = await _alarm_text(at, target)
         except aio.ClientError as error:
-            problem = _short(error, settings)
+            problem = _error_text(error, settings)
         return output.EndpointHealth(target.name, not problem, time.monotonic() - started, problem)
 
     results = _ask_each(settings, cluster, get, printer.endpoint_health, "")
-    unhealthy = [each for each in results if not each.healthy]
+    unhealthy = [result for result in results if not result.healthy]
     if settings.write_out == "simple":
-        for each in unhealthy:
-            click.echo(f"{each.endpoint} is unhealthy: failed to commit proposal: {each.error}", err=True)
+        for result in unhealthy:
+            click.echo(f"{result.endpoint} is unhealthy: failed to commit proposal: {result.error}", err=True)
     if unhealthy:
         raise CommandFailed("unhealthy cluster")
 
@@ -106,15 +108,15 @@ def alarm_disarm(settings: Settings) -> None:
     """Disarm all alarms and print them."""
     printer = settings.printer()
 
-    async def do(client: aio.Client) -> pb.AlarmResponse:
+    async def disarm_all(client: aio.Client) -> pb.AlarmResponse:
         disarmed = pb.AlarmResponse()
         raised = await client.caller.read(methods.ALARM, pb.AlarmRequest(action="GET"))
-        for each in raised.alarms:
-            request = pb.AlarmRequest(action="DEACTIVATE", memberID=each.memberID, alarm=each.alarm)
+        for active in raised.alarms:
+            request = pb.AlarmRequest(action="DEACTIVATE", memberID=active.memberID, alarm=active.alarm)
             disarmed.alarms.extend((await client.caller.write(methods.ALARM, request)).alarms)
         return disarmed
 
-    write(printer.alarms(with_client(settings, do)))
+    write(printer.alarms(with_client(settings, disarm_all)))
 
 
 @click.command(
@@ -151,8 +153,8 @@ def defrag(settings: Settings, cluster: bool, data_dir: str) -> None:
                 if error.message == WRONG_LOGIN:
                     raise
                 complete = False
-                why = _short(error, replace(settings, command_timeout_s=timeout_s))
-                click.echo(f"Failed to defragment etcd member[{target.name}] ({why})", err=True)
+                reason = _error_text(error, replace(settings, command_timeout_s=timeout_s))
+                click.echo(f"Failed to defragment etcd member[{target.name}] ({reason})", err=True)
             else:
                 click.echo(f"Finished defragmenting etcd member[{target.name}]")
         return complete
@@ -207,61 +209,61 @@ def _version(arguments: tuple[str, ...]) -> str:
     return arguments[0]
 
 
-async def _problem(at: At, target: Endpoint) -> str:
+async def _alarm_text(at: At, target: Endpoint) -> str:
     """Returns the server's alarms, or "" if it has none. Raises ClientError if the server does not respond to a
     linearizable read. "Permission denied" counts as a response."""
     try:
         await at(target, methods.RANGE, pb.RangeRequest(key=b"health"))
-        answer = await at(target, methods.ALARM, pb.AlarmRequest(action=pb.AlarmRequest.GET))
+        response = await at(target, methods.ALARM, pb.AlarmRequest(action=pb.AlarmRequest.GET))
     except aio.PermissionDenied:
         return ""
-    names = "".join(f"{pb.AlarmType.Name(each.alarm)} " for each in answer.alarms)
+    names = "".join(f"{pb.AlarmType.Name(active.alarm)} " for active in response.alarms)
     return f"Active Alarm(s): {names}" if names else ""
 
 
 def _ask_each(
     settings: Settings,
     cluster: bool,
-    ask: Callable[[At, Endpoint], Awaitable[Result]],
-    shown: Callable[[list[Result]], bytes],
+    query: Callable[[At, Endpoint], Awaitable[Result]],
+    render: Callable[[list[Result]], bytes],
     failing: str,
 ) -> list[Result]:
     """Queries all servers concurrently, and prints their responses in the order of the servers. In the simple format,
     the lines of slow servers are printed last. Errors go to stderr, and cause CommandFailed at the end."""
     cluster = cluster or click.get_current_context().meta[CLUSTER]
-    if not cluster and (answer := read_plainly(settings, ask)) is not None:
-        write(shown([answer]))
-        return [answer]
+    if not cluster and (result := read_without_client(settings, query)) is not None:
+        write(render([result]))
+        return [result]
 
-    async def one(client: aio.Client, target: Endpoint) -> Result | None:
+    async def query_one(client: aio.Client, target: Endpoint) -> Result | None:
         try:
-            return await ask(client.caller.at, target)
+            return await query(client.caller.at, target)
         except aio.ClientError as error:
             if error.message == WRONG_LOGIN:
                 raise
-            click.echo(f"{failing} {target.name} ({_short(error, settings)})", err=True)
+            click.echo(f"{failing} {target.name} ({_error_text(error, settings)})", err=True)
             return None
 
-    async def all_(client: aio.Client) -> tuple[list[Result], bool]:
+    async def query_all(client: aio.Client) -> tuple[list[Result], bool]:
         import asyncio
 
         targets = await _targets(client, cluster)
-        asked = [asyncio.ensure_future(one(client, target)) for target in targets]
-        await asyncio.wait(asked, timeout=SILENT_AFTER_S)
-        silent = [each for each in asked if not each.done()]
-        if silent and sys.stderr.isatty():
-            names = [target.name for target, each in zip(targets, asked, strict=True) if each in silent]
+        tasks = [asyncio.ensure_future(query_one(client, target)) for target in targets]
+        await asyncio.wait(tasks, timeout=SLOW_AFTER_S)
+        slow = [task for task in tasks if not task.done()]
+        if slow and sys.stderr.isatty():
+            names = [target.name for target, task in zip(targets, tasks, strict=True) if task in slow]
             click.echo(f"waiting for {', '.join(names)} ...", err=True)
-        answered = [each for each in asked if each not in silent]
+        finished = [task for task in tasks if task not in slow]
         results: list[Result] = []
-        for part in (answered, silent) if settings.write_out == "simple" else (asked,):
-            answers = await asyncio.gather(*part)
-            successful = [answer for answer in answers if answer is not None]
-            write(shown(successful))
+        for part in (finished, slow) if settings.write_out == "simple" else (tasks,):
+            responses = await asyncio.gather(*part)
+            successful = [result for result in responses if result is not None]
+            write(render(successful))
             results += successful
-        return results, len(results) == len(asked)
+        return results, len(results) == len(tasks)
 
-    results, is_complete = with_client(settings, all_, anyway=True)
+    results, is_complete = with_client(settings, query_all, anyway=True)
     if not is_complete:
         raise CommandFailed(None, ERROR)
     return results
@@ -277,10 +279,10 @@ async def _targets(client: aio.Client, cluster: bool) -> Sequence[Endpoint]:
     except (aio.NoLeader, aio.RequestTimeout):
         # These commands are used to diagnose a missing leader, so any member's list is good enough.
         listed = await members_of(client, linearizable=False)
-    return parse_endpoints([url for each in listed.members for url in each.clientURLs])
+    return parse_endpoints([url for member in listed.members for url in member.clientURLs])
 
 
-def _short(error: aio.ClientError, settings: Settings) -> str:
+def _error_text(error: aio.ClientError, settings: Settings) -> str:
     """Returns the error message without the name of the server, which the caller prints."""
     if isinstance(error, aio.Unreachable) and error.by_tls:
         return "; ".join(error.reasons.values())

@@ -18,7 +18,7 @@ from kvstore.client import contexts
 from kvstore.client.contexts import PATHS, TLS_FILES, ConfigFile
 from kvstore.shared.context_file import FIELDS, is_name, location
 
-HEAD = ("CURRENT", "NAME", "ENDPOINTS", "USER", "CERTIFICATES")
+HEADER = ("CURRENT", "NAME", "ENDPOINTS", "USER", "CERTIFICATES")
 
 
 @click.group(
@@ -39,18 +39,18 @@ def context() -> None:
 def context_list(settings: Settings) -> None:
     """List the contexts, and mark the current one. Passwords are never printed."""
     settings.printer(table=True, fields=False, protobuf=False)
-    with _reported():
+    with _value_errors_reported():
         file = contexts.load(location(os.environ))
-    shown = {name: contexts.split_login(fields) for name, fields in file.contexts.items()}
-    for fields in shown.values():
+    visible = {name: contexts.split_login(fields) for name, fields in file.contexts.items()}
+    for fields in visible.values():
         fields.pop("password", None)
     if settings.write_out == "json":
-        click.echo(json.dumps({"file": file.path, "current-context": file.current, "contexts": shown}))
-    elif not shown:
+        click.echo(json.dumps({"file": file.path, "current-context": file.current, "contexts": visible}))
+    elif not visible:
         click.echo(f"no contexts in {file.path}; create one with `kvctl context set`", err=True)
     else:
-        rows: list[tuple[str, ...]] = [HEAD]
-        for name, fields in shown.items():
+        rows: list[tuple[str, ...]] = [HEADER]
+        for name, fields in visible.items():
             files = ",".join(fields[key] for key in PATHS if fields.get(key))
             rows.append(
                 ("*" * (name == file.current), name, fields["endpoints"], fields.get("user", ""), files)
@@ -75,8 +75,8 @@ def context_set(settings: Settings, name: str) -> None:
     if not is_name(name):
         raise bad_arguments(f'invalid context name "{name}": {contexts.NAME_RULE}')
     flags = [source[2:] for source in settings.sources.values() if source.startswith("--")]
-    if other := [flag for flag in flags if flag not in FIELDS]:
-        raise bad_arguments(f"a context cannot store --{other[0]}; it stores --{', --'.join(FIELDS)}")
+    if unsupported := [flag for flag in flags if flag not in FIELDS]:
+        raise bad_arguments(f"a context cannot store --{unsupported[0]}; it stores --{', --'.join(FIELDS)}")
     given = contexts.split_login({key: value for key, value in settings.given().items() if key in flags})
     for key in given.keys() & PATHS:
         if given[key]:
@@ -150,7 +150,7 @@ def _warn_of_variables(settings: Settings) -> None:
 
 
 @contextlib.contextmanager
-def _reported() -> Iterator[None]:
+def _value_errors_reported() -> Iterator[None]:
     try:
         yield
     except ValueError as error:
@@ -168,7 +168,7 @@ def _edited() -> Iterator[ConfigFile]:
         )
     try:
         os.makedirs(os.path.dirname(target), mode=0o700, exist_ok=True)
-        with _locked(os.path.dirname(target)), _reported():
+        with _locked(os.path.dirname(target)), _value_errors_reported():
             file = contexts.load(path)
             yield file
             _save(file, target)

@@ -44,7 +44,7 @@ class Peer:
 
 
 Change = Callable[[aio.Client, str, Peer | None], Awaitable[None]]
-"""Changes the membership, given the new peer URL and the member that makes way, if any."""
+"""Changes the membership, given the new peer URL and the member that is replaced or moved, if any."""
 
 
 @click.group("host", cls=CommandGroup, epilog=GUIDE)
@@ -106,20 +106,21 @@ async def _move(client: aio.Client, url: str, old: Peer | None) -> None:
 def _change_host(
     directory: Directory, old_text: str, new_text: str, valid_for: timedelta, change: Change, verb: str
 ) -> None:
-    """Changes the cluster first and the files afterward, so that a rejected change leaves the files alone."""
+    """Changes the cluster first and the files afterward, so that a rejected change leaves the files alone. `verb` is
+    the systemctl command with which the user then starts the member."""
     (new,) = parse_members([new_text])
     directory.authority()
     is_up = growth.belongs_to_up(directory)
     if is_up and has_default_validity():
         valid_for = VALIDITY
 
-    async def do(client: aio.Client) -> tuple[Ports, list[Peer], str]:
+    async def change_membership(client: aio.Client) -> tuple[Ports, list[Peer], str]:
         listed = await members_of(client)
         ports, peers = _read_members(directory, listed)
         url = ports.peer_url(new)
-        old = next((one for one in peers if old_text in (one.name, f"{one.id:x}", _host(one.url))), None)
-        others = [one for one in peers if one != old]
-        added = next((one for one in others if one.url == url), None)
+        old = next((peer for peer in peers if old_text in (peer.name, f"{peer.id:x}", _host(peer.url))), None)
+        others = [peer for peer in peers if peer != old]
+        added = next((peer for peer in others if peer.url == url), None)
         old_name = old.name if old else old_text
         # An interrupted command has left a member that has not started, or a directory for the old address.
         is_repeated = added is not None and (
@@ -129,24 +130,24 @@ def _change_host(
         )
         if not is_repeated:
             if old_text and old is None:
-                known = ", ".join(one.name for one in peers)
+                known = ", ".join(peer.name for peer in peers)
                 raise CertsError(f'the cluster has no member "{old_text}"; its members are {known}')
-            if taken := next((one for one in others if one == added or one.name == new.name), None):
+            if conflicting := next((peer for peer in others if peer == added or peer.name == new.name), None):
                 raise CertsError(
-                    f"{taken.name} is already a member at {taken.url}: if it has lost its data, "
-                    f"run `kvctl host replace {taken.name} {new_text}`"
+                    f"{conflicting.name} is already a member at {conflicting.url}: if it has lost its data, "
+                    f"run `kvctl host replace {conflicting.name} {new_text}`"
                 )
             if is_up and change is _add:
                 await growth.check_add(
-                    client, [each for one in listed.members for each in one.clientURLs], new
+                    client, [client_url for peer in listed.members for client_url in peer.clientURLs], new
                 )
             elif is_up and old is not None:
                 await growth.check_move(old.url, new)
             await change(client, url, old)
-        return ports, [one for one in others if one != added], old_name
+        return ports, [peer for peer in others if peer != added], old_name
 
-    ports, remaining, old_name = with_client(click.get_current_context().obj, do)
-    peers = {one.name: one.url for one in remaining} | {new.name: ports.peer_url(new)}
+    ports, remaining, old_name = with_client(click.get_current_context().obj, change_membership)
+    peers = {peer.name: peer.url for peer in remaining} | {new.name: ports.peer_url(new)}
     shutil.rmtree(directory.holder("member", new.name).path, ignore_errors=True)
     create_members(directory, [new], valid_for, (ports, peers))
     if old_name not in ("", new.name):
@@ -161,19 +162,24 @@ def _change_host(
 
 
 def _read_members(directory: Directory, listed: pb.MemberListResponse) -> tuple[Ports, list[Peer]]:
-    """Returns the cluster's ports and members. A member's directory names it, because a member that has not started has
-    no name yet. Raises CertsError if the directory belongs to another cluster."""
+    """Returns the cluster's ports and members. A member's name is taken from its directory, because a member that has
+    not started has no name yet. Raises CertsError if the directory belongs to another cluster."""
     names = {
         settings.get("ETCD_INITIAL_ADVERTISE_PEER_URLS"): holder.path.name
         for holder, settings in settings_files.members(directory).items()
     }
-    started = next(one for one in listed.members if one.clientURLs)
+    started = next(member for member in listed.members if member.clientURLs)
     peers = [
-        Peer(one.ID, names.get(one.peerURLs[0]) or one.name or f"{one.ID:x}", one.peerURLs[0], bool(one.name))
-        for one in listed.members
+        Peer(
+            member.ID,
+            names.get(member.peerURLs[0]) or member.name or f"{member.ID:x}",
+            member.peerURLs[0],
+            bool(member.name),
+        )
+        for member in listed.members
     ]
     directories = {holder.path.name for holder in directory.holders() if holder.kind == "member"}
-    if not any(one.url.startswith("https:") and one.name in directories for one in peers):
+    if not any(peer.url.startswith("https:") and peer.name in directories for peer in peers):
         raise CertsError(
             f"{directory.path} has no directory for any member at these endpoints: pass this cluster's directory with "
             "--dir, or use `kvctl member` if its certificates do not come from `kvctl certs`"

@@ -171,13 +171,13 @@ def put_request(
     arguments: tuple[str, ...], lease: str, ignore_value: bool, *, standard_input: bool, **flags: bool
 ) -> pb.PutRequest:
     """Returns the request for a `put`. With `standard_input`, a value missing from `arguments` is read from stdin."""
-    wrong = bad_arguments("put command needs 1 argument and input from stdin or 2 arguments")
+    usage_error = bad_arguments("put command needs 1 argument and input from stdin or 2 arguments")
     try:
         lease_id = parse_int(lease, 16)
     except ValueError as error:
         raise bad_arguments(f"bad lease ID ({error}), expecting ID in Hex") from None
     if not arguments:
-        raise wrong
+        raise usage_error
     key, *values = arguments
     if ignore_value and values:
         raise bad_arguments("put command needs only 1 argument when 'ignore-value' is set")
@@ -187,7 +187,7 @@ def put_request(
     elif not ignore_value:
         value = read_input() if standard_input else b""
         if not value:
-            raise wrong
+            raise usage_error
     return requests.put_request(key, value, lease=lease_id, ignore_value=ignore_value, **flags)
 
 

@@ -51,8 +51,8 @@ def timetolive(settings: Settings, text: str, keys: bool) -> None:
     lease_id = _lease_id(text)
     printer = settings.printer()
     request = pb.LeaseTimeToLiveRequest(ID=lease_id, keys=keys)
-    found = ask(settings, methods.LEASE_TIME_TO_LIVE, request, write=False, status=BAD_CONNECTION)
-    write(printer.lease_time_to_live(found, keys=keys))
+    response = ask(settings, methods.LEASE_TIME_TO_LIVE, request, write=False, status=BAD_CONNECTION)
+    write(printer.lease_time_to_live(response, keys=keys))
 
 
 @lease.command("list", example="lease list")
@@ -60,8 +60,10 @@ def timetolive(settings: Settings, text: str, keys: bool) -> None:
 def list_(settings: Settings) -> None:
     """List all leases."""
     printer = settings.printer()
-    found = ask(settings, methods.LEASE_LEASES, pb.LeaseLeasesRequest(), write=False, status=BAD_CONNECTION)
-    write(printer.lease_list(found))
+    response = ask(
+        settings, methods.LEASE_LEASES, pb.LeaseLeasesRequest(), write=False, status=BAD_CONNECTION
+    )
+    write(printer.lease_list(response))
 
 
 @lease.command("keep-alive", example="lease keep-alive 32695410dcc0ca06")

@@ -114,10 +114,10 @@ async def _held(lock: aio.Leased, stop: asyncio.Event) -> AsyncIterator[aio.Leas
 
 async def _show(client: aio.Client, lock: aio.Leased, printer: output.Printer) -> None:
     """Prints the lock's key. Fails if the key no longer exists, which means that the lock is lost."""
-    found = await client.caller.read(methods.RANGE, pb.RangeRequest(key=lock.key))
-    if not found.kvs:
+    response = await client.caller.read(methods.RANGE, pb.RangeRequest(key=lock.key))
+    if not response.kvs:
         raise CommandFailed("lock lost on init")
-    write(printer.get(found))
+    write(printer.get(response))
 
 
 async def _hold(lock: aio.Leased, stop: asyncio.Event) -> None:
@@ -141,9 +141,8 @@ async def _run(command: tuple[str, ...], lock: aio.Leased, stop: Stop, stop_on_l
         await stop.wait()
         if stop_on_loss:
             _signal_group(process, stop.received or signal.SIGTERM)
-        elif (
-            stop.received is signal.SIGTERM
-        ):  # SIGINT comes from a terminal, which has sent it to the command too.
+        elif stop.received is signal.SIGTERM:
+            # SIGINT is not forwarded: it comes from a terminal, which has sent it to the command too.
             with contextlib.suppress(ProcessLookupError):
                 process.send_signal(signal.SIGTERM)
 
@@ -192,8 +191,8 @@ async def _observe(client: aio.Client, name: str, printer: output.Printer) -> No
 
     async def follow() -> None:
         async for header, holder in observe_key(client, name):
-            shown = pb.RangeResponse(header=asdict(header), kvs=[asdict(holder)])
-            write(printer.get(shown))
+            response = pb.RangeResponse(header=asdict(header), kvs=[asdict(holder)])
+            write(printer.get(response))
 
     async with stopping() as stop:
         await until_any(follow(), stop)

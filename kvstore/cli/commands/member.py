@@ -39,8 +39,8 @@ def member_list(settings: Settings, consistency: str) -> None:
     printer = settings.printer(table=True)
     is_linearizable = consistency == "l"
     request = pb.MemberListRequest(linearizable=is_linearizable)
-    found = ask(settings, methods.MEMBER_LIST, request, write=False, leader=is_linearizable)
-    write(printer.member_list(found))
+    response = ask(settings, methods.MEMBER_LIST, request, write=False, leader=is_linearizable)
+    write(printer.member_list(response))
 
 
 ADD_EXAMPLE = """\b
@@ -77,7 +77,7 @@ def member_add(
     if not arguments:
         raise bad_arguments("member name not provided")
     if len(arguments) > 1:
-        raise bad_arguments(TOO_MANY if "=" not in "".join(arguments[1:]) else TOO_MANY_OLD)
+        raise bad_arguments(TOO_MANY if "=" not in "".join(arguments[1:]) else TOO_MANY_WITH_HINT)
     if learner and read_only:
         raise bad_arguments(
             "--learner and --read-only are mutually exclusive: a learner can be promoted, but a read-only member "
@@ -86,7 +86,7 @@ def member_add(
     urls = _urls(peer_urls)
     settings.printer(fields=False)  # rejects an unsupported format before anything is changed
 
-    async def do(client: aio.Client) -> tuple[pb.MemberAddResponse, pb.MemberListResponse]:
+    async def add(client: aio.Client) -> tuple[pb.MemberAddResponse, pb.MemberListResponse]:
         request = pb.MemberAddRequest(peerURLs=urls, isLearner=True)
         if learner:
             added = await client.caller.write(methods.MEMBER_ADD, request)
@@ -108,12 +108,13 @@ def member_add(
                 added = await client.caller.write(methods.MEMBER_ADD, request)
         return added, await members_of(client)
 
-    _show_added(settings, arguments[0], urls, *with_client(settings, do))
+    _show_added(settings, arguments[0], urls, *with_client(settings, add))
 
 
 TOO_MANY = "too many arguments"
-TOO_MANY_OLD = "too many arguments, did you mean --peer-urls=URL?"
+TOO_MANY_WITH_HINT = "too many arguments, did you mean --peer-urls=URL?"
 PROMOTE = (("kvstore-promote", "true"),)
+"""The request metadata that makes kvstore promote the new learner automatically once it has caught up."""
 
 
 @member.command("replace", example="member replace 8211f1d0f64f3269 n4 --peer-urls=http://10.0.0.4:2380")
@@ -134,7 +135,7 @@ def member_replace(settings: Settings, old_id: str, name: str, peer_urls: str, w
     settings.printer(fields=False)  # rejects an unsupported format before anything is changed
     waits = sys.stdout.isatty() if wait is None else wait
 
-    async def do(client: aio.Client) -> None:
+    async def add_and_wait(client: aio.Client) -> None:
         request = pb.MemberAddRequest(peerURLs=urls, isLearner=True)
         metadata = (*PROMOTE, ("kvstore-replaces", f"{old:x}"))
         added = await client.caller.write(methods.OWN_MEMBER_ADD, request, metadata=metadata)
@@ -142,12 +143,12 @@ def member_replace(settings: Settings, old_id: str, name: str, peer_urls: str, w
         if waits:
             click.echo("start the new member now; waiting until it has replaced the old one", err=True)
             while any(  # noqa: ASYNC110 - the server does not notify clients
-                each.ID == old for each in (await members_of(client)).members
+                listed.ID == old for listed in (await members_of(client)).members
             ):
                 await asyncio.sleep(REPLACE_POLL_S)
             click.echo(f"Member {old:x} replaced by {added.member.ID:x}", err=True)
 
-    with_client(settings, do)
+    with_client(settings, add_and_wait)
 
 
 @member.command("remove", example="member remove 8211f1d0f64f3269")
@@ -191,25 +192,25 @@ def move_leader(settings: Settings, text: str) -> None:
     target = _hexadecimal(text, "{}")
     printer = settings.printer(fields=False)
 
-    async def do(client: aio.Client) -> tuple[int, pb.MoveLeaderResponse]:
-        failed, waiting = [], client.caller.order()
-        while waiting:
-            endpoint = await client.caller.take(waiting)  # responsive endpoints come first
+    async def transfer(client: aio.Client) -> tuple[int, pb.MoveLeaderResponse]:
+        errors, untried = [], client.caller.order()
+        while untried:
+            endpoint = await client.caller.take(untried)  # responsive endpoints come first
             try:
                 status = await client.caller.at(endpoint, methods.STATUS, pb.StatusRequest())
             except aio.ClientError as error:
-                failed.append(error)
+                errors.append(error)
                 continue
             if status.leader and status.leader == status.header.member_id:
                 request = pb.MoveLeaderRequest(targetID=target)
                 return status.leader, await client.caller.at(
                     endpoint, methods.MOVE_LEADER, request, write=True
                 )
-        if len(failed) == len(client.caller.choice.endpoints):
-            raise failed[0]
+        if len(errors) == len(client.caller.choice.endpoints):
+            raise errors[0]
         raise CommandFailed(f"no leader endpoint given at [{' '.join(settings.endpoints)}]")
 
-    leader, moved = with_client(settings, do)
+    leader, moved = with_client(settings, transfer)
     write(printer.reply(moved, f"Leadership transferred from {leader:x} to {target:x}"))
 
 
@@ -220,9 +221,9 @@ async def members_of(
     return await client.caller.read(methods.MEMBER_LIST, request, leader=linearizable, timeout_s=timeout_s)
 
 
-def _change_text(member_id: int, done: str, response: Any) -> str:
+def _change_text(member_id: int, verb_phrase: str, response: Any) -> str:
     """Returns the line to print after a membership change. IDs are padded with spaces, as in etcdctl."""
-    return f"Member {member_id:16x} {done} cluster {response.header.cluster_id:16x}"
+    return f"Member {member_id:16x} {verb_phrase} cluster {response.header.cluster_id:16x}"
 
 
 def _id(text: str) -> int:
@@ -261,9 +262,9 @@ def _show_added(
     if settings.write_out != "simple":
         return
     cluster = [
-        f"{name if each.ID == member_id else each.name}={url}"
-        for each in listed.members
-        for url in each.peerURLs
+        f"{name if peer.ID == member_id else peer.name}={url}"
+        for peer in listed.members
+        for url in peer.peerURLs
     ]
     click.echo(f'''
 ETCD_NAME="{name}"

@@ -85,7 +85,9 @@ def make_mirror(settings: Settings, /, arguments: tuple[str, ...], **flags: Any)
     scheme = "" if flags["dest_insecure_transport"] else "https://"
     destination = replace(
         settings,
-        endpoints=tuple(word if "://" in word else scheme + word for word in arguments[0].split(",")),
+        endpoints=tuple(
+            endpoint if "://" in endpoint else scheme + endpoint for endpoint in arguments[0].split(",")
+        ),
         certs_dir="",
         **{name: flags[f"dest_{name}"] for name in DEST_NAMES},
     )

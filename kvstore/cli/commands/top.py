@@ -17,7 +17,7 @@ from typing import Final
 import click
 
 from kvstore import client as aio
-from kvstore.cli.commands.services.options import form_of
+from kvstore.cli.commands.services.options import output_format
 from kvstore.cli.commands.top_page import Member, Page, Sample, page_for, print_page, printable
 from kvstore.cli.lazy import methods, pb
 from kvstore.cli.options import Command, Settings, switch
@@ -31,15 +31,15 @@ from kvstore.shared.instance_table import InstanceTable
 INTERVAL_S: Final = 1.0
 STATUS_TIMEOUT_S: Final = 1.0
 SCROLL: Final = {  # key -> number of rows
-    b"\x1b[A": -1,
+    b"\x1b[A": -1,  # Up
     b"k": -1,
-    b"\x1b[B": 1,
+    b"\x1b[B": 1,  # Down
     b"j": 1,
-    b"\x1b[5~": -10,
-    b"\x1b[6~": 10,
+    b"\x1b[5~": -10,  # Page Up
+    b"\x1b[6~": 10,  # Page Down
     b" ": 10,
 }
-QUIT: Final = {b"q", b"Q", b"\x04"}
+QUIT: Final = {b"q", b"Q", b"\x04"}  # \x04 is Ctrl-D
 
 
 EXAMPLES = """\b
@@ -60,7 +60,7 @@ def top(settings: Settings, once: bool) -> None:
     Instances that are not ready are listed first. With -w json, one JSON object is printed per second, each on one
     line. Otherwise, if stdout is not a terminal, the page is printed once.
     """
-    form = form_of(settings)
+    form = output_format(settings)
 
     async def show(client: aio.Client) -> None:
         if form == "json" and not once:
@@ -135,7 +135,7 @@ async def _follow(
             try:
                 page.add(await ask_members(client))
             except aio.ClientError:  # no member responds, so show the last known members without their status
-                known = [Member(each.id, each.name, each.endpoint, None) for each in page.now.members]
+                known = [Member(member.id, member.name, member.endpoint, None) for member in page.now.members]
                 page.add(Sample(time.monotonic(), known))
             sampled()
             await asyncio.sleep(INTERVAL_S)
@@ -148,8 +148,8 @@ async def _follow(
         while True:
             try:
                 await follow(client, ROOT.encode(), on_change)
-            except aio.PermissionDenied as refusal:
-                page.problem = str(refusal)
+            except aio.PermissionDenied as denied:
+                page.problem = str(denied)
                 return
             except aio.ClientError as error:
                 page.problem = error.message
@@ -163,7 +163,7 @@ async def _show_live(client: aio.Client) -> None:
 
     page = Page()
     page.add(await ask_members(client))  # raises before the screen is cleared, if the store cannot be reached
-    ended = asyncio.Event()
+    quit_pressed = asyncio.Event()
     with Live(screen=True, auto_refresh=False) as screen:
 
         def draw() -> None:
@@ -171,7 +171,7 @@ async def _show_live(client: aio.Client) -> None:
 
         def pressed(key: bytes) -> None:
             if key in QUIT:
-                ended.set()
+                quit_pressed.set()
             elif key in SCROLL:
                 page.first = max(0, page.first + SCROLL[key])
                 draw()
@@ -179,7 +179,7 @@ async def _show_live(client: aio.Client) -> None:
         async with stopping() as stop:
             with keys(pressed):
                 draw()
-                await until_any(_follow(client, page, sampled=draw, changed=draw), stop, ended)
+                await until_any(_follow(client, page, sampled=draw, changed=draw), stop, quit_pressed)
 
 
 @contextlib.contextmanager
@@ -192,11 +192,11 @@ def keys(pressed: Callable[[bytes], None]) -> Iterator[None]:
     import tty
 
     terminal, loop = sys.stdin.fileno(), asyncio.get_running_loop()
-    before = termios.tcgetattr(terminal)
+    saved_mode = termios.tcgetattr(terminal)
     tty.setcbreak(terminal)
     loop.add_reader(terminal, lambda: pressed(os.read(terminal, 16)))
     try:
         yield
     finally:
         loop.remove_reader(terminal)
-        termios.tcsetattr(terminal, termios.TCSAFLUSH, before)
+        termios.tcsetattr(terminal, termios.TCSAFLUSH, saved_mode)

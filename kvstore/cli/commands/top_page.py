@@ -21,13 +21,13 @@ if TYPE_CHECKING:
 
     from kvstore.pb.overview_pb2 import ClientUsage
 
-NO_ANSWER: Final = "no answer"
-ROLE_COLOURS: Final = {"leader": "green", NO_ANSWER: "red", "learner": "cyan"}
+NO_RESPONSE: Final = "no answer"
+ROLE_COLOURS: Final = {"leader": "green", NO_RESPONSE: "red", "learner": "cyan"}
 INSTANCE_COLUMNS: Final = ("service", "instance", "state", "for", "address", "reason")
 CLIENTS_MAX: Final = 5  # the number of clients shown in a terminal
 MIN_ROWS: Final = 3  # instance rows that are shown however small the terminal is
-RIGHT: Final = {"lag", "calls/s", "CPU", "received/s", "sent/s"}
-CUT: Final = {  # columns whose text may be cut to fit the terminal
+RIGHT_ALIGNED: Final = {"lag", "calls/s", "CPU", "received/s", "sent/s"}
+TRUNCATABLE: Final = {  # columns whose text may be cut to fit the terminal
     "member",
     "client",
     "user",
@@ -58,14 +58,16 @@ class Sample:
 
     @property
     def revision(self) -> int:
-        """The highest revision of any member; 0 if none answered."""
-        return max((each.status.header.revision for each in self.members if each.status), default=0)
+        """The highest revision of any member; 0 if none responded."""
+        return max((member.status.header.revision for member in self.members if member.status), default=0)
 
     @property
     def leader_id(self) -> int:
         """The leader according to a member with the highest term; 0 if there is none."""
         newest = max(
-            (each.status for each in self.members if each.status), key=lambda s: s.raftTerm, default=None
+            (member.status for member in self.members if member.status),
+            key=lambda status: status.raftTerm,
+            default=None,
         )
         return newest.leader if newest is not None else 0
 
@@ -74,8 +76,8 @@ class Sample:
 class Page:
     """The data that `kvctl top` shows: the last two samples of the members, and the instances."""
 
-    now: Sample = field(default_factory=lambda: Sample(0.0))
-    before: Sample | None = None
+    now: Sample = field(default_factory=lambda: Sample(0.0))  # the latest sample
+    before: Sample | None = None  # the previous sample
     instances: InstanceTable = field(default_factory=InstanceTable)
     problem: str = ""  # why the instances cannot be read
     first: int = 0  # index of the first instance that is shown
@@ -95,28 +97,29 @@ class Page:
         second, and `cpu` is in cores. `user` is set only if authentication is enabled."""
         if self.before is None:
             return []
-        passed_s = self.now.at_s - self.before.at_s
-        used: dict[tuple[str, str], list[float]] = {}
+        elapsed_s = self.now.at_s - self.before.at_s
+        # Maps (address, user) to the four rates in `names`: the later counters minus the earlier ones, per second.
+        rates: dict[tuple[str, str], list[float]] = {}
         for sign, sample in ((-1, self.before), (1, self.now)):
             for usage in (usage for member in sample.members for usage in member.clients):
-                total = used.setdefault((usage.address, usage.user), [0.0] * 4)
-                for at, figure in enumerate(
+                total = rates.setdefault((usage.address, usage.user), [0.0] * 4)
+                for i, figure in enumerate(
                     (usage.cpu_s, usage.calls, usage.received_bytes, usage.sent_bytes)
                 ):
-                    total[at] += sign * figure / passed_s
+                    total[i] += sign * figure / elapsed_s
         names = ("cpu", "calls", "received_bytes", "sent_bytes")
         return [
             {
                 "address": address,
                 "user": user,
-                **{n: round(figure, 4) for n, figure in zip(names, total, strict=True)},
+                **{name: round(figure, 4) for name, figure in zip(names, total, strict=True)},
             }
-            for (address, user), total in sorted(used.items(), key=lambda usage: -usage[1][0])
+            for (address, user), total in sorted(rates.items(), key=lambda usage: -usage[1][0])
             if total[0] > 0  # negative after a member has restarted
         ]
 
     def as_json(self) -> dict[str, Any]:
-        leader = next((each.name for each in self.now.members if each.id == self.now.leader_id), "")
+        leader = next((member.name for member in self.now.members if member.id == self.now.leader_id), "")
         rate = self.writes_per_second
         return {
             "leader": leader,
@@ -131,16 +134,16 @@ class Page:
 def member_records(sample: Sample) -> list[dict[str, Any]]:
     """Returns a record for each member. `lag` is the number of log entries that the member has not applied yet, or None
     if the member does not respond."""
-    newest = max((each.status.raftIndex for each in sample.members if each.status), default=0)
+    newest = max((member.status.raftIndex for member in sample.members if member.status), default=0)
     result = []
-    for each in sample.members:
-        status = each.status
+    for member in sample.members:
+        status = member.status
         result.append(
             {
-                "name": each.name,
-                "id": f"{each.id:x}",
-                "endpoint": each.endpoint,
-                "role": _role(each, sample.leader_id),
+                "name": member.name,
+                "id": f"{member.id:x}",
+                "endpoint": member.endpoint,
+                "role": _role(member, sample.leader_id),
                 "version": (status.kvstore_version or f"etcd {status.version}") if status else "",
                 "lag": newest - status.raftAppliedIndex if status else None,
                 "db_size": status.dbSize if status else None,
@@ -153,7 +156,7 @@ def member_records(sample: Sample) -> list[dict[str, Any]]:
 
 def _role(member: Member, leader_id: int) -> str:
     if member.status is None:
-        return NO_ANSWER
+        return NO_RESPONSE
     if member.id == leader_id:
         return "leader"
     return "learner" if member.status.isLearner else "follower"
@@ -180,29 +183,31 @@ def page_for(page: Page, console: Console) -> RenderableType:
     from rich.text import Text
 
     clients = page.clients()[:CLIENTS_MAX]
-    taken = len(page.now.members) + 9 + (len(clients) + 3 if clients else 0)
-    room = max(MIN_ROWS, console.size.height - taken)
+    # The constants count the headline, table headers, empty lines and the footer.
+    other_rows = len(page.now.members) + 9 + (len(clients) + 3 if clients else 0)
+    room = max(MIN_ROWS, console.size.height - other_rows)
     count = len(records(page.instances))
     page.first = max(0, min(page.first, count - room))
     shown = (
         f"{page.first + 1} to {min(count, page.first + room)} of {count} instances · " if count > room else ""
     )
-    foot = Text(f"{shown}q quits", style="dim")
+    footer = Text(f"{shown}q quits", style="dim")
     return Group(
-        _headline(page), "", _members(page.now), "", *_clients(clients), _instances(page, room), "", foot
+        _headline(page), "", _members(page.now), "", *_clients(clients), _instances(page, room), "", footer
     )
 
 
 def _headline(page: Page) -> RenderableType:
     from rich.text import Text
 
-    now, rate = page.now, page.writes_per_second
-    answering = sum(each.status is not None for each in now.members)
+    sample, rate = page.now, page.writes_per_second
+    responding = sum(member.status is not None for member in sample.members)
     states = Counter(record["state"] for record in records(page.instances))
-    leader = next((each.name for each in now.members if each.id == now.leader_id), "")
+    leader = next((member.name for member in sample.members if member.id == sample.leader_id), "")
     line = Text()
     line.append(
-        f"{answering} of {len(now.members)} members", "" if answering == len(now.members) else "red bold"
+        f"{responding} of {len(sample.members)} members",
+        "" if responding == len(sample.members) else "red bold",
     )
     line.append(" · ")
     line.append(f"leader {leader}" if leader else "no leader", "" if leader else "red bold")
@@ -232,7 +237,7 @@ def _members(sample: Sample) -> Table:
     return _table(rows)
 
 
-def _clients(found: Sequence[Mapping[str, Any]]) -> list[RenderableType]:
+def _clients(client_records: Sequence[Mapping[str, Any]]) -> list[RenderableType]:
     """Returns the table of clients and an empty line, or nothing if there are no clients."""
     from rich.text import Text
 
@@ -245,7 +250,7 @@ def _clients(found: Sequence[Mapping[str, Any]]) -> list[RenderableType]:
             "received/s": Text(human_bytes(round(record["received_bytes"]))),
             "sent/s": Text(human_bytes(round(record["sent_bytes"]))),
         }
-        for record in found
+        for record in client_records
     ]
     return [_table(rows), ""] if rows else []
 
@@ -254,11 +259,11 @@ def _instances(page: Page, room: int | None) -> RenderableType:
     """Renders the instances, those that are not ready first. `room` is the number of rows, or None for no limit."""
     from rich.text import Text
 
-    found = sorted(records(page.instances), key=lambda record: record["state"] == "ready")
-    if not found:
+    instance_records = sorted(records(page.instances), key=lambda record: record["state"] == "ready")
+    if not instance_records:
         return Text(page.problem or "Nothing is announced: see kvctl announce --help.")
     rows = []
-    for record in found if room is None else found[page.first : page.first + room]:
+    for record in instance_records if room is None else instance_records[page.first : page.first + room]:
         row = cells(record)
         if row["address"] == row["instance"]:
             row["address"] = ""
@@ -269,14 +274,16 @@ def _instances(page: Page, room: int | None) -> RenderableType:
 
 def _table(rows: Sequence[Mapping[str, Text]]) -> Table:
     """Returns a table with one line for each row, without empty columns. If the terminal is too narrow, the columns in
-    CUT are truncated."""
+    TRUNCATABLE are truncated."""
     from rich import box
     from rich.table import Table
 
     table = Table(box=box.SIMPLE_HEAD, padding=(0, 2, 0, 0), show_edge=False)
     columns = [name for name in rows[0] if any(row[name] for row in rows)] if rows else []
     for name in columns:
-        table.add_column(name, no_wrap=name not in CUT, justify="right" if name in RIGHT else "left")
+        table.add_column(
+            name, no_wrap=name not in TRUNCATABLE, justify="right" if name in RIGHT_ALIGNED else "left"
+        )
     for row in rows:
         for text in row.values():
             text.no_wrap, text.overflow = True, "ellipsis"

@@ -83,8 +83,12 @@ def export(
         return revision
 
     # A progress bar would garble an export that is printed to the same terminal.
-    is_shown = output not in ("", "-") or not sys.stdout.isatty()
-    bar = progress(of_bytes=False) if is_shown else contextlib.nullcontext(lambda what, done, whole: None)
+    shows_progress = output not in ("", "-") or not sys.stdout.isatty()
+    bar = (
+        progress(of_bytes=False)
+        if shows_progress
+        else contextlib.nullcontext(lambda what, done, total_keys: None)
+    )
     with _opened(output) as emit, bar as advance:
         revision = with_client(settings, partial(read_all, emit=emit, advance=advance))
         emit(writer.end().encode())
@@ -172,14 +176,14 @@ def import_(settings: Settings, file: str, prefix: str, dry_run: bool) -> None:
             )
         raise
     list_keys("Dropped the Consul flags of {}:", parsed.flagged)
-    done = [change for change in changes if change.key not in outcome.rejected]
+    accepted = [change for change in changes if change.key not in outcome.rejected]
     if dry_run:
-        review.show(settings, done)
-    created = sum(change.before is None for change in done)
-    counts = f"{created} created, {len(done) - created} updated, {len(values) - len(changes)} unchanged"
+        review.show(settings, accepted)
+    created = sum(change.before is None for change in accepted)
+    counts = f"{created} created, {len(accepted) - created} updated, {len(values) - len(changes)} unchanged"
     click.echo(f"{'Dry run' if dry_run else 'Imported'}: {counts}.", err=True)
     for reason in sorted(set(outcome.rejected.values())):
-        keys = [key for key, own in outcome.rejected.items() if own == reason]
+        keys = [key for key, rejection in outcome.rejected.items() if rejection == reason]
         list_keys(f"{'Cannot' if dry_run else 'Did not'} write {{}} because {reason}:", keys)
     if outcome.rejected:
         raise CommandFailed(f"the import {'would be' if dry_run else 'is'} incomplete")

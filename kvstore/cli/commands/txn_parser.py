@@ -6,7 +6,7 @@
 
     get greeting
 
-Pure: it converts lines into a request.
+This module converts lines into a request, and performs no I/O.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ _TARGETS: dict[str, Callable[[bytes], Comparable]] = {
 }
 _OPERATORS = {"=": operator.eq, "!=": operator.ne, ">": operator.gt, "<": operator.lt}
 _LITERAL = r'"(?:[^"\\]|\\.)*"|`[^`]*`'
-_REST = re.compile(rf"\s*(?P<key>{_LITERAL})\)\s*(?P<operator>\S+)\s*(?P<operand>{_LITERAL})")
+_COMPARISON_TAIL = re.compile(rf"\s*(?P<key>{_LITERAL})\)\s*(?P<operator>\S+)\s*(?P<operand>{_LITERAL})")
 _WORD = re.compile(r"\"(?:[^\"\\]|\\.)*\"|'[^']*'|[^'\"\s]\S*")
 
 
@@ -60,7 +60,7 @@ def parse_compare(line: str) -> pb.Compare:
         raise _invalid(
             f"malformed comparison: {line}; an empty line has to end the comparisons, if there are any"
         )
-    match = _REST.match(rest)
+    match = _COMPARISON_TAIL.match(rest)
     if match is None:
         raise _invalid(f'malformed comparison: {line}; expected target("key") operator "operand"')
     if target not in _TARGETS:

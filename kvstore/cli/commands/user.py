@@ -48,18 +48,18 @@ Example, with root as the first user:
 def enable(settings: Settings) -> None:
     """Turn on authentication. The user root must exist; it is granted the root role if necessary."""
 
-    async def do(client: aio.Client) -> None:
-        call = client.caller.write
+    async def enable_auth(client: aio.Client) -> None:
+        send = client.caller.write
         try:
-            await call(methods.AUTH_ENABLE, pb.AuthEnableRequest())
+            await send(methods.AUTH_ENABLE, pb.AuthEnableRequest())
         except aio.ClientError as error:
             if error.message != ROOT_WITHOUT_ROLE:
                 raise
-            await call(methods.ROLE_ADD, pb.AuthRoleAddRequest(name="root"))
-            await call(methods.USER_GRANT_ROLE, pb.AuthUserGrantRoleRequest(user="root", role="root"))
-            await call(methods.AUTH_ENABLE, pb.AuthEnableRequest())
+            await send(methods.ROLE_ADD, pb.AuthRoleAddRequest(name="root"))
+            await send(methods.USER_GRANT_ROLE, pb.AuthUserGrantRoleRequest(user="root", role="root"))
+            await send(methods.AUTH_ENABLE, pb.AuthEnableRequest())
 
-    with_client(settings, do)
+    with_client(settings, enable_auth)
     write(b"Authentication Enabled\n")
 
 
@@ -76,9 +76,9 @@ def disable(settings: Settings) -> None:
 def status(settings: Settings) -> None:
     """Print whether authentication is on, and the revision of users and roles."""
     printer = settings.printer(fields=False)
-    found = ask(settings, methods.AUTH_STATUS, pb.AuthStatusRequest(), write=False)
-    enabled = "true" if found.enabled else "false"
-    write(printer.reply(found, f"Authentication Status: {enabled}\nAuthRevision: {found.authRevision}"))
+    response = ask(settings, methods.AUTH_STATUS, pb.AuthStatusRequest(), write=False)
+    enabled = "true" if response.enabled else "false"
+    write(printer.reply(response, f"Authentication Status: {enabled}\nAuthRevision: {response.authRevision}"))
 
 
 @click.group("user", cls=CommandGroup)
@@ -141,27 +141,27 @@ async def _add_with_roles(
     client: aio.Client, request: pb.AuthUserAddRequest, presets: list[Preset]
 ) -> tuple[pb.AuthUserGrantRoleResponse, str]:
     """Adds the user and the roles, and returns the last response and a report. Every step can be repeated."""
-    call, name = client.caller.write, request.name
+    send, name = client.caller.write, request.name
     lines = [f"User {name} created"]
     try:
-        await call(methods.USER_ADD, request)
+        await send(methods.USER_ADD, request)
     except aio.ClientError as error:
         if error.message != USER_EXISTS:
             raise
         lines = [f"User {name} already exists; its password setting and other roles are unchanged"]
     for role, grants in presets:
         try:
-            await call(methods.ROLE_ADD, pb.AuthRoleAddRequest(name=role))
+            await send(methods.ROLE_ADD, pb.AuthRoleAddRequest(name=role))
         except aio.ClientError as error:
             if error.message != ROLE_EXISTS:
                 raise
         for grant in grants:
             first, end = _keys((grant.key,), grant.is_prefix, from_key=False)
-            permitted = {"permType": grant.kind.upper(), "key": first, "range_end": end}
-            await call(
-                methods.ROLE_GRANT_PERMISSION, pb.AuthRoleGrantPermissionRequest(name=role, perm=permitted)
+            permission = {"permType": grant.kind.upper(), "key": first, "range_end": end}
+            await send(
+                methods.ROLE_GRANT_PERMISSION, pb.AuthRoleGrantPermissionRequest(name=role, perm=permission)
             )
-        response = await call(methods.USER_GRANT_ROLE, pb.AuthUserGrantRoleRequest(user=name, role=role))
+        response = await send(methods.USER_GRANT_ROLE, pb.AuthUserGrantRoleRequest(user=name, role=role))
         lines += [f"Role {role} is granted to user {name}", *(f"  {grant}" for grant in grants)]
         if role == BACKUP_ROLE:
             lines.append("  saving snapshots (etcd and older kvstore members require the role root instead)")
@@ -184,19 +184,22 @@ def get(settings: Settings, name: str, detail: bool) -> None:
     request = pb.AuthUserGetRequest(name=name)
 
     async def read(client: aio.Client) -> tuple[pb.AuthUserGetResponse, list[pb.AuthRoleGetResponse]]:
-        found = await client.caller.read(methods.USER_GET, request)
-        wanted = found.roles if detail else ()
-        return found, [
-            await client.caller.read(methods.ROLE_GET, pb.AuthRoleGetRequest(role=role)) for role in wanted
+        response = await client.caller.read(methods.USER_GET, request)
+        role_names = response.roles if detail else ()
+        return response, [
+            await client.caller.read(methods.ROLE_GET, pb.AuthRoleGetRequest(role=role))
+            for role in role_names
         ]
 
-    found, roles = with_client(settings, read)
+    response, roles = with_client(settings, read)
     if not detail:
-        write(printer.reply(found, f"User: {name}\nRoles:" + "".join(f" {role}" for role in found.roles)))
+        write(
+            printer.reply(response, f"User: {name}\nRoles:" + "".join(f" {role}" for role in response.roles))
+        )
         return
     write(f"User: {name}\n".encode())
-    for role, permitted in zip(found.roles, roles):
-        write(b"\n" + printer.role(permitted, role))
+    for role, permissions in zip(response.roles, roles):
+        write(b"\n" + printer.role(permissions, role))
 
 
 @user.command("list", example="user list")
@@ -204,8 +207,8 @@ def get(settings: Settings, name: str, detail: bool) -> None:
 def list_(settings: Settings) -> None:
     """List all users."""
     printer = settings.printer(fields=False)
-    found = ask(settings, methods.USER_LIST, pb.AuthUserListRequest(), write=False)
-    write(printer.names(found, found.users))
+    response = ask(settings, methods.USER_LIST, pb.AuthUserListRequest(), write=False)
+    write(printer.names(response, response.users))
 
 
 @user.command("passwd", example="user passwd alice")
@@ -259,8 +262,8 @@ def role_delete(settings: Settings, name: str) -> None:
 def role_get(settings: Settings, name: str) -> None:
     """Print the permissions of a role."""
     printer = settings.printer()
-    found = ask(settings, methods.ROLE_GET, pb.AuthRoleGetRequest(role=name), write=False)
-    write(printer.role(found, name))
+    response = ask(settings, methods.ROLE_GET, pb.AuthRoleGetRequest(role=name), write=False)
+    write(printer.role(response, name))
 
 
 @role.command("list", example="role list")
@@ -268,8 +271,8 @@ def role_get(settings: Settings, name: str) -> None:
 def role_list(settings: Settings) -> None:
     """List all roles."""
     printer = settings.printer()
-    found = ask(settings, methods.ROLE_LIST, pb.AuthRoleListRequest(), write=False)
-    write(printer.names(found, found.roles))
+    response = ask(settings, methods.ROLE_LIST, pb.AuthRoleListRequest(), write=False)
+    write(printer.names(response, response.roles))
 
 
 ROLE_GRANT_EXAMPLE = """\b
@@ -293,8 +296,8 @@ def grant_permission(settings: Settings, arguments: tuple[str, ...], prefix: boo
     if kind.upper() not in KINDS:
         raise bad_arguments(f"invalid permission type: {kind}")
     first, end = _keys(arguments[2:], prefix, from_key)
-    permitted = {"permType": kind.upper(), "key": first, "range_end": end}
-    change(settings, methods.ROLE_GRANT_PERMISSION, f"Role {name} updated", name=name, perm=permitted)
+    permission = {"permType": kind.upper(), "key": first, "range_end": end}
+    change(settings, methods.ROLE_GRANT_PERMISSION, f"Role {name} updated", name=name, perm=permission)
 
 
 @role.command("revoke-permission", example="role revoke-permission reader services/ --prefix")
@@ -311,12 +314,12 @@ def revoke_permission(settings: Settings, arguments: tuple[str, ...], prefix: bo
     name = arguments[0]
     first, end = _keys(arguments[1:], prefix, from_key)
     if not end:
-        what = f"key {arguments[1]}"
+        keys_text = f"key {arguments[1]}"
     elif end == b"\0":
-        what = f"range [{arguments[1]}, <open ended>"
+        keys_text = f"range [{arguments[1]}, <open ended>"
     else:
-        what = f"range [{arguments[1]}, {end.decode('utf-8', 'surrogateescape')})"
-    text = f"Permission of {what} is revoked from role {name}"
+        keys_text = f"range [{arguments[1]}, {end.decode('utf-8', 'surrogateescape')})"
+    text = f"Permission of {keys_text} is revoked from role {name}"
     change(settings, methods.ROLE_REVOKE_PERMISSION, text, role=name, key=first, range_end=end)
 
 
@@ -336,7 +339,7 @@ def _keys(arguments: tuple[str, ...], prefix: bool, from_key: bool) -> tuple[byt
 def new_password(name: str, *, interactive: bool) -> str:
     """Prompts twice for a password, or reads it from stdin. Rejects an empty password, which often means that the pipe
     had no input."""
-    password = ask_password(f"Password of {name}: ") if interactive else _line()
+    password = ask_password(f"Password of {name}: ") if interactive else _read_line()
     if not password:
         raise bad_arguments("empty password")
     if interactive and ask_password(f"Type password of {name} again for confirmation: ") != password:
@@ -349,12 +352,12 @@ def ask_password(prompt: str) -> str:
     if sys.stdin.isatty():
         return getpass.getpass(prompt)
     click.echo(prompt, nl=False)
-    line = _line()
+    line = _read_line()
     click.echo()
     return line
 
 
-def _line() -> str:
+def _read_line() -> str:
     """Reads a line from stdin, without the byte order mark and line ending that some editors add."""
     try:
         return next(input_lines(sys.stdin.readline), "").removeprefix("\ufeff").rstrip("\r\n")

@@ -92,12 +92,12 @@ def watched_range(
     arguments: tuple[str, ...], prefix: bool, environment: Mapping[str, str]
 ) -> tuple[str, str | None]:
     """Returns (key, range_end) from the arguments, or from ETCDCTL_WATCH_KEY and ETCDCTL_WATCH_RANGE_END."""
-    named = environment.get("KVCTL_WATCH_KEY") or environment.get("ETCDCTL_WATCH_KEY")
+    key = environment.get("KVCTL_WATCH_KEY") or environment.get("ETCDCTL_WATCH_KEY")
     end = environment.get("KVCTL_WATCH_RANGE_END") or environment.get("ETCDCTL_WATCH_RANGE_END")
-    if named:
+    if key:
         if arguments:
             raise bad_arguments("bad number of arguments (found conflicting environment key)")
-        arguments = (named, end) if end else (named,)
+        arguments = (key, end) if end else (key,)
     elif end:
         raise bad_arguments(f"ETCDCTL_WATCH_KEY is empty but got ETCDCTL_WATCH_RANGE_END={quote(end)}")
     if not 1 <= len(arguments) <= 2:
@@ -121,12 +121,12 @@ def event_environments(batch: aio.WatchBatch) -> list[dict[str, str]]:
 
 
 async def follow(
-    made: aio.Watch, printer: output.Printer, command: tuple[str, ...], *, progress: bool
+    key_watch: aio.Watch, printer: output.Printer, command: tuple[str, ...], *, progress: bool
 ) -> None:
     """Prints events until the server cancels the watch, and then prints the reason. Other errors are raised."""
     try:
-        async with made:
-            async for batch in made:
+        async with key_watch:
+            async for batch in key_watch:
                 if batch.is_progress:
                     if not progress:
                         continue
@@ -136,9 +136,9 @@ async def follow(
                     await _run_command(command, batch)
     except (aio.Compacted, aio.WatchCanceled) as ended:
         click.echo(f"watch was canceled ({ended.message}){ended.advice and '; '}{ended.advice}", err=True)
-        has_begun = isinstance(ended, aio.Compacted) or not ended.refused
+        has_started = isinstance(ended, aio.Compacted) or not ended.refused
         end = pb.WatchResponse(
-            header=asdict(ended.header) if has_begun else {},
+            header=asdict(ended.header) if has_started else {},
             compact_revision=ended.compact_revision if isinstance(ended, aio.Compacted) else 0,
             canceled=True,
         )
@@ -158,7 +158,7 @@ async def _wait_for_exit(process: asyncio.subprocess.Process) -> int:
 
 async def _run_command(command: tuple[str, ...], batch: aio.WatchBatch) -> None:
     """Runs the command to completion for each event, so that the commands run in order and never overlap."""
-    named = "[" + " ".join(quote(word) for word in command) + "]"
+    command_text = "[" + " ".join(quote(word) for word in command) + "]"
     for variables in event_environments(batch):
         try:
             process = await asyncio.create_subprocess_exec(
@@ -166,12 +166,12 @@ async def _run_command(command: tuple[str, ...], batch: aio.WatchBatch) -> None:
             )
         except OSError as error:
             text = f"exec: {quote(command[0])}: {error.strerror}"
-            print(f"command {named} error ({text})", file=sys.stderr)
+            print(f"command {command_text} error ({text})", file=sys.stderr)
             raise CommandFailed(None) from None
         status = await _wait_for_exit(process)
         if status:
-            ended = f"exit status {status}" if status > 0 else f"signal {-status}"
-            print(f"command {named} error ({ended})", file=sys.stderr)
+            reason = f"exit status {status}" if status > 0 else f"signal {-status}"
+            print(f"command {command_text} error ({reason})", file=sys.stderr)
             raise CommandFailed(None)
 
 
@@ -195,20 +195,20 @@ class Session:
         lines = stdin_lines()
         try:
             while True:
-                coming = asyncio.create_task(lines.get())
-                self._tasks.add(coming)  # type: ignore[arg-type]
-                while not coming.done():
+                next_line = asyncio.create_task(lines.get())
+                self._tasks.add(next_line)  # type: ignore[arg-type]
+                while not next_line.done():
                     done, _ = await asyncio.wait(self._tasks, return_when=asyncio.FIRST_COMPLETED)
                     self._tasks -= done
-                    for task in done - {coming}:
+                    for task in done - {next_line}:
                         task.result()
-                self._do(coming.result())
+                self._handle_line(next_line.result())
         finally:
             for task in self._tasks:
                 task.cancel()
             await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    def _do(self, line: str | OSError | None) -> None:
+    def _handle_line(self, line: str | OSError | None) -> None:
         if isinstance(line, OSError):
             raise CommandFailed(f"cannot read a line of standard input: {line.strerror}", INVALID_INPUT)
         if line is None:
@@ -216,16 +216,16 @@ class Session:
         words = split_words(line)
         match words:
             case []:
-                _complain(f"Invalid command: {line} (watch and progress supported)")
-            case ["watch"] if not _named_by_environment():
-                _complain(f"Invalid command {line} (command type or key is not provided)")
+                _print_error(f"Invalid command: {line} (watch and progress supported)")
+            case ["watch"] if not _environment_has_key():
+                _print_error(f"Invalid command {line} (command type or key is not provided)")
             case ["watch", *arguments]:
                 self._watch(line, arguments)
             case ["progress", *_]:
                 for watch in self._watches:
                     self._start(watch.request_progress())
             case _:
-                _complain(f"Invalid command {line} (only support watch)")
+                _print_error(f"Invalid command {line} (only support watch)")
 
     def _watch(self, line: str, arguments: list[str]) -> None:
         try:
@@ -233,10 +233,10 @@ class Session:
                 flags = context.params
         except click.NoSuchOption as unknown:
             raise bad_arguments(f"unknown flag: {unknown.option_name}") from None
-        except (click.ClickException, click.exceptions.Exit) as wrong:
-            raise bad_arguments(str(wrong)) from None
+        except (click.ClickException, click.exceptions.Exit) as error:
+            raise bad_arguments(str(error)) from None
         if len(flags["arguments"]) == 2 and flags["prefix"]:
-            _complain(f"Invalid command {line} ({EXCLUSIVE})")
+            _print_error(f"Invalid command {line} ({EXCLUSIVE})")
             return
         key_watch = open_watch(self._client, flags)
         self._watches.append(key_watch)
@@ -272,9 +272,9 @@ def stdin_lines() -> asyncio.Queue[str | OSError | None]:
     return queue
 
 
-def _named_by_environment() -> bool:
+def _environment_has_key() -> bool:
     return any(os.environ.get(f"{prefix}_WATCH_KEY") for prefix in ("KVCTL", "ETCDCTL"))
 
 
-def _complain(text: str) -> None:
+def _print_error(text: str) -> None:
     click.echo(text, err=True)

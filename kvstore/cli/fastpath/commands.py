@@ -34,7 +34,7 @@ def run(words: Sequence[str], environment: Mapping[str, str]) -> int | None:
     except Unusual:
         return None
     except Failed as failed:
-        return _tell(failed.error)
+        return _report_failure(failed.error)
     try:
         sys.stdout.buffer.write(output)
         sys.stdout.buffer.flush()
@@ -45,7 +45,8 @@ def run(words: Sequence[str], environment: Mapping[str, str]) -> int | None:
 
 def _output(words: Sequence[str], environment: Mapping[str, str]) -> bytes:
     server, name, arguments, switches = parse(words, environment)
-    return COMMANDS[name][2](server, arguments, switches)
+    _, _, function = COMMANDS[name]
+    return function(server, arguments, switches)
 
 
 def parse(words: Sequence[str], environment: Mapping[str, str]) -> tuple[Server, str, list[str], set[str]]:
@@ -93,7 +94,7 @@ def parse(words: Sequence[str], environment: Mapping[str, str]) -> tuple[Server,
     if endpoints and context is not None:
         raise Unusual
     return (
-        _server(endpoints[0] if endpoints else _configured(context, environment)),
+        _server(endpoints[0] if endpoints else _context_endpoints(context, environment)),
         name,
         arguments,
         switches,
@@ -115,7 +116,7 @@ def _contexts(environment: Mapping[str, str]) -> tuple[str, dict[str, dict[str, 
         raise Unusual from None
 
 
-def _configured(context: str | None, environment: Mapping[str, str]) -> str:
+def _context_endpoints(context: str | None, environment: Mapping[str, str]) -> str:
     """Returns the endpoints of the given or current context, or the default endpoint. Raises Unusual if the context has
     other settings, or if KVCTL_CONTEXT overrides the current context, which needs a warning."""
     current, contexts = _contexts(environment)
@@ -123,10 +124,10 @@ def _configured(context: str | None, environment: Mapping[str, str]) -> str:
         raise Unusual
     if context is None and not current:
         return "127.0.0.1:2379"
-    found = contexts.get(current if context is None else context, {})
-    if found.keys() != {"endpoints"}:
+    fields = contexts.get(current if context is None else context, {})
+    if fields.keys() != {"endpoints"}:
         raise Unusual
-    return found["endpoints"]
+    return fields["endpoints"]
 
 
 def _server(endpoint: str) -> Server:
@@ -139,7 +140,9 @@ def _server(endpoint: str) -> Server:
     return Server(endpoint, host, int(port or 2379))
 
 
-def _tell(error: ClientError) -> int | None:
+def _report_failure(error: ClientError) -> int | None:
+    """Prints the error and returns the exit status, or returns None if the full parser can safely repeat the
+    command."""
     if error.definite:
         return None  # the full command has its own message for a rejected request
     from kvstore.cli.failures import ERROR
@@ -153,17 +156,29 @@ def _tell(error: ClientError) -> int | None:
 # Commands. Their output matches that of kvstore/cli/output/.
 
 JSON, PREFIX = "--write-out=json", "--prefix"
+
+# The numbers of the protobuf fields that the commands use, from etcd's API.
+KEY = 1  # of a KeyValue, and of a range, put or delete request
+KV_VALUE = 5
+RANGE_END, RANGE_KEYS_ONLY = 2, 8
+PUT_VALUE = 2
+RESPONSE_KVS = RESPONSE_DELETED = RESPONSE_ALARMS = RESPONSE_LEASES = 2
+GRANT_TTL = 1
+LEASE_ID = 1  # of a LeaseStatus, and of the lease requests other than a grant
+RESPONSE_LEASE_ID, RESPONSE_TTL, RESPONSE_GRANTED_TTL = 2, 3, 4
+
 HEADER = b'"cluster_id":%d "member_id":%d "revision":%d "raft_term":%d'.split()
 PAIR = b'"key":"%b" "create_revision":%d "mod_revision":%d "version":%d "value":"%b" "lease":%d'.split()
 """JSON templates for the fields 1, 2, ... of a response header and of a key-value pair."""
 
 
-def _flat(message: bytes, templates: Sequence[bytes]) -> bytes:
+def _flat_json(message: bytes, templates: Sequence[bytes]) -> bytes:
     """Encodes a flat message as JSON, omitting unknown fields. Numbers are signed in a key-value pair, and unsigned in
     a response header."""
-    sign = 63 if templates is PAIR else 64
+    sign_bit = 63 if templates is PAIR else 64
     return b"{%b}" % b",".join(
-        templates[field - 1] % (b2a_base64(text, newline=False) if text else number - (number >> sign << 64))
+        templates[field - 1]
+        % (b2a_base64(text, newline=False) if text else number - (number >> sign_bit << 64))
         for field, number, text in _fields(message)
         if field <= len(templates)
     )
@@ -175,7 +190,7 @@ def _as_json(message: bytes, *names: str) -> bytes:
     values_by_name = dict[str, list[bytes]]()
     for field, number, text in _fields(message):
         for name in names[field - 1 : field]:
-            part = _flat(text, HEADER if name == "header" else PAIR) if text else b"%d" % number
+            part = _flat_json(text, HEADER if name == "header" else PAIR) if text else b"%d" % number
             values_by_name.setdefault(name, []).append(part)
     parts = (
         f'"{name}":'.encode() + (b"[%b]" % b",".join(values) if name[-1] == "s" else values[0])
@@ -186,43 +201,46 @@ def _as_json(message: bytes, *names: str) -> bytes:
 
 def _get(server: Server, arguments: Sequence[str], switches: set[str]) -> bytes:
     key = as_bytes(arguments[0])
-    request = _text(1, key or b"\0")
+    request = _bytes_field(KEY, key or b"\0")
     if PREFIX in switches:
+        # The range ends at the prefix with its last byte incremented. b"\0" means that it has no end.
         stripped = key.rstrip(b"\xff")
-        request += _text(2, stripped[:-1] + bytes((stripped[-1] + 1,)) if stripped else b"\0")
+        request += _bytes_field(RANGE_END, stripped[:-1] + bytes((stripped[-1] + 1,)) if stripped else b"\0")
     if "--keys-only" in switches:
-        request += _number(8, 1)
+        request += _int_field(RANGE_KEYS_ONLY, 1)
     if {JSON, "--print-value-only"} <= switches:
         raise Unusual
     response, lines = server.call("KV/Range", request), list[bytes]()
     if JSON in switches:
         return _as_json(response, "header", "kvs", "more", "count")
     for field, _, pair in _fields(response):
-        if field == 2:
-            found = {number: text for number, _, text in _fields(pair)}
+        if field == RESPONSE_KVS:
+            kv = {number: text for number, _, text in _fields(pair)}
             lines += (
-                [found.get(5, b"")] if "--print-value-only" in switches else [found[1], found.get(5, b"")]
+                [kv.get(KV_VALUE, b"")]
+                if "--print-value-only" in switches
+                else [kv[KEY], kv.get(KV_VALUE, b"")]
             )
     return b"".join(line + b"\n" for line in lines)
 
 
 def _put(server: Server, arguments: Sequence[str], switches: set[str]) -> bytes:
     key, value = map(as_bytes, arguments)
-    response = server.call("KV/Put", _text(1, key) + _text(2, value), is_write=True)
+    response = server.call("KV/Put", _bytes_field(KEY, key) + _bytes_field(PUT_VALUE, value), is_write=True)
     return _as_json(response, "header", "prev_kv") if JSON in switches else b"OK\n"
 
 
 def _del(server: Server, arguments: Sequence[str], switches: set[str]) -> bytes:
-    response = server.call("KV/DeleteRange", _text(1, as_bytes(arguments[0])), is_write=True)
+    response = server.call("KV/DeleteRange", _bytes_field(KEY, as_bytes(arguments[0])), is_write=True)
     if JSON in switches:
         return _as_json(response, "header", "deleted", "prev_kvs")
-    return b"%d\n" % _numbers(response).get(2, 0)
+    return b"%d\n" % _numbers(response).get(RESPONSE_DELETED, 0)
 
 
 def _health(server: Server, arguments: Sequence[str], switches: set[str]) -> bytes:
     began = time.perf_counter()
-    server.call("KV/Range", _text(1, b"health"))
-    if 2 in _numbers(server.call("Maintenance/Alarm", b"")):
+    server.call("KV/Range", _bytes_field(KEY, b"health"))
+    if RESPONSE_ALARMS in _numbers(server.call("Maintenance/Alarm", b"")):
         raise Unusual
     took_s = time.perf_counter() - began
     from kvstore.cli.text import format_duration
@@ -238,36 +256,42 @@ def _grant(server: Server, arguments: Sequence[str], switches: set[str]) -> byte
         or arguments[0] != str(int(arguments[0]))
     ):
         raise Unusual
-    found = _numbers(server.call("Lease/LeaseGrant", _number(1, int(arguments[0])), is_write=True))
-    return b"lease %016x granted with TTL(%ds)\n" % (found[2], found[3])
+    response = _numbers(
+        server.call("Lease/LeaseGrant", _int_field(GRANT_TTL, int(arguments[0])), is_write=True)
+    )
+    return b"lease %016x granted with TTL(%ds)\n" % (response[RESPONSE_LEASE_ID], response[RESPONSE_TTL])
 
 
 def _revoke(server: Server, arguments: Sequence[str], switches: set[str]) -> bytes:
     lease = _lease(arguments[0])
-    server.call("Lease/LeaseRevoke", _number(1, lease), is_write=True)
+    server.call("Lease/LeaseRevoke", _int_field(LEASE_ID, lease), is_write=True)
     return b"lease %016x revoked\n" % lease
 
 
 def _time_to_live(server: Server, arguments: Sequence[str], switches: set[str]) -> bytes:
     lease = _lease(arguments[0])
-    found = _numbers(server.call("Lease/LeaseTimeToLive", _number(1, lease)))
-    if not found.get(4):
+    response = _numbers(server.call("Lease/LeaseTimeToLive", _int_field(LEASE_ID, lease)))
+    if not response.get(RESPONSE_GRANTED_TTL):
         return b"lease %016x already expired\n" % lease
-    return b"lease %016x granted with TTL(%ds), remaining(%ds)\n" % (lease, found[4], found.get(3, 0))
+    return b"lease %016x granted with TTL(%ds), remaining(%ds)\n" % (
+        lease,
+        response[RESPONSE_GRANTED_TTL],
+        response.get(RESPONSE_TTL, 0),
+    )
 
 
 def _leases(server: Server, arguments: Sequence[str], switches: set[str]) -> bytes:
     response = _fields(server.call("Lease/LeaseLeases", b""))
-    found = [_numbers(lease)[1] for field, _, lease in response if field == 2]
-    return b"".join((b"found %d leases\n" % len(found), *(b"%016x\n" % lease for lease in found)))
+    lease_ids = [_numbers(lease)[LEASE_ID] for field, _, lease in response if field == RESPONSE_LEASES]
+    return b"".join((b"found %d leases\n" % len(lease_ids), *(b"%016x\n" % lease for lease in lease_ids)))
 
 
 def _keep_alive(server: Server, arguments: Sequence[str], switches: set[str]) -> bytes:
     lease = _lease(arguments[0])
-    found = _numbers(server.call("Lease/LeaseKeepAlive", _number(1, lease))) if switches else {}
-    if not found.get(3):
+    response = _numbers(server.call("Lease/LeaseKeepAlive", _int_field(LEASE_ID, lease))) if switches else {}
+    if not response.get(RESPONSE_TTL):
         raise Unusual  # the lease has expired, or must be renewed repeatedly (no --once)
-    return b"lease %016x keepalived with TTL(%d)\n" % (lease, found[3])
+    return b"lease %016x keepalived with TTL(%d)\n" % (lease, response[RESPONSE_TTL])
 
 
 COMMANDS: dict[str, tuple[set[str], int, Callable[[Server, Sequence[str], set[str]], bytes]]] = {
@@ -288,12 +312,15 @@ HEX_DIGITS = "0123456789abcdefABCDEF"  # int() alone would also accept 0x7b, +7b
 
 
 def _lease(argument: str) -> int:
+    """Parses a hexadecimal lease ID. Raises Unusual unless it fits into a signed 64-bit integer."""
     if not argument or argument.strip(HEX_DIGITS) or len(argument) > 15 + (argument[0] < "8"):
         raise Unusual
     return int(argument, 16)
 
 
-# Protobuf
+# Protobuf. A field's tag is its number, shifted left by three bits, plus its wire type.
+
+LENGTH_DELIMITED = 2  # the wire type of strings and messages; that of integers is 0
 
 
 def _varint(number: int) -> bytes:
@@ -305,35 +332,36 @@ def _varint(number: int) -> bytes:
     return bytes(encoded)
 
 
-def _number(field: int, value: int) -> bytes:
+def _int_field(field: int, value: int) -> bytes:
     return _varint(field << 3) + _varint(value)
 
 
-def _text(field: int, value: bytes) -> bytes:
-    return _varint(field << 3 | 2) + _varint(len(value)) + value
+def _bytes_field(field: int, value: bytes) -> bytes:
+    return _varint(field << 3 | LENGTH_DELIMITED) + _varint(len(value)) + value
 
 
 def _fields(message: bytes) -> Iterator[tuple[int, int, bytes]]:
     """Yields (field, number, b"") for each integer field, and (field, length, bytes) for each string or message."""
-    at = 0
+    offset = 0
 
     def varint() -> int:
-        nonlocal at
+        nonlocal offset
         number = shift = 0
         while True:
-            byte = message[at]
-            at += 1
+            byte = message[offset]
+            offset += 1
             number |= (byte & 0x7F) << shift
             shift += 7
             if byte < 0x80:
                 return number
 
-    while at < len(message):
+    while offset < len(message):
         tag, number = varint(), varint()
-        text = message[at : at + number] if tag & 7 == 2 else b""
-        at += len(text)
+        text = message[offset : offset + number] if tag & 7 == LENGTH_DELIMITED else b""
+        offset += len(text)
         yield tag >> 3, number, text
 
 
 def _numbers(message: bytes) -> dict[int, int]:
+    """Returns the value of each integer field, and the length of any other field, by field number."""
     return {field: number for field, number, _ in _fields(message)}

@@ -11,15 +11,15 @@ if TYPE_CHECKING:
 
     from kvstore.client.errors import ClientError
 
-CONNECT_S, ANSWER_S = 0.25, 5.0
+CONNECT_TIMEOUT_S, RESPONSE_TIMEOUT_S = 0.25, 5.0
 HOST_BYTES_MAX = 100  # keeps the length of the :authority header within one byte
 MESSAGE_BYTES_MAX = 16_000  # fits into one frame
-PLAIN_HEADS = (
+OK_HEADERS = (
     bytes.fromhex("880f10106170706c69636174696f6e2f67727063"),  # kvstore
     bytes.fromhex("20880f108b1d75d0620d263d4c4d6564"),  # etcd
 )
-"""The header blocks of a typical response: HTTP status 200 and gRPC's content type."""
-PLAIN_ENDS = (
+"""The HPACK-encoded header blocks of a typical response: HTTP status 200 and gRPC's content type."""
+OK_TRAILERS = (
     bytes.fromhex("000b677270632d7374617475730130"),
     bytes.fromhex("00889acac8b21234da8f013000899acac8b5254207317f00"),
 )
@@ -42,6 +42,7 @@ class Failed(Exception):
         return OutcomeUnknown(reason) if isinstance(reason, str) else reason
 
 
+# HTTP/2's frame types, frame flags and error codes (RFC 9113).
 DATA, HEADERS, RST_STREAM, SETTINGS, GOAWAY, WINDOW_UPDATE, CONTINUATION = 0, 1, 3, 4, 7, 8, 9
 END_STREAM, ACK, END_HEADERS, PADDED, PRIORITY = 1, 1, 4, 8, 0x20
 REFUSED_STREAM = 7
@@ -54,6 +55,7 @@ def _frame(kind: int, flags: int, stream: int, payload: bytes = b"") -> bytes:
 
 
 def _header(name: str, value: str) -> bytes:
+    """Encodes a header in HPACK, as a literal without indexing or Huffman coding."""
     return b"\0%c%b%c%b" % (len(name), name.encode(), len(value), value.encode())
 
 
@@ -84,7 +86,7 @@ class Server:
         *,
         is_write: bool = False,
         leader: bool = True,
-        answer_s: float = ANSWER_S,
+        timeout_s: float = RESPONSE_TIMEOUT_S,
     ) -> bytes:
         """Sends a request and returns the serialized response. `method` is the full RPC path, or SERVICE/METHOD for an
         RPC of etcd's API. With `leader`, a member that knows no leader rejects the request. Raises Unusual and
@@ -93,22 +95,22 @@ class Server:
         if len(request) > MESSAGE_BYTES_MAX or len(host) > HOST_BYTES_MAX or not host.isascii():
             raise Unusual
         try:
-            connection = socket.create_connection(self._address, min(CONNECT_S, answer_s))
+            connection = socket.create_connection(self._address, min(CONNECT_TIMEOUT_S, timeout_s))
         except (OSError, UnicodeError):  # An invalid host name raises UnicodeError.
             raise Unusual from None
         with connection:
             try:
                 connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 connection.sendall(GREETING)
-                begun = connection.recv(1 << 16)
+                first_bytes = connection.recv(1 << 16)
             except OSError:
                 raise Unusual from None
-            if begun[3:4] != bytes((SETTINGS,)):
+            if first_bytes[3:4] != bytes((SETTINGS,)):  # the type of the server's first frame
                 raise Unusual
             try:
-                connection.settimeout(answer_s)
-                connection.sendall(self._request(method, request, leader, answer_s))
-                heads, message = _receive(connection, begun)
+                connection.settimeout(timeout_s)
+                connection.sendall(self._request(method, request, leader, timeout_s))
+                header_blocks, message = _receive(connection, first_bytes)
             except (OSError, Broken) as error:
                 if is_write:
                     raise Failed(str(error)) from None
@@ -117,16 +119,16 @@ class Server:
                 from kvstore.client.errors import RequestTimeout
 
                 raise Failed(RequestTimeout("Deadline Exceeded")) from None
-        if heads[0] not in PLAIN_HEADS or heads[-1] not in PLAIN_ENDS:
-            _check(heads, is_write=is_write)
+        if header_blocks[0] not in OK_HEADERS or header_blocks[-1] not in OK_TRAILERS:
+            _check(header_blocks, is_write=is_write)
         if not message:
             raise Failed("the server responded with no message") if is_write else Unusual
         return message[5:]  # after gRPC's flag and length
 
-    def _request(self, method: str, message: bytes, leader: bool, answer_s: float) -> bytes:
+    def _request(self, method: str, message: bytes, leader: bool, timeout_s: float) -> bytes:
         host, port = self._address
-        timeout_ms = min(max(answer_s * 1000, 1), 99_999_999)  # eight digits are allowed
-        head = b"\x83\x86" + b"".join(  # POST, http
+        timeout_ms = min(max(timeout_s * 1000, 1), 99_999_999)  # eight digits are allowed
+        head = b"\x83\x86" + b"".join(  # ":method: POST" and ":scheme: http" in HPACK's static table
             _header(name, value)
             for name, value in (
                 (":path", method if method[0] == "/" else f"/etcdserverpb.{method}"),
@@ -137,6 +139,7 @@ class Server:
                 *((("hasleader", "true"),) if leader else ()),
             )
         )
+        # gRPC's prefix says that the message is not compressed, and gives its length.
         framed = struct.pack(">BI", 0, len(message)) + message
         return (
             _frame(SETTINGS, ACK, 0)
@@ -147,7 +150,7 @@ class Server:
 
 def _receive(connection: socket.socket, received: bytes) -> tuple[list[bytes], bytes]:
     """Returns the header blocks and the data. Raises Unusual, Broken, OSError."""
-    heads, message = list[bytes](), list[bytes]()
+    header_blocks, message = list[bytes](), list[bytes]()
     while True:
         while len(received) >= FRAME.size:
             high, low, kind, flags, stream = FRAME.unpack_from(received)
@@ -156,7 +159,7 @@ def _receive(connection: socket.socket, received: bytes) -> tuple[list[bytes], b
                 break
             payload, received = received[FRAME.size : end], received[end:]
             if kind == GOAWAY and not int.from_bytes(payload[:4], "big"):
-                raise Unusual  # the server has not processed the request
+                raise Unusual  # the last stream that the server processed is 0, so it has not processed the request
             if stream != 1:
                 continue
             if kind == RST_STREAM:
@@ -166,29 +169,29 @@ def _receive(connection: socket.socket, received: bytes) -> tuple[list[bytes], b
             if kind in (DATA, HEADERS) and flags & PADDED:
                 payload = payload[1 : len(payload) - payload[0]]
             if kind == HEADERS:
-                heads.append(payload[5 if flags & PRIORITY else 0 :])
+                header_blocks.append(payload[5 if flags & PRIORITY else 0 :])  # a priority takes 5 bytes
             elif kind == CONTINUATION:
-                heads[-1] += payload
+                header_blocks[-1] += payload
             elif kind == DATA:
                 message.append(payload)
             if kind in (DATA, HEADERS) and flags & END_STREAM:
-                if not heads:
+                if not header_blocks:
                     raise Broken("the server responded without headers")
-                return heads, b"".join(message)
+                return header_blocks, b"".join(message)
         data = connection.recv(1 << 16)
         if not data:
             raise Broken("the server closed the connection")
         received += data
 
 
-def _check(heads: Sequence[bytes], *, is_write: bool) -> None:
+def _check(header_blocks: Sequence[bytes], *, is_write: bool) -> None:
     """Raises Unusual or Failed unless the header blocks show that the RPC succeeded."""
     from kvstore.client.errors import from_ending, repeatable
     from kvstore.client.transport.replies import HeadReader
     from kvstore.rpc import Status
 
     reader = HeadReader()
-    first, *_, last = [reader.read(block) for block in (heads[0], *heads)]
+    first, *_, last = [reader.read(block) for block in (header_blocks[0], *header_blocks)]
     ending = first.refusal or last.ending
     if ending.status is not Status.OK:
         error = from_ending(ending, write=is_write)

@@ -44,16 +44,16 @@ class Printer:
         """Formats an entire response."""
         raise NotImplementedError
 
-    def _whole(self, *response: Any, **options: Any) -> bytes:
+    def _entire_response(self, *response: Any, **options: Any) -> bytes:
         """Formats the first argument with message(), for responses that need no special handling."""
         return self.message(response[0])
 
-    get = put = delete = txn = watch = alarms = member_list = role = quotas = names = _whole
-    lease_grant = lease_revoke = lease_keep_alive = lease_list = lease_time_to_live = _whole
-    endpoint_status = endpoint_health = endpoint_hashkv = _whole
-    watch_end = _whole
+    get = put = delete = txn = watch = alarms = member_list = role = quotas = names = _entire_response
+    lease_grant = lease_revoke = lease_keep_alive = lease_list = lease_time_to_live = _entire_response
+    endpoint_status = endpoint_health = endpoint_hashkv = _entire_response
+    watch_end = _entire_response
     """Formats the final response of a canceled watch. It has no header if the watch never started."""
-    reply = _whole
+    reply = _entire_response
     """Formats a response without data. The second argument is the line that the format `simple` prints."""
 
     def member_change(self, response: Any, text: str) -> bytes:
@@ -69,8 +69,8 @@ class Printer:
 
 def printer(name: str, *, hex_strings: bool) -> Printer:
     """Returns the printer for `name`, one of options.FORMATS. Only its module is imported, to keep startup fast."""
-    made = importlib.import_module(f"kvstore.cli.output.as_{name}").Printer(hex_strings=hex_strings)
-    return cast(Printer, made)
+    instance = importlib.import_module(f"kvstore.cli.output.as_{name}").Printer(hex_strings=hex_strings)
+    return cast(Printer, instance)
 
 
 def watch_response(batch: WatchBatch) -> pb.WatchResponse:

@@ -57,29 +57,29 @@ class Printer(output.Printer):
     def message(self, response: Any) -> bytes:
         return _bytes(_lines(response))
 
-    def endpoint_status(self, found: Sequence[EndpointStatus]) -> bytes:
+    def endpoint_status(self, results: Sequence[EndpointStatus]) -> bytes:
         lines = []
-        for each in found:
-            errors = f'"Errors" : [{" ".join(each.response.errors)}]'
-            lines += [*_lines(each.response), errors, _line("Endpoint", each.endpoint), ""]
+        for result in results:
+            errors = f'"Errors" : [{" ".join(result.response.errors)}]'
+            lines += [*_lines(result.response), errors, _line("Endpoint", result.endpoint), ""]
         return _bytes(lines)
 
-    def endpoint_health(self, found: Sequence[EndpointHealth]) -> bytes:
+    def endpoint_health(self, results: Sequence[EndpointHealth]) -> bytes:
         lines = []
-        for each in found:
-            lines += [_line("Endpoint", each.endpoint), _line("Health", each.healthy)]
-            lines += [f'"Took" : {format_duration(each.took_s)}', f'"Error" : {each.error}', ""]
+        for result in results:
+            lines += [_line("Endpoint", result.endpoint), _line("Health", result.healthy)]
+            lines += [f'"Took" : {format_duration(result.took_s)}', f'"Error" : {result.error}', ""]
         return _bytes(lines)
 
-    def endpoint_hashkv(self, found: Sequence[EndpointHash]) -> bytes:
+    def endpoint_hashkv(self, results: Sequence[EndpointHash]) -> bytes:
         lines = []
-        for each in found:
-            lines += [*_lines(each.response), _line("Endpoint", each.endpoint)]
-            lines += [_line("Hash", each.response.hash), ""]
+        for result in results:
+            lines += [*_lines(result.response), _line("Endpoint", result.endpoint)]
+            lines += [_line("Hash", result.response.hash), ""]
         return _bytes(lines)
 
     def quotas(self, response: Any, quotas: Sequence[PrefixQuota]) -> bytes:
-        return _bytes([*_lines(response.header), *(line for each in quotas for line in _lines(each))])
+        return _bytes([*_lines(response.header), *(line for quota in quotas for line in _lines(quota))])
 
     def names(self, response: Any, names: Sequence[str]) -> bytes:
         listed = "".join(f" {quote(name)}" for name in names)
@@ -91,14 +91,14 @@ def _lines(message: Message, prefix: str = "") -> Iterator[str]:
     kind = message.DESCRIPTOR.name
     for name in FIELDS.get(kind, "header").split():
         field, value = message.DESCRIPTOR.fields_by_name[name], getattr(message, name)
-        for each in value if field.is_repeated else [value]:
+        for item in value if field.is_repeated else [value]:
             if field.enum_type is not None:
-                blank = " " * (name == "permType")  # as etcdctl has it
-                yield f'"{_title(name)}" : {blank}{field.enum_type.values_by_number[each].name}'
+                blank = " " * (name == "permType")  # etcdctl prints an extra space here
+                yield f'"{_title(name)}" : {blank}{field.enum_type.values_by_number[item].name}'
             elif field.message_type is None:
-                yield _line(prefix + _title(name), each)
+                yield _line(prefix + _title(name), item)
             elif field.is_repeated or name == "header" or message.HasField(name):
-                yield from _lines(each, "Prev" if name.startswith("prev_") else "")
+                yield from _lines(item, "Prev" if name.startswith("prev_") else "")
     if kind in SPACED:
         yield ""
 

@@ -30,14 +30,14 @@ class Printer(output.Printer):
 
     def watch(self, response: pb.WatchResponse) -> bytes:
         is_rejected = not response.header.ByteSize()
-        found = {
+        fields = {
             "Header": plain(response.header),
             "Events": None if is_rejected else [plain(event) for event in response.events],
             "CompactRevision": response.compact_revision,
             "Canceled": response.canceled,
             "Created": False,
         }
-        return dump(found)
+        return dump(fields)
 
     watch_end = watch
 
@@ -49,44 +49,44 @@ class Printer(output.Printer):
         return dump({**plain(response.header), "ID": response.ID, "TTL": response.TTL})
 
     def lease_list(self, response: pb.LeaseLeasesResponse) -> bytes:
-        return dump({**plain(response.header), "leases": [{"id": each.ID} for each in response.leases]})
+        return dump({**plain(response.header), "leases": [{"id": lease.ID} for lease in response.leases]})
 
     def lease_time_to_live(self, response: pb.LeaseTimeToLiveResponse, *, keys: bool) -> bytes:
-        found = {
+        fields = {
             "id": response.ID,
             "ttl": response.TTL,
             "granted-ttl": response.grantedTTL,
             "keys": [_base64(key) for key in response.keys] or None,
         }
-        return dump({**plain(response.header), **found})
+        return dump({**plain(response.header), **fields})
 
     def member_change(self, response: Any, text: str = "") -> bytes:
-        found = plain(response)
+        fields = plain(response)
         if self._hex:
-            for part in (found["header"], found.get("member", {}), *found.get("members", [])):
+            for part in (fields["header"], fields.get("member", {}), *fields.get("members", [])):
                 part.update((name, f"{part[name]:x}") for name in ID_FIELDS if name in part)
-        return dump(found)
+        return dump(fields)
 
     member_list = member_change
 
-    def endpoint_status(self, found: Sequence[EndpointStatus]) -> bytes:
-        rows = [{"Endpoint": each.endpoint, "Status": plain(each.response)} for each in found]
+    def endpoint_status(self, results: Sequence[EndpointStatus]) -> bytes:
+        rows = [{"Endpoint": result.endpoint, "Status": plain(result.response)} for result in results]
         return dump(rows)
 
-    def endpoint_health(self, found: Sequence[EndpointHealth]) -> bytes:
+    def endpoint_health(self, results: Sequence[EndpointHealth]) -> bytes:
         rows = [
             {
-                "endpoint": each.endpoint,
-                "health": each.healthy,
-                "took": format_duration(each.took_s),
-                **({"error": each.error} if each.error else {}),
+                "endpoint": result.endpoint,
+                "health": result.healthy,
+                "took": format_duration(result.took_s),
+                **({"error": result.error} if result.error else {}),
             }
-            for each in found
+            for result in results
         ]
         return dump(rows)
 
-    def endpoint_hashkv(self, found: Sequence[EndpointHash]) -> bytes:
-        rows = [{"Endpoint": each.endpoint, "HashKV": plain(each.response)} for each in found]
+    def endpoint_hashkv(self, results: Sequence[EndpointHash]) -> bytes:
+        rows = [{"Endpoint": result.endpoint, "HashKV": plain(result.response)} for result in results]
         return dump(rows)
 
 
@@ -109,7 +109,7 @@ def plain(message: Message) -> dict[str, Any]:
         value = getattr(message, field.name)
         if field.is_repeated:
             if value:
-                fields[field.name] = [_value(field, each) for each in value]
+                fields[field.name] = [_value(field, item) for item in value]
         elif field.type == FieldDescriptor.TYPE_MESSAGE:
             if message.HasField(field.name):
                 fields[field.name] = _value(field, value)

@@ -80,7 +80,7 @@ class Printer(output.Printer):
         return f"lease {lease_id:016x} expired or revoked.\n".encode()
 
     def lease_list(self, response: pb.LeaseLeasesResponse) -> bytes:
-        lines = [f"found {len(response.leases)} leases", *(f"{each.ID:016x}" for each in response.leases)]
+        lines = [f"found {len(response.leases)} leases", *(f"{lease.ID:016x}" for lease in response.leases)]
         return _lines(lines)
 
     def lease_time_to_live(self, response: pb.LeaseTimeToLiveResponse, *, keys: bool) -> bytes:
@@ -95,19 +95,21 @@ class Printer(output.Printer):
     def member_list(self, response: pb.MemberListResponse) -> bytes:
         return self.rows(MEMBER_COLUMNS, member_rows(response))
 
-    def endpoint_status(self, found: Sequence[EndpointStatus]) -> bytes:
-        return self.rows(STATUS_COLUMNS, status_rows(found))
+    def endpoint_status(self, results: Sequence[EndpointStatus]) -> bytes:
+        return self.rows(STATUS_COLUMNS, status_rows(results))
 
-    def endpoint_health(self, found: Sequence[EndpointHealth]) -> bytes:
+    def endpoint_health(self, results: Sequence[EndpointHealth]) -> bytes:
         """Prints healthy servers only; the command prints the others to stderr."""
         return _lines(
-            f"{each.endpoint} is healthy: successfully committed proposal: took = {format_duration(each.took_s)}"
-            for each in found
-            if each.healthy
+            f"{result.endpoint} is healthy: successfully committed proposal: took = {format_duration(result.took_s)}"
+            for result in results
+            if result.healthy
         )
 
-    def endpoint_hashkv(self, found: Sequence[EndpointHash]) -> bytes:
-        return self.rows(("Endpoint", "Hash"), [[each.endpoint, str(each.response.hash)] for each in found])
+    def endpoint_hashkv(self, results: Sequence[EndpointHash]) -> bytes:
+        return self.rows(
+            ("Endpoint", "Hash"), [[result.endpoint, str(result.response.hash)] for result in results]
+        )
 
     def alarms(self, response: pb.AlarmResponse) -> bytes:
         return _lines(
@@ -118,7 +120,9 @@ class Printer(output.Printer):
         lines = [f"Role {name}".encode()]
         for title, kinds in (("KV Read:", READING), ("KV Write:", WRITING)):
             lines.append(title.encode())
-            lines += [b"\t" + _keys(each) for each in response.perm if each.permType in kinds]
+            lines += [
+                b"\t" + _keys(permission) for permission in response.perm if permission.permType in kinds
+            ]
         return b"".join(line + b"\n" for line in lines)
 
     def quotas(self, response: Any, quotas: Sequence[PrefixQuota]) -> bytes:
@@ -134,8 +138,8 @@ class Printer(output.Printer):
         return _lines([text])
 
     def _pair(self, kv: mvccpb.KeyValue, values_only: bool = False) -> bytes:
-        shown = hexadecimal if self._hex else bytes
-        return (b"" if values_only else shown(kv.key) + b"\n") + shown(kv.value) + b"\n"
+        render = hexadecimal if self._hex else bytes
+        return (b"" if values_only else render(kv.key) + b"\n") + render(kv.value) + b"\n"
 
 
 def member_rows(response: pb.MemberListResponse) -> list[list[str]]:
@@ -152,21 +156,21 @@ def member_rows(response: pb.MemberListResponse) -> list[list[str]]:
     ]
 
 
-def status_rows(found: Sequence[EndpointStatus]) -> list[list[str]]:
+def status_rows(results: Sequence[EndpointStatus]) -> list[list[str]]:
     return [
         [
-            each.endpoint,
-            f"{each.response.header.member_id:x}",
-            each.response.version,
-            human_bytes(each.response.dbSize),
-            _bool(each.response.leader == each.response.header.member_id),
-            _bool(each.response.isLearner),
-            str(each.response.raftTerm),
-            str(each.response.raftIndex),
-            str(each.response.raftAppliedIndex),
-            ", ".join(each.response.errors),
+            result.endpoint,
+            f"{result.response.header.member_id:x}",
+            result.response.version,
+            human_bytes(result.response.dbSize),
+            _bool(result.response.leader == result.response.header.member_id),
+            _bool(result.response.isLearner),
+            str(result.response.raftTerm),
+            str(result.response.raftIndex),
+            str(result.response.raftAppliedIndex),
+            ", ".join(result.response.errors),
         ]
-        for each in found
+        for result in results
     ]
 
 
@@ -174,14 +178,14 @@ def quota_rows(quotas: Sequence[PrefixQuota]) -> list[list[str]]:
     """Returns a table row for each quota, in which "-" means no limit."""
     return [
         [
-            each.prefix.decode("utf-8", "surrogateescape"),
-            str(each.used_bytes),
-            str(each.bytes_max or "-"),
-            str(each.used_keys),
-            str(each.keys_max or "-"),
-            str(each.qps_max or "-"),
+            quota.prefix.decode("utf-8", "surrogateescape"),
+            str(quota.used_bytes),
+            str(quota.bytes_max or "-"),
+            str(quota.used_keys),
+            str(quota.keys_max or "-"),
+            str(quota.qps_max or "-"),
         ]
-        for each in quotas
+        for quota in quotas
     ]
 
 

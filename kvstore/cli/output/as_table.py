@@ -33,10 +33,15 @@ class Printer(as_simple.Printer):
         Console(file=out, width=10_000, color_system=None, legacy_windows=False).print(table)
         return out.getvalue().encode()
 
-    def endpoint_health(self, found: Sequence[EndpointHealth]) -> bytes:
+    def endpoint_health(self, results: Sequence[EndpointHealth]) -> bytes:
         rows = [
-            [each.endpoint, "true" if each.healthy else "false", format_duration(each.took_s), each.error]
-            for each in found
+            [
+                result.endpoint,
+                "true" if result.healthy else "false",
+                format_duration(result.took_s),
+                result.error,
+            ]
+            for result in results
         ]
         return self.rows(("Endpoint", "Health", "Took", "Error"), rows)
 

@@ -90,14 +90,14 @@ def plan_of(service: ServiceDefinition, settings: Settings, defaults: Mapping[st
         if isinstance(option, click.Option) and not option.hidden
     }
     arguments = []
-    for word, setting in service.settings.items():
-        flag = word if word in flags else word.removesuffix("s")  # tags: a list of --tag
-        if flag not in flags or (flag != word and not flags[flag].multiple):
-            near = difflib.get_close_matches(word, ["service", "command", *flags], 1)
-            hint = f"; did you mean {near[0]}?" if near else ""
-            raise InvalidServiceFile(setting.line, f"{word}: unknown field{hint}")
+    for field, setting in service.settings.items():
+        flag = field if field in flags else field.removesuffix("s")  # tags: a list of --tag
+        if flag not in flags or (flag != field and not flags[flag].multiple):
+            similar = difflib.get_close_matches(field, ["service", "command", *flags], 1)
+            hint = f"; did you mean {similar[0]}?" if similar else ""
+            raise InvalidServiceFile(setting.line, f"{field}: unknown field{hint}")
         if len(setting.values) != 1 and not flags[flag].multiple:
-            raise InvalidServiceFile(setting.line, f"{word}: expected a single value")
+            raise InvalidServiceFile(setting.line, f"{field}: expected a single value")
         arguments += [f"--{flag}={value}" for value in setting.values]
     try:
         context = announce.make_context(
@@ -113,20 +113,21 @@ def plan_of(service: ServiceDefinition, settings: Settings, defaults: Mapping[st
         name = missing.param.opts[0].removeprefix("--") if missing.param else "unknown"
         raise InvalidServiceFile(service.line, f"missing required field '{name}'") from None
     except click.UsageError as error:
-        named = error.param.opts[0] if isinstance(error, click.BadParameter) and error.param else ""
-        raise _mistake(service, named, error.message) from None
+        flag_name = error.param.opts[0] if isinstance(error, click.BadParameter) and error.param else ""
+        raise _field_error(service, flag_name, error.message) from None
     except InvalidCheck as error:
-        raise _mistake(service, "check", str(error)) from None
+        raise _field_error(service, "check", str(error)) from None
     return plan
 
 
-def _mistake(service: ServiceDefinition, named: str, text: str) -> InvalidServiceFile:
-    """Returns an error that points to the line of the offending field: `named`, or else the first word of `text`."""
+def _field_error(service: ServiceDefinition, flag_name: str, text: str) -> InvalidServiceFile:
+    """Returns an error that points to the line of the offending field: `flag_name`, or else the first word of
+    `text`."""
     if switch_value := re.match(r'(".*") for "--([\w-]+)": strconv.ParseBool', text):
         text = f"{switch_value[2]}: {switch_value[1]} is neither true nor false"
-    first = re.match(r"(?:--)?([\w-]+)", named or text)
-    word = first[1] if first else ""
-    setting = service.settings.get(word) or service.settings.get(f"{word}s")
+    first = re.match(r"(?:--)?([\w-]+)", flag_name or text)
+    field = first[1] if first else ""
+    setting = service.settings.get(field) or service.settings.get(f"{field}s")
     text = re.sub(r"^--(?=[\w-]+: )", "", text)
-    prefix = f"{word}: " if named and not text.startswith(word) else ""
+    prefix = f"{field}: " if flag_name and not text.startswith(field) else ""
     return InvalidServiceFile(setting.line if setting else service.line, f"{prefix}{text}")

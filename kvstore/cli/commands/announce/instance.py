@@ -81,7 +81,7 @@ log = logging.getLogger(__name__)
 
 def stop_signal(text: str) -> signal.Signals:
     """Parses the name of a signal that kvctl handles, with or without the SIG prefix. Raises ValueError."""
-    signals = {one.name.removeprefix("SIG"): one for one in HANDLED}
+    signals = {handled.name.removeprefix("SIG"): handled for handled in HANDLED}
     name = text.upper().removeprefix("SIG")
     if name not in signals:
         raise ValueError(f"{text!r} is not one of {', '.join(sorted(signals))}")

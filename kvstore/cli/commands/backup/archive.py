@@ -91,16 +91,16 @@ def verify(
         now_ms = time.time_ns() // 10**6  # The files are listed now, however long it takes to read them.
         try:
             # Another store's recent writes must not hide that this store's archiving has stopped.
-            current = None if max_age is None else archives.choose(source.open()[1]).store_id
+            current_store_id = None if max_age is None else archives.choose(source.open()[1]).store_id
             with progress() as advance:
                 verified, problems = archive_verify.verify(
-                    source, lambda done, whole: advance("Reading", done, whole)
+                    source, lambda done, total: advance("Reading", done, total)
                 )
         except archives.NotArchived as error:
             raise CommandFailed(str(error)) from None
         _print(printer, verified)
         if max_age is not None:
-            chosen = [each for each in verified if each.store_id == current]
+            chosen = [entry for entry in verified if entry.store_id == current_store_id]
             problems += filter(None, [archive_verify.staleness(chosen, now_ms, max_age)])
         elif restore and (stale := archive_verify.staleness(verified, now_ms, WARNING_AGE_S)):
             click.echo(f"Warning: {stale}. Pass --max-age to make this an error", err=True)
@@ -147,7 +147,7 @@ def _try_restore(source: archives.Archive, parent: str) -> str:
             Moment(source),
             config,
             restoring.Choices(),
-            lambda step, done, whole: advance("Restoring", done, whole),
+            lambda step, done, total: advance("Restoring", done, total),
         )
     loaded = restored.loaded
     return f"Restored history {source.history} as a test: revision {loaded.revision}, {loaded.keys} keys"
@@ -155,42 +155,42 @@ def _try_restore(source: archives.Archive, parent: str) -> str:
 
 def _print(printer: output.Printer, histories: Iterable[CatalogEntry]) -> None:
     rows, records = [], []
-    for described in histories:
-        size, parent = sum(file.size for file in described.history.files), described.origin
-        spans: list[Span | None] = [*described.history.spans()]
+    for entry in histories:
+        size, parent = sum(file.size for file in entry.history.files), entry.origin
+        spans: list[Span | None] = [*entry.history.spans()]
         for span in spans or [None]:
             since = until = first = last = None
             if span is not None:
                 first, last = span.base.revision, span.end.revision
                 if span.covers_time:
                     since, until = format_time(span.base.time_ms), format_time(span.end.time_ms)
-            keys = described.header.key_count if span is None or span is spans[-1] else None
+            keys = entry.header.key_count if span is None or span is spans[-1] else None
             revisions = None if span is None else f"{first}-{last}"
             cells = (
-                described.store_id,
+                entry.store_id,
                 since,
                 until,
                 revisions,
                 human_bytes(size),
-                described.identity.name,
+                entry.identity.name,
                 keys,
-                archives.parent_text(described),
+                archives.parent_text(entry),
             )
             rows.append(["-" if cell in (None, "") else str(cell) for cell in cells])
             records.append(
                 {
-                    "history": described.store_id,
-                    "archive": described.store_id,  # the released name of this field
-                    "directory": described.id,
+                    "history": entry.store_id,
+                    "archive": entry.store_id,  # the released name of this field
+                    "directory": entry.id,
                     "from": since,
                     "to": until,
                     "firstRevision": first,
                     "lastRevision": last,
                     "size": size,
-                    "name": described.identity.name,
+                    "name": entry.identity.name,
                     "keys": keys,
                     "parent": None if parent is None else parent.id,
-                    "encrypted": described.is_encrypted,
+                    "encrypted": entry.is_encrypted,
                 }
             )
     write(printer.rows(COLUMNS, rows, records))

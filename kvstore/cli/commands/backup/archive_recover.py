@@ -99,7 +99,7 @@ def _check_access(settings: Settings, selection: Selection, *, dry_run: bool) ->
         except aio.PermissionDenied as error:
             needed = "read" if dry_run else "read and write"
             raise CommandFailed(
-                f"{error.message}: the user needs {needed} permission on {_named(selection)}; "
+                f"{error.message}: the user needs {needed} permission on {_selection_text(selection)}; "
                 "grant it with `kvctl role grant-permission`"
             ) from None
 
@@ -139,7 +139,7 @@ def _plan(
                 else:
                     hint = "check the key, or select an earlier state with --at or --revision"
                 raise CommandFailed(
-                    f"no archived key matches {_named(selection)} at revision {reached.revision}: {hint}"
+                    f"no archived key matches {_selection_text(selection)} at revision {reached.revision}: {hint}"
                 )
     except archives.NotArchived as error:
         raise CommandFailed(str(error)) from None
@@ -161,20 +161,20 @@ def _show(settings: Settings, plan: Plan, reached: Reached) -> None:
     """Prints the diff on stdout. Prints the summary, and the keys that are skipped or kept, on stderr."""
     try:
         if settings.write_out == "json":
-            left = {"expired": plan.expired, "kept": plan.extra + plan.leased, "denied": plan.denied}
+            unwritten = {"expired": plan.expired, "kept": plan.extra + plan.leased, "denied": plan.denied}
             review.write_json(
                 {"revision": reached.revision, "changes": review.records(plan.changes)}
-                | {name: [review.encoded(key) for key in keys] for name, keys in left.items()}
+                | {name: [review.encoded(key) for key in keys] for name, keys in unwritten.items()}
             )
         else:
             review.show_lines(plan.changes, for_review=True)
     except BrokenPipeError:
         click.echo("Nothing was written, because the output was closed before the end of the diff.", err=True)
         raise
-    _list("Skipping {} whose lease has expired (see --make-permanent):", plan.expired)
-    _list("Skipping {} whose lease also holds keys that the user may not write:", plan.denied)
-    _list("Keeping {} that did not exist in the archived state (see --delete-extra):", plan.extra)
-    _list("Keeping {} with a lease that did not exist in the archived state:", plan.leased)
+    _list_keys("Skipping {} whose lease has expired (see --make-permanent):", plan.expired)
+    _list_keys("Skipping {} whose lease also holds keys that the user may not write:", plan.denied)
+    _list_keys("Keeping {} that did not exist in the archived state (see --delete-extra):", plan.extra)
+    _list_keys("Keeping {} with a lease that did not exist in the archived state:", plan.leased)
     created = sum(change.before is None for change in plan.changes)
     deleted = sum(change.after is None for change in plan.changes)
     updated = len(plan.changes) - created - deleted
@@ -228,25 +228,32 @@ def _explained(error: aio.ClientError, settings: Settings) -> str:
 
 def _report(settings: Settings, selection: Selection, outcome: Outcome, total: int) -> None:
     for reason in dict.fromkeys(outcome.rejected.values()):
-        _list(
-            f"Skipped {{}} because {reason}:", [key for key, why in outcome.rejected.items() if why == reason]
+        _list_keys(
+            f"Skipped {{}} because {reason}:",
+            [key for key, rejection in outcome.rejected.items() if rejection == reason],
         )
     revisions = outcome.revisions
-    ends = sorted({*revisions[:1], *revisions[-1:]})
-    where = f" in revision{'s' * (len(ends) > 1)} {' to '.join(map(str, ends))}" if ends else ""
+    first_and_last = sorted({*revisions[:1], *revisions[-1:]})
+    where = (
+        f" in revision{'s' * (len(first_and_last) > 1)} {' to '.join(map(str, first_and_last))}"
+        if first_and_last
+        else ""
+    )
     click.echo(f"Wrote {outcome.written} of {review.counted_keys(total)}{where}.", err=True)
     if outcome.unknown:
         click.echo(
             f"One more transaction with {review.counted_keys(outcome.unknown)} may have been committed.",
             err=True,
         )
-    if ends:
+    if first_and_last:
         # Only the revisions of the recovery are named, because other clients may have written in between.
         listed = format_revisions(range(revision, revision + 1) for revision in revisions)
-        within = f" --prefix {review.shell_word(selection.key)}" if selection.key else ""
-        click.echo(f"To undo the recovery: kvctl undo --revision {listed}{within}", err=True)
+        prefix_flag = f" --prefix {review.shell_word(selection.key)}" if selection.key else ""
+        click.echo(f"To undo the recovery: kvctl undo --revision {listed}{prefix_flag}", err=True)
     if settings.write_out == "json":
-        rejected = [{"key": review.encoded(key), "reason": why} for key, why in outcome.rejected.items()]
+        rejected = [
+            {"key": review.encoded(key), "reason": rejection} for key, rejection in outcome.rejected.items()
+        ]
         review.write_json(
             {
                 "written": outcome.written,
@@ -257,9 +264,9 @@ def _report(settings: Settings, selection: Selection, outcome: Outcome, total: i
         )
 
 
-def _list(heading: str, keys: Sequence[bytes]) -> None:
+def _list_keys(heading: str, keys: Sequence[bytes]) -> None:
     review.list_keys(heading, keys, ", which -w json lists")
 
 
-def _named(selection: Selection) -> str:
+def _selection_text(selection: Selection) -> str:
     return f"the {'prefix' if selection.prefix else 'key'} {review.abbreviated(selection.key)}"

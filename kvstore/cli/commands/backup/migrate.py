@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from kvstore.client import Client
 
 INTERRUPTED_BY_SIGINT = 130
-_WORDS = {"copy": "Copying", "follow": "Following", "compare": "Comparing"}
+_STEP_LABELS = {"copy": "Copying", "follow": "Following", "compare": "Comparing"}
 
 
 @click.command(
@@ -76,10 +76,10 @@ def migrate(settings: Settings, /, arguments: tuple[str, ...], source: str, **fl
         raise bad_arguments(
             "--data-dir is for a snapshot; a running source is copied to the cluster at --endpoints"
         )
-    _live(settings, source, flags)
+    _migrate_live(settings, source, flags)
 
 
-def _live(settings: Settings, source: str, flags: dict[str, Any]) -> None:
+def _migrate_live(settings: Settings, source: str, flags: dict[str, Any]) -> None:
     from kvstore.backup.journal import BadJournal
     from kvstore.backup.migration_stores import MigrationFailed
     from kvstore.cli.run import with_client
@@ -95,12 +95,12 @@ def _live(settings: Settings, source: str, flags: dict[str, Any]) -> None:
         password="",
     )
 
-    async def do(target: Client) -> bool:
+    async def connect_and_migrate(target: Client) -> bool:
         async with from_settings.client() as client:
             return await _migrate(client, target, flags)
 
     try:
-        equal = with_client(settings, do)
+        equal = with_client(settings, connect_and_migrate)
     except (MigrationFailed, BadJournal) as error:
         raise CommandFailed(str(error)) from None
     except (asyncio.CancelledError, KeyboardInterrupt):
@@ -112,6 +112,7 @@ def _live(settings: Settings, source: str, flags: dict[str, Any]) -> None:
 
 
 async def _migrate(source: Client, target: Client, flags: dict[str, Any]) -> bool:
+    """Runs a live migration and prints its summary. Returns whether the two clusters are equal."""
     from kvstore.backup.journal import Journal
     from kvstore.backup.live import Migration
     from kvstore.backup.live_leases import KeptLeases
@@ -138,8 +139,8 @@ async def _migrate(source: Client, target: Client, flags: dict[str, Any]) -> boo
         raise MigrationFailed(
             "--cutover needs a source that is kvstore. To replace etcd, start kvstore in etcd's data directory"
         )
-    kept = KeptLeases(from_store, to_store)
-    async with kept.renewed():  # a restored target's leases would expire during the comparison
+    leases_kept = KeptLeases(from_store, to_store)
+    async with leases_kept.renewed():  # a restored target's leases would expire during the comparison
         path = flags["state"] or f"migrate-{source_id:x}-{target_id:x}.json"
         journal = Journal(path, source_id, target_id)
         if not journal.resumed and (revision := await snapshot_revision(from_store, to_store)):
@@ -158,18 +159,22 @@ async def _migrate(source: Client, target: Client, flags: dict[str, Any]) -> boo
         click.echo(f"{'Resuming' if journal.resumed else 'Migrating'} from {source_id:x} to {target_id:x}")
         with progress(of_bytes=False) as advance:
             migration = Migration(
-                from_store, to_store, kept, journal, lambda what, at, of: advance(_WORDS[what], at, of)
+                from_store,
+                to_store,
+                leases_kept,
+                journal,
+                lambda step, done, total: advance(_STEP_LABELS[step], done, total),
             )
-            compared = await _run_until_signal(migration, follow=flags["follow"], cutover=flags["cutover"])
-        click.echo("\n".join(_summary(migration, compared)))
-        if compared.equal and migration.auth.problem and not migration.is_auth_equal:
+            comparison = await _run_until_signal(migration, follow=flags["follow"], cutover=flags["cutover"])
+        click.echo("\n".join(_summary(migration, comparison)))
+        if comparison.equal and migration.auth.problem and not migration.is_auth_equal:
             raise MigrationFailed(
                 "users and roles were not copied or compared: run the same command again as a user with the root "
                 "role on each cluster (--from-user, --user)"
             )
-        if compared.equal:
+        if comparison.equal:
             journal.remove()
-        return compared.equal
+        return comparison.equal
 
 
 async def _run_until_signal(migration: Migration, *, follow: bool, cutover: bool) -> Comparison:

@@ -25,9 +25,9 @@ from kvstore.client.endpoints import Endpoint
 if TYPE_CHECKING:
     from kvstore.backup import point_in_time
 
-LARGE_STATE_BYTES = 1 << 30  # half of the quota that a member has by default
+LARGE_STATE_BYTES = 1 << 30  # half of a member's default quota; a larger restore prints a warning
 COLUMNS = ("Hash", "Revision", "Total Keys", "Total Size")
-_NAME = re.compile(r"kvstore-\d{8}T\d{6}Z\.db(\.corrupt(\.\d+)?)?")
+_SAVED_NAME = re.compile(r"kvstore-\d{8}T\d{6}Z\.db(\.corrupt(\.\d+)?)?")
 
 
 @click.group("snapshot", cls=CommandGroup)
@@ -80,7 +80,7 @@ def _apply_retention(newest: str, keep: int) -> None:
     try:
         for removed in remove_old(directory, keep, name):
             click.echo(f"Removed {removed}")
-        later = [each for each in _saved_names(directory) if each > name and not each.startswith(name)]
+        later = [saved for saved in _saved_names(directory) if saved > name and not saved.startswith(name)]
     except OSError as error:
         raise CommandFailed(f"{error.filename}: {error.strerror}", INTERRUPTED) from None
     if later:
@@ -98,7 +98,7 @@ def next_path(directory: str, now: datetime) -> str:
 
 def _saved_names(directory: str) -> list[str]:
     """Returns the names of the files that --keep has created in a directory, newest first."""
-    return sorted(filter(_NAME.fullmatch, os.listdir(directory)), reverse=True)
+    return sorted(filter(_SAVED_NAME.fullmatch, os.listdir(directory)), reverse=True)
 
 
 def remove_old(directory: str, keep: int, newest: str | None = None) -> list[str]:
@@ -124,7 +124,7 @@ def _save(settings: Settings, path: str, data_dir: str | None, wal_dir: str) -> 
         _save_offline(data_dir, path, wal_dir)
         return
 
-    async def do(client: aio.Client) -> None:
+    async def download(client: aio.Client) -> None:
         limit_s = settings.command_timeout_s
         try:
             async with asyncio.timeout(None if limit_s == Settings().command_timeout_s else limit_s):
@@ -134,7 +134,7 @@ def _save(settings: Settings, path: str, data_dir: str | None, wal_dir: str) -> 
             raise CommandFailed(f"no snapshot within {limit_s:g} s", INTERRUPTED) from None
 
     try:
-        with_client(settings, do)
+        with_client(settings, download)
     except OSError as error:
         raise CommandFailed(f"{path}: {error.strerror}", INTERRUPTED) from None
     except CommandFailed as failed:
@@ -159,7 +159,7 @@ def _save_offline(data_dir: str, path: str, wal_dir: str) -> None:
     try:
         with progress() as advance:
             warning = run(
-                data_dir, path, wal_dir, lambda what, done, whole: advance(f"Reading {what}", done, whole)
+                data_dir, path, wal_dir, lambda what, done, total: advance(f"Reading {what}", done, total)
             )
     except SaveFailed as error:
         raise CommandFailed(str(error)) from None
@@ -180,14 +180,16 @@ def _set_aside(path: str) -> None:
 async def _receive(client: aio.Client, path: str, advance: Advance) -> None:
     from kvstore.client.snapshot import save_latest
 
-    def chosen(endpoint: Endpoint, is_current: bool) -> None:
+    def on_endpoint_chosen(endpoint: Endpoint, is_current: bool) -> None:
         if not is_current:
             click.echo(
                 f"Warning: {endpoint.name} cannot reach a quorum of members: acknowledged writes may be missing",
                 err=True,
             )
 
-    await save_latest(client.caller, path, lambda done, whole: advance("Receiving", done, whole), chosen)
+    await save_latest(
+        client.caller, path, lambda done, total: advance("Receiving", done, total), on_endpoint_chosen
+    )
 
 
 @snapshot.command("status", example="snapshot status backup.db -w table")
@@ -326,12 +328,12 @@ def run_restore(source: str | point_in_time.Moment, flags: dict[str, Any]) -> re
             wal_dir=flags.get("wal_dir", ""),
         )
         with interruptible(), progress() as advance:
-            words = {"replay": "Reading the archive", "check": "Checking", "load": "Loading"}
+            labels = {"replay": "Reading the archive", "check": "Checking", "load": "Loading"}
             return restoring.restore(
                 source,
                 config,
                 _choices(flags),
-                lambda what, done, whole: advance(words[what], done, whole),
+                lambda step, done, total: advance(labels[step], done, total),
                 temp_dir=flags.get("temp_dir"),
             )
     except restoring.RestoreFailed as error:

@@ -215,16 +215,16 @@ class Check:
         return outcome
 
     async def write(self) -> Outcome:
-        count = min(-(-self.load.puts_per_second // PUTS_PER_PROCESS), max(1, (os.cpu_count() or 1) - 1))
+        processes = min(-(-self.load.puts_per_second // PUTS_PER_PROCESS), max(1, (os.cpu_count() or 1) - 1))
         load = self.load
         with progress(of_bytes=False) as advance:
 
             def show(puts: int, elapsed_s: float) -> None:
-                done, whole = (puts, load.puts) if load.puts else (elapsed_s, load.duration_s)
-                advance("puts" if load.puts else "seconds", int(done), int(whole))
+                done, total = (puts, load.puts) if load.puts else (elapsed_s, load.duration_s)
+                advance("puts" if load.puts else "seconds", int(done), int(total))
 
-            if count > 1:
-                return await put_from_processes(self.settings, self.prefix, load, count, show)
+            if processes > 1:
+                return await put_from_processes(self.settings, self.prefix, load, processes, show)
             return await put_under_load(self.settings, self.prefix, load, show)
 
     async def clean_up(self, client: aio.Client) -> None:
@@ -285,8 +285,8 @@ async def _memory(settings: Settings, when: str) -> float:
         line = next(line for line in text.splitlines() if line.startswith(MEMORY_METRIC + " "))
         return float(line.split()[1])
     except (OSError, ValueError, urllib.error.URLError, StopIteration) as error:
-        why = str(error) or f"no {MEMORY_METRIC} there"
-        print(f"{url}: {why}", file=sys.stderr)
+        reason = str(error) or f"the response has no {MEMORY_METRIC}"
+        print(f"{url}: {reason}", file=sys.stderr)
         click.echo(f"FAIL: Could not read {MEMORY_METRIC} {when} the put operations.")
         raise CommandFailed(None, ERROR) from None
 
@@ -296,5 +296,5 @@ def _fetch(url: str, settings: Settings) -> str:
     if url.startswith("https:"):
         context = (settings.tls() or aio.Tls()).context()
         context.set_alpn_protocols(["http/1.1"])  # the only protocol of urllib
-    with urllib.request.urlopen(url, timeout=settings.command_timeout_s, context=context) as answer:
-        return str(answer.read().decode())
+    with urllib.request.urlopen(url, timeout=settings.command_timeout_s, context=context) as response:
+        return str(response.read().decode())

@@ -21,8 +21,9 @@ from kvstore.guarantees.session import Session, until_done
 from kvstore.guarantees.shortest import shortest
 from kvstore.guarantees.traffic import Traffic
 
-CALLS_AT_A_TIME = 80
-QUIET_LIMIT_S = 30.0
+CONCURRENT_REQUESTS = 80
+"""The approximate number of request loops in the workload, which converts --rate to the pause in each loop."""
+CATCH_UP_LIMIT_S = 30.0
 """Seconds within which all watches and members must catch up after the load has stopped."""
 VIOLATIONS_SHOWN = 3
 
@@ -33,23 +34,23 @@ class GuaranteeCheck:
 
     settings: Settings
     duration_s: float
-    calls_per_second: int
+    requests_per_second: int
     prefix: bytes
     compacts: bool
 
     async def perform(self, client: aio.Client) -> bool:
         """Returns whether there was no violation."""
         first = await require_empty_prefix(client, self.prefix) + 1
-        log, think_s = RevisionLog(self.prefix, first), CALLS_AT_A_TIME / self.calls_per_second
+        log, think_s = RevisionLog(self.prefix, first), CONCURRENT_REQUESTS / self.requests_per_second
         traffic = Traffic(Random(), log, think_s, self.prefix, self.compacts, compacted=first)
         session = Session(traffic, Recording(), self._connect)
         try:
-            found = await self._run(session)
+            violations = await self._run(session)
         finally:
             await session.close()
             await self._clean_up(client)
         history = session.recording.history(log.revisions, shared=True)
-        return self._report(history, found, elections=len(session.recording.terms) - 1)
+        return self._report(history, violations, elections=len(session.recording.terms) - 1)
 
     def _connect(self, *endpoints: str) -> aio.Client:
         return replace(self.settings, endpoints=endpoints or self.settings.endpoints).client(
@@ -59,23 +60,23 @@ class GuaranteeCheck:
     def _client(self, number: int) -> aio.Client:
         """Returns a client with a rotated list of endpoints, so that the clients start at different members."""
         endpoints = self.settings.endpoints
-        at = number % len(endpoints)
-        return self._connect(*endpoints[at:], *endpoints[:at])
+        first = number % len(endpoints)
+        return self._connect(*endpoints[first:], *endpoints[:first])
 
     async def _run(self, session: Session) -> list[Violation]:
         """Runs the load, and returns the violation that was detected while it ran, if any."""
         clock = asyncio.get_running_loop().time
-        begun = clock()
+        started = clock()
         try:
             with progress(of_bytes=False) as advance:
                 await session.begin(self._client)
-                while (elapsed_s := clock() - begun) < self.duration_s:
+                while (elapsed_s := clock() - started) < self.duration_s:
                     session.check()
-                    calls = len(session.recording.operations)
-                    advance(f"{calls:,} requests, seconds", int(elapsed_s), int(self.duration_s))
+                    requests = len(session.recording.operations)
+                    advance(f"{requests:,} requests, seconds", int(elapsed_s), int(self.duration_s))
                     await asyncio.sleep(min(1.0, self.duration_s - elapsed_s))
                 advance("reading the history again", 0, 0)
-                await session.end(await self._reachable(), QUIET_LIMIT_S)
+                await session.end(await self._reachable(), CATCH_UP_LIMIT_S)
         except Violation as violation:
             return [violation]
         return []
@@ -97,7 +98,7 @@ class GuaranteeCheck:
 
     async def _clean_up(self, client: aio.Client) -> None:
         try:
-            await until_done(lambda: client.delete(self.prefix, prefix=True), QUIET_LIMIT_S)
+            await until_done(lambda: client.delete(self.prefix, prefix=True), CATCH_UP_LIMIT_S)
         except aio.ClientError as error:
             shown = self.prefix.decode("utf-8", "replace")
             text = f"cannot delete the keys of the check ({error.message}); run kvctl del --prefix {shown}"
@@ -114,11 +115,11 @@ class GuaranteeCheck:
                     "The shortest history that shows it; numbers in brackets give the order of events:"
                 )
                 click.echo("".join(f"  {line}\n" for line in lines))
-        answered = sum(each.succeeded for each in history.operations)
-        if not answered:
+        succeeded = sum(operation.succeeded for operation in history.operations)
+        if not succeeded:
             raise CommandFailed("no request succeeded, so nothing was checked")
         outcome = (
             f"{len(violations)} violation{'s' * (len(violations) > 1)}" if violations else "no violation"
         )
-        click.echo(f"{answered:,} operations, {elections} election{'s' * (elections != 1)}, {outcome}")
+        click.echo(f"{succeeded:,} operations, {elections} election{'s' * (elections != 1)}, {outcome}")
         return not violations

@@ -35,10 +35,10 @@ class Load:
 
     def divided(self, count: int) -> list[Load]:
         """Splits the load into equal parts, rounded up."""
-        share = replace(
+        part = replace(
             self, clients=-(-self.clients // count), puts_per_second=-(-self.puts_per_second // count)
         )
-        return [share] * count
+        return [part] * count
 
 
 @dataclass
@@ -71,7 +71,7 @@ class Outcome:
         if not self.latencies_s:
             return 0.0
         mean = sum(self.latencies_s) / len(self.latencies_s)
-        return math.sqrt(sum((each - mean) ** 2 for each in self.latencies_s) / len(self.latencies_s))
+        return math.sqrt(sum((latency - mean) ** 2 for latency in self.latencies_s) / len(self.latencies_s))
 
 
 class Schedule:
@@ -87,13 +87,13 @@ class Schedule:
         load = self._load
         if load.puts and self._scheduled >= load.puts:
             return None
-        at = now
+        send_at = now
         if load.puts_per_second:
-            at = max(now, self._start + self._scheduled / load.puts_per_second)
-        if at - self._start >= load.duration_s:
+            send_at = max(now, self._start + self._scheduled / load.puts_per_second)
+        if send_at - self._start >= load.duration_s:
             return None
         self._scheduled += 1
-        return at
+        return send_at
 
 
 async def put_under_load(
@@ -128,16 +128,16 @@ async def put_from_processes(
     with ProcessPoolExecutor(count, multiprocessing.get_context("spawn")) as pool:
         started = loop.time()
         running = [
-            loop.run_in_executor(pool, _put_share, settings, prefix, share) for share in load.divided(count)
+            loop.run_in_executor(pool, _put_part, settings, prefix, part) for part in load.divided(count)
         ]
         while (await asyncio.wait(running, timeout=0.2))[1]:
             progress(0, loop.time() - started)
-        for each in running:
-            outcome.add(each.result())
+        for future in running:
+            outcome.add(future.result())
     return outcome
 
 
-def _put_share(settings: Settings, prefix: bytes, load: Load) -> Outcome:
+def _put_part(settings: Settings, prefix: bytes, load: Load) -> Outcome:
     """Runs one part of the load of put_from_processes(), in a separate process."""
     return asyncio.run(put_under_load(settings, prefix, load, lambda puts, elapsed_s: None))
 
@@ -153,9 +153,9 @@ async def _run_client(
 ) -> None:
     """Runs one client, which sends a put, waits for the response, and sends the next put when it is scheduled."""
     clock = asyncio.get_running_loop().time
-    while (at := schedule.next_at(clock())) is not None:
-        if at > clock():
-            await asyncio.sleep(at - clock())
+    while (send_at := schedule.next_at(clock())) is not None:
+        if send_at > clock():
+            await asyncio.sleep(send_at - clock())
         key = prefix + os.urandom(10) + bytes(load.key_bytes - 10)
         sent = clock()
         try:
@@ -181,10 +181,10 @@ async def _measure_lag(outcome: Outcome) -> None:
 async def require_empty_prefix(client: aio.Client, prefix: bytes) -> int:
     """Returns the revision of the store. Raises CommandFailed if keys exist under the prefix, because a check deletes
     all keys under the prefix at the end."""
-    found = await client.get(prefix, prefix=True, limit=1, keys_only=True)
-    if found.kvs:
+    result = await client.get(prefix, prefix=True, limit=1, keys_only=True)
+    if result.kvs:
         shown = prefix.decode("utf-8", "replace")
         raise CommandFailed(
             f"prefix \"{shown}\" has keys. Delete with 'kvctl del --prefix {shown}' first", INVALID_INPUT
         )
-    return found.revision
+    return result.revision

@@ -29,7 +29,7 @@ class Addresses:
 
     @classmethod
     def parse(cls, text: str) -> Addresses | None:
-        """Returns None for the empty string. A port is ignored, because the change log does not record ports. Raises
+        """Returns None for the empty string. A port is ignored, because the audit log does not record ports. Raises
         ValueError."""
         if not text:
             return None

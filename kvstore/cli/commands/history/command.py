@@ -22,10 +22,10 @@ from kvstore.cli.times import format_time
 LOGIN_HINT = (
     "--user is a filter here: log in with KVCTL_USER=NAME:PASSWORD, or with --user before the command"
 )
-NEWEST = 100
+DEFAULT_LIMIT = 100
 """The number of changes that `kvctl log` shows without --since and --limit."""
-HISTORY_HEAD = ("REVISION", "TIME", "WHO", "CALL", "VALUE")
-LOG_HEAD = ("REVISION", "TIME", "WHO", "CALL", "KEY")
+HISTORY_HEADER = ("REVISION", "TIME", "WHO", "CALL", "VALUE")
+LOG_HEADER = ("REVISION", "TIME", "WHO", "CALL", "KEY")
 
 
 @click.command(
@@ -47,14 +47,14 @@ def history(settings: Settings, name: str) -> None:
     if settings.write_out == "json":
         write(printer.message(changes_pb.ChangesVersionsResponse(versions=versions)))
     elif versions:
-        table = Columns(HISTORY_HEAD)
-        table.write([*_start(each.change), _value(each)] for each in versions)
+        table = Columns(HISTORY_HEADER)
+        table.write([*_common_cells(version.change), _value(version)] for version in versions)
     else:
         click.echo(f"no changes are recorded for {shown(key)}", err=True)
 
 
 async def _versions(client: aio.Client, key: bytes) -> list[changes_pb.Version]:
-    """Returns the stored versions of a key and the compacted versions that the change log still lists, oldest first."""
+    """Returns the stored versions of a key and the compacted versions that the audit log still lists, oldest first."""
     versions: list[changes_pb.Version] = []
     request = changes_pb.ChangesVersionsRequest(key=key)
     while True:
@@ -65,7 +65,7 @@ async def _versions(client: aio.Client, key: bytes) -> list[changes_pb.Version]:
         if not page.more:
             break
     older = changes_pb.ChangesListRequest(key=key, max_revision=request.max_revision)
-    # The change log is searched even if the oldest version created the key: the key may have existed before.
+    # The audit log is searched even if the oldest version created the key: the key may have existed before.
     logged = await _search(client, older, AuthorFilter(), 0)
     versions += [changes_pb.Version(change=change) for change in reversed(logged.changes)]
     if page.compacted:
@@ -124,7 +124,7 @@ def log(
     if since is not None and until is not None and since > until:
         raise bad_arguments(f"--since ({format_time(since)}) is later than --until ({format_time(until)})")
     printer = settings.printer(fields=False, protobuf=False)
-    authors, table = AuthorFilter(by, address), Columns(LOG_HEAD)
+    authors, table = AuthorFilter(by, address), Columns(LOG_HEADER)
     # Certificate names such as system:node:a also contain colons, so the hint that --user may be a misplaced login is
     # shown only if the search fails or finds nothing.
     may_be_login = ":" in by and not settings.user
@@ -133,7 +133,7 @@ def log(
         if settings.write_out == "json":
             write(printer.message(changes_pb.ChangesListResponse(changes=changes)))
         elif changes:
-            table.write([*_start(each), _key(each)] for each in changes)
+            table.write([*_common_cells(change), _key(change)] for change in changes)
 
     async def run(client: aio.Client) -> None:
         scope = await readable_scope(client, as_bytes(prefix))
@@ -141,15 +141,15 @@ def log(
         request.min_revision, request.max_revision = revision, scope.revision
         request.since_ms, request.until_ms = since or 0, until or 0
         authors.narrow(request)
-        newest = limit or (0 if since or revision else NEWEST)
-        request.limit = 0 if by or address or not newest else min(newest, 2**31) + 1
-        found = await _search(client, request, authors, newest)
+        max_changes = limit or (0 if since or revision else DEFAULT_LIMIT)
+        request.limit = 0 if by or address or not max_changes else min(max_changes, 2**31) + 1
+        result = await _search(client, request, authors, max_changes)
         request.limit = 0
-        if found.changes or not follow:
-            show(found.changes)
-        if not found.changes and not follow:
+        if result.changes or not follow:
+            show(result.changes)
+        if not result.changes and not follow:
             click.echo("No changes match." + f" {LOGIN_HINT}." * may_be_login, err=True)
-        found.explain()
+        result.explain()
         if follow:
             await _follow(client, scope, request, authors, show)
 
@@ -162,13 +162,14 @@ def log(
 
 
 @dataclass
-class Found:
-    """The result of a search in the change log."""
+class SearchResult:
+    """The result of a search in the audit log."""
 
     changes: list[changes_pb.Change] = field(default_factory=list)
     """The oldest change comes first."""
     is_truncated: bool = False
     unlogged: list[range] = field(default_factory=list)
+    """The revisions for which the audit log has no entries."""
 
     def explain(self) -> None:
         """Prints on stderr why the result may be incomplete."""
@@ -186,17 +187,19 @@ class Found:
 
 async def _search(
     client: aio.Client, request: changes_pb.ChangesListRequest, authors: AuthorFilter, limit: int
-) -> Found:
+) -> SearchResult:
     """Returns the newest matching changes. A limit of 0 returns all of them."""
     changes: list[changes_pb.Change] = []
     unlogged: list[range] = []
     async for page in pages(client, request):
         changes += filter(authors.matches, page.changes)
-        unlogged += [range(each.first, each.last + 1) for each in page.unlogged]
+        unlogged += [range(gap.first, gap.last + 1) for gap in page.unlogged]
         if 0 < limit < len(changes):
             oldest = changes[limit - 1].revision
-            return Found(changes[limit - 1 :: -1], True, [each for each in unlogged if each.start > oldest])
-    return Found(changes[::-1], False, unlogged)
+            return SearchResult(
+                changes[limit - 1 :: -1], True, [gap for gap in unlogged if gap.start > oldest]
+            )
+    return SearchResult(changes[::-1], False, unlogged)
 
 
 async def _follow(
@@ -209,19 +212,19 @@ async def _follow(
     """Shows each change after `scope.revision` once, in order, until a watch or a request fails."""
     import asyncio
 
-    turn, lowest = asyncio.Lock(), request.min_revision
+    searching, lowest = asyncio.Lock(), request.min_revision
 
     async def watch_range(key: bytes, range_end: bytes) -> None:
         async with client.watch(key, range_end=range_end, start_revision=scope.revision + 1) as watch:
             async for batch in watch:
-                async with turn:  # each search covers all ranges
+                async with searching:  # each search covers all ranges
                     if batch.revision > request.max_revision:
                         request.min_revision = max(lowest, request.max_revision + 1)
                         request.max_revision = batch.revision
                         if changes := (await _search(client, request, authors, 0)).changes:
                             show(changes)
 
-    watches = [asyncio.create_task(watch_range(*each)) for each in scope.ranges]
+    watches = [asyncio.create_task(watch_range(*key_range)) for key_range in scope.ranges]
     try:
         await asyncio.gather(*watches)
     finally:
@@ -230,7 +233,7 @@ async def _follow(
         await asyncio.gather(*watches, return_exceptions=True)
 
 
-def _start(change: changes_pb.Change) -> list[str]:
+def _common_cells(change: changes_pb.Change) -> list[str]:
     """Returns the leading columns, which `kvctl history` and `kvctl log` have in common."""
     time = format_time(change.at_ms) if change.at_ms else "-"
     return [str(change.revision), time, who(change), shown(change.call.encode() or b"-")]

@@ -61,14 +61,16 @@ async def readable_scope(client: aio.Client, prefix: bytes) -> Scope:
         ) from None
     if page.readable:
         click.echo("Only the keys that the user may read are included.", err=True)
-    ranges = [(each.key, each.range_end) for each in page.readable] or [(request.key, request.range_end)]
+    ranges = [(readable.key, readable.range_end) for readable in page.readable] or [
+        (request.key, request.range_end)
+    ]
     return Scope(prefix, ranges, page.header.revision)
 
 
 async def pages(
     client: aio.Client, request: changes_pb.ChangesListRequest
 ) -> AsyncIterator[changes_pb.ChangesListResponse]:
-    """Yields the responses to a query of the change log, the newest changes first."""
+    """Yields the responses to a query of the audit log, the newest changes first."""
     request.next = b""
     while True:
         page = await client.caller.read(methods.CHANGES_LIST, request)
@@ -118,14 +120,14 @@ async def changed_keys(
     """Returns the keys that `revisions` changed, in key order. `revisions` must be ascending. `Changed.after` is the
     key's state at revision `until`."""
     changed: dict[bytes, Changed] = {}
-    starts = [each.start for each in revisions]
+    starts = [selected.start for selected in revisions]
     async for event in events(client, scope, starts[0] - 1, until):
         revision, pair = event.kv.mod_revision, event.kv if event.type == "PUT" else None
-        is_named = revision in revisions[bisect_right(starts, revision) - 1]
+        is_selected = revision in revisions[bisect_right(starts, revision) - 1]
         if known := changed.get(event.kv.key):
             known.after = pair
-            known.other_revision = known.other_revision if is_named else revision
-        elif is_named:
+            known.other_revision = known.other_revision if is_selected else revision
+        elif is_selected:
             if event.prev_kv is None and (pair is None or pair.version > 1):
                 raise ValuesCompacted(revision)
             changed[event.kv.key] = Changed(event.prev_kv, pair)
@@ -145,17 +147,17 @@ async def revision_at(client: aio.Client, scope: Scope, at_ms: int) -> int:
             first, last = page.located.first, min(last, page.located.last)
     if first >= last:
         return last
-    unknown = f"the change log has no times for revisions {first + 1} to {last}"
+    reason = f"the change log has no times for revisions {first + 1} to {last}"
     try:
         is_affected = bool([None async for _ in events(client, scope, first, last)])
     except ValuesCompacted:
         # Only the keys that exist at revision `last` can be checked, so a deletion since `first` goes unnoticed.
         is_affected = first == 1 or await _has_writes(client, scope, first, last)
         if not is_affected:
-            click.echo(f"Warning: {unknown}, so keys that they deleted are not shown.", err=True)
+            click.echo(f"Warning: {reason}, so keys that they deleted are not shown.", err=True)
     if is_affected:
         raise CommandFailed(
-            f"the state at {format_time(at_ms)} is unknown, because {unknown}: select it with --revision"
+            f"the state at {format_time(at_ms)} is unknown, because {reason}: select it with --revision"
         )
     return last
 
@@ -165,7 +167,7 @@ async def _has_writes(client: aio.Client, scope: Scope, after: int, revision: in
     ValuesCompacted."""
     for key, range_end in scope.ranges:
         try:
-            found = await client.get(
+            result = await client.get(
                 key,
                 range_end=range_end,
                 revision=revision,
@@ -175,6 +177,6 @@ async def _has_writes(client: aio.Client, scope: Scope, after: int, revision: in
             )
         except aio.Compacted:
             raise ValuesCompacted(revision + 1) from None
-        if found.kvs:
+        if result.kvs:
             return True
     return False

@@ -56,10 +56,12 @@ def diff(settings: Settings, revisions: tuple[int, ...], times: tuple[int, ...],
         scope = await readable_scope(client, as_bytes(prefix))
         states = [*revisions, *[await revision_at(client, scope, time) for time in times]]
         first, last = min(states), max(states) if len(states) > 1 else scope.revision
-        found = await changed_keys(client, scope, [range(first + 1, last + 1)], last)
-        return [(key, each.before, each.after) for key, each in found.items()]
+        changed = await changed_keys(client, scope, [range(first + 1, last + 1)], last)
+        return [(key, change.before, change.after) for key, change in changed.items()]
 
-    review.show(settings, [each for each in with_client(settings, compare) if _differ(each[1], each[2])])
+    review.show(
+        settings, [(key, old, new) for key, old, new in with_client(settings, compare) if _differ(old, new)]
+    )
 
 
 @click.command(
@@ -111,16 +113,18 @@ def undo(
         raise CommandFailed("canceled: nothing was written")
 
 
-def _revisions(named: Sequence[list[range]]) -> list[range]:
+def _revisions(flag_values: Sequence[list[range]]) -> list[range]:
     """Returns the revisions that the --revision flags select. Raises CommandFailed."""
-    if len(named) == 2 and all(each[0].start == each[-1][-1] for each in named):
-        first, last = sorted(each[0].start for each in named)
-        named = [[range(first, last + 1)]]
-    if len(named) != 1 or named[0][0].start < 2:
+    # Two flags with one revision each are the ends of a range.
+    if len(flag_values) == 2 and all(ranges[0].start == ranges[-1][-1] for ranges in flag_values):
+        first, last = sorted(ranges[0].start for ranges in flag_values)
+        flag_values = [[range(first, last + 1)]]
+    # Revision 1 is the empty store, so the first change has revision 2.
+    if len(flag_values) != 1 or flag_values[0][0].start < 2:
         raise bad_arguments(
             "undo command needs --revision with the revision of a change, or with a list such as 7,9-12"
         )
-    return named[0]
+    return flag_values[0]
 
 
 async def _plan(
@@ -131,20 +135,20 @@ async def _plan(
 
     scope = await readable_scope(client, prefix)
     changed = await changed_keys(client, scope, revisions, max(scope.revision, revisions[-1][-1]))
-    within = f" --prefix {review.shell_word(prefix)}" if prefix else ""
+    prefix_flag = f" --prefix {review.shell_word(prefix)}" if prefix else ""
     if not changed:
         raise CommandFailed(
             f"revision {format_revisions(revisions)} changed none of the selected keys: "
-            f"see `kvctl log --revision {revisions[0].start}{within}`"
+            f"see `kvctl log --revision {revisions[0].start}{prefix_flag}`"
         )
     writes, expired, leases = [], [], Leases(client)
-    for key, each in changed.items():
-        if not _differ(each.before, each.after):
+    for key, states in changed.items():
+        if not _differ(states.before, states.after):
             continue  # for example, because an interrupted undo has already restored the key
-        if each.before and await leases.has_expired(each.before.lease):
+        if states.before and await leases.has_expired(states.before.lease):
             expired.append(key)
         else:
-            writes.append(Change(key, each.after, each.before))
+            writes.append(Change(key, states.after, states.before))
     denied = set(await denied_keys(client, writes))
     conflicts = [
         key for key, _, _ in writes if changed[key].other_revision and not overwrite and key not in denied
@@ -152,7 +156,7 @@ async def _plan(
     if conflicts and not skip_changed:
         if len(conflicts) > 1:
             review.list_keys("Other revisions have changed {} since:", conflicts)
-        flags = f"--revision {format_revisions(revisions)}{within}"
+        flags = f"--revision {format_revisions(revisions)}{prefix_flag}"
         raise CommandFailed(
             f"{shown(conflicts[0])} was changed again in revision {changed[conflicts[0]].other_revision}, so nothing "
             f"was written. To undo that, too: {flags} --overwrite; to keep later changes: {flags} --skip-changed"
@@ -187,7 +191,7 @@ async def _write_back(client: aio.Client, settings: Settings, changes: Sequence[
                 await write(client, changes, outcome, proceed, skip=False)
             except aio.ClientError as error:
                 problem = explain(error, settings)
-    written = format_revisions(range(each, each + 1) for each in outcome.revisions)
+    written = format_revisions(range(revision, revision + 1) for revision in outcome.revisions)
     if outcome.written == len(changes):
         click.echo(f"undone in revision{'s' * (len(outcome.revisions) > 1)} {written}", err=True)
         return

@@ -35,9 +35,9 @@ class Routes(CommandGroup):
         if cmd_name not in COMMANDS:
             return None
         name = cmd_name.replace("-", "_")
-        found = getattr(importlib.import_module(f"kvstore.cli.commands.route.{name}"), name)
-        assert isinstance(found, click.Command), f"no command {cmd_name}"
-        return found
+        command = getattr(importlib.import_module(f"kvstore.cli.commands.route.{name}"), name)
+        assert isinstance(command, click.Command), f"no command {cmd_name}"
+        return command
 
 
 @click.group("route", cls=Routes)

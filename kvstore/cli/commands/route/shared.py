@@ -46,7 +46,7 @@ def route_command(
 
             from kvstore.shared.open_files import raise_limit
 
-            # `kvctl announce` cannot use it: uvloop handles SIGCHLD itself, and announce has to reap its children.
+            # `kvctl announce` cannot use uvloop, which handles SIGCHLD itself: announce has to reap its children.
             console.configure(settings.debug)
             raise_limit()
             with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
@@ -109,7 +109,7 @@ proxy_options = all_of(keep_empty_option, service_option, zone_option)
 
 
 def refuse(option: str, reason: str) -> NoReturn:
-    """Raises click.BadParameter."""
+    """Rejects the value of a flag by raising click.BadParameter."""
     raise click.BadParameter(reason, param_hint=f"'{option}'") from None
 
 
@@ -143,8 +143,8 @@ async def start_server(server: Server, where: str, label: str = "listening on") 
     try:
         await server.start()
     except OSError as error:
-        what = error.filename or f"cannot listen on {where}"  # or a certificate that cannot be read
-        raise CommandFailed(f"{what}: {error.strerror or error}") from None
+        context = error.filename or f"cannot listen on {where}"  # or a certificate that cannot be read
+        raise CommandFailed(f"{context}: {error.strerror or error}") from None
     click.echo(f"{label} {server.address}")
 
 
@@ -194,7 +194,7 @@ async def following(
         resolved = resolve(store)
         return (lambda instances: resolved(in_zone(instances, zone))) if zone else resolved
 
-    def pass_on(directory: Directory, changed: Set[str]) -> None:
+    def notify(directory: Directory, changed: Set[str]) -> None:
         for update in updates:
             update(directory, changed)
 
@@ -203,8 +203,8 @@ async def following(
             async with client_maker(settings)() as client, asyncio.TaskGroup() as group:
                 tasks = [group.create_task(work(client)) for work in others]
                 if service is not None:
-                    only = [service] if service and isinstance(service, str) else service
-                    watcher = DirectoryWatcher(client, pass_on, only, keep_s=keep_empty, filtered=filtered)
+                    services = [service] if service and isinstance(service, str) else service
+                    watcher = DirectoryWatcher(client, notify, services, keep_s=keep_empty, filtered=filtered)
                     tasks.append(group.create_task(watcher.run(), name="directory"))
                     await until_any(asyncio.sleep(FIRST_SET_TIMEOUT_S), watcher.listed, stopped)
                     if must_be_known and not (watcher.listed.is_set() or stopped.is_set()):

@@ -145,16 +145,16 @@ async def template(
             except Exception as error:
                 await backoff.failed(error)
 
-    keys = [partial(follow_keys, prefix=prefix) for prefix in prefixes]
-    source: dict[str, Any] = {
+    key_followers = [partial(follow_keys, prefix=prefix) for prefix in prefixes]
+    follow_options: dict[str, Any] = {
         "service": service if has_services else None,
         "keep_empty": keep_empty,
         "zone": zone,
         "resolve": as_template_instances,
     }
     if not once:
-        return await run_updater(settings, updater, *keys, **source)
-    async with following(settings, [updater.update], *keys, **source) as stopped:
+        return await run_updater(settings, updater, *key_followers, **follow_options)
+    async with following(settings, [updater.update], *key_followers, **follow_options) as stopped:
         writing = asyncio.create_task(updater.write_once())
         return 0 if await until_any(writing, stopped) and writing.result() else 1
 

@@ -114,7 +114,7 @@ async def xds(settings: Settings, /, **options: Any) -> int:
 def _listeners(options: dict[str, Any], services: list[str]) -> list[EnvoyListener]:
     from kvstore.services.routing.xds.resources import parse_listener
 
-    by_address: dict[str, EnvoyListener] = {}  # by address
+    by_address: dict[str, EnvoyListener] = {}
     for text in options["listeners"]:
         try:
             listener = parse_listener(text, has_routes=not services)

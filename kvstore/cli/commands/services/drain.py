@@ -45,18 +45,18 @@ def drain(settings: Settings, instance: str, undo: bool, for_s: float | None) ->
     if for_s is not None and for_s < 1:
         raise click.BadParameter("must be at least 1s", param_hint="'--for'")
 
-    async def do(client: aio.Client) -> str:
+    async def set_drain(client: aio.Client) -> str:
         stored = (await client.get(ROOT.encode(), prefix=True)).kvs
-        found = find_instances(instance, {kv.key: kv.value for kv in stored}, undo=undo)
-        names = [key.decode().removeprefix(ROOT) for key in found]
+        targets = find_instances(instance, {kv.key: kv.value for kv in stored}, undo=undo)
+        names = [key.decode().removeprefix(ROOT) for key in targets]
         if undo:
             was_drained = {kv.key for kv in stored}
-            await client.txn([], [Op.delete(drain_key(key)) for key in found])
+            await client.txn([], [Op.delete(drain_key(key)) for key in targets])
             return "\n".join(
                 f"{name}: gets new requests again"
                 if drain_key(key) in was_drained
                 else f"{name}: was not draining"
-                for name, key in zip(names, found, strict=True)
+                for name, key in zip(names, targets, strict=True)
             )
         lease = (await client.lease_grant(round(for_s))).id if for_s is not None else 0
         now_ms = time.time_ns() // 1_000_000
@@ -64,7 +64,7 @@ def drain(settings: Settings, instance: str, undo: bool, for_s: float | None) ->
             [],
             [
                 Op.put(drain_key(key), drain_value(now_ms, aliases), lease=lease)
-                for key, aliases in found.items()
+                for key, aliases in targets.items()
             ],
         )
         return "\n".join(
@@ -74,4 +74,4 @@ def drain(settings: Settings, instance: str, undo: bool, for_s: float | None) ->
             for name in names
         )
 
-    click.echo(with_client(settings, do))
+    click.echo(with_client(settings, set_drain))

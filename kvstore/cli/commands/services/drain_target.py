@@ -20,14 +20,14 @@ from kvstore.shared.instance import (
 )
 
 
-def find_instances(wanted: str, stored: Mapping[bytes, bytes], *, undo: bool) -> dict[bytes, list[str]]:
+def find_instances(argument: str, stored: Mapping[bytes, bytes], *, undo: bool) -> dict[bytes, list[str]]:
     """Returns the aliases, by key, of the instances that [SERVICE/]INSTANCE refers to.
 
     An ID takes precedence over an alias, which is a container's name or address. `stored` holds all keys below ROOT.
     With `undo`, drained instances are found even if they are not announced. Raises CommandFailed unless the
     matches are one instance, or the services of one container.
     """
-    service, _, name = wanted.rpartition("/")
+    service, _, name = argument.rpartition("/")
     try:
         check_name("instance", name)
     except InvalidInstance as error:
@@ -52,6 +52,7 @@ def find_instances(wanted: str, stored: Mapping[bytes, bytes], *, undo: bool) ->
         or [key for key in drained if name in drained[key]]
         or [key for key in announced if name in announced[key]]
     )
+    # The services of one container have the same ID, the same name (the first alias) and the same host.
     is_one_container = (
         all(known[key] for key in matches)
         and len({(id_from_key(key), known[key][0]) for key in matches}) == 1
@@ -60,9 +61,9 @@ def find_instances(wanted: str, stored: Mapping[bytes, bytes], *, undo: bool) ->
     if len(matches) == 1 or is_one_container:
         return {key: known[key] for key in sorted(matches)}
     if not matches:
-        raise CommandFailed(f"no instance is named {wanted}; kvctl services lists the announced instances")
+        raise CommandFailed(f"no instance is named {argument}; kvctl services lists the announced instances")
     names = " or ".join(key.decode().removeprefix(ROOT) for key in sorted(matches))
-    raise CommandFailed(f"{wanted} is the name of {len(matches)} instances: use {names}")
+    raise CommandFailed(f"{argument} is the name of {len(matches)} instances: use {names}")
 
 
 def _aliases(drain_value: bytes) -> list[str]:

@@ -9,7 +9,7 @@ import sys
 import click
 
 from kvstore import client as aio
-from kvstore.cli.commands.services.options import form_of, service_root, tag_option
+from kvstore.cli.commands.services.options import output_format, service_root, tag_option
 from kvstore.cli.commands.services.records import Changes, records
 from kvstore.cli.commands.services.table import print_table, table_of
 from kvstore.cli.options import Command, Settings
@@ -34,11 +34,11 @@ def list_(settings: Settings, root: bytes, tag: str) -> None:
 
 
 def show(settings: Settings, root: bytes, tag: str = "") -> None:
-    form = form_of(settings)
+    form = output_format(settings)
 
     async def read(client: aio.Client) -> tuple[InstanceTable, RouteTable | None]:
         instances = (await load(client, root))[0]
-        if any(one.routes for _, one in instances):
+        if any(instance.routes for _, instance in instances):
             with contextlib.suppress(PermissionDenied):
                 return instances, await load_routes(client)
         return instances, None
@@ -62,7 +62,7 @@ def show(settings: Settings, root: bytes, tag: str = "") -> None:
 @click.pass_obj
 def watch(settings: Settings, root: bytes, tag: str) -> None:
     """Show instances as they change: as a live table on a terminal, and otherwise as one line per change."""
-    form = form_of(settings)
+    form = output_format(settings)
     live = form == "table" and sys.stdout.isatty()
 
     async def watch_until_stopped(client: aio.Client) -> None:

@@ -10,6 +10,7 @@ from kvstore.shared.instance import ROOT, InvalidInstance, prefix
 
 
 def service_root(_: click.Context, __: click.Parameter, value: str | None) -> bytes:
+    """A click callback that converts a service name to the prefix of its keys, or no name to that of all services."""
     try:
         return prefix(value) if value is not None else ROOT.encode()
     except InvalidInstance as error:
@@ -24,7 +25,8 @@ def service_of(root: bytes) -> str:
     return root.decode().removeprefix(ROOT).rstrip("/")
 
 
-def form_of(settings: Settings) -> str:
+def output_format(settings: Settings) -> str:
+    """Returns the output format, "json" or "table". Raises CommandFailed for a format that is not supported."""
     if settings.write_out not in ("simple", "table", "json"):
         raise CommandFailed("unsupported output format: expected simple, table or json", BAD_FEATURE)
     return "json" if settings.write_out == "json" else "table"

@@ -27,12 +27,12 @@ class Changes:
         self._known: dict[tuple[str, str], dict[str, Any]] = {}
 
     def show(self, instances: InstanceTable, routes: RouteTable | None = None) -> None:
-        found = records(instances, self._tag, routes)
-        for record in found:
+        current = records(instances, self._tag, routes)
+        for record in current:
             record.pop("share", None)  # the percentage changes whenever another instance changes
-        known, self._known = self._known, {name_of(one): one for one in found}
-        changed = [record for name, record in self._known.items() if known.get(name) != record]
-        gone = [{**known[name], "state": "gone"} for name in known.keys() - self._known.keys()]
+        previous, self._known = self._known, {name_of(entry): entry for entry in current}
+        changed = [record for name, record in self._known.items() if previous.get(name) != record]
+        gone = [{**previous[name], "state": "gone"} for name in previous.keys() - self._known.keys()]
         for record in [*changed, *sorted(gone, key=name_of)]:
             if self._form == "json":
                 text = json.dumps(record, ensure_ascii=False)
@@ -58,15 +58,16 @@ def routes_text(record: dict[str, Any]) -> str:
 
 
 def _route_fields(instance: Instance, table: RouteTable | None) -> dict[str, Any]:
-    listed = []
+    parsed = []
     for text in instance.routes:
         with contextlib.suppress(InvalidRoute):  # any client may have written the instance
-            listed.append(parse_route(text))
-    owners = None if table is None else {str(route): table.owners.get(route) for route in listed}
-    return {"routes": [str(route) for route in listed], "route_owners": owners if listed else {}}
+            parsed.append(parse_route(text))
+    owners = None if table is None else {str(route): table.owners.get(route) for route in parsed}
+    return {"routes": [str(route) for route in parsed], "route_owners": owners if parsed else {}}
 
 
 def name_of(record: dict[str, Any]) -> tuple[str, str]:
+    """Returns (service, instance ID), which identifies a record."""
     return record["service"], record["instance"]
 
 

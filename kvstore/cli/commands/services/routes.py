@@ -13,7 +13,7 @@ import click
 
 from kvstore import client as aio
 from kvstore.cli.commands.services import certificates
-from kvstore.cli.commands.services.options import form_of
+from kvstore.cli.commands.services.options import output_format
 from kvstore.cli.commands.services.table import print_table
 from kvstore.cli.failures import CommandFailed
 from kvstore.cli.options import Command, Parsed, Settings, flag
@@ -47,7 +47,7 @@ def routes(settings: Settings) -> None:
     If the built-in proxy manages certificates and the user may read /kvstore/certificates/, each route also shows
     when its host's certificate expires. The CA's last error and the next attempt follow the table.
     """
-    form, now_ms = form_of(settings), time.time_ns() // 1_000_000
+    form, now_ms = output_format(settings), time.time_ns() // 1_000_000
 
     async def read(client: aio.Client) -> tuple[list[dict[str, Any]], dict[str, Status] | None]:
         table, invalid = read_table((await _read_claims(client)).items())
@@ -55,9 +55,13 @@ def routes(settings: Settings) -> None:
             click.echo(f"{key.decode(errors='replace')!r} is ignored: {reason}", err=True)
         ready = None
         with contextlib.suppress(PermissionDenied):
-            ready = Counter(one.service for _, one in (await load(client, ROOT.encode()))[0] if one.is_ready)
+            ready = Counter(
+                instance.service
+                for _, instance in (await load(client, ROOT.encode()))[0]
+                if instance.is_ready
+            )
         statuses = await certificates.read_statuses(client, table.hosts, now_ms)
-        found = [
+        route_records = [
             {
                 "route": str(route),
                 "service": owner,
@@ -71,11 +75,11 @@ def routes(settings: Settings) -> None:
             }
             for route, owner in sorted(table.owners.items(), key=lambda item: (item[0].host, item[0].path))
         ]
-        return found, statuses
+        return route_records, statuses
 
-    found, statuses = with_client(settings, read)
+    route_records, statuses = with_client(settings, read)
     if form == "json":
-        click.echo(json.dumps(found))
+        click.echo(json.dumps(route_records))
         return
     from rich.table import Column, Table
     from rich.text import Text
@@ -83,11 +87,11 @@ def routes(settings: Settings) -> None:
     table = Table(*(Column(name, overflow="fold") for name in ("route", "service", "ready", "competing")))
     if statuses is not None:
         table.add_column("certificate", overflow="fold")
-    for one in found:
-        ready = "?" if one["ready"] is None else str(one["ready"])
-        cells = [one["route"], one["service"], ready, " ".join(one["competing"])]
+    for record in route_records:
+        ready = "?" if record["ready"] is None else str(record["ready"])
+        cells = [record["route"], record["service"], ready, " ".join(record["competing"])]
         if statuses is not None:
-            cells.append(certificates.as_cell(statuses.get(one["route"].partition("/")[0]), now_ms))
+            cells.append(certificates.as_cell(statuses.get(record["route"].partition("/")[0]), now_ms))
         table.add_row(*map(Text, cells))
     print_table(table, "no route is claimed")
     for line in certificates.error_lines(statuses or {}, now_ms):
@@ -116,7 +120,7 @@ def release(settings: Settings, route: Route, target: str) -> None:
     if target and not NAME.fullmatch(target):
         raise click.BadParameter(f"{target!r} is not the name of a service", param_hint="'--to'")
 
-    async def do(client: aio.Client) -> None:
+    async def release_route(client: aio.Client) -> None:
         if target:
             await _wait_for_claim(client, route, target)
         claims = await _read_claims(client)
@@ -136,7 +140,9 @@ def release(settings: Settings, route: Route, target: str) -> None:
         expected = [*keys, claim_key(target, route)] if target else keys
         is_listed = None
         with contextlib.suppress(PermissionDenied):
-            is_listed = any(str(route) in one.routes for _, one in (await load(client, prefix(owner)))[0])
+            is_listed = any(
+                str(route) in instance.routes for _, instance in (await load(client, prefix(owner)))[0]
+            )
         try:
             unchanged = [Compare.create_revision(key) == claims[key] for key in expected]
             result = await client.txn(unchanged, [Op.delete(key) for key in keys])
@@ -153,7 +159,7 @@ def release(settings: Settings, route: Route, target: str) -> None:
         if is_listed is not False and not target:
             click.echo(f"Warning: {_claimed_again(owner, successor, is_certain=bool(is_listed))}", err=True)
 
-    with_client(settings, do)
+    with_client(settings, release_route)
 
 
 async def _wait_for_claim(client: aio.Client, route: Route, service: str) -> None:
@@ -161,7 +167,7 @@ async def _wait_for_claim(client: aio.Client, route: Route, service: str) -> Non
     key = claim_key(service, route)
     with contextlib.suppress(PermissionDenied, TimeoutError):
         instances, revision = await load(client, prefix(service))
-        is_due = any(one.is_ready and str(route) in one.routes for _, one in instances)
+        is_due = any(instance.is_ready and str(route) in instance.routes for _, instance in instances)
         if is_due and not (await client.get(key)).kvs:
             async with asyncio.timeout(2 * YIELD_S):
                 await wait_event(client, "PUT", key, revision + 1)
@@ -181,7 +187,7 @@ async def _check_target(client: aio.Client, route: Route, target: str, claimants
             f"cannot check that {target} is ready: this user needs read permission on {prefix(target).decode()}; "
             f"{GRANT_READ}"
         ) from None
-    if not any(one.is_ready and one.weight for _, one in instances):
+    if not any(instance.is_ready and instance.weight for _, instance in instances):
         raise CommandFailed(
             f"{target} has no ready instance, so nothing was released; kvctl services wait {target} waits for one"
         )

@@ -48,30 +48,32 @@ def shift(settings: Settings, root: bytes, tag: str, share: float | None, undo: 
         raise click.UsageError("give --tag and --share, or --undo alone")
     service = service_of(root)
 
-    after = None if share is None else Share(tag, share)
+    new_split = None if share is None else Share(tag, share)
 
-    async def do(client: aio.Client) -> tuple[list[Instance], Share | None]:
+    async def store_split(client: aio.Client) -> tuple[list[Instance], Share | None]:
         # The read comes before the write, so that a failed read cannot make the command report an error after the split
         # has already changed.
-        instances = [one for _, one in (await load(client, root))[0]]
+        instances = [instance for _, instance in (await load(client, root))[0]]
         key = share_key(service)
-        if after is None:
+        if new_split is None:
             replaced = next(iter((await client.delete(key, prev_kv=True)).prev_kvs), None)
         else:
-            value = encode_share(after, time.time_ns() // 1_000_000)
+            value = encode_share(new_split, time.time_ns() // 1_000_000)
             replaced = (await client.put(key, value, prev_kv=True)).prev_kv
         with contextlib.suppress(ValueError):  # routers ignore an invalid split as well
             return instances, decode_share(replaced.value) if replaced else None
         return instances, None
 
-    instances, before = with_client(settings, do)
-    if after is None:
+    instances, old_split = with_client(settings, store_split)
+    if new_split is None:
         click.echo(f"{service}: requests are distributed by weight")
-    elif any(tag in one.tags for one in instances if one.is_ready):
-        click.echo(f"{service}: {after.percent:g}% for {tag}, {100 - after.percent:g}% for the others")
+    elif any(tag in instance.tags for instance in instances if instance.is_ready):
+        click.echo(
+            f"{service}: {new_split.percent:g}% for {tag}, {100 - new_split.percent:g}% for the others"
+        )
     else:
         click.echo(
-            f"{service}: {after.percent:g}% for {tag}, once an instance with that tag is ready; none is ready yet"
+            f"{service}: {new_split.percent:g}% for {tag}, once an instance with that tag is ready; none is ready yet"
         )
-    for warning in shift_warnings(instances, before, after):
+    for warning in shift_warnings(instances, old_split, new_split):
         click.echo(f"Warning: {warning}", err=True)

@@ -85,10 +85,10 @@ def table_of(
 
 def age(seconds: float) -> str:
     """Formats a duration in its two largest units, for example 1d9h."""
-    left = max(0, int(seconds))
+    remaining = max(0, int(seconds))
     parts = []
     for unit, size in (("d", 86400), ("h", 3600), ("m", 60), ("s", 1)):
-        count, left = divmod(left, size)
+        count, remaining = divmod(remaining, size)
         if count:
             parts.append(f"{count}{unit}")
     return "".join(parts[:2]) or "0s"
@@ -98,8 +98,8 @@ def print_table(table: Table, empty: str = "nothing is announced") -> None:
     from rich.console import Console
 
     console = Console(width=None if sys.stdout.isatty() else PIPE_WIDTH)
-    least = table.min_width or 0
-    if least > console.width:
-        table.padding, table.min_width = 0, least - len(table.columns)
+    min_width = table.min_width or 0
+    if min_width > console.width:
+        table.padding, table.min_width = 0, min_width - len(table.columns)
         table.width = max(table.min_width, console.width)  # the terminal wraps lines that are still too wide
     console.print(table if table.row_count else empty, crop=False)

@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from kvstore import client as aio
-from kvstore.cli.commands.services.options import form_of, service_of, service_root, tag_option
+from kvstore.cli.commands.services.options import output_format, service_of, service_root, tag_option
 from kvstore.cli.commands.services.records import Changes, line_of, records
 from kvstore.cli.failures import CommandFailed
 from kvstore.cli.options import DURATION, Command, Settings, flag
@@ -56,9 +56,9 @@ def wait(settings: Settings, root: bytes, ready: int, tag: str, stable: float, t
     """
     if stable >= timeout:
         raise click.BadParameter("must be longer than --stable", param_hint="'--timeout'")
-    form = form_of(settings)
+    form = output_format(settings)
     latest_records: list[dict[str, Any]] = []
-    what = f"instances of {service_of(root)}{f' with the tag {tag}' if tag else ''}"
+    subject = f"instances of {service_of(root)}{f' with the tag {tag}' if tag else ''}"
     changes = Changes("table", tag, to_stderr=True)
 
     stability, last_count = Stability(tag, stable), -1
@@ -68,7 +68,7 @@ def wait(settings: Settings, root: bytes, ready: int, tag: str, stable: float, t
         changes.show(instances)
         latest_records[:] = records(instances, tag)
         if (count := _ready_count(latest_records)) != last_count:
-            click.echo(f"{count} of {ready} {what} ready", err=True)
+            click.echo(f"{count} of {ready} {subject} ready", err=True)
         last_count = count
 
     def on_outage(cause: str) -> None:
@@ -90,7 +90,7 @@ def wait(settings: Settings, root: bytes, ready: int, tag: str, stable: float, t
     is_ready = with_client(settings, wait_until_ready, anyway=True)
     if not is_ready and (waiter.outage or not waiter.has_listed):
         raise CommandFailed(
-            f"after {timeout:g} s the state of the {what} is unknown: no contact with the store at "
+            f"after {timeout:g} s the state of the {subject} is unknown: no contact with the store at "
             f"{', '.join(settings.endpoints)} ({waiter.outage or 'no response'}); check the store and --endpoints"
         )
     if form == "json":
@@ -101,8 +101,8 @@ def wait(settings: Settings, root: bytes, ready: int, tag: str, stable: float, t
         if record["state"] != "ready":
             click.echo(line_of(record), err=True)
     outcome = f"have stayed ready for {stable:g} s ({last_count} ready now)" if stable else "are ready"
-    raise CommandFailed(f"after {timeout:g} s only {stability.stable_count} of {ready} {what} {outcome}")
+    raise CommandFailed(f"after {timeout:g} s only {stability.stable_count} of {ready} {subject} {outcome}")
 
 
-def _ready_count(found: Iterable[dict[str, Any]]) -> int:
-    return sum(record["state"] == "ready" for record in found)
+def _ready_count(instance_records: Iterable[dict[str, Any]]) -> int:
+    return sum(record["state"] == "ready" for record in instance_records)

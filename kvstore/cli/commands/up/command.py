@@ -81,15 +81,16 @@ def up(settings: Settings, /, path: str, proxy_flags: Sequence[str], **options: 
     if not path:
         raise bad_arguments("--dir is empty: expected a directory")
     flags = _proxy_flags(options, proxy_flags)
-    engine, given = docker.find_engine(options["engine"]), _given_connection(settings)
+    engine, connection = docker.find_engine(options["engine"]), _given_connection(settings)
     _export_client_flags(settings)
     directory = HostDirectory(Path(os.path.abspath(path)))
     try:
         lock = directory.lock()
-        if not given:
+        if not connection:
             directory.create_cluster(Ports(options["client_port"], options["peer_port"]))
-        plan = _plan(directory, given, engine, flags)
-        if plan[0][0] != supervisor.MEMBER:
+        plan = _plan(directory, connection, engine, flags)
+        first_part, _, _ = plan[0]
+        if first_part != supervisor.MEMBER:
             supervisor.log("running without a member; connecting to an existing cluster")
         if not engine:
             supervisor.log("running without Docker; announce services with `kvctl announce`")
@@ -99,11 +100,11 @@ def up(settings: Settings, /, path: str, proxy_flags: Sequence[str], **options: 
     except CertsError as error:
         raise CommandFailed(str(error)) from None
     except OSError as error:
-        way_out = "; run as root, or choose another --dir" if isinstance(error, PermissionError) else ""
-        raise CommandFailed(f"{error.filename or path}: {error.strerror}{way_out}") from None
+        remedy = "; run as root, or choose another --dir" if isinstance(error, PermissionError) else ""
+        raise CommandFailed(f"{error.filename or path}: {error.strerror}{remedy}") from None
 
 
-def _proxy_flags(options: Mapping[str, Any], further: Sequence[str]) -> list[str]:
+def _proxy_flags(options: Mapping[str, Any], extra_flags: Sequence[str]) -> list[str]:
     """Returns the flags for `kvctl route builtin`. Raises click.UsageError and CommandFailed."""
     from kvstore.cli.commands.route.builtin import builtin
 
@@ -116,13 +117,14 @@ def _proxy_flags(options: Mapping[str, Any], further: Sequence[str]) -> list[str
     values["listen"] = values["listen"] or ":80"
     values["listen_https"] = values["listen_https"] or (":443" if has_certificates else "")
     flags = [
-        f"--{name.replace('_', '-')}={each}"
+        f"--{name.replace('_', '-')}={item}"
         for name, value in values.items()
-        for each in (value if isinstance(value, tuple) else [value])
-        if each
+        for item in (value if isinstance(value, tuple) else [value])
+        if item
     ]
-    builtin.make_context("kvctl route builtin", [*flags, *further])  # rejects invalid flags before any change
-    return [*flags, *further]
+    # Parsing rejects invalid flags before anything is changed.
+    builtin.make_context("kvctl route builtin", [*flags, *extra_flags])
+    return [*flags, *extra_flags]
 
 
 def _given_connection(settings: Settings) -> dict[str, str]:
@@ -150,23 +152,25 @@ def _export_client_flags(settings: Settings) -> None:
         os.environ["KVCTL_DEBUG"] = "true"
 
 
-def _plan(directory: HostDirectory, given: dict[str, str], engine: str, flags: list[str]) -> list[parts.Part]:
+def _plan(
+    directory: HostDirectory, connection: dict[str, str], engine: str, flags: list[str]
+) -> list[parts.Part]:
     """Returns the parts to run, and writes the context for kvctl. Raises CertsError and OSError."""
     plan = []
-    if given and directory.has_member_data:
+    if connection and directory.has_member_data:
         raise CertsError(
             f"{directory.path} has a member, which would not run with --endpoints or --context: remove the flag or "
             "unset its variable, or choose another --dir"
         )
-    if not given and (own := directory.own_member()) is not None:
-        plan.append(parts.member(directory, own))
+    if not connection and (member := directory.own_member()) is not None:
+        plan.append(parts.member(directory, member))
         if directory.setup_marker.exists():
             plan.append(parts.setup(directory))
-    if directory.certs.path.exists() and given.keys() <= {"endpoints"}:
-        connections = {user: directory.connection(user, given.get("endpoints", "")) for user in USERS}
-        directory.write_context(given.get("endpoints", ""))
+    if directory.certs.path.exists() and connection.keys() <= {"endpoints"}:
+        connections = {user: directory.connection(user, connection.get("endpoints", "")) for user in USERS}
+        directory.write_context(connection.get("endpoints", ""))
     else:
-        connections = dict.fromkeys(USERS, given)
+        connections = dict.fromkeys(USERS, connection)
     if directory.certs.path.exists():
         # The proxy must not create its own secret, because the other proxies could not decrypt its keys.
         flags = [f"--secret-file={directory.secret}", *flags]

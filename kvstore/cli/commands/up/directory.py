@@ -102,17 +102,17 @@ class HostDirectory:
             )
         if len(members) <= 1:
             return next(iter(members), None)
-        own = [holder for holder, each in members.items() if any(map(is_own_address, _addresses(each)))]
-        if not own and not self.has_member_data:  # This host has the CA, but its member has been removed.
+        local = [holder for holder, values in members.items() if any(map(is_own_address, _addresses(values)))]
+        if not local and not self.has_member_data:  # This host has the CA, but its member has been removed.
             return None
-        if len(own) != 1:
-            names = ", ".join(holder.path.name for holder in own or members)
+        if len(local) != 1:
+            names = ", ".join(holder.path.name for holder in local or members)
             raise CertsError(
-                f"{'more than one' if own else 'none'} of the members in {self.certs.path}/members ({names}) has an "
+                f"{'more than one' if local else 'none'} of the members in {self.certs.path}/members ({names}) has an "
                 f"address of this host: a host that joins a cluster must start from an empty {self.path}, "
                 f"and needs only its own member directory; see {GUIDE}"
             )
-        return own[0]
+        return local[0]
 
     def connection(self, user: str, endpoints: str = "") -> dict[str, str]:
         """Returns the context of a user. `endpoints` replaces the endpoints in the user's directory."""
@@ -134,9 +134,9 @@ class HostDirectory:
         except ValueError as error:
             raise CertsError(f"{error}; correct or delete the file") from None
         # The path is relative, so that it is valid both inside and outside of a container.
-        own = self.connection(user, endpoints) | {"certs-dir": f"certs/clients/{user}"}
-        if file.contexts.get("up") != own:
-            content = {"current-context": file.current or "up", "contexts": file.contexts | {"up": own}}
+        context = self.connection(user, endpoints) | {"certs-dir": f"certs/clients/{user}"}
+        if file.contexts.get("up") != context:
+            content = {"current-context": file.current or "up", "contexts": file.contexts | {"up": context}}
             files.write(self.context_file, yaml.safe_dump(content, sort_keys=False).encode(), mode=0o600)
 
 
@@ -155,6 +155,6 @@ def _addresses(member: dict[str, str]) -> list[str]:
     """Returns the IP addresses of the host in a member's peer URL."""
     host = urlsplit(member.get("ETCD_INITIAL_ADVERTISE_PEER_URLS", "")).hostname
     try:
-        return [str(each[4][0]) for each in socket.getaddrinfo(host, None, type=socket.SOCK_DGRAM)]
+        return [str(address[0]) for *_, address in socket.getaddrinfo(host, None, type=socket.SOCK_DGRAM)]
     except OSError:
         return []

@@ -15,7 +15,7 @@ LIST_TIMEOUT_S = 15.0
 
 def find_engine(given: str) -> str:
     """Returns the URL of the engine, or "" if there is none. `given` is the value of --engine. Raises CommandFailed if
-    the announcer could not use the engine. An engine that is not running yet is no error."""
+    the announcer could not use the engine. An engine that is not running yet is not an error."""
     from kvstore.cli.commands.announce.docker import SCHEMES
 
     url = given or os.environ.get("DOCKER_HOST") or (f"unix://{SOCKET}" if os.path.exists(SOCKET) else NONE)
@@ -55,6 +55,7 @@ async def local_containers(url: str, address: str) -> list[str]:
     finally:
         following.cancel()
         await asyncio.wait((following,))
-    before = containers.desired()[1]
+    _, problems_before = containers.desired()
     containers.site.store_addresses = (address,)
-    return sorted(containers.desired()[1].keys() - before.keys())
+    _, problems_after = containers.desired()
+    return sorted(problems_after.keys() - problems_before.keys())

@@ -30,16 +30,16 @@ _MEMBER_DEFAULTS = {
 }
 
 
-def member(directory: HostDirectory, own: Holder) -> Part:
+def member(directory: HostDirectory, holder: Holder) -> Part:
     """Returns the member. Variables of the form KVSTORE_* override the settings in its directory."""
-    variables = settings.read(own)
+    variables = settings.read(holder)
     del variables["ETCD_CERTS_DIR"]
-    listened = urlsplit(variables["ETCD_LISTEN_CLIENT_URLS"])
-    address = ip_address(listened.hostname or "")
+    listen_url = urlsplit(variables["ETCD_LISTEN_CLIENT_URLS"])
+    address = ip_address(listen_url.hostname or "")
     if address is not None and not (address.is_loopback or address.is_unspecified):
         # Clients that were started before the host got its address still connect to loopback.
-        variables["ETCD_LISTEN_CLIENT_URLS"] += f",https://127.0.0.1:{listened.port}"
-    command = [*_PYTHON, "kvstore", f"--certs-dir={own.path}", f"--data-dir={directory.member_data}"]
+        variables["ETCD_LISTEN_CLIENT_URLS"] += f",https://127.0.0.1:{listen_url.port}"
+    command = [*_PYTHON, "kvstore", f"--certs-dir={holder.path}", f"--data-dir={directory.member_data}"]
     return MEMBER, command, _MEMBER_DEFAULTS | _environment({}) | variables
 
 
@@ -54,8 +54,8 @@ def announcer(connection: Mapping[str, str], engine: str) -> Part:
 
 def proxy(directory: HostDirectory, connection: Mapping[str, str], flags: Sequence[str]) -> Part:
     # `docker stop` waits for 10 s, and the member stops after the proxy.
-    own = [f"--state-dir={directory.proxy_state}", "--stop-timeout=7s"]
-    return PROXY, [*_KVCTL, "route", "builtin", *own, *flags], _environment(connection)
+    defaults = [f"--state-dir={directory.proxy_state}", "--stop-timeout=7s"]
+    return PROXY, [*_KVCTL, "route", "builtin", *defaults, *flags], _environment(connection)
 
 
 def _environment(connection: Mapping[str, str]) -> dict[str, str]:

@@ -161,7 +161,7 @@ class Supervisor:
                 return
             if not pid:
                 return
-            for part in [each for each in self._parts.values() if each.pid == pid]:
+            for part in [candidate for candidate in self._parts.values() if candidate.pid == pid]:
                 for pipe in [pipe for pipe, (owner, _) in self._outputs.items() if owner is part]:
                     while self._forward(pipe):
                         pass
@@ -169,7 +169,7 @@ class Supervisor:
 
     def _on_exit(self, part: Part, status: int) -> None:
         part.pid, part.is_ready = 0, False
-        how = f"exited with status {status}" if status >= 0 else f"was killed by signal {-status}"
+        reason = f"exited with status {status}" if status >= 0 else f"was killed by signal {-status}"
         # An existing member that cannot start must not stop the proxy, which serves from its saved state.
         is_needed = part.name != MEMBER or (self._is_new and not self._parts[PROXY].was_ready)
         if self._exit_status is not None:
@@ -180,10 +180,10 @@ class Supervisor:
             log("the member has left the cluster, and is not restarted")
             del self._parts[MEMBER]
         elif status > 0 and is_needed and not part.was_ready:
-            log(f"error: the {part.name} {how} while it was starting")
+            log(f"error: the {part.name} {reason} while it was starting")
             self._begin_stopping(1)
         else:
-            self._restart_later(part, how)
+            self._restart_later(part, reason)
 
     def _restart_later(self, part: Part, reason: str) -> None:
         now = time.monotonic()
@@ -214,6 +214,7 @@ class Supervisor:
                 os.kill(part.pid, signal.SIGTERM)
 
     def _report(self) -> None:
+        """Publishes a changed status to systemd and in the status file."""
         missing = ", ".join(name for name, part in self._parts.items() if not part.is_ready)
         status = (
             "stopping" if self._exit_status is not None else f"waiting for: {missing}" if missing else "ready"
@@ -294,7 +295,7 @@ def main() -> int:
     with open(int(sys.argv[1]), "rb") as file:
         parts, status_file, is_new = marshal.load(file)
     os.set_inheritable(status_file, False)
-    return Supervisor([Part(*each) for each in parts], status_file, is_new).run()
+    return Supervisor([Part(*fields) for fields in parts], status_file, is_new).run()
 
 
 if __name__ == "__main__":
