@@ -5,6 +5,8 @@ from dataclasses import dataclass, replace
 from tests.simulation.raft.options import between, draw_all, drawn, one_of, sometimes
 
 WORKLOADS = ("put", "kubernetes", "lease", "watch", "mixed")
+MEMORY_LIMITS = (256_000, 800_000, 1 << 40)
+"""The memory limits of members, in bytes. The low limits make backpressure start with little data."""
 
 
 @dataclass(frozen=True)
@@ -86,7 +88,7 @@ class Options:
             has_operator=digits // 24 % 5 == 0,
             strict_reconfig=digits // 120 % 2 == 0,
             standstill_s=(0.3, 0.5, 30.0)[digits // 240 // 3 % 3],
-            memory_bytes=(256_000, 800_000, 1 << 40)[digits // 240 // 162 % 3],
+            memory_bytes=MEMORY_LIMITS[digits // 240 // 162 % 3],
             # Not if members apply so slowly that clients write as fast as they can.
             comes_back=digits // 240 // 27 % 3 == 0 and first.slice_steps > 1,
             leader_changes=digits // 240 // 81 % 2 == 0,

@@ -39,9 +39,12 @@ class ThreeMembers:
     def run(self, seconds):
         self.schedule.simulator.run_until(self.schedule.simulator.now + seconds)
 
+    def call(self, member, path, request):
+        """Sends a unary request. Its reply is appended to `replies` when it arrives."""
+        self.schedule.servers.unary(member.id, path, request.SerializeToString(), self.replies.append)
+
     def put(self, member, key, value):
-        data = PutRequest(key=key, value=value).SerializeToString()
-        self.schedule.servers.unary(member.id, PUT, data, self.replies.append)
+        self.call(member, PUT, PutRequest(key=key, value=value))
 
     def write(self, seconds, per_second):
         """The members store it at once, so they trim their logs with every few writes."""

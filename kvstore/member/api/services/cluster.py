@@ -13,6 +13,7 @@ toward --max-learners.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from urllib.parse import urlsplit
 
 from google.protobuf.message import Message
@@ -104,12 +105,13 @@ class ClusterService:
         self._add(call, MemberChange(action=MemberChange.ADD, peerURLs=urls, learner=True, read_only=True))
 
     def _add(self, call: UnaryCall, change: MemberChange) -> None:
-        def done(member_id: int) -> None:
-            def response(members: list[pb.Member]) -> Message:
-                added = next((member for member in members if member_id == member.ID), None)
-                return pb.MemberAddResponse(member=added, members=members)
+        """Adds a member. As in etcd, the response describes the member as it was added, although another client may
+        have promoted, updated or removed it before this member has caught up."""
+        added = pb.Member(peerURLs=change.peerURLs, isLearner=change.learner)
 
-            self._reply_caught_up(call, response)
+        def done(member_id: int) -> None:
+            added.ID = member_id
+            self._reply_caught_up(call, partial(pb.MemberAddResponse, member=added))
 
         self._request(call, change, done)
 

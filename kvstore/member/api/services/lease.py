@@ -83,8 +83,8 @@ class LeaseService:
 
     def time_to_live(self, call: UnaryCall, request: pb.LeaseTimeToLiveRequest) -> None:
         # The remaining time comes from the leader. The other fields come from this member, which must first catch up.
-        known = partial(self._answer_time_to_live, call, request)
-        self._context.read(call, lambda: self._lease_manager.remaining(request.ID, known))
+        on_remaining = partial(self._answer_time_to_live, call, request)
+        self._context.read(call, lambda: self._lease_manager.remaining(request.ID, on_remaining))
 
     def _answer_time_to_live(
         self,
@@ -99,6 +99,11 @@ class LeaseService:
             return
 
         def answer() -> Job[None]:
+            if request.keys and context.machine.keyspace.changing:
+                # A lease has no history, and its keys may already reflect a command whose revision is not visible yet.
+                # Start over: the new read index waits until that command is applied.
+                self.time_to_live(call, request)
+                return
             context.guard.check(call, request)  # checked now, against the keys that will be listed
             lease = context.machine.lessor.get(request.ID)
             reply = pb.LeaseTimeToLiveResponse(ID=request.ID, TTL=-1)

@@ -82,19 +82,25 @@ def test_a_lease_has_all_its_keys_or_has_ended(api):
     api.replica.grant(9)
     for key in (b"x", b"y", b"z"):
         api.replica.put(key, lease=9)
-    api.lease_manager.remaining = lambda lease_id, done: done(60_000, None)
-    service, calls = LeaseService(api.context, api.lease_manager, Random(1)), []
+    waiting = []
+    api.lease_manager.remaining = lambda lease_id, done: waiting.append(done)
+    service = LeaseService(api.context, api.lease_manager, Random(1))
+    request = pb.LeaseTimeToLiveRequest(ID=9, keys=True)
+    calls = [ask(service, "/etcdserverpb.Lease/LeaseTimeToLive", request) for _ in range(30)]
 
-    def look():
-        request = pb.LeaseTimeToLiveRequest(ID=9, keys=True)
-        calls.append(ask(service, "/etcdserverpb.Lease/LeaseTimeToLive", request))
+    def continue_one_call():
+        waiting.pop(0)(60_000, None)
 
-    look()
-    api.replica.apply_only((Kind.LEASE_REVOKE, pb.LeaseRevokeRequest(ID=9)), between=look)
-    look()
+    api.answers_reads = False  # from now on, a read index waits for the revocation
+    continue_one_call()
+    api.replica.apply_only((Kind.LEASE_REVOKE, pb.LeaseRevokeRequest(ID=9)), between=continue_one_call)
+    for done in api.reads:
+        done(None)
+    while waiting:
+        continue_one_call()
     while api.timers:
         api.timers.pop(0)[1]()
-    *earlier, last = [pb.LeaseTimeToLiveResponse.FromString(call.sent[0]) for call in calls]
-    assert len(earlier) > 2
-    assert {(each.TTL, *each.keys) for each in earlier} == {(59, b"x", b"y", b"z")}
-    assert (last.TTL, len(last.keys)) == (-1, 0)
+    responses = [pb.LeaseTimeToLiveResponse.FromString(call.sent[0]) for call in calls]
+    outcomes = [(response.TTL, *response.keys) for response in responses]
+    assert outcomes[:3] == [(59, b"x", b"y", b"z")] * 3
+    assert set(outcomes) == {(59, b"x", b"y", b"z"), (-1,)}
