@@ -1,11 +1,19 @@
 """Every mutant still applies to the code. `make verify-bugs` checks that each one is detected."""
 
+import subprocess
+import sys
 from inspect import isfunction, signature
 from pathlib import Path
 
+import pytest
+
+from tests.simulation.mutants import search
 from tests.simulation.mutants.catalogue import ALL, FAMILIES, FOUND_BY_TESTS
 from tests.simulation.mutants.patches import mutated
+from tests.simulation.raft.simulator import Outcome
 from tests.verification.__main__ import CHECKS
+
+REPOSITORY = Path(__file__).parents[3]
 
 
 def test_every_mutant_can_be_applied():
@@ -31,7 +39,33 @@ def test_every_mutant_names_its_row():
     assert all(FAMILIES.values())
 
 
-def test_the_tests_that_find_a_mutant_exist():
-    for test in FOUND_BY_TESTS.values():
-        path, _, name = test.partition("::")
-        assert f"def {name.partition('[')[0]}(" in Path(path).read_text(), test
+def test_every_test_that_is_named_for_a_mutant_detects_it():
+    """The search calls pytest.main(), so it needs its own process."""
+    numbers = [number for number, mutant in enumerate(ALL, 1) if mutant.__name__ in FOUND_BY_TESTS]
+    script = f"""
+from tests.simulation.mutants.search import find
+for number in {numbers}:
+    print(find(number).violation or "found")
+"""
+    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, cwd=REPOSITORY)
+    assert done.stdout.splitlines() == ["found"] * len(FOUND_BY_TESTS), done.stdout + done.stderr
+
+
+@pytest.mark.parametrize(
+    ("with_mutant", "without_mutant", "reason"),
+    [
+        ("", "", "schedules pass"),
+        ("lost write", "lost write", "seed 1 also fails without the mutant"),
+        ("AttributeError(\"'Raft' object has no attribute 'vote'\")", "", "the patch no longer fits"),
+    ],
+)
+def test_only_a_violation_that_the_seeded_bug_causes_counts(monkeypatch, with_mutant, without_mutant, reason):
+    (owner, name, _), *_ = ALL[0]()
+    original = getattr(owner, name)
+
+    def run_schedule(seed):
+        return Outcome(seed, without_mutant if getattr(owner, name) is original else with_mutant)
+
+    monkeypatch.setattr(search.node_schedule, "run_schedule", run_schedule)
+    monkeypatch.setattr(search, "SCHEDULES_MAX", 3)
+    assert reason in search.find(1).violation
