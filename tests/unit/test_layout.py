@@ -147,6 +147,7 @@ ACYCLIC = [
     "kvstore/cli",
     "kvstore/client",
     "kvstore/member/api",
+    "kvstore/member/peers",
     "kvstore/member/state/apply",
 ]
 

@@ -9,19 +9,19 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import random
 from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
 from kvstore import log
 from kvstore.member.peers import protocol
-from kvstore.member.peers.connection import DIAL_TIMEOUT_S, Connection, dial, unacknowledged
+from kvstore.member.peers.connection import DIAL_TIMEOUT_S, Connection, Dialer, Security, dial, unacknowledged
 from kvstore.member.peers.messages import PeerMessage
 from kvstore.member.peers.protocol import Frame, PeerProtocolError, refused
+from kvstore.pb.internal_pb2 import PeerHello, PeerWelcome
 from kvstore.shared.backoff import Backoff
+from kvstore.shared.meters import PeerMeter
 from kvstore.transport.tls.errors import is_tls_error
-
-if TYPE_CHECKING:
-    from kvstore.member.peers.transport import PeerTransport
 
 BACKOFF_MIN_S: Final = 0.01
 BACKOFF_MAX_S: Final = 1.0
@@ -42,6 +42,24 @@ class PeerRequestTimeout(Exception):
 
 class PeerDeclined(Exception):
     """The peer declined to handle the request."""
+
+
+class LinkOwner(Protocol):
+    """What a link needs from PeerTransport, which documents these attributes and methods."""
+
+    entropy: random.Random
+    security: Security | None
+    send_buffer_bytes_max: int
+    silence_s: float
+
+    def meter(self, node_id: int) -> PeerMeter: ...
+    def hello(self, to_id: int, channel: str) -> PeerHello: ...
+    def request(self, to_id: int, kind: int, payload: bytes, timeout_s: float, done: RequestDone) -> None: ...
+    def accept_dialed(self, connection: Dialer, node_id: int) -> bool: ...
+    def open_raft(self, connection: Dialer, node_id: int) -> None: ...
+    def report_unreachable(self, node_id: int) -> None: ...
+    def report_refusal(self, node_id: int, welcome: PeerWelcome) -> None: ...
+    def port_refused(self, node_id: int) -> None: ...
 
 
 class HeldWrites:
@@ -66,7 +84,7 @@ class PeerLink:
     """Maintains the connections to one peer: dials with backoff, selects the active connection, batches writes and
     matches responses to requests."""
 
-    def __init__(self, owner: PeerTransport, node_id: int, urls: Sequence[str]) -> None:
+    def __init__(self, owner: LinkOwner, node_id: int, urls: Sequence[str]) -> None:
         self.node_id = node_id
         self.urls = list(urls)
         self.reached_at = ""  # the URL of the dialed connection, "" if there is none
@@ -297,7 +315,7 @@ class PeerLink:
         welcome = connection.welcome.result()
         if refused(welcome):
             connection.abort()
-            self._owner.callbacks.on_refused(self.node_id, welcome)
+            self._owner.report_refusal(self.node_id, welcome)
             return None
         if not self._owner.accept_dialed(connection, self.node_id):
             return None

@@ -80,18 +80,18 @@ class PeerCallbacks:
     on_process_ended: Callable[[int], None]  # the peer has no open connection, and its port refuses new ones
     on_refused: Callable[[int, PeerWelcome], None]  # the peer rejects this member; called on every attempt
     check_hello: Callable[[PeerHello], PeerWelcome]  # checks the sender against the member list
-    data_id: Callable[[int], int] = lambda node_id: 0
+    data_id: Callable[[int], int]
     """Returns the data ID that the cluster has recorded for a member, or 0 if none is recorded yet."""
-    members: Callable[[], Sequence[Member]] = tuple  # for a new member that wants to join
-    feature_version: Callable[[], int] = lambda: 0
+    members: Callable[[], Sequence[Member]]  # for a new member that wants to join
+    feature_version: Callable[[], int]
     """Returns the feature version in use. A peer that supports only older feature versions would misread this member's
     state, so the peer stops when it sees this value."""
     snapshot_channel: Callable[[PeerHello, asyncio.Transport], Channel] | None = None
     on_copy: Callable[[int, asyncio.Future[Connection]], None] | None = None
     """Called when a member with a corrupt database requests a snapshot on the given connection."""
-    on_bad_copy: Callable[[int], None] = lambda node_id: None
+    on_bad_copy: Callable[[int], None]
     """Called when a member that is repairing its database reports that this member's copy was corrupt."""
-    http: Callable[[], asyncio.Protocol | None] = lambda: None
+    http: Callable[[], asyncio.Protocol | None]
     """Returns a protocol for a connection that begins with an HTTP request, or None."""
 
 
@@ -115,7 +115,7 @@ class Acceptor(Connection):
         welcome = protocol.decode_welcome(frames.pop(0))
         self._timeout.cancel()
         if refused(welcome):
-            self._owner.callbacks.on_refused(self.hello.from_id, welcome)
+            self._owner.report_refusal(self.hello.from_id, welcome)
             self.close()
             return
         self.open(channel)
@@ -426,6 +426,10 @@ class PeerTransport:
         if not self._unreachable:
             asyncio.get_running_loop().call_soon(self._report)
         self._unreachable.add(node_id)
+
+    def report_refusal(self, node_id: int, welcome: PeerWelcome) -> None:
+        """Reports that a peer has rejected this member's hello."""
+        self.callbacks.on_refused(node_id, welcome)
 
     def port_refused(self, node_id: int) -> None:
         """Handles a refused attempt to dial a peer. If the peer has no open connection to this member either, its
