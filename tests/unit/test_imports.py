@@ -11,7 +11,7 @@ from tools.launcher.waiting import wait_for
 
 IDLE = set(
     # this project and its dependencies
-    "kvstore raft google lmdb hpack uvloop zlib_ng cython_runtime kvstorage__mypyc kvstore__mypyc "
+    "kvstore raft google lmdb hpack httptools uvloop zlib_ng cython_runtime kvstorage__mypyc kvstore__mypyc "
     # the standard library
     "array asyncio atexit base64 binascii bisect collections concurrent contextlib contextvars copy copyreg "
     "dataclasses datetime dis errno fcntl fnmatch gc gzip heapq importlib inspect json logging math ntpath opcode "

@@ -15,6 +15,8 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
+import httptools
+
 from kvstore.transport.wire.frames import literal
 from kvstore.transport.wire.sender import Stream
 
@@ -27,6 +29,7 @@ _FORBIDDEN_IN_VALUE: Final = re.compile(rb"[\0\r\n]")
 _CONNECTION_FIELDS: Final = frozenset(
     (b"connection", b"proxy-connection", b"keep-alive", b"transfer-encoding", b"upgrade")
 )
+_FRAMING_FIELDS: Final = frozenset(("content-length", "transfer-encoding"))
 _UNREAD_BYTES_MAX: Final = 1 << 20  # unsent bytes of a reply, above which the HTTP/1.1 server is paused
 
 
@@ -79,80 +82,43 @@ class ReplyHead(NamedTuple):
 
 
 class ReplyReader:
-    """Parses the reply of the HTTP/1.1 server to one request."""
+    """Parses the reply of the HTTP/1.1 server to one request. httptools calls the methods whose names begin with on_."""
 
     def __init__(self, *, to_head: bool) -> None:
         """`to_head` says whether the request was a HEAD request, whose reply has no body."""
         self._to_head = to_head
-        self._buffer = bytearray()
-        self._in_body = False
-        self._is_chunked = False
-        self._left = 0  # remaining bytes of the body, or -1 if the body ends when the connection closes
+        self._parser = httptools.HttpResponseParser(self)
+        self._fields: list[tuple[str, str]] = []
+        self._parts: list[ReplyHead | bytes] = []
+        self._is_final = False
+        self.ends_with_connection = False
         self.has_ended = False
-
-    @property
-    def ends_with_connection(self) -> bool:
-        return self._in_body and not self._is_chunked and self._left < 0
 
     def feed(self, data: bytes) -> list[ReplyHead | bytes]:
         """Returns the parts that `data` completes: heads and chunks of the body. All heads but the last are interim
         replies."""
-        self._buffer += data
-        parts: list[ReplyHead | bytes] = []
-        while not self.has_ended and self._step(parts):
-            pass
+        if not self.has_ended:
+            self._parser.feed_data(data)
+        parts, self._parts = self._parts, []
         return parts
 
-    def _step(self, parts: list[ReplyHead | bytes]) -> bool:
-        """Parses the next part of the reply. Returns False if more data is needed."""
-        if not self._in_body:
-            return self._read_head(parts)
-        if self._is_chunked:
-            return self._read_chunk(parts)
-        if not self._buffer:
-            return False
-        chunk = bytes(self._buffer if self._left < 0 else self._buffer[: self._left])
-        del self._buffer[: len(chunk)]
-        parts.append(chunk)
-        if self._left > 0:
-            self._left -= len(chunk)
-            self.has_ended = not self._left
-        return True
+    def on_header(self, name: bytes, value: bytes) -> None:
+        self._fields.append((name.decode("latin-1").lower(), value.decode("latin-1")))
 
-    def _read_head(self, output: list[ReplyHead | bytes]) -> bool:
-        end = self._buffer.find(b"\r\n\r\n")
-        if end < 0:
-            return False
-        first, *lines = self._buffer[:end].decode("latin-1").split("\r\n")
-        del self._buffer[: end + 4]
-        parts = [line.partition(":") for line in lines]
-        head = ReplyHead(
-            int(first.split(" ")[1]), [(name.lower(), value.strip()) for name, _, value in parts]
-        )
-        output.append(head)
+    def on_headers_complete(self) -> None:
+        head, self._fields = ReplyHead(self._parser.get_status_code(), self._fields), []
+        self._parts.append(head)
         if head.status >= 200:
-            fields = dict(head.fields)
-            self._in_body = True
-            self._is_chunked = fields.get("transfer-encoding") == "chunked"
-            self._left = int(fields.get("content-length", -1))
-            is_empty = self._to_head or head.status in (204, 304) or not (self._left or self._is_chunked)
-            self.has_ended = is_empty
-        return True
+            self._is_final = True
+            self.has_ended = self._to_head  # httptools cannot be told that no body follows
+            self.ends_with_connection = _FRAMING_FIELDS.isdisjoint(name for name, _ in head.fields)
 
-    def _read_chunk(self, parts: list[ReplyHead | bytes]) -> bool:
-        end = self._buffer.find(b"\r\n")
-        if end < 0:
-            return False
-        size = int(self._buffer[:end], 16)
-        if not size:
-            self.has_ended = True  # this server writes no trailers
-            return False
-        begin = end + 2
-        if len(self._buffer) < begin + size + 2:
-            return False
-        parts.append(bytes(self._buffer[begin : begin + size]))
-        del self._buffer[: begin + size + 2]
-        return True
+    def on_body(self, data: bytes) -> None:
+        if not self.has_ended:
+            self._parts.append(data)
+
+    def on_message_complete(self) -> None:
+        self.has_ended = self._is_final
 
 
 class Http1Bridge(asyncio.Transport):

@@ -67,6 +67,7 @@ def test_reply_reader_with_any_fragmentation(size):
     assert replies(chunked + b"0\r\n\r\n", size=size) == ([200], b"abcde", True)
     interim = b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 204 No Content\r\n\r\n"
     assert replies(interim, size=size) == ([100, 204], b"", True)
+    assert replies(b"HTTP/1.1 200 OK\r\n\r\nabc", size=size) == ([200], b"abc", False)
 
 
 class Server(asyncio.Protocol):
