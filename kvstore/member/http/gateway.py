@@ -26,12 +26,13 @@ from kvstore.member.http.paths import Binding, table
 from kvstore.member.http.status import error_body, http_status, stream_error
 from kvstore.rpc import Methods, Status, StreamHandler, StreamMethod, UnaryMethod
 from kvstore.shared.meters import Usages
+from kvstore.transport.pacing import wait_for_turn
 from kvstore.transport.tls.certificates import common_name
 from kvstore.transport.wire.headers import DEADLINE_TEXT, timeout_s, unknown_method
 
 T = TypeVar("T")
 if TYPE_CHECKING:
-    from kvstore.shared.scheduler import Scheduler
+    from kvstore.shared.scheduler import Job, Scheduler
 
 INLINE_BODY_BYTES_MAX = 64 << 10  # larger bodies are converted to messages in a thread
 STREAMED_ABOVE_BYTES = 1 << 20  # larger responses are written part by part
@@ -75,6 +76,14 @@ class Gateway:
         self._body_bytes_max = 2 * message_bytes_max
         self._streams: set[StreamHttpCall] = set()
 
+    async def run(self, job: Job[None]) -> None:
+        """Runs a job on the scheduler, or to its end if this gateway has no scheduler."""
+        if self._scheduler is None:
+            for _ in job:
+                pass
+        else:
+            await self._scheduler.run(job)
+
     def binding(self, path: str) -> Binding | None:
         return self._bindings.get(path)
 
@@ -90,7 +99,7 @@ class Gateway:
             if isinstance(method, UnaryMethod):
                 deadline = _deadline(request)
                 parts = await self._unary(request, binding, method, await self._whole_body(request), deadline)
-                return await _response(request, parts)
+                return await _response(request, parts, self._scheduler)
             writer = _ChunkedWriter(request)
             await self._stream(request, binding, method, request.content.iter_any(), writer.line)
             return await writer.ended()
@@ -311,7 +320,9 @@ class _ChunkedWriter:
         return self._response
 
 
-async def _response(request: web.Request, parts: list[bytes]) -> web.StreamResponse:
+async def _response(
+    request: web.Request, parts: list[bytes], scheduler: Scheduler | None
+) -> web.StreamResponse:
     """Returns a JSON response. A large one is written part by part, at the client's pace, without a full copy."""
     size = sum(map(len, parts))
     if size <= STREAMED_ABOVE_BYTES:
@@ -322,7 +333,8 @@ async def _response(request: web.Request, parts: list[bytes]) -> web.StreamRespo
     parts.reverse()
     while parts:  # freeing all parts at the end would stall the event loop
         await response.write(parts.pop())
-        await asyncio.sleep(0)  # write() does not wait for a client that reads fast enough
+        if scheduler is not None:
+            await wait_for_turn(scheduler)  # write() does not wait for a client that reads fast enough
     await response.write_eof()
     return response
 

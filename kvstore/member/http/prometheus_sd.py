@@ -11,6 +11,7 @@ import contextlib
 import hashlib
 import json
 from base64 import b64decode
+from typing import TYPE_CHECKING
 
 from aiohttp import web
 
@@ -23,9 +24,12 @@ from kvstore.rpc import Status
 from kvstore.shared.instance import ROOT, Instance, InvalidInstance, prefix
 from kvstore.shared.instance_table import InstanceTable, Item
 
+if TYPE_CHECKING:
+    from kvstore.shared.scheduler import Job
+
 PAGE_KEYS = 1000
 STEP_KEYS = 50
-"""The number of instances that are converted before other requests get to run. This takes about a millisecond."""
+"""The number of instances that one step converts. This takes about a millisecond."""
 MAX_BYTES = 32 << 20
 """The limit on the keys and values that one request reads. It is enough for about 100,000 instances."""
 MAX_SERVICES = 100  # in one request's filter
@@ -88,11 +92,8 @@ class PrometheusTargets:
 
     async def _targets(self, request: web.Request, prefixes: list[bytes], token: str | None) -> bytes:
         async with self._readers:
-            groups = []
-            for number, (_, instance) in enumerate(await self._read(request, prefixes, token), 1):
-                groups.append(json.dumps(target_group(instance), separators=(",", ":")))
-                if number % STEP_KEYS == 0:
-                    await asyncio.sleep(0)
+            groups: list[str] = []
+            await self._gateway.run(_encode_groups(await self._read(request, prefixes, token), groups))
             return f"[{','.join(groups)}]".encode()
 
     async def _read(self, request: web.Request, prefixes: list[bytes], token: str | None) -> InstanceTable:
@@ -110,11 +111,23 @@ class PrometheusTargets:
                     )
                 page = pb.RangeResponse.FromString(reply)
                 revision = revision or page.header.revision
-                for first in range(0, len(page.kvs), STEP_KEYS):
-                    table.apply(Item(kv.key, kv.value) for kv in page.kvs[first : first + STEP_KEYS])
-                    await asyncio.sleep(0)
+                await self._gateway.run(_add_page(table, page))
                 key = page.kvs[-1].key + b"\0" if page.more else b""
         return table
+
+
+def _add_page(table: InstanceTable, page: pb.RangeResponse) -> Job[None]:
+    for first in range(0, len(page.kvs), STEP_KEYS):
+        table.apply(Item(kv.key, kv.value) for kv in page.kvs[first : first + STEP_KEYS])
+        yield
+
+
+def _encode_groups(table: InstanceTable, groups: list[str]) -> Job[None]:
+    """Appends each instance's target group to `groups`, as JSON."""
+    for number, (_, instance) in enumerate(table, 1):
+        groups.append(json.dumps(target_group(instance), separators=(",", ":")))
+        if number % STEP_KEYS == 0:
+            yield
 
 
 def target_group(instance: Instance) -> dict[str, object]:

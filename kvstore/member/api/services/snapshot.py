@@ -21,6 +21,7 @@ from kvstore.member.snapshot.spool import BLOCK_BYTES
 from kvstore.member.state.encoding.protobuf import varint
 from kvstore.pb.etcdserverpb_pb2 import HashRequest, HashResponse, SnapshotRequest, SnapshotResponse
 from kvstore.rpc import Methods, Status, StreamCall, StreamMethod, UnaryCall
+from kvstore.transport.pacing import wait_for_turn
 from kvstore.version import CLUSTER_VERSION
 
 CHUNK_BYTES = 32 << 10
@@ -39,6 +40,7 @@ class SnapshotService:
         config = context.config
         member_dir = os.path.join(os.path.abspath(config.data_dir), "member")
         self._context = context
+        self.scheduler = context.machine.scheduler
         self._exports = exports or Exporter(
             os.path.join(member_dir, "db"),
             os.path.join(member_dir, "snap"),
@@ -160,9 +162,9 @@ class SnapshotStream(ServerStream[SnapshotRequest]):
         self._call.send(_head(0, len(digest)) + digest + _VERSION)
 
     async def _room(self) -> None:
-        """Yields to other tasks, and waits until the client has read what was sent. Raises TimeoutError."""
+        """Lets other work run, and waits until the client has read what was sent. Raises TimeoutError."""
         self._drained.clear()
-        await asyncio.sleep(0)  # also lets the connection write
+        await wait_for_turn(self._service.scheduler)  # also lets the connection write
         if self._call.buffered_bytes:
             async with asyncio.timeout(STALL_S):
                 await self._drained.wait()
