@@ -25,7 +25,7 @@ from kvstore.member.api.services.health import HealthService
 from kvstore.member.api.services.kv import KvService
 from kvstore.member.api.services.lease import LeaseService
 from kvstore.member.api.services.lock_queue import LockService
-from kvstore.member.api.services.maintenance import MaintenanceService
+from kvstore.member.api.services.maintenance import Defragment, MaintenanceService
 from kvstore.member.api.services.quota import QuotaService
 from kvstore.member.api.services.readiness import ReadinessService
 from kvstore.member.api.services.reflection import ReflectionService
@@ -48,6 +48,7 @@ from kvstore.member.settings.config import Config
 from kvstore.member.state.machine import StateMachine
 from kvstore.member.wal.writer import WalWriter
 from kvstore.rpc import Methods
+from kvstore.transport.wire.call_metrics import CallMetrics
 from raft import Config as RaftConfig
 from raft import InstallSnapshot, RawNode, SnapshotMeta
 
@@ -174,6 +175,8 @@ def assemble(
     log: WalWriter,
     peers: PeerTransport,
     snapshots: Snapshots,
+    call_metrics: CallMetrics,
+    defragment: Defragment,
     background: Run,
     tokens: Tokens | None,
     report: Callable[[Exception], None],
@@ -251,6 +254,8 @@ def assemble(
         tokens=tokens,
         certificates=config.client_tls.client_cert_auth,
         prepare_deletions=large_deletions.prepare,
+        unsent_bytes=lambda: call_metrics.queued_bytes,
+        usages=call_metrics.usages,
     )
     passwords = Passwords(
         cost=config.bcrypt_cost,
@@ -271,7 +276,7 @@ def assemble(
         **QuotaService(context).methods(),
         **ChangesService(context).methods(),
         **ClusterService(context, member_changes).methods(),
-        **MaintenanceService(context).methods(),
+        **MaintenanceService(context, defragment).methods(),
         **AuthService(context, passwords, background, lease_clock).methods(),
         **SnapshotService(context).methods(),
         **HealthService().methods(),

@@ -54,13 +54,12 @@ class Context:
     member_id: int
     now: Callable[[], float]
     call_later: Callable[[float, Callable[[], None]], object]
+    prepare_deletions: PrepareDeletions  # LargeDeletions.prepare()
+    unsent_bytes: Callable[[], int]
+    """Returns the size of the finished responses that the transport still holds."""
     tokens: Tokens | None = None  # None: simple tokens
     certificates: bool = False  # --client-cert-auth: the client certificate identifies the user
     health: HealthMeter = field(default_factory=HealthMeter)
-    prepare_deletions: PrepareDeletions = lambda _, propose: propose()
-    """The hook for LargeDeletions.prepare(). The default proposes the write without preparation."""
-    defragment: Callable[[Callable[[errors.StoreError | None], None]], None] = lambda done: done(None)
-    """The hook for Defragmenter.request(). The default, for simulations, leaves the file as it is."""
     announced: dict[bytes, float] = field(default_factory=dict)
     """The time of the last announcement on this member, by service prefix (the key without the instance name). Metrics
     need these times because a service may appear and disappear between two scrapes."""
@@ -81,7 +80,7 @@ class Context:
         tokens = self.tokens or simple_tokens(self.config, self.machine, self.now, SystemRandom())
         self.guard = Guard(self.machine, self.driver, tokens, certificates=self.certificates)
         self.rates = RateLimits(self.machine.quotas, lambda: len(members_of(self.driver.node.conf)), self.now)
-        self.long_calls = LongCalls(self.machine, self.guard.client_of)
+        self.long_calls = LongCalls(self.machine, self.guard.client_of, self.unsent_bytes)
         self.writes = WritePipeline(
             self.driver,
             self.machine,

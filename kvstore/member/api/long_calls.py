@@ -26,16 +26,13 @@ SMALL_RESPONSE_BYTES: Final = 2 << 20
 reader cannot block ordinary reads."""
 
 
-def _nothing() -> None: ...
-
-
 @dataclass(slots=True, eq=False)
 class _Work:
     call: UnaryCall | StreamCall
     client: Hashable
     begin: Callable[[], Job[None]]
     refuse: Callable[[errors.StoreError], None]
-    on_end: Callable[[], None]
+    on_end: Callable[[], None] | None
     is_waiting: bool = False
 
 
@@ -43,10 +40,13 @@ class LongCalls:
     """Admits the calls that need more than one step, and restarts them when a snapshot replaces the state."""
 
     def __init__(
-        self, machine: StateMachine, client_of: Callable[[UnaryCall | StreamCall], Hashable]
+        self,
+        machine: StateMachine,
+        client_of: Callable[[UnaryCall | StreamCall], Hashable],
+        unsent_bytes: Callable[[], int],
     ) -> None:
-        self.unsent_bytes: Callable[[], int] = int
-        """Returns the size of the finished responses that the transport still holds."""
+        """`unsent_bytes` returns the size of the finished responses that the transport still holds."""
+        self.unsent_bytes = unsent_bytes
         self._machine = machine
         self._memory = MemoryBudget(machine.memory_bytes)
         self._client_of = client_of
@@ -59,7 +59,7 @@ class LongCalls:
         call: UnaryCall | StreamCall,
         begin: Callable[[], Job[None]],
         refuse: Callable[[errors.StoreError], None],
-        on_end: Callable[[], None] = _nothing,
+        on_end: Callable[[], None] | None = None,
     ) -> None:
         """Runs the job that begin() returns, which sends the response when it finishes. An unfinished job may be
         discarded and restarted. `refuse` receives the job's error. `on_end` is called once, when the RPC is completed,
@@ -126,7 +126,8 @@ class LongCalls:
         if self._started.get(work.client) is work:
             del self._started[work.client]
             self._resume_next()
-        work.on_end()
+        if work.on_end is not None:
+            work.on_end()
 
     def _resume_next(self) -> None:
         """Gives the free slot to the next waiting client that does not have one."""

@@ -44,7 +44,7 @@ from kvstore.member.server.auto_compaction import AutoCompaction
 from kvstore.member.server.certificate_service import CertificateService
 from kvstore.member.server.cutover import Cutover
 from kvstore.member.server.fatal import MemberFailed
-from kvstore.member.server.monitoring import Monitoring, open_call_metrics
+from kvstore.member.server.monitoring import Monitoring
 from kvstore.member.server.peer_address import PeerAddress
 from kvstore.member.server.process.allocator import tune_allocator
 from kvstore.member.server.process.systemd import STOPPING, Watchdog, notify
@@ -435,8 +435,7 @@ class MemberServer:
         member = replica.member
         context = member.context
         context.guard.hold_until_data_arrives(loop.time, config.election_timeout_ms / 1000)
-        call_metrics = open_call_metrics(config, context.usages)
-        context.long_calls.unsent_bytes = lambda: call_metrics.queued_bytes
+        call_metrics = replica.call_metrics
         console = None
         if config.console:
             console = Console(context, replica.transport, replica.log_writer, call_metrics)

@@ -19,7 +19,7 @@ from kvstore.member.peers.messages import PeerMessage
 from kvstore.member.server.certificate_check import CertificateCheck
 from kvstore.member.server.corruption_check import CorruptionCheck
 from kvstore.member.server.space_alarm import SpaceAlarm
-from kvstore.shared.meters import ROUTED_SECONDS, Histogram, Usages
+from kvstore.shared.meters import ROUTED_SECONDS, Histogram
 from kvstore.transport.wire.call_metrics import NEVER_S, CallMetrics
 from kvstore.transport.wire.server import AddTls
 
@@ -34,12 +34,11 @@ if TYPE_CHECKING:
     from kvstore.transport.tls.acceptor import TlsAcceptor
 
 
-def open_call_metrics(config: Config, usages: Usages) -> CallMetrics:
+def open_call_metrics(config: Config) -> CallMetrics:
     return CallMetrics(
         clock=time.monotonic,
         exact=config.metrics == "extensive",
         slow_after_s=config.warning_unary_request_s or NEVER_S,
-        usages=usages,
     )
 
 

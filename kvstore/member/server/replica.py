@@ -27,6 +27,7 @@ from kvstore.member.server import fatal
 from kvstore.member.server.corruption_check import collect_hashes
 from kvstore.member.server.defragmenter import Defragmenter
 from kvstore.member.server.fatal import bootstrapped_text, fail_on_error, fail_with
+from kvstore.member.server.monitoring import open_call_metrics
 from kvstore.member.server.peer_handshake import PeerHandshake
 from kvstore.member.server.process.thread_times import thread_times
 from kvstore.member.server.publish import MemberPublisher
@@ -126,6 +127,8 @@ class Replica:
         )
         self.snapshots = SnapshotExchange(machine, self.transfers, self.transport, directory.snap, fail_with)
         self.password_thread = PasswordThread(loop)
+        self.defragmenter = Defragmenter(machine, directory.snap, self.snapshots.replacing, fail_with)
+        self.call_metrics = open_call_metrics(config)
         self.member = assemble(
             config,
             DriverOptions(
@@ -149,14 +152,14 @@ class Replica:
             log=self.log_writer,
             peers=self.transport,
             snapshots=self.snapshots,
+            call_metrics=self.call_metrics,
+            defragment=self.defragmenter.request,
             background=self.password_thread.run,
             tokens=tokens,
             report=log.unexpected,
             fail=fail_with,
             on_different=self._take_a_copy,
         )
-        self.defragmenter = Defragmenter(machine, directory.snap, self.snapshots.replacing, fail_with)
-        self.member.context.defragment = self.defragmenter.request
         self.driver = self.snapshots.driver = self.member.driver
         self.member.notice_handlers[PeerMessage.REMOVED] = lambda from_id, payload: on_removed()
         self.driver.on_role.append(self._role_changed)

@@ -25,6 +25,7 @@ from kvstore.member.wal.writer import WalWriter
 from kvstore.pb.etcdserverpb_pb2 import Member
 from kvstore.pb.internal_pb2 import MemberRecord
 from kvstore.shared.scheduler import Budget, Scheduler
+from kvstore.transport.wire.call_metrics import CallMetrics
 from raft import InstallSnapshot, Role, SnapshotMeta
 from raft.membership import EMPTY_CONF, initial
 from tests.simulation.member.delayed_log import DelayedLog
@@ -213,6 +214,8 @@ class SimulatedMember:
             log=DelayedLog(self._wal_writer, process, delay=self._disk_delay),
             peers=self._transport,
             snapshots=self,
+            call_metrics=CallMetrics(),
+            defragment=lambda done: done(None),  # the simulation never rewrites the file
             background=lambda work, done: process.schedule(HASH_S, lambda: done(work())),
             tokens=None,
             report=self._fail_test,

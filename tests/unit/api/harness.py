@@ -78,6 +78,7 @@ class Serving:
         driver = SimpleNamespace(node=node, leader_id=1, read=self._read, enqueue=self._propose)
         ids = {"cluster_id": 0x8CC6_E2B9_1A77_0A4F, "member_id": 1}
         later = {"now": lambda: self.now, "call_later": self._call_later}
+        options = {"prepare_deletions": lambda _, propose: propose(), "unsent_bytes": lambda: 0, **options}
         self.context = Context(load(flags, {}), driver, replica.machine, **ids, **later, **options)
 
     def _call_later(self, delay_s, call):

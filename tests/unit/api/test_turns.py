@@ -64,7 +64,7 @@ def test_long_calls_take_many_turns(replica, name):
     methods = {
         **KvService(context).methods(),
         **LeaseService(context, leases, Random(1)).methods(),
-        **MaintenanceService(context).methods(),
+        **MaintenanceService(context, defragment=lambda done: done(None)).methods(),
         **QuotaService(context).methods(),
     }
     path, request = CALLS[name]

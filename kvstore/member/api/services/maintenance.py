@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from functools import partial
 
 from kvstore import errors
@@ -26,12 +27,16 @@ EMPTY_HASH = 1084519789
 NEVER_COMPACTED = -1
 """The compaction revision that etcd reports with a hash before the first compaction."""
 
+Defragment = Callable[[Callable[[errors.StoreError | None], None]], None]
+"""Rewrites the database file, and then calls its argument with the error or None."""
+
 
 class MaintenanceService:
     """Implements the RPCs of etcdserverpb.Maintenance, except Snapshot and Hash (snapshot.py)."""
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: Context, defragment: Defragment) -> None:
         self._context = context
+        self._defragment = defragment
 
     def methods(self) -> Methods:
         unary = self._context.unary
@@ -131,7 +136,7 @@ class MaintenanceService:
             if call.cancelled:
                 return
             if machine.compactor.freed_revision >= compacted_to and machine.durable_index >= freed_at:
-                context.defragment(done)
+                self._defragment(done)
                 return
             machine.flushes.store_soon()
             context.later(DEFRAGMENT_POLL_S, poll, partial(fail, call))

@@ -20,7 +20,8 @@ class Leader:
         self.driver.is_leader, self.driver.member_id = True, 1
         self.driver.node.conf = ConfState((1, 2, 3), learners=(4,))
         self.driver.transfer_leadership = self.handed_to.append
-        self.service = MaintenanceService(self.api.context)
+        self.defragment_error = None
+        self.service = MaintenanceService(self.api.context, lambda done: done(self.defragment_error))
 
     def ask(self, method, request):
         return ask(self.service, f"/etcdserverpb.Maintenance/{method}", request)
@@ -88,7 +89,7 @@ def test_defragment_waits_until_space_is_free(leader):
 
 
 def test_defragment_reports_a_failed_rewrite(leader):
-    leader.api.context.defragment = lambda done: done(errors.DefragmentationFailed("the disk is full"))
+    leader.defragment_error = errors.DefragmentationFailed("the disk is full")
     leader.api.replica.machine.flush()
     call = leader.ask("Defragment", DefragmentRequest())
     assert call.ended == (
