@@ -175,6 +175,15 @@ class Status(NamedTuple):
     error: str  # the CA's last error; "" if a certificate has been obtained since
     retry_ms: int  # the time of the next attempt, if there is an error
 
+    def to_json(self) -> dict[str, str | None]:
+        """Returns the fields that kvctl and the built-in proxy's status page show."""
+        return {
+            "source": self.source or None,
+            "expires": format_time(self.not_after_ms) if self.source else None,
+            "error": self.error or None,
+            "next_attempt": format_time(self.retry_ms) if self.error else None,
+        }
+
 
 @dataclass(slots=True)
 class Records:

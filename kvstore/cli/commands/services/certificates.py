@@ -32,15 +32,7 @@ async def read_statuses(client: Client, hosts: Iterable[str], now_ms: int) -> di
 
 
 def as_json(status: Status | None) -> dict[str, str | None] | None:
-    """Returns the fields that the built-in proxy's status page shows too, or None for a host without a status."""
-    if status is None:
-        return None
-    return {
-        "source": status.source or None,
-        "expires": format_time(status.not_after_ms) if status.source else None,
-        "error": status.error or None,
-        "next_attempt": format_time(status.retry_ms) if status.error else None,
-    }
+    return None if status is None else status.to_json()
 
 
 def as_cell(status: Status | None, now_ms: int) -> str:

@@ -20,7 +20,7 @@ from prometheus_client.registry import Collector, CollectorRegistry
 from kvstore.services.certificates.records import Status
 from kvstore.services.routing.builtin.proxy import BuiltinProxy
 from kvstore.services.routing.builtin.service import ServiceProxy
-from kvstore.shared.instance import format_time, join_address
+from kvstore.shared.instance import join_address
 
 CertificateStatuses = Callable[[], Mapping[str, Status]]
 """Returns the status of each routed host's certificate."""
@@ -63,15 +63,6 @@ def _describe_service(proxy: ServiceProxy, now: float) -> dict[str, Any]:
         "requests": proxy.request_count,
         "retries": {"made": proxy.retry_budget.retry_count, "refused": proxy.retry_budget.refused_count},
         "instances": instances,
-    }
-
-
-def _describe_certificate(status: Status) -> dict[str, str | None]:
-    return {
-        "source": status.source or None,
-        "expires": format_time(status.not_after_ms) if status.source else None,
-        "error": status.error or None,
-        "next_attempt": format_time(status.retry_ms) if status.error else None,
     }
 
 
@@ -165,7 +156,7 @@ class StatusServer:
             page = describe(self.proxy, time.monotonic())
             if self.certificates is not None:
                 page["certificates"] = {
-                    host: _describe_certificate(status) for host, status in self.certificates().items()
+                    host: status.to_json() for host, status in self.certificates().items()
                 }
             return web.json_response(page)
 
