@@ -82,7 +82,7 @@ class ReplyHead(NamedTuple):
 
 
 class ReplyReader:
-    """Parses the reply of the HTTP/1.1 server to one request. httptools calls the methods whose names begin with on_."""
+    """Parses the reply of the HTTP/1.1 server to one request. httptools calls the on_*() methods."""
 
     def __init__(self, *, to_head: bool) -> None:
         """`to_head` says whether the request was a HEAD request, whose reply has no body."""
