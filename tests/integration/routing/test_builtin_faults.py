@@ -313,6 +313,7 @@ async def test_tls_with_a_renewed_certificate(env, backends, tmp_path):
     async with http_server(respond) as address:
         await backends.put(Instance(env.service, "a", address))
         words = ["route", "builtin", f"--service={env.service}", "--listen=127.0.0.1:0"]
+        words += [f"--tls-cert={other.cert}", f"--tls-key={other.key}"]  # the last pair is used
         proxy = await env.kvctl("proxy", *words, f"--tls-cert={cert}", f"--tls-key={key}")
         url = f"https://{(await proxy.wait_line('listening on (.*)'))[1]}/"
         assert await curl("--cacert", str(first.cert), url) == (0, "https")

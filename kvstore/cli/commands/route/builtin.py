@@ -217,9 +217,9 @@ def _listener(
         tls = certificates.served.listening_context()
     else:
         https.authority_settings(options)  # rejects the other --acme flags
-        pairs = https.key_pairs(options)
-        if len(set(pairs)) > 1:
-            raise click.UsageError("several certificates need --listen-https, which selects one by host name")
+        if len(set(options["tls_cert"])) > 1:
+            click.echo("using the last --tls-cert; pass --listen-https to select one by host name", err=True)
+        pairs = https.key_pairs({name: options[name][-1:] for name in ("tls_cert", "tls_key")})
         tls = Certificates(*pairs[0]).context() if pairs else None
     return Listener(
         proxy,
