@@ -297,6 +297,7 @@ bench: $(MEASURED)  ## run the benchmarks (half an hour); CASES="requests tls" s
 	$(BIN)/python -m benchmarks $(CASES) $(if $(PUBLISH),--publish)
 
 ready-to-routed: $(MEASURED) ## measure routing latency through each proxy (two minutes); the same as `make bench CASES=routed`
+	$(if $(ROUNDS)$(DRIVERS)$(ONLY),$(warning ROUNDS, DRIVERS and ONLY have no effect; use make bench CASES="routed --rows REGEX --turns N"))
 	$(BIN)/python -m benchmarks routed
 
 clean:           ## remove all build products

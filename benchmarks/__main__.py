@@ -19,7 +19,7 @@ from typing import NamedTuple
 import uvloop
 from rich.console import Console
 
-from benchmarks.cases import archive, fairness, large_store, leases, smoke, summary
+from benchmarks.cases import archive, common_requests, fairness, large_store, leases, smoke
 from benchmarks.cases.routed import container, ready, request_rate
 from benchmarks.cases.workloads import client, compaction, defrag, kubernetes, large_values, restore
 from benchmarks.harness import place
@@ -48,10 +48,12 @@ CASES = {
     ),
     "proxy": Case("the request rate of the built-in proxy, compared with Caddy", request_rate.measure, BOTH),
     "kubernetes": Case("CPU time for the requests of a Kubernetes control plane", kubernetes.measure, BOTH),
-    "requests": Case("puts, gets, transactions and watches on one host", summary.one_host, BOTH),
+    "requests": Case("puts, gets, transactions and watches on one host", common_requests.one_host, BOTH),
     "leases": Case("first and later renewals of many leases", leases.measure, BOTH),
-    "tls": Case("puts and gets with client and peer TLS", summary.with_tls, BOTH),
-    "hosts": Case("puts and failover on emulated hosts; needs root", summary.emulated_hosts, COMPILED_ONLY),
+    "tls": Case("puts and gets with client and peer TLS", common_requests.with_tls, BOTH),
+    "hosts": Case(
+        "puts and failover on emulated hosts; needs root", common_requests.emulated_hosts, COMPILED_ONLY
+    ),
     "store": Case("memory, startup and snapshots with 1 GB", large_store.measure, COMPILED_ONLY),
     "large-values": Case("values of 4 kB: rate, CPU time and disk use", large_values.measure, COMPILED_ONLY),
     "defrag": Case("the database file after a compaction and a defrag", defrag.measure, COMPILED_ONLY),

@@ -8,12 +8,12 @@ import contextlib
 import time
 from collections import defaultdict
 
-from benchmarks.cases.summary import ONE_HOST
 from benchmarks.harness.bench import leader_of
 from benchmarks.harness.load import LoadFailed
 from benchmarks.harness.raw_client import RawConnection
 from benchmarks.harness.unary import pipeline
 from benchmarks.reports.figures import Figure
+from benchmarks.reports.sections import ONE_HOST
 from kvstore.pb import etcdserverpb_pb2 as pb
 
 GRANT = "/etcdserverpb.Lease/LeaseGrant"

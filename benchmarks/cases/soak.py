@@ -30,9 +30,9 @@ import uvloop
 from rich.console import Console
 from rich.table import Table
 
+from benchmarks.cases.background_load import COMPACT
 from benchmarks.cases.leases import GRANT, first_id
 from benchmarks.cases.memory import descendants, memory_of
-from benchmarks.cases.upkeep import COMPACT
 from benchmarks.cases.watch import WATCH
 from benchmarks.harness.load import LoadFailed
 from benchmarks.harness.raw_client import CallFailed, RawConnection

@@ -44,11 +44,6 @@ class Bench:
     def program(self, server):
         return program_path(self.etcd if server == ETCD else server)
 
-    def only(self, servers):
-        """Returns the same environment with only these servers."""
-        clusters = {server: self.clusters[server] for server in servers}
-        return replace(self, clusters=clusters, leaders={server: self.leaders[server] for server in servers})
-
     def say(self, text):
         print(f"{time.strftime('%H:%M:%S')} {text}", file=sys.stderr, flush=True)
 

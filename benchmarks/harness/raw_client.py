@@ -286,44 +286,6 @@ class RawConnection(asyncio.Protocol):
             call.on_end(status)
 
 
-class RepeatedCall(asyncio.Protocol):
-    """Keeps the same small unary call in flight many times. It parses no reply, and only counts how often `mark` comes,
-    which each right one has once. So it leaves more of the cores to the server than h2load does."""
-
-    def __init__(self, endpoint, path, message, mark, in_flight):
-        block, data = _header_block(path, endpoint, "http", ()), _PREFIX.pack(0, len(message)) + message
-        head, body = frame(HEADERS, END_HEADERS, 0, block), frame(DATA, END_STREAM, 0, data)
-        at = FRAME_BYTES - U32.size
-        self._around_stream = head[:at], block + body[:at], data
-        self._mark, self._in_flight = mark, in_flight
-        self.is_running = False
-        self._next, self._rest, self._received = 1, b"", 0
-        self.answered = 0
-
-    def connection_made(self, transport):
-        self._transport = transport
-        transport.write(GREETING + frame(SETTINGS, ACK, 0))
-
-    def start(self):
-        """Again after `is_running` was cleared."""
-        self.is_running = True
-        self._send(self._in_flight - (self._next // 2 - self.answered))
-
-    def data_received(self, data):
-        count = (self._rest + data).count(self._mark)
-        self._rest = (self._rest + data[-len(self._mark) :])[1 - len(self._mark) :]
-        self.answered += count
-        self._received += len(data)
-        assert self._received < WINDOW_MAX, "too long a run for one window"
-        if self.is_running:
-            self._send(count)
-
-    def _send(self, count):
-        streams = range(self._next, self._next + 2 * count, 2)
-        self._next += 2 * count
-        self._transport.write(b"".join([U32.pack(stream).join(self._around_stream) for stream in streams]))
-
-
 def opening(endpoint, path, message):
     """All that a client sends on a connection with a single stream, which stays open after its first message."""
     block = _header_block(path, endpoint, "http", ())

@@ -15,9 +15,9 @@ import tempfile
 from pathlib import Path
 
 from benchmarks.cases.cpu import cpu_s
-from benchmarks.cases.summary import HEADLINE
 from benchmarks.harness.bench import Bench
 from benchmarks.reports.figures import KVSTORE, Figure
+from benchmarks.reports.sections import HEADLINE
 from tools.launcher.certificates import Authority
 from tools.launcher.cluster import new_cluster
 from tools.launcher.ports import free_ports

@@ -8,11 +8,11 @@ import sys
 from collections import defaultdict
 from pathlib import Path
 
-from benchmarks.cases.summary import HEADLINE
 from benchmarks.cases.workloads.usage import single_member
 from benchmarks.harness.bench import Bench
 from benchmarks.harness.load import LoadFailed
 from benchmarks.reports.figures import KVSTORE, Figure
+from benchmarks.reports.sections import HEADLINE
 
 ROOT = Path(__file__).parents[3]
 PEERS = {"aetcd": ("1.0.0", 2.0), "etcd-client-py": ("0.5.1", 4.0)}

@@ -7,13 +7,13 @@ import asyncio
 import contextlib
 from collections import defaultdict
 
-from benchmarks.cases.summary import MAINTENANCE
-from benchmarks.cases.upkeep import compact, put_continuously
+from benchmarks.cases.background_load import compact, put_continuously
 from benchmarks.cases.workloads.usage import commit, wait_until_idle
 from benchmarks.harness.bench import Bench
 from benchmarks.harness.raw_client import RawConnection
 from benchmarks.harness.unary import TXN, group_in_txns, pipeline, puts
 from benchmarks.reports.figures import Figure
+from benchmarks.reports.sections import MAINTENANCE
 from kvstore.pb.etcdserverpb_pb2 import DeleteRangeRequest, PutRequest
 
 AFTERMATH_S = 0.3

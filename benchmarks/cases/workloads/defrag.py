@@ -5,13 +5,13 @@ from __future__ import annotations
 import contextlib
 from collections import defaultdict
 
-from benchmarks.cases.summary import MAINTENANCE
-from benchmarks.cases.upkeep import compact, put_continuously
+from benchmarks.cases.background_load import compact, put_continuously
 from benchmarks.cases.workloads.large_values import pods, verify, write_in_txns
 from benchmarks.cases.workloads.usage import MIB, database_mib, single_member, wait_until_idle
 from benchmarks.harness.bench import Bench
 from benchmarks.harness.raw_client import RawConnection
 from benchmarks.reports.figures import KVSTORE, Figure
+from benchmarks.reports.sections import MAINTENANCE
 
 DEFRAGMENT = "/etcdserverpb.Maintenance/Defragment"
 KEYS = 4_000

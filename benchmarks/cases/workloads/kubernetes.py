@@ -12,12 +12,12 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 from benchmarks.cases.cpu import cpu_s
-from benchmarks.cases.summary import HEADLINE
 from benchmarks.cases.workloads.kubernetes_mix import RECORDED_REQUESTS, generate
 from benchmarks.cases.workloads.kubernetes_replay import Replay
 from benchmarks.cases.workloads.usage import wait_until_idle
 from benchmarks.harness.bench import Bench
 from benchmarks.reports.figures import ETCD, KVSTORE, Figure
+from benchmarks.reports.sections import HEADLINE
 from tools.launcher.certificates import Authority
 from tools.launcher.cluster import READY_MESSAGE
 from tools.launcher.ports import free_ports

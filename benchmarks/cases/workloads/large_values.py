@@ -9,7 +9,6 @@ from collections.abc import Iterable, Iterator
 from random import Random
 
 from benchmarks.cases.cpu import cpu_s
-from benchmarks.cases.summary import MAINTENANCE
 from benchmarks.cases.workloads.usage import (
     commit,
     database_mib,
@@ -21,6 +20,7 @@ from benchmarks.harness.load import LoadFailed
 from benchmarks.harness.raw_client import RawConnection
 from benchmarks.harness.unary import PUT, RANGE, TXN, group_in_txns, pipeline
 from benchmarks.reports.figures import Figure
+from benchmarks.reports.sections import MAINTENANCE
 from kvstore.pb.etcdserverpb_pb2 import PutRequest, RangeRequest, RangeResponse
 
 VALUE_BYTES = 4_100

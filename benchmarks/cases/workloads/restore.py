@@ -13,11 +13,11 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from benchmarks.cases.summary import MAINTENANCE
 from benchmarks.cases.workloads.usage import QUOTA
 from benchmarks.harness.bench import Bench
 from benchmarks.harness.load import LoadFailed
 from benchmarks.reports.figures import ETCD, KVSTORE, Figure
+from benchmarks.reports.sections import MAINTENANCE
 from kvstore.client import Client
 from kvstore.etcd_db import schema
 from kvstore.etcd_db.writer import write_database

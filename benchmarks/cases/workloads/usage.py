@@ -9,8 +9,8 @@ import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path
 
+from benchmarks.cases.background_load import compact
 from benchmarks.cases.cpu import cpu_s
-from benchmarks.cases.upkeep import compact
 from benchmarks.harness.bench import Bench
 from tools.launcher.cluster import Member
 

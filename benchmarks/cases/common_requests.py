@@ -6,12 +6,8 @@ from benchmarks.harness.load import Shape, put_request
 from benchmarks.harness.place import Machines
 from benchmarks.harness.rows import Row
 from benchmarks.reports.figures import Figure
+from benchmarks.reports.sections import EMULATED, ONE_HOST, WITH_TLS
 
-HEADLINE = "Real workloads"
-MAINTENANCE = "Large values and maintenance"
-ONE_HOST = "Three members on one host"
-WITH_TLS = "With client and peer TLS"
-EMULATED = "Emulated hosts, 1 ms apart"
 HOSTS = Machines(delay_ms=1.0, cores=0.5, sync_ms=0.1)
 PUTS = (
     Row(
