@@ -18,6 +18,7 @@ from kvstore.member.state.mvcc.quotas import Quotas
 from kvstore.member.state.storage.backend import DATABASE
 from kvstore.pb.etcdserverpb_pb2 import HashResponse, SnapshotResponse
 from kvstore.rpc import Status
+from kvstore.shared.scheduler import Scheduler
 from tests.support.fakes import FakeCall
 from tests.unit.api.harness import Serving
 from tests.unit.state.harness import MAP_BYTES, Replica
@@ -97,6 +98,7 @@ def service(exports):
         on_auth=[],
     )
     machine.auth, machine.quotas, machine.meter = AuthStore(), Quotas(), StateMeter()
+    machine.scheduler = Scheduler(asyncio.get_running_loop().call_soon)
     return SnapshotService(Serving(SimpleNamespace(machine=machine, due=[])).context, exports), machine
 
 
