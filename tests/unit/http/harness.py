@@ -1,12 +1,13 @@
 """The HTTP server of a member, without the member."""
 
+import asyncio
 import socket
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
 
 from kvstore.member.http.server import HttpServer
 from kvstore.shared.meters import HealthMeter, Usages
-from kvstore.shared.scheduler import blocking_scheduler
+from kvstore.shared.scheduler import Scheduler
 from kvstore.transport.wire.server import serve
 
 CONFIG = {"max_request_bytes": 3 << 19, "enable_grpc_gateway": True, "cors": ("*",), "host_whitelist": ("*",)}
@@ -20,7 +21,7 @@ async def http_server(methods, *routes, **settings):
         applied_index=5,
         range=lambda request: (1, b""),
         cluster=SimpleNamespace(members={}),
-        scheduler=blocking_scheduler(),
+        scheduler=Scheduler(lambda callback: asyncio.get_running_loop().call_soon(callback)),
     )
     driver = SimpleNamespace(node=SimpleNamespace(term=2, commit=6, leader_id=9), leader_id=9)
     context = SimpleNamespace(config=SimpleNamespace(**CONFIG | settings), driver=driver, machine=machine)
