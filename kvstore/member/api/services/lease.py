@@ -105,7 +105,8 @@ class LeaseService:
                 self.time_to_live(call, request)
                 return
             context.guard.check(call, request)  # checked now, against the keys that will be listed
-            lease = context.machine.lessor.get(request.ID)
+            # If the leader no longer has the lease, it has ended, even if this member has not applied that yet.
+            lease = None if remaining_ms is None else context.machine.lessor.get(request.ID)
             reply = pb.LeaseTimeToLiveResponse(ID=request.ID, TTL=-1)
             if lease is not None and remaining_ms is not None:
                 reply.TTL = max(0, remaining_ms - 1) // 1000  # some time has passed, even if under 1 ms

@@ -104,3 +104,12 @@ def test_a_lease_has_all_its_keys_or_has_ended(api):
     outcomes = [(response.TTL, *response.keys) for response in responses]
     assert outcomes[:3] == [(59, b"x", b"y", b"z")] * 3
     assert set(outcomes) == {(59, b"x", b"y", b"z"), (-1,)}
+
+
+def test_no_keys_are_listed_for_a_lease_that_the_leader_no_longer_has(api):
+    api.lease_manager.remaining = lambda lease_id, done: done(None, None)
+    service = LeaseService(api.context, api.lease_manager, Random(1))
+    assert api.context.machine.lessor.keys(5) == [b"a"]
+    call = ask(service, "/etcdserverpb.Lease/LeaseTimeToLive", pb.LeaseTimeToLiveRequest(ID=5, keys=True))
+    response = pb.LeaseTimeToLiveResponse.FromString(call.sent[0])
+    assert (response.TTL, list(response.keys)) == (-1, [])
