@@ -1,12 +1,12 @@
-"""Runs the checks that count seeds, on all cores:
+"""Runs the seeded checks on all cores:
 
-  python -m tests.verification simulation --seeds 1000                the schedules of seeds 1 to 1000
-  python -m tests.verification whole_member --first-seed 42 --trace   one schedule, one event a line
-  python -m tests.verification simulation --seeds 3 --hash            same code, same hashes, whatever PYTHONHASHSEED is
-  python -m tests.verification crash --scale 0.1 --record             a tenth of what is published, added to
-                                                                      docs/measurements/verification.json and .md
+  python -m tests.verification simulation --seeds 1000                runs the schedules of seeds 1 to 1000
+  python -m tests.verification whole_member --first-seed 42 --trace   prints one schedule, one event per line
+  python -m tests.verification simulation --seeds 3 --hash            prints trace hashes, to check determinism
+  python -m tests.verification crash --scale 0.1 --record             runs a tenth of the full length, and adds the
+                                                                      counts to docs/explanation/verification.md
 
-The last line of each has the counts. Exit status 1 at any violation.
+The last line of each check shows its counts. The exit status is 1 if there is any violation.
 """
 
 import argparse
@@ -27,13 +27,13 @@ from tests.verification.report import next_seed, outdated, record, recorded
 
 @dataclass(frozen=True)
 class Check:
-    """run: of tests/, the function that runs one seed."""
+    """A check that runs once per seed."""
 
-    what: str
-    run: str
-    usual: int  # seeds: minutes on two cores
-    published: int
-    is_fixed: bool = False  # always the same seeds
+    description: str
+    run: str  # the dotted name, relative to tests/, of the function that runs one seed
+    usual: int  # the default number of seeds, which takes minutes on two cores
+    published: int  # the number of seeds at --scale 1
+    is_fixed: bool = False  # the check always uses the same seeds
 
     def function(self):
         module, _, name = self.run.rpartition(".")
@@ -42,13 +42,14 @@ class Check:
 
 CHECKS = {
     "simulation": Check("schedules of raft/", "simulation.raft.schedule.run_schedule", 20_000, 1_000_000),
-    "long_life": Check("three months of one cluster each", "simulation.raft.long_life.run_schedule", 4, 40),
+    "long_life": Check("three simulated months per seed", "simulation.raft.long_life.run_schedule", 4, 40),
     "whole_member": Check("schedules of members", "simulation.member.schedule.run_schedule", 1_000, 50_000),
-    "soak": Check(
-        "a day of members, each with one kind of fault", "simulation.member.soak.run_schedule", 14, 14
-    ),
+    "soak": Check("simulated days with one kind of fault", "simulation.member.soak.run_schedule", 14, 14),
     "crash": Check(
-        "power cuts at each step of a log's life", "integration.crash.power_cuts.cut_everywhere", 10, 200
+        "power failures at each step of the write-ahead log",
+        "integration.crash.power_cuts.cut_everywhere",
+        10,
+        200,
     ),
     "mutants": Check("seeded bugs", "simulation.mutants.search.find", 116, 116, is_fixed=True),
 }
@@ -71,7 +72,7 @@ def search(name, seeds, options):
     jobs = [(name, seed, options.hash) for seed in seeds]
     with multiprocessing.get_context("fork").Pool(options.jobs, _end_on_sigterm) as pool:
         outcomes = pool.imap(_run, jobs, chunksize=8 if len(jobs) > 2_000 else 1)
-        for outcome in track(outcomes, CHECKS[name].what, len(jobs), console=Console(stderr=True)):
+        for outcome in track(outcomes, CHECKS[name].description, len(jobs), console=Console(stderr=True)):
             if options.hash:
                 print(f"seed {outcome.seed} {outcome.trace_hash}")
             if outcome.violation:
@@ -81,25 +82,25 @@ def search(name, seeds, options):
 
 
 def run_check(name, options):
-    """Returns whether there was no violation."""
+    """Runs a check and prints its counts. Returns True if there was no violation."""
     check, started = CHECKS[name], time.monotonic()
     first = next_seed(name) if options.record and not check.is_fixed else options.first_seed
     count = options.seeds or check.usual
     if options.scale and not check.is_fixed:
         count = max(1, round(options.scale * check.published))
-    counts, ended, violations = Counter[str](), first, 0
-    while ended == first or (time.monotonic() < started + 60 * options.minutes and not violations):
-        for outcome in search(name, range(ended, ended + count), options):
+    counts, end_seed, violations = Counter[str](), first, 0
+    while end_seed == first or (time.monotonic() < started + 60 * options.minutes and not violations):
+        for outcome in search(name, range(end_seed, end_seed + count), options):
             counts += outcome.counts
             violations += bool(outcome.violation)
-        ended += count
+        end_seed += count
     seconds = time.monotonic() - started
-    done = "" if name == "mutants" else "".join(f"{each:,} {what}, " for what, each in counts.items())
-    print(f"{name}: {ended - first} seeds, {done}{violations} violations in {seconds:.1f} s")
+    summary = "" if name == "mutants" else "".join(f"{each:,} {what}, " for what, each in counts.items())
+    print(f"{name}: {end_seed - first} seeds, {summary}{violations} violations in {seconds:.1f} s")
     if options.record:
-        found = {"schedules": dict(counts)} if name == "mutants" else dict(counts)
-        found["violations"] = violations
-        record(name, first, ended - first, seconds, found, failed=bool(violations))
+        results = {"schedules": dict(counts)} if name == "mutants" else dict(counts)
+        results["violations"] = violations
+        record(name, first, end_seed - first, seconds, results, failed=bool(violations))
     return not violations
 
 
@@ -111,18 +112,35 @@ def main():
     )
     add = parser.add_argument
     add("checks", nargs="*", metavar="CHECK", help=", ".join(CHECKS))
-    add("--first-seed", type=int, default=1, help="(default: 1, or with --record the next one)")
-    add("--seeds", type=int, default=0, help="how many (default: what two cores do in minutes)")
-    add("--scale", type=float, default=0.0, help="the share of what is published, instead of --seeds")
-    add("--minutes", type=float, default=0.0, help="go on with further seeds for so long")
-    add("--jobs", type=int, default=os.cpu_count() or 1, help="processes (default: one a core)")
+    add(
+        "--first-seed",
+        type=int,
+        default=1,
+        help="the first seed (default: 1; with --record, the first unrecorded seed)",
+    )
+    add(
+        "--seeds",
+        type=int,
+        default=0,
+        help="the number of seeds (default: a few minutes' worth on two cores)",
+    )
+    add("--scale", type=float, default=0.0, help="the fraction of the full length to run; overrides --seeds")
+    add("--minutes", type=float, default=0.0, help="continue with further seeds for this many minutes")
+    add(
+        "--jobs",
+        type=int,
+        default=os.cpu_count() or 1,
+        help="the number of processes (default: one per core)",
+    )
     add("--trace", action="store_true", help="print the trace of the first seed only")
     add("--hash", action="store_true", help="print the SHA-256 of each trace")
-    add("--record", action="store_true", help="add the counts to docs/measurements/verification.json and .md")
-    add("--outdated", action="store_true", help="list the counts that are older than the code they are about")
+    add("--record", action="store_true", help="add the counts to docs/explanation/verification.md")
+    add(
+        "--outdated", action="store_true", help="list the counts that are older than the code that they cover"
+    )
     options = parser.parse_args()
     if options.outdated:
-        print("\n".join(["Older than the last change of their subject:", *outdated(recorded())]))
+        print("\n".join(["Counts that are older than the code that they cover:", *outdated(recorded())]))
         return 0
     if not options.checks or set(options.checks) - CHECKS.keys():
         parser.error(f"CHECK is one of {', '.join(CHECKS)}")

@@ -1,5 +1,5 @@
-"""docs/measurements/verification.json has the counts of all recorded runs. docs/explanation/verification.md shows their
-sums, and tests/simulation/mutants/FOUND.md those of each seeded bug."""
+"""Records the counts of verification runs in docs/measurements/verification.json. Their sums are published in
+docs/explanation/verification.md, and the result for each seeded bug in tests/simulation/mutants/FOUND.md."""
 
 import datetime
 import json
@@ -16,8 +16,8 @@ BEGIN, END = "<!-- figures: written by python -m tests.verification --record -->
 YEAR_S = 365.25 * 86_400
 
 
-def _git(*words):
-    done = subprocess.run(["git", *words], capture_output=True, text=True, check=True, cwd=DOCS.parent)
+def _git(*arguments):
+    done = subprocess.run(["git", *arguments], capture_output=True, text=True, check=True, cwd=DOCS.parent)
     return done.stdout.strip()
 
 
@@ -26,12 +26,12 @@ def recorded():
 
 
 def next_seed(check):
-    """The seed after the last one that was recorded, so that none is counted twice."""
+    """Returns the seed after the last recorded one, so that no seed is counted twice."""
     return max((run["first_seed"] + run["count"] for run in recorded() if run["check"] == check), default=1)
 
 
 def record(check, first_seed, count, seconds, counts, *, failed):
-    """Adds a run to the record, and writes the two pages. count: of seeds, or of power cuts."""
+    """Adds a run to the record, and writes the two pages. `count` is the number of seeds or power failures."""
     run = {
         "check": check,
         "commit": _git("rev-parse", "--short", "HEAD"),
@@ -55,16 +55,16 @@ def figures(runs):
     """Returns the table of counts. Runs of a check with different seeds are added up."""
     rows = ["| Check | Volume | Unfixed violations | Last run |", "|---|---|---|---|"]
     for name, (title, summarize) in ROWS.items():
-        own = [run for run in runs if run["check"] == name and run["counts"]]
-        if own:
-            total = _total(own)
+        check_runs = [run for run in runs if run["check"] == name and run["counts"]]
+        if check_runs:
+            total = _total(check_runs)
             unfixed = total["violations"] - total["mended"]
-            rows.append(f"| {title} | {summarize(own)} | {unfixed} | {own[-1]['date']} |")
+            rows.append(f"| {title} | {summarize(check_runs)} | {unfixed} | {check_runs[-1]['date']} |")
     return "\n".join(rows)
 
 
 def outdated(runs):
-    """A line for each check that was last counted before the last change of what it is about."""
+    """Yields a line for each check whose last recorded run is older than the code that the check covers."""
     for name, subjects in SUBJECTS.items():
         last = next((run for run in reversed(runs) if run["check"] == name), None)
         changed = _git("rev-list", "-1", "HEAD", "--", *subjects.split())
@@ -118,26 +118,26 @@ def _mutants(runs):
 
 
 def _chaos(runs):
-    """The sum for each version."""
+    """Summarizes the chaos runs of each kvstore version."""
     names = {"runs": "runs", "operations": "operations", "watch_events": "watch events", "faults": "faults"}
     names |= {"requests": "requests through HAProxy and Envoy"}
     lines = []
     for version in sorted({run["counts"]["version"] for run in runs}):
-        own = [run for run in runs if run["counts"]["version"] == version]
-        upgrades = f"{_total(own)['upgrades']:,} of the runs with upgrades"
-        lines.append(f"kvstore {version}: {_counted(own, names)}; {upgrades}")
+        version_runs = [run for run in runs if run["counts"]["version"] == version]
+        upgrades = f"{_total(version_runs)['upgrades']:,} of the runs with upgrades"
+        lines.append(f"kvstore {version}: {_counted(version_runs, names)}; {upgrades}")
     return "<br>".join(lines)
 
 
 def _known_bugs(runs):
-    """How often each bug was found, by server."""
+    """Summarizes how often each known bug was found, by server."""
     lines = []
     for server in sorted({run["counts"]["server"] for run in runs}):
-        own = [run["counts"] for run in runs if run["counts"]["server"] == server]
-        found = sum((Counter(counts["found"]) for counts in own), Counter())
-        # Without the numbers of etcd's issues, which stand in tests/system/chaos/known_bugs.py.
+        server_counts = [run["counts"] for run in runs if run["counts"]["server"] == server]
+        found = sum((Counter(counts["found"]) for counts in server_counts), Counter())
+        # Omit the numbers of etcd's issues, which are listed in tests/system/chaos/known_bugs.py.
         kinds = "; ".join(f"{kind.split(': ')[-1]} ({count})" for kind, count in found.most_common())
-        lines.append(f"{server}, {sum(counts['runs'] for counts in own)} runs: {kinds or 'none'}")
+        lines.append(f"{server}, {sum(counts['runs'] for counts in server_counts)} runs: {kinds or 'none'}")
     return "<br>".join(lines)
 
 
@@ -174,9 +174,9 @@ def _seeded_bugs(schedules):
     lines = [
         "# Seeded bugs, and how many simulated schedules found each",
         "",
-        "Written by `make verify-bugs RECORD=1`. The row is that in a catalogue of bugs that such stores have had:",
+        "Written by `make verify-bugs RECORD=1`. Each row number refers to a catalogue of bugs in similar stores:",
         "elections 1-10, log 11-20, reads 21-25, membership and snapshots 26-34, storage 35-42, watches 43-57.",
-        "Where only few schedules would find a bug, a test has to.",
+        "If few schedules would trigger a bug, the named test must detect it.",
         "",
         "| seeded bug | row | schedules until found |",
         "|---|---|---|",
@@ -184,8 +184,8 @@ def _seeded_bugs(schedules):
     for family, mutants in FAMILIES.items():
         lines.append(f"| **{family}** | | |")
         for mutant in mutants:
-            row, _, what = (mutant.__doc__ or "").partition(": ")
+            row, _, description = (mutant.__doc__ or "").partition(": ")
             test = FOUND_BY_TESTS.get(mutant.__name__, "").partition("::")[2]
             found = f"`{test}`" if test else schedules.get(mutant.__name__) or "survives"
-            lines.append(f"| {' '.join(what.split())} | {row} | {found} |")
+            lines.append(f"| {' '.join(description.split())} | {row} | {found} |")
     return "\n".join(lines) + "\n"

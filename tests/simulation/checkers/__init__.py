@@ -1,1 +1,1 @@
-"""Corruptions of recorded histories, which the checkers of kvstore/guarantees must find, and replicas compared."""
+"""Tests that the checkers of kvstore/guarantees detect corrupted histories, and helpers that compare replicas."""

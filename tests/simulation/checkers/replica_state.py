@@ -1,8 +1,9 @@
 """The replicated state of a member in a form that can be compared: members that applied the same entries must have
 the same state (kvstore/member/state/DESIGN.md, invariant 6).
 
-Two things may differ, and are left out: how much of the compacted history is removed already, and the links inside
-records. Of the log of changes, the newest are compared: members divide it into other pieces.
+Two things may differ between members, and are omitted: how much of the compacted history has been removed, and the
+links inside records. Only the newest entries of the change log are compared, because each member divides that log into
+different segments.
 """
 
 import hashlib
@@ -38,17 +39,17 @@ StateRecords = list[tuple[str, bytes]]
 
 
 def memory_state(machine):
-    """Returns what a member answers requests from, memory and database together. Of each key, these are the versions
-    since the last compaction, and the one that was current then."""
+    """Returns the state from which a member serves requests, both in memory and in the database. For each key, it
+    includes the version that was current at the last compaction, and all later versions."""
     records = [
         ("applied", b"%d@%d" % (machine.applied_index, machine.applied_term)),
         ("revision", b"%d %d" % (machine.revision, machine.compact_revision)),
         ("conf", machine.cluster.conf),
     ]
-    keyspace, point = machine.keyspace, machine.compact_revision
-    for key, record in scan(keyspace, b"", None, max(point, 1)):
+    keyspace, compact_revision = machine.keyspace, machine.compact_revision
+    for key, record in scan(keyspace, b"", None, max(compact_revision, 1)):
         records.append(("base " + repr(key), bytes(record[:12]) + bytes(record[FLAGS_AT:])))
-    for record in keyspace.history(point + 1):
+    for record in keyspace.history(compact_revision + 1):
         records.append(("version", record[:12] + record[FLAGS_AT:]))
     lessor = machine.lessor
     for lease_id in lessor.leases():
@@ -71,14 +72,14 @@ def memory_state(machine):
 
 def _changes(machine):
     position = bound(machine.revision)
-    while (piece := machine.storage.change_log.below(position)) is not None:
-        yield from piece.changes((b"", None))
-        position = piece.first
+    while (segment := machine.storage.change_log.below(position)) is not None:
+        yield from segment.changes((b"", None))
+        position = segment.first
 
 
 def database_state(machine):
-    """Returns the whole database. Comparable only between members that have flushed everything, and have removed
-    everything that was compacted."""
+    """Returns all records of the database. They are comparable only between members that have flushed everything, and
+    have removed everything that was compacted."""
     env = machine.storage.reader.env
     records, tables = [], open_tables(env, create=False)
     with env.begin() as transaction:
@@ -101,7 +102,9 @@ def _comparable_record(table, key, value):
         return key + value if key.startswith(kept) else None
     if table in (CHANGES, CHECKS):
         return None
-    assert table in (LEASES, LEASE_KEYS, MEMBERS, ALARMS, QUOTAS) or not value, "a table nobody writes"
+    assert table in (LEASES, LEASE_KEYS, MEMBERS, ALARMS, QUOTAS) or not value, (
+        "unexpected record in an unused table"
+    )
     return key + value
 
 

@@ -15,16 +15,16 @@ from tests.simulation.member.schedule import run_schedule
 
 pytestmark = pytest.mark.deep
 
-HISTORIES_OF_A_CORRUPTION = 25
-TRIES = 40 * HISTORIES_OF_A_CORRUPTION
-ABSENT = [f"{each}_rate" for each in "cut one_way torn_write blackout stop pause disk_error".split()]
-SEEDS = range(1, 13)  # so many, because compaction cancels a watch in few of them
+HISTORIES_PER_CORRUPTION = 25
+TRIES = 40 * HISTORIES_PER_CORRUPTION
+DISABLED_FAULTS = [f"{each}_rate" for each in "cut one_way torn_write blackout stop pause disk_error".split()]
+SEEDS = range(1, 13)  # only a few schedules have a watch that is cancelled by a compaction
 
 
 @cache
 def histories():
     """Returns the histories of short schedules with all workloads and few faults."""
-    found = []
+    recorded = []
     for seed in SEEDS:
         options = replace(
             Options.draw(Random(seed)),
@@ -41,30 +41,30 @@ def histories():
             workloads=("kubernetes", "lease", "watch", "lease", "mixed"),
             compaction_s=0.3,
             trim_commands=10_000,
-            **dict.fromkeys(ABSENT, 0.0),
+            **dict.fromkeys(DISABLED_FAULTS, 0.0),
         )
-        outcome = run_schedule(seed, options=options, histories=found)
+        outcome = run_schedule(seed, options=options, histories=recorded)
         assert not outcome.violation, f"seed {seed}: {outcome.violation}"
-    return tuple(found)
+    return tuple(recorded)
 
 
 def test_uncorrupted_histories_are_valid():
     checked = [all_checkers.check(history) for history in histories()]
-    least = {"operations": 200, "watch_events": 150, "leases": 10}
-    assert all(sum(each[name] for each in checked) >= count for name, count in least.items()), checked
+    minimums = {"operations": 200, "watch_events": 150, "leases": 10}
+    assert all(sum(each[name] for each in checked) >= count for name, count in minimums.items()), checked
 
 
 @pytest.mark.parametrize("corruption", ALL, ids=lambda each: str(each.__name__))
 def test_each_corruption_is_reported(corruption):
-    random, made = Random(corruption.__name__), 0
+    random, corrupted_count = Random(corruption.__name__), 0
     for _ in range(TRIES):
         try:
             history = corrupted(corruption, random, random.choice(histories()))
         except NothingToCorrupt:
             continue
-        made += 1
+        corrupted_count += 1
         with pytest.raises(Violation):
             all_checkers.check(history)
-        if made == HISTORIES_OF_A_CORRUPTION:
+        if corrupted_count == HISTORIES_PER_CORRUPTION:
             return
-    raise AssertionError(f"only {made} histories for {corruption.__name__}")
+    raise AssertionError(f"only {corrupted_count} histories for {corruption.__name__}")

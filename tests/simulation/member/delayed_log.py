@@ -5,8 +5,8 @@ from kvstore.shared.meters import DISK_SECONDS, Histogram
 
 
 class DelayedLog:
-    """The writer of the log without its thread: writes what is queued after a delay, and calls idle() when nothing
-    has come for IDLE_S."""
+    """Drives a WalWriter that has no thread. Flushes its queue after a delay, and calls idle() after IDLE_S without a
+    write."""
 
     def __init__(self, writer, process, *, delay):
         self.writer = writer

@@ -1,6 +1,6 @@
-"""A simulated member: the real parts of a member, put together by kvstore/member/assembly.py.
+"""A simulated member: the real components of a member, assembled by kvstore/member/assembly.py.
 
-Simulated are the disk, the storage process, the peer transport, the clock and the event loop. The writer of the
+The disk, the storage process, the peer transport, the clock and the event loop are simulated. The writer of the
 write-ahead log has no thread; its writes finish after a delay.
 """
 
@@ -37,17 +37,17 @@ from tests.unit.wal.simulated_disk import PowerCut, SimulatedDisk
 HEARTBEAT_S = 0.05
 ELECTION_S = 0.5
 TURN_MAX_S = 0.001
-COMPARE_EVERY_S = 0.5  # of the members' states
-HASH_S = 0.05  # of a password
+COMPARE_EVERY_S = 0.5  # the interval between comparisons of the members' states
+HASH_S = 0.05  # the time that hashing a password takes
 CLOCK_OFFSET_S = 1e5
 WAL = "/wal"
 CLUSTER_ID = 0xC0FFEE
-# Others accept messages of a removed member for so long, to tell it that it was removed.
+# How long the other members accept the messages of a removed member before they tell it that it was removed.
 REMOVED_GRACE_S = 2.0
 
 
 def config_of(name):
-    """Returns a configuration, as the command line makes it."""
+    """Returns a member's configuration, parsed from command-line flags."""
     flags = [
         *("--name", name),
         *("--heartbeat-interval", str(int(HEARTBEAT_S * 1000))),
@@ -58,13 +58,13 @@ def config_of(name):
 
 
 class SimulatedMember:
-    """A member across its crashes. Each start creates a new Process and new parts; the disk and the data directory
-    stay."""
+    """A member that outlives its crashes. Each start creates a new Process and new components, while the disk and the
+    data directory persist."""
 
     learners_max = 1
 
     def __init__(self, simulator, options, network, recorder, member_id, directory, *, joins=False):
-        """joins: it is added to a running cluster, and begins with an empty log."""
+        """With `joins`, the member is added to a running cluster and starts with an empty log."""
         self.simulator = simulator
         self.options = options
         self.network = network
@@ -72,8 +72,10 @@ class SimulatedMember:
         self.id = member_id
         self.directory = directory
         self.joins = joins
-        self.was_removed = False  # it has learned that the cluster removed it
-        self.disk_restored = False  # it runs on old disks, and is not restarted automatically
+        self.was_removed = False  # the member has learned of its removal
+        self.disk_restored = (
+            False  # the member runs on a backup of its disks, and is not restarted automatically
+        )
         self._removed_at = {}  # removed member -> when this process learned of it
         self.random = Random(simulator.random.getrandbits(64))
         self.clock_rate = self.random.uniform(1 - options.clock_skew, 1 + options.clock_skew)
@@ -86,10 +88,10 @@ class SimulatedMember:
         self.on_stopped = lambda member: None
         network.peers[member_id] = self
         os.makedirs(directory)
-        os.mkdir(self._snapshot_folder)
+        os.mkdir(self._snapshot_directory)
 
     @property
-    def _snapshot_folder(self):
+    def _snapshot_directory(self):
         return os.path.join(self.directory, "snap")
 
     @property
@@ -100,7 +102,7 @@ class SimulatedMember:
 
     def start(self):
         """Starts a process. If the disk fails meanwhile, the member loses power, and is started again later."""
-        assert self.process is None, f"n{self.id} runs already"
+        assert self.process is None, f"n{self.id} is already running"
         try:
             self._start()
         except (WalFailed, PowerCut, OlderDataDirectory) as problem:
@@ -123,8 +125,8 @@ class SimulatedMember:
         )
         self.starts += 1
         self.disk.fsync_broken = False
-        for name in os.listdir(self._snapshot_folder):
-            os.unlink(os.path.join(self._snapshot_folder, name))
+        for name in os.listdir(self._snapshot_directory):
+            os.unlink(os.path.join(self._snapshot_directory, name))
         segment_bytes = self.options.segment_bytes
         if not Wal.exists(WAL, self.disk):
             metadata = WalMetadata(CLUSTER_ID, self.id, self.data_id, 0)
@@ -182,9 +184,11 @@ class SimulatedMember:
             direct=self.options.direct_writes,
             clock=process.now,
         )
-        self._received_snapshot = ""  # the path of the one that raft was told of, until it is installed
+        self._received_snapshot = (
+            ""  # the path of the snapshot that was passed to Raft, until it is installed
+        )
         self._is_installing = False
-        self._opened = None  # until the machine uses it
+        self._opened_snapshot = None  # an opened snapshot that the state machine has not switched to yet
         self._transport = PeerTransport(self.network, self.id, process)
         self.parts = assemble(
             replace(
@@ -198,7 +202,7 @@ class SimulatedMember:
                 trim_commands=self.options.trim_commands,
                 tail_commands=self.options.tail_commands,
                 memory_bytes=self.options.memory_bytes,
-                mark_commands=5,  # few, so that the log is trimmed although little is written
+                mark_commands=5,  # low, so that the log is trimmed although little is written
             ),
             start,
             clock=Clock(
@@ -295,12 +299,13 @@ class SimulatedMember:
     # From the network
 
     def rejects(self, sender):
-        """Whether this member refuses messages from the sender, because the cluster has removed it."""
-        at = self._removed_at.get(sender)
-        return at is not None and self.simulator.now > at + REMOVED_GRACE_S
+        """Returns whether this member rejects messages from the sender, because the cluster has removed it."""
+        removed_at = self._removed_at.get(sender)
+        return removed_at is not None and self.simulator.now > removed_at + REMOVED_GRACE_S
 
     def on_removed(self):
-        """Another member has told it. Transfers leadership and ends the process, as kvstore/member/server does."""
+        """Called when the member learns of its removal. Transfers leadership and stops the process, as
+        kvstore/member/server does."""
         if self.was_removed or self.process is None:
             return
         self.was_removed = True
@@ -308,14 +313,14 @@ class SimulatedMember:
         self.driver.transfer_to_longest_log()
         self.process.schedule(0.1, self.stop)
 
-    # Snapshots. kvstore/member/replication/snapshots.py transfers them in reality
+    # Snapshots, in place of kvstore/member/replication/snapshots.py
 
     def send(self, message):
         self.process.schedule(self.random.uniform(0.001, 0.05), lambda: self._make_snapshot(message))
 
     def _make_snapshot(self, message):
         process, to = self.process, message.to
-        path = os.path.join(self._snapshot_folder, f"out-{self.simulator.next_order()}.db")
+        path = os.path.join(self._snapshot_directory, f"out-{self.simulator.next_order()}.db")
         index, term, _ = self.machine.database.snapshot_to(path)
         conf = decode_conf(read_conf(path))
         snapshot = InstallSnapshot(self.id, to, message.term, SnapshotMeta(index, term, conf))
@@ -335,12 +340,12 @@ class SimulatedMember:
 
     def _receive_snapshot(self, message, path):
         process = self.process
-        copy = os.path.join(self._snapshot_folder, f"in-{self.simulator.next_order()}.db")
+        copy = os.path.join(self._snapshot_directory, f"in-{self.simulator.next_order()}.db")
         shutil.copyfile(path, copy)
 
         def received():
             if self._received_snapshot:
-                process.schedule(0.01, received)  # raft is told of one at a time
+                process.schedule(0.01, received)  # Raft gets one snapshot at a time
                 return
             self._received_snapshot = copy
             self._is_installing = False
@@ -360,27 +365,27 @@ class SimulatedMember:
 
         def switch(snapshot):
             self.machine.switch_to(snapshot)()
-            self._opened = None
+            self._opened_snapshot = None
             self._received_snapshot = ""
             self.recorder.installed(self.id, self.machine, meta)
             done()
 
         def replace_file():
-            self._opened = snapshot = self.machine.database.open_snapshot(self._received_snapshot)
+            self._opened_snapshot = snapshot = self.machine.database.open_snapshot(self._received_snapshot)
             process.schedule(self._storage_delay(), lambda: switch(snapshot))
 
         process.schedule(self._storage_delay(), replace_file)
 
-    # Ending
+    # Crashing and stopping
 
     def _fail(self, problem):
-        """Called when the log or the storage has failed: the process must not acknowledge anything any more."""
+        """Called when the log or the storage has failed: the process must not acknowledge anything else."""
         self.failures.append(str(problem))
         self.simulator.trace(f"n{self.id} fails: {problem}")
         self.crash()
 
     def crash(self):
-        """The member loses power, in half of the cases while it writes the log."""
+        """Cuts the member's power. In half of the cases, this happens during a write to the log."""
         if self.process is None:
             return
         self._end_process()
@@ -391,7 +396,7 @@ class SimulatedMember:
         self._power_off()
 
     def crash_at_next_write(self):
-        """The member will lose power during one of the next steps of the disk."""
+        """Arranges for the member to lose power during one of its next disk operations."""
         if self.process is not None:
             self.disk.crash_at = self.disk.steps + self.random.randint(1, 4)
 
@@ -427,8 +432,8 @@ class SimulatedMember:
         self.process.ended = True
         self.recorder.hand_overs += self.parts.slow_leader.transfers
         self.process = None
-        if self._opened is not None:
-            os.close(self._opened.former)
+        if self._opened_snapshot is not None:
+            os.close(self._opened_snapshot.former)
         callbacks, self.on_process_end = self.on_process_end, []
         for call in callbacks:
             call()

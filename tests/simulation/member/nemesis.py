@@ -34,11 +34,11 @@ class Nemesis:
                 self._repeat(rate, fault)
 
     def stop(self):
-        """Injects no more faults. Those in effect must be healed by the caller."""
+        """Stops injecting faults. The caller must heal the faults that are in effect."""
         self._is_stopped = True
 
     def _repeat(self, rate, fault):
-        """Injects the fault `rate` times a second on average, often into a leader."""
+        """Injects the fault `rate` times per second on average, often into a leader."""
 
         def inject():
             if self._is_stopped:

@@ -18,14 +18,15 @@ class Network:
         self.simulator = simulator
         self.options = options
         self.peers = {}
-        self.cut = set()  # (sender, receiver) of links that lose everything
+        self.cut = set()  # the (sender, receiver) pairs of the links that drop all messages
         # Members that others cannot connect to, because they know a wrong URL.
         self.wrong_urls = set()
         self.is_healed = False
         self._last_arrivals = {}
 
     def is_connected(self, sender, to):
-        """One member of a pair must know the URL of the other: they share a connection (kvstore/member/peers)."""
+        """Returns whether a message can be delivered. Two members share one connection (kvstore/member/peers), so it is
+        enough that one of them knows the other's URL."""
         if {sender, to} <= self.wrong_urls or (sender, to) in self.cut:
             return False
         return to in self.peers and self.peers[to].process is not None
@@ -74,7 +75,7 @@ class Network:
 
 
 class PeerTransport:
-    """The network as one process of a member uses it: the PeerTransport of its parts."""
+    """Implements the member's PeerTransport interface for one process, on top of the simulated network."""
 
     def __init__(self, network, sender, process):
         self._network = network
@@ -124,11 +125,11 @@ class PeerTransport:
                 waiting.pop()(response, problem)
 
         def receive(response):
-            if not self._process.ended:  # a later process of this member did not ask
+            if not self._process.ended:  # a restarted process must not get the response
                 finish(response, None)
 
         def reply(response):
-            self._network.send(to_id, self._sender, lambda own: receive(response), may_duplicate=False)
+            self._network.send(to_id, self._sender, lambda requester: receive(response), may_duplicate=False)
 
         if not self._network.is_connected(self._sender, to_id):
             self._process.schedule(0.001, lambda: finish(None, ConnectionError("not connected")))

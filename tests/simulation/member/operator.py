@@ -1,7 +1,7 @@
-"""The operator changes the membership at random: it adds, promotes and removes members and changes their URLs, with
-the calls that etcdctl makes. An added member may start late or never, and a removed one may be started again.
+"""The operator changes the membership at random: it adds, promotes and removes members and changes their URLs, with the
+RPCs that etcdctl makes. An added member may start late or never, and a removed one may be started again.
 
-It has a random generator of its own, so that it does not change the rest of a schedule.
+The operator has a dedicated random generator, so that it does not change the rest of a schedule.
 """
 
 from random import Random
@@ -12,7 +12,7 @@ MEMBERS_MAX = 6
 
 
 class Operator:
-    """cluster: the Schedule, which starts members and knows their URLs."""
+    """Sends membership RPCs at random times. `cluster` is the Schedule, which starts members and tracks their URLs."""
 
     def __init__(self, simulator, cluster, servers, seed):
         self._simulator = simulator
@@ -20,7 +20,7 @@ class Operator:
         self._servers = servers
         self._random = Random(f"{seed} operator")
         self._stopped = False
-        self._urls = 0
+        self._url_count = 0
         self.added = 0
         self.removed = 0
 
@@ -44,8 +44,8 @@ class Operator:
         )
 
     def _url(self):
-        self._urls += 1
-        return f"http://added{self._urls}:2380"
+        self._url_count += 1
+        return f"http://added{self._url_count}:2380"
 
     def _add(self):
         if len(self._cluster.member_list()) >= MEMBERS_MAX:
@@ -67,7 +67,8 @@ class Operator:
         self._call("MemberAdd", request, on_reply)
 
     def _any_member(self):
-        """Returns a random member; 0 if there is none. The last founding member is never chosen: clients need one."""
+        """Returns the ID of a random member, or 0 if there is none. The last founding member is never chosen, because
+        clients connect only to founding members."""
         candidates = sorted(self._cluster.member_list())
         founders = [each for each in candidates if each <= self._servers.count]
         if len(founders) == 1:
@@ -82,7 +83,7 @@ class Operator:
             self._call("MemberRemove", pb.MemberRemoveRequest(ID=member_id), on_reply)
 
     def _update(self):
-        """Changes the URL of a member to one where it cannot be reached, or back."""
+        """Changes the URL of a member to an unreachable URL, or back to a reachable one."""
         is_right = self._random.random() < 0.5
 
         def on_reply(reply):

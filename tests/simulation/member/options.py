@@ -11,8 +11,9 @@ MEMORY_LIMITS = (256_000, 800_000, 1 << 40)
 
 @dataclass(frozen=True)
 class Options:
-    """Rates are averages for each simulated second. The first fields are drawn in their order. Later ones are derived
-    from these, so that a new option leaves the others as they are for every seed."""
+    """The options of one schedule. Rates are average events per simulated second. The fields up to `report_ended` are
+    drawn in order. The others are derived from those, so that adding an option does not change the drawn values of any
+    seed."""
 
     members: int = one_of(1, 3, 3, 3, 3, 3, 5)
     duration_s: float = between(2.0, 5.0)
@@ -37,7 +38,7 @@ class Options:
     storage_delay_s: float = one_of(0.002, 0.05, 0.4)
     transfer_rate: float = sometimes(0.5, 0.3)
     down_s: float = one_of(0.1, 0.5, 1.5)
-    clock_skew: float = one_of(0.0, 0.0, 0.01, 0.1)  # the share by which clocks may run faster or slower
+    clock_skew: float = one_of(0.0, 0.0, 0.01, 0.1)  # the fraction by which clocks may run faster or slower
     # Limits of the members, much lower than in production, so that little data reaches them
     segment_bytes: int = one_of(4 << 10, 16 << 10)
     trim_commands: int = one_of(0, 5, 30, 10_000)
@@ -55,31 +56,32 @@ class Options:
     compaction_s: float = one_of(0.1, 0.15, 0.2, 0.2, 0.0)
     value_bytes: int = one_of(0, 20, 300)
     check_every: int = one_of(5, 20)  # entries between two comparisons of the members' states
-    report_ended: float = sometimes(0.3, 0.4)  # a lost message may tell of the end of the receiver's process
-    # Derived
+    report_ended: float = sometimes(0.3, 0.4)  # the chance that a lost message is reported as an exit
+    # Derived from the fields above
     quotas: bool = False  # one client sets and removes quotas
-    checkpoint_step_s: float = 2.0  # between lease checkpoints
-    step_items: int = 1_000  # keys, commands and records that a member handles before it lets others read
-    direct_writes: bool = False  # small writes of the log happen at once, not in the writer
-    has_operator: bool = False  # membership changes
+    checkpoint_step_s: float = 2.0  # the interval between lease checkpoints
+    step_items: int = 1_000  # the keys, commands or records that a member processes in one step
+    direct_writes: bool = False  # small log writes bypass the writer's queue
+    has_operator: bool = False  # an operator changes the membership
     strict_reconfig: bool = True  # --strict-reconfig-check
-    standstill_s: float = 0.2  # for which a log is kept for a follower that makes no progress
-    memory_bytes: int = 1 << 40  # of a member; MemoryBudget divides it
-    comes_back: bool = False  # after the faults, a member is away for a while, under load
-    leader_changes: bool = False  # while it catches up
+    standstill_s: float = 0.2  # how long the log is retained for a follower that makes no progress
+    memory_bytes: int = 1 << 40  # a member's memory limit, which MemoryBudget divides
+    comes_back: bool = False  # after the faults, a member is stopped and must catch up under load
+    leader_changes: bool = False  # the leader changes while that member catches up
     slow_disk_s: float = 1.0
-    hands_over_often: bool = False  # a slow leader does at once, and not only every ten seconds
-    snapshot_bytes_per_s: float = 1e6  # at which a snapshot is sent; most have 50 to 100 kB
+    hands_over_often: bool = False  # a slow leader transfers leadership without the usual long pause
+    snapshot_bytes_per_s: float = 1e6  # the transfer rate; most snapshots have 50 to 100 kB
 
     @classmethod
     def draw(cls, random):
-        first = draw_all(cls, random)
-        digits = int(first.duration_s * 1e6)
+        drawn_options = draw_all(cls, random)
+        # The low digits of a drawn value are the source of randomness for the derived options.
+        digits = int(drawn_options.duration_s * 1e6)
         hands_over_often = digits // 5 % 2 == 0
         return replace(
-            first,
+            drawn_options,
             hands_over_often=hands_over_often,
-            slow_disk_rate=max(first.slow_disk_rate, 0.7 * hands_over_often),
+            slow_disk_rate=max(drawn_options.slow_disk_rate, 0.7 * hands_over_often),
             slow_disk_s=3.0 if hands_over_often else 1.0,
             quotas=digits % 4 == 0,
             checkpoint_step_s=0.1 if digits % 3 == 0 else 2.0,
@@ -89,8 +91,8 @@ class Options:
             strict_reconfig=digits // 120 % 2 == 0,
             standstill_s=(0.3, 0.5, 30.0)[digits // 240 // 3 % 3],
             memory_bytes=MEMORY_LIMITS[digits // 240 // 162 % 3],
-            # Not if members apply so slowly that clients write as fast as they can.
-            comes_back=digits // 240 // 27 % 3 == 0 and first.slice_steps > 1,
+            # With one step per slice, members apply too slowly to catch up while clients write.
+            comes_back=digits // 240 // 27 % 3 == 0 and drawn_options.slice_steps > 1,
             leader_changes=digits // 240 // 81 % 2 == 0,
             snapshot_bytes_per_s=(1e6, 1e6, 5e4)[digits // 240 // 9 % 3],
         )

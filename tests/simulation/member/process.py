@@ -1,4 +1,4 @@
-"""A process of a simulated member: one start, until it crashes or stops."""
+"""The process of a simulated member, which lasts from a start until the next crash or stop."""
 
 from kvstore.member.replication.recovery import OlderDataDirectory
 from kvstore.member.state.storage.process import DAMAGE
@@ -9,7 +9,8 @@ class Process:
     """Schedules calls for a member. They are dropped when the process has ended, and wait while it is paused."""
 
     def __init__(self, simulator, name, *, clock_rate=1.0, clock_offset=0.0):
-        """clock_rate: seconds of the member's clock in one simulated second. clock_offset: its time at the start."""
+        """`clock_rate` is the number of seconds that the member's clock advances per simulated second. `clock_offset`
+        is that clock's reading at simulated time 0."""
         self.simulator = simulator
         self.name = name
         self._clock_rate = clock_rate

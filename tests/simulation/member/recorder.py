@@ -15,7 +15,7 @@ from tests.unit.state.harness import whole
 
 
 class Recorder:
-    """Is told of everything that the members apply. Raises Violation where two members differ."""
+    """Records every entry that a member applies. Raises Violation if two members differ."""
 
     def __init__(self, simulator, history, *, check_every):
         self.simulator = simulator
@@ -24,7 +24,7 @@ class Recorder:
         self.last_applied = 0  # the highest index that any member has applied
         self.elections = 0
         self.snapshots_sent = 0
-        self.hand_overs = 0  # by leaders that were the slowest
+        self.hand_overs = 0  # leadership transfers by slow leaders
         self.snapshots_installed = Counter()  # by member
         self.states_compared = 0
         self.entries_compared = 0
@@ -52,7 +52,7 @@ class Recorder:
         self.compare_state(member_id, machine)
 
     def applied(self, member_id, machine, index, term, data, outcomes):
-        """Called after a member has applied an entry for the first time. outcomes: None if the entry was a
+        """Called after a member has applied an entry for the first time. `outcomes` is None if the entry was a
         duplicate."""
         if outcomes is not None:
             outcomes = [whole(machine, outcome) for outcome in outcomes]
@@ -78,8 +78,8 @@ class Recorder:
         return True
 
     def applied_in_part(self, machine, index, term, data, outcomes):
-        """Called when a member will go on with a large entry later: others may already read what it has written.
-        outcomes: of the commands until now."""
+        """Called when a member has applied part of a large entry, whose writes clients may already read. `outcomes` are
+        those of the commands that are finished."""
         if index != self.last_applied + 1:
             return
         if len(outcomes) > self._replayed:
@@ -87,7 +87,7 @@ class Recorder:
             self._replay(index, term, data, outcomes)
             self._replayed = len(outcomes)
         kind, payload = decode_commands(data)[len(outcomes)]
-        if kind == Kind.LEASE_EXPIRE:  # each lease ends in a revision of its own
+        if kind == Kind.LEASE_EXPIRE:  # each lease expires in a separate revision
             self.reference.expire(payload, term, machine.revision)
 
     def applied_config(self, member_id, machine, index, term, conf, members):
@@ -107,8 +107,8 @@ class Recorder:
         self.states_compared += first_seen[0] != member_id
 
     def _replay(self, index, term, data, outcomes):
-        """Applies the commands with these outcomes to the reference model, but those that it has applied already, and
-        compares the results."""
+        """Applies the commands that have outcomes to the reference model, and compares the results. Skips the commands
+        that the model has already applied."""
         if not data:
             return
         if not self._replayed:
@@ -151,19 +151,19 @@ class RecordedMachine:
 
     def apply(self, index, term, data):
         machine = self._machine
-        fresh = index > machine.applied_index
+        is_new = index > machine.applied_index
         outcomes = machine.apply(index, term, data)
-        if fresh and machine.applied_index == index:
+        if is_new and machine.applied_index == index:
             self._recorder.applied(self._member_id, machine, index, term, data, outcomes)
-        elif fresh:
+        elif is_new:
             self._recorder.applied_in_part(machine, index, term, data, machine._applier._outcomes)
         return outcomes
 
     def apply_config(self, index, term, conf, *, members, added):
         machine = self._machine
-        fresh = index > machine.applied_index
+        is_new = index > machine.applied_index
         machine.apply_config(index, term, conf, members=members, added=added)
-        if fresh:
+        if is_new:
             self._recorder.applied_config(self._member_id, machine, index, term, conf, members)
 
 

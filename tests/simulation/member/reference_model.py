@@ -32,7 +32,7 @@ class ReferenceModel:
         # Member -> (incarnation, sequence) of its last batch.
         self.last_batches = {}
         self.members = set()
-        self.quotas = {}  # prefix -> limits of keys and bytes, 0: no limit
+        self.quotas = {}  # prefix -> (maximum keys, maximum bytes); 0 means no limit
 
     def apply(self, kind, payload, term):
         """Applies one command of an entry of that term, and returns (revision, response). Raises RequestFails."""
@@ -66,7 +66,7 @@ class ReferenceModel:
         return self.timeline.revision, response
 
     def expire(self, payload, term, revision=None):
-        """Ends the leases of a LeaseExpire. revision: only as many as it takes to reach it."""
+        """Expires the leases of a LeaseExpire command. If `revision` is given, stops when that revision is reached."""
         request = LeaseExpire.FromString(payload)
         for lease in request.IDs if request.term == term else ():
             if self.timeline.revision == revision:
@@ -101,10 +101,10 @@ class ReferenceModel:
 
     def _check_quotas(self, events):
         """Raises RequestFails if the events increase the usage of a quota that they exceed."""
-        now = {kv.key: kv for kv in self.timeline.range(b"", None)} if self.quotas and events else {}
-        after = {**now, **{kv.key: kv for kv in events}}
+        before = {kv.key: kv for kv in self.timeline.range(b"", None)} if self.quotas and events else {}
+        after = {**before, **{kv.key: kv for kv in events}}
         for prefix, limits in self.quotas.items():
-            for limit, old, new in zip(limits, _usage(prefix, now), _usage(prefix, after), strict=True):
+            for limit, old, new in zip(limits, _usage(prefix, before), _usage(prefix, after), strict=True):
                 if limit and new > limit and new > old:
                     raise RequestFails("PrefixQuotaExceeded")
 

@@ -7,7 +7,7 @@ crashes, partitions and lost messages.
 Invariants:
   1. Every acknowledged write is on every member in the end, and no read returns a corrupt value.
   2. The membership does not change.
-  3. A replacement that another member causes never takes away the quorum, and there is only one at a time.
+  3. A replacement that another member causes never costs the quorum, and only one runs at a time.
   4. If no quorum of voters agrees, the alarm is raised and the correct voter keeps its database.
 """
 
@@ -39,7 +39,7 @@ from tests.simulation.member.member import WAL, SimulatedMember
 from tests.simulation.member.nemesis import Nemesis
 from tests.simulation.member.network import Network
 from tests.simulation.member.rpc import SimulatedServers
-from tests.simulation.member.schedule import MEMORY_FOLDER
+from tests.simulation.member.schedule import MEMORY_DIRECTORY
 from tests.simulation.member.storage import MAP_BYTES
 from tests.simulation.member.three_members import NO_FAULTS
 from tests.simulation.raft.simulator import Simulator
@@ -72,7 +72,8 @@ class Sleep:
         yield self.seconds
 
 
-def problem_in(path):
+def find_corruption(path):
+    """Checks a database file. Returns a description of its corruption, or "" if it is intact."""
     try:
         with closing(open_environment(path, map_bytes=MAP_BYTES, sync=False)) as env:
             check_database(env, open_tables(env, create=False), lambda what, percent: None)
@@ -153,9 +154,9 @@ class RepairingMember(SimulatedMember):
             self.on_stopped(self)
 
     def check_in_background(self, cause):
-        copy = os.path.join(self._snapshot_folder, f"check-{self.simulator.next_order()}")
+        copy = os.path.join(self._snapshot_directory, f"check-{self.simulator.next_order()}")
         self.machine.storage.reader.env.copy(copy, compact=True)
-        if problem_in(copy):
+        if find_corruption(copy):
             self.restart(cause)
 
     def _on_different(self, quorum):
@@ -168,7 +169,7 @@ class RepairingMember(SimulatedMember):
         super()._fail_test(problem)
 
     def _receive_snapshot(self, message, path):
-        if problem_in(path):
+        if find_corruption(path):
             self._transport.notify(message.sender, PeerMessage.BAD_COPY, b"")
         else:
             super()._receive_snapshot(message, path)
@@ -207,12 +208,12 @@ class RepairingMember(SimulatedMember):
         await Sleep(self.random.uniform(0.01, 0.3))
         if not self._reaches(member):
             return ""
-        path = os.path.join(self._snapshot_folder, f"in-{self.simulator.next_order()}.db")
+        path = os.path.join(self._snapshot_directory, f"in-{self.simulator.next_order()}.db")
         self.network.peers[member.ID].machine.database.snapshot_to(path)
         return path
 
     async def check(self, path):
-        problem = problem_in(path)
+        problem = find_corruption(path)
         self.schedule.counts["bad copies"] += bool(problem)
         return problem
 
@@ -224,6 +225,8 @@ class RepairingMember(SimulatedMember):
 
 
 class RepairSchedule:
+    """One run: grows a cluster, corrupts databases under load, and checks the invariants."""
+
     def __init__(self, seed, directory):
         self.simulator = Simulator(seed, None)
         self.random = random = self.simulator.random
@@ -252,7 +255,9 @@ class RepairSchedule:
         self.acknowledged, self.wrong = set(), set()
         """The keys of acknowledged writes, and the members that were given a wrong but intact database."""
         self.had_no_source = False
+        """Whether a repairing member has fetched a corrupt copy from another member."""
         self.stale = {}
+        """The path of an early copy of each member's database."""
         self.unread = set()
         """The members from which clients do not read, so that their corruption stays hidden."""
 
@@ -273,6 +278,7 @@ class RepairSchedule:
         return member
 
     def call(self, member, path, request):
+        """Retries a unary request until it succeeds, and returns the encoded response."""
         replies = []
         for _ in range(100):
             self.servers.unary(
@@ -326,18 +332,20 @@ class RepairSchedule:
         victims = random.sample(members[:1] * (random.random() < 0.5) or members, 1)
         victims += random.sample([each for each in members if each not in victims], random.randrange(2))
         self.needs_operator = len(victims) == 2 or not self.is_calm  # A single fault is always repaired.
-        due = {victim: random.randrange(20, 60) for victim in victims}
+        due_steps = {victim: random.randrange(20, 60) for victim in victims}
         kinds = {victim: random.choice(KINDS) for victim in victims}
-        if len(victims) == 2 and random.random() < 0.5:  # The first victim may be asked for a copy unawares.
-            self.unread, due[victims[0]], kinds[victims[0]] = {victims[0]}, 10, "both tables"
+        if len(victims) == 2 and random.random() < 0.5:  # The first victim may unknowingly serve a bad copy.
+            self.unread, due_steps[victims[0]], kinds[victims[0]] = {victims[0]}, 10, "both tables"
         for step in range(150):
-            for victim in [each for each in due if step >= due[each] and each.process is not None]:
+            for victim in [
+                each for each in due_steps if step >= due_steps[each] and each.process is not None
+            ]:
                 self.corrupt(victim, kinds[victim])
-                del due[victim]
+                del due_steps[victim]
                 if len(victims) == 1 and victim in self.wrong and self.is_calm:
                     for learner in sorted(self.learners - {victim.id}):  # as if they had been copied from it
                         self.corrupt(self.members[learner], "wrong value", b"no 0")
-            self.use(random.choice(members), b"k%d" % step)
+            self.send_requests(random.choice(members), b"k%d" % step)
             if not self.is_calm and random.random() < 0.05:
                 random.choice(members).kill_repair()
             self.run_for(0.03)
@@ -351,7 +359,9 @@ class RepairSchedule:
                     member.check_in_background("weekly check")
             self.run_for(5.0)
 
-    def use(self, member, key):
+    def send_requests(self, member, key):
+        """Writes `key` through the member, and sometimes reads the key that gets corrupted."""
+
         def put_done(reply):
             if not reply.error:
                 self.acknowledged.add(key)
@@ -408,8 +418,10 @@ class RepairSchedule:
             assert b"no " in self.value_of(member), "a correct database is replaced"
         if self.is_calm and (cause == "different" or (cause == "bad copy" and not self.had_no_source)):
             others = [each for each in self.voters if each is not member]
-            up = sum(each.process is not None or now - each.stopped_at < RACE_S for each in others)
-            assert member.id in self.learners or 2 * up > len(self.voters), "a repair costs the quorum"
+            running_count = sum(each.process is not None or now - each.stopped_at < RACE_S for each in others)
+            assert member.id in self.learners or 2 * running_count > len(self.voters), (
+                "a repair costs the quorum"
+            )
         if self.is_calm and cause == "different":
             marked = [
                 each for each in self.members.values() if os.path.exists(each.database + repair.DIFFERENT)
@@ -442,7 +454,7 @@ def _raise_corruption(problem):
 
 def run(seed):
     """Runs one schedule, and returns how often each fault and each kind of repair occurred."""
-    memory = MEMORY_FOLDER if os.path.isdir(MEMORY_FOLDER) else None
+    memory = MEMORY_DIRECTORY if os.path.isdir(MEMORY_DIRECTORY) else None
     with (
         tempfile.TemporaryDirectory(prefix="repair-", dir=memory) as directory,
         patch.object(log, "on_unexpected", _raise_corruption),

@@ -1,4 +1,4 @@
-"""The members as simulated clients see them: unary calls and streams, which services see as in kvstore/rpc.py."""
+"""Simulated unary calls and streams between clients and members. They implement the interfaces of kvstore/rpc.py."""
 
 from collections import deque
 from typing import NamedTuple
@@ -7,13 +7,13 @@ from kvstore import errors
 from tests.support.fakes import FakeCall
 
 UNKNOWN = "unknown"
-CLIENT_DELAY_S = 0.002  # between a client and a member
-DISCONNECT_NOTICE_S = 0.05  # until a client notices that the member has ended
+CLIENT_DELAY_S = 0.002  # the network delay between a client and a member
+DISCONNECT_NOTICE_S = 0.05  # the time until a client notices that a member has exited
 
 
 class Reply(NamedTuple):
-    """error: the name of a class in kvstore/errors.py, "unknown" if the call may have taken effect, "" for
-    success."""
+    """The result of a unary call. `error` is "" on success, "unknown" if the call may have taken effect, and otherwise
+    the name of a class in kvstore/errors.py."""
 
     message: bytes
     error: str = ""
@@ -21,13 +21,13 @@ class Reply(NamedTuple):
 
 _ERRORS = {
     (kind.status, kind.text): kind.__name__ if kind.definite else UNKNOWN
-    for kind in reversed(vars(errors).values())  # the first of those that are told alike
+    for kind in reversed(vars(errors).values())  # if errors have the same status and text, the first one wins
     if isinstance(kind, type) and issubclass(kind, errors.StoreError)
 }
 
 
 def error_name(status, text):
-    """Returns the error for Reply that a client concludes from a gRPC status and its message."""
+    """Converts a gRPC status and its message to the `error` of a Reply."""
     if text.startswith("kvstore: quota on "):
         return errors.PrefixQuotaExceeded.__name__
     return _ERRORS.get((status, text), f"{status} {text}")
@@ -54,9 +54,9 @@ class SimulatedStream:
     common_name = ""
 
     def __init__(self, simulator, process, listener, *, read_interval_s, buffer_scale):
-        """listener: has on_message(data, order), whose order tells when it was sent, and on_end(error).
-        read_interval_s: how long the client takes for each message. buffer_scale: multiplies buffered_bytes, so that a
-        few unread messages fill the buffer."""
+        """`listener` has the methods on_message(data, order), where `order` says when the message was sent, and
+        on_end(error). `read_interval_s` is the time that the client takes per message. `buffer_scale` multiplies
+        buffered_bytes, so that a few unread messages fill the buffer."""
         self.metadata = {}
         self.cancelled = False
         self.handler = None
@@ -68,7 +68,7 @@ class SimulatedStream:
         self.unread = deque()
         self._unread_bytes = 0
         self._is_reading = False
-        self._end = None  # what the client will be told after the last message
+        self._end = None  # the status that the client receives after the last message
         self._last_arrival = 0.0
 
     # For the service
@@ -103,7 +103,7 @@ class SimulatedStream:
             self._simulator.schedule(self.read_interval_s + CLIENT_DELAY_S, self._read)
 
     def _read(self):
-        """The client reads one message, or the end."""
+        """Delivers the next message to the client, or the final status if no message is left."""
         self._is_reading = False
         if self.cancelled:
             return
@@ -132,13 +132,13 @@ class SimulatedStream:
             self._deliver(lambda handler: handler.cancelled())
 
     def connection_lost(self):
-        """The member has ended. The client notices a little later."""
+        """Called when the member has exited. The client notices after a short delay."""
         if not self.cancelled:
             self.cancelled = True
             self._simulator.schedule(DISCONNECT_NOTICE_S, lambda: self._listener.on_end("lost"))
 
     def _deliver(self, event):
-        """Tells the service of an event, after all earlier ones and not after the end of the stream."""
+        """Delivers an event to the service, in order. The event is dropped if the stream has finished."""
         handler = self.handler
         if handler is None:
             return
@@ -154,7 +154,7 @@ class SimulatedStream:
 
 
 class SimulatedServers:
-    """Numbers 1 to count. unary() and stream() are for clients."""
+    """The members to which clients send RPCs. Their IDs are 1 to `count`."""
 
     def __init__(self, simulator, members, count):
         self.count = count
@@ -162,7 +162,7 @@ class SimulatedServers:
         self._members = members
 
     def unary(self, member_id, path, data, on_reply):
-        """Returns the call, whose client may set `cancelled`."""
+        """Sends a unary request. Returns the call, which the client cancels by setting `cancelled`."""
         simulator, member = self._simulator, self._members[member_id]
 
         def send_reply(reply):
@@ -187,7 +187,7 @@ class SimulatedServers:
         return call
 
     def stream(self, member_id, path, listener, *, read_interval_s=0.0, buffer_scale=1):
-        """None if the member is down."""
+        """Opens and returns a stream. Returns None if the member is down."""
         member = self._members[member_id]
         if member.process is None:
             return None
@@ -204,5 +204,5 @@ class SimulatedServers:
         return stream
 
     def _metadata(self):
-        """One call in ten requires a leader."""
+        """Returns the metadata of a call. One call in ten requires a leader."""
         return {"hasleader": "true"} if self._simulator.random.random() < 0.1 else {}

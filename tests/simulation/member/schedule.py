@@ -36,18 +36,19 @@ from tests.simulation.raft.simulator import Simulator, Trace, outcome_of
 HEAL_S = 2.6
 LEASES_EXPIRE_S = 4.3  # longer than every TTL and leases.SLACK_S
 CATCH_UP_S = 20.0
-AWAY_S = 1.0
-LEVEL_S = 10.0  # for a member that comes back: to be found, and to apply what it missed, besides the transfer
-MEMORY_FOLDER = "/dev/shm"
+DOWNTIME_S = 1.0  # how long that member is down
+REJOIN_S = 10.0  # the time that a restarted member gets to catch up, in addition to the snapshot transfer
+MEMORY_DIRECTORY = "/dev/shm"
 
 logging.getLogger("kvstore").addHandler(logging.NullHandler())  # the trace of the simulator replaces the log
 
 
 class Schedule:
-    """Puts all parts of a run together, and takes it through its phases."""
+    """Assembles the components of a run, and executes its phases."""
 
     def __init__(self, seed, directory, *, on_trace=None, options=None):
-        """directory: for the members' files. on_trace: called with each line of the trace. options: drawn if None."""
+        """`directory` holds the members' files. `on_trace` is called with each line of the trace. If `options` is None,
+        the options are drawn from the seed."""
         self.seed = seed
         self.simulator = Simulator(seed, on_trace)
         self.options = options or Options.draw(self.simulator.random)
@@ -77,7 +78,7 @@ class Schedule:
         return member
 
     def run(self):
-        """Runs the whole schedule. Raises whatever a member or a checker reports, mostly Violation."""
+        """Runs the schedule. Raises any exception of a member or a checker, usually Violation."""
         self.simulator.trace(f"seed {self.seed}: {self.options}")
         with self._small_limits():
             try:
@@ -92,14 +93,14 @@ class Schedule:
     def _run_phases(self):
         self._run_faults()
         if self.options.comes_back:
-            self._bring_back()
+            self._check_catching_up()
         self._settle()
         self._finish_watches()
         if self._backup is not None:
             self._restore_backup(*self._backup)
 
     def _run_faults(self):
-        """Starts clients and faults, and heals the faults after their time."""
+        """Starts clients and faults, and heals the faults after `duration_s`."""
         self._is_healed = self.network.is_healed = False
         self.clients.start()
         if self.options.has_operator:
@@ -160,7 +161,8 @@ class Schedule:
         self.simulator.schedule(delay, lambda: self._restart(member))
 
     def _restart(self, member):
-        """Restarts a member. During the faults that includes removed ones: they have to find out again."""
+        """Restarts a member. During the fault phase, removed members are restarted too, and must learn of their removal
+        again."""
         if (
             member.process is None
             and not (member.was_removed and self._is_healed)
@@ -189,9 +191,9 @@ class Schedule:
             elif not member.was_removed:
                 member.start()
 
-    def _bring_back(self):
-        """A member that was away while clients wrote is level with the others in the time that the bytes need, although
-        clients go on writing: after one snapshot at most."""
+    def _check_catching_up(self):
+        """Stops a follower while clients write, and restarts it. Although the clients keep writing, the follower must
+        catch up in time, with at most one snapshot."""
         simulator, options = self.simulator, self.options
         simulator.run_until(simulator.now + HEAL_S)
         current = self._current_members()
@@ -200,33 +202,33 @@ class Schedule:
         ]
         if len(current) < 3 or len(followers) != len(current) - 1:
             return
-        away = followers[0]
-        restart, away.on_stopped = away.on_stopped, lambda member: None
-        away.stop()
-        away.on_stopped = restart
-        self._run_storing(AWAY_S)
-        before = self.recorder.snapshots_installed[away.id]
-        away.start()
-        self._run_storing(0.5)
+        follower = followers[0]
+        restart, follower.on_stopped = follower.on_stopped, lambda member: None
+        follower.stop()
+        follower.on_stopped = restart
+        self._run_with_flushes(DOWNTIME_S)
+        snapshots_before = self.recorder.snapshots_installed[follower.id]
+        follower.start()
+        self._run_with_flushes(0.5)
         if options.leader_changes:
             for member in current:
-                member.driver.transfer_to_longest_log()  # does nothing but on the leader
+                member.driver.transfer_to_longest_log()  # has an effect only on the leader
         bytes_max = max(os.path.getsize(member.machine.database.path) for member in current)
-        deadline = simulator.now + bytes_max / options.snapshot_bytes_per_s + LEVEL_S
+        deadline = simulator.now + bytes_max / options.snapshot_bytes_per_s + REJOIN_S
         target = 0
-        while away.machine.applied_index < target or not target:
+        while follower.machine.applied_index < target or not target:
             if simulator.now > deadline:
-                text = f"n{away.id} has applied {away.machine.applied_index} of {target} since it came back"
+                text = f"n{follower.id} has applied {follower.machine.applied_index} of {target} since it came back"
                 raise Violation("progress", text)
             target = self.recorder.last_applied
-            self._run_storing(0.2)
-        needed = self.recorder.snapshots_installed[away.id] - before
-        if needed > 1:
-            raise Violation("progress", f"n{away.id} needed {needed} snapshots")
+            self._run_with_flushes(0.2)
+        snapshot_count = self.recorder.snapshots_installed[follower.id] - snapshots_before
+        if snapshot_count > 1:
+            raise Violation("progress", f"n{follower.id} needed {snapshot_count} snapshots")
         self.counts["came_back"] = 1
 
-    def _run_storing(self, seconds):
-        """Runs while all members store what they apply at once, so that they can trim their logs."""
+    def _run_with_flushes(self, seconds):
+        """Runs the simulation while all members flush frequently, so that they can trim their logs."""
         until = self.simulator.now + seconds
         while self.simulator.now < until:
             for member in self.members.values():
@@ -235,7 +237,7 @@ class Schedule:
             self.simulator.run_until(min(until, self.simulator.now + 0.05))
 
     def _settle(self):
-        """Ends the clients, lets the leases expire, and waits until all members have the same state."""
+        """Stops the clients, lets the leases expire, and waits until all members have the same state."""
         simulator = self.simulator
         self.clients.is_stopping = True
         simulator.run_until(simulator.now + HEAL_S)
@@ -273,9 +275,9 @@ class Schedule:
         first, *others = self._current_members()
         records = database_state(first.machine)
         for member in others:
-            theirs = database_state(member.machine)
-            if theirs != records:
-                text = "; ".join(differences(theirs, records))
+            other_records = database_state(member.machine)
+            if other_records != records:
+                text = "; ".join(differences(other_records, records))
                 raise Violation("equality", f"the databases of n{member.id} and n{first.id} differ: {text}")
         for member in self._current_members():
             self.recorder.compare_state(member.id, member.machine)
@@ -333,14 +335,14 @@ class Schedule:
             self._backup = (down[0], down[0].disk.copy(), copy)
 
     def _restore_backup(self, member, disk, copy):
-        """Restarts a member on old disks. It must catch up, or stop with an explanation; the others must still
-        serve."""
+        """Restarts a member on a backup of its disks. The member must catch up or stop with an explanation, and the
+        other members must keep serving requests."""
         current = self._current_members()
         if member not in current or len(current) < 3 or member.process is None:
             return
         voters = set(member.driver.node.conf.voters)
         if 2 * len(voters - {member.id}) <= len(voters):
-            return  # the others have no majority
+            return  # the other members have no quorum
         member.disk_restored = True
         member.stop()
         shutil.rmtree(member.directory)
@@ -349,7 +351,7 @@ class Schedule:
         self.simulator.trace(f"the disks of n{member.id} are restored from a backup")
         member.start()
         if member.process is not None and member.driver.node.conf.voters == (member.id,):
-            return  # at the time of the backup it was the only member, and nothing tells it that others joined
+            return  # the backup is of a single-member cluster, so the member cannot learn that others joined
         self.simulator.run_until(self.simulator.now + CATCH_UP_S / 4)
         has_stopped = member.process is None and "is an older copy" in member.failures[-1]
         if not has_stopped and member.machine.applied_index < self.recorder.last_applied:
@@ -366,11 +368,11 @@ class Schedule:
 
 
 def run_schedule(seed, on_trace=None, *, options=None, histories=None, kind=Schedule):
-    """on_trace: called with each line of the trace. Without it, there is none. histories: the history is added
-    here."""
+    """Runs the schedule of a seed, and returns its Outcome. The run is traced only if `on_trace` is given, which
+    receives each line. If `histories` is a list, the run's history is appended to it."""
     trace = Trace(on_trace)
-    memory = MEMORY_FOLDER if os.path.isdir(MEMORY_FOLDER) else None
-    with tempfile.TemporaryDirectory(prefix="whole-", dir=memory, ignore_cleanup_errors=True) as directory:
+    parent = MEMORY_DIRECTORY if os.path.isdir(MEMORY_DIRECTORY) else None
+    with tempfile.TemporaryDirectory(prefix="whole-", dir=parent, ignore_cleanup_errors=True) as directory:
         schedule = kind(seed, directory, on_trace=trace if on_trace else None, options=options)
         outcome = outcome_of(seed, schedule, trace)
     if histories is not None:

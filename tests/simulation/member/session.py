@@ -13,7 +13,9 @@ from kvstore.member.api.access import REQUESTS
 from tests.simulation.member.rpc import UNKNOWN
 from tools.launcher.calls import response_class
 
-PATHS = {request: path for path, request in reversed(REQUESTS.items())}  # the first of those with one kind
+PATHS = {
+    request: path for path, request in reversed(REQUESTS.items())
+}  # a request type maps to its first path
 
 
 class Session:
@@ -68,11 +70,11 @@ class Session:
                     clients.known_revision = max(clients.known_revision, operation.revision)
                 end()
 
-            made = clients.servers.unary(self.member, path, data, on_reply)
+            pending_call = clients.servers.unary(self.member, path, data, on_reply)
 
             def time_out():
                 if waiting:
-                    made.cancelled = True
+                    pending_call.cancelled = True
                     end()
 
             simulator.schedule(timeout_s, time_out)

@@ -1,8 +1,8 @@
-"""A day in the life of one simulated cluster, with one kind of fault. Seeds take the kinds in turn.
+"""Simulates one cluster for a day with one kind of fault. Consecutive seeds cycle through the kinds.
 
 Every half hour clients work for some seconds under that fault, and all members must then reach the same state. The
 clock jumps over the rest of the half hour. Logs, databases, terms, the processes that have not crashed and some watches
-live on, so that what a member accumulates, or does only after hours, meets the faults.
+persist, so that the faults also hit state that accumulates and work that starts only after hours.
 """
 
 from dataclasses import replace
@@ -52,10 +52,11 @@ class Soak(schedule.Schedule):
         self._finish_watches()
 
     def _make_backup(self):
-        """Old disks would end the day of a member."""
+        """Does nothing, because a member that is restored from a backup may stop for the rest of the day."""
 
     def _check_nothing_is_left(self):
-        """Without clients, a member keeps nothing for them. A write of its own may be under way for a moment."""
+        """Checks that no member retains state for clients that have left. First waits up to a second for the members'
+        internal writes to finish."""
         simulator, deadline = self.simulator, self.simulator.now + 1
         while simulator.now < deadline and any(
             each.driver.outbox.bytes_pending for each in self._current_members()
@@ -63,14 +64,14 @@ class Soak(schedule.Schedule):
             simulator.run_until(simulator.now + 0.05)
         for member in self._current_members():
             machine, driver = member.machine, member.driver
-            left = {
+            retained = {
                 "leases": len(machine.lessor),
                 "held revisions": len(machine.keyspace.pins),
                 "reads": len(driver.reads.joining) + len(driver.reads.confirmed),
                 "bytes of pending writes": driver.outbox.bytes_pending,
             }
-            if any(left.values()):
-                raise Violation("leak", f"n{member.id} has {left}")
+            if any(retained.values()):
+                raise Violation("leak", f"n{member.id} has {retained}")
 
 
 def options_of(seed):

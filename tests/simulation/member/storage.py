@@ -1,7 +1,7 @@
 """The simulated storage process: a real LMDB database in this process, whose commits take simulated time.
 
 A frame given to submit() is committed after a delay. If the member loses power before that, the commit has happened
-as a whole or not at all, as LMDB guarantees, and the member is not told.
+completely or not at all, as LMDB guarantees, and the member is not notified.
 """
 
 import os
@@ -14,7 +14,7 @@ MAP_BYTES = 64 << 20
 
 
 class SimulatedBackend:
-    """kvstore.member.state.storage.backend.Backend."""
+    """Implements kvstore.member.state.storage.backend.Backend."""
 
     def __init__(self, path, *, committed, schedule_commit, random):
         self._env = open_environment(path, map_bytes=MAP_BYTES, sync=False)
@@ -31,7 +31,7 @@ class SimulatedBackend:
         self.reader = Reader(self._env, self._tables)
 
     def submit(self, encode):
-        assert self._frame is None, "a frame is under way already"
+        assert self._frame is None, "a commit is already in progress"
         self._frame = encode()
         self._schedule_commit(self._finish)
 
@@ -74,7 +74,7 @@ class SimulatedStorage:
     def __init__(self, *, schedule_commit, random):
         self._schedule_commit = schedule_commit
         self._random = random
-        self._backends = []  # the last one, and the one before if a snapshot replaces it
+        self._backends = []  # the current backend, and the previous one while a snapshot replaces it
 
     def open(self, directory, options, *, call_soon, committed, failed):
         backend = SimulatedBackend(

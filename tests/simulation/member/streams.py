@@ -10,11 +10,11 @@ class WatchClient:
     """A stream with one or more watches. One in five is read slowly."""
 
     def __init__(self, session, requests, mod_revisions=None):
-        """mod_revisions: keeps the newest revision of each key up to date, from the events that arrive."""
+        """If `mod_revisions` is given, arriving events keep it updated with the newest revision of each key."""
         self.session = session
         self.records = []
         self._mod_revisions = mod_revisions if mod_revisions is not None else {}
-        self._waiting = []  # not confirmed yet
+        self._waiting = []  # the watches whose creation is not confirmed yet
         self._by_id = {}
         clients, random = session.clients, session.random
         slow = random.random() < 0.2
@@ -70,8 +70,8 @@ class WatchClient:
         member."""
         requests = []
         for record in self.records:
-            whole = [each.response for each in record.responses if not each.response.canceled]
-            events = [event for each in whole if not each.fragment for event in each.events]
+            responses = [each.response for each in record.responses if not each.response.canceled]
+            events = [event for each in responses if not each.fragment for event in each.events]
             request = pb.WatchCreateRequest()
             request.CopyFrom(record.request)
             if events:
@@ -103,17 +103,17 @@ class WatchClient:
         self.ended = True
 
     def read_fast(self):
-        """No client does so slowly any more, so that all events arrive before the end."""
+        """Stops reading slowly, so that all events arrive before the run ends."""
         if not self.ended:
             self._stream.read_interval_s = 0.0
 
     @property
     def is_behind(self):
-        """Whether it has messages to read, besides the latest."""
+        """Whether the stream has more than one unread message."""
         return not self.ended and len(self._stream.unread) > 1
 
     def mark_complete(self):
-        """Its open watches must have received every event."""
+        """Tells the checkers that the open watches of this stream must have received every event."""
         if not self.ended:
             assert not self._waiting, f"{self.session.name}: a watch was never created"
             for record in self._by_id.values():

@@ -1,4 +1,4 @@
-"""Bugs that the simulator has found, each as the shortest run that shows it."""
+"""Bugs that the simulator has found, each reduced to a short scripted run."""
 
 from dataclasses import replace
 from types import SimpleNamespace
@@ -27,12 +27,14 @@ def test_batch_in_a_snapshot_is_not_applied_again(tmp_path, monkeypatch):
     proposes the next one, its outbox must not conclude that the first was lost, and propose it again."""
     monkeypatch.setattr(log_trimming, "STANDSTILL_S", 0.1)
     cluster = ThreeMembers(tmp_path)
-    cluster.schedule.network.cut = {(each, cluster.follower.id) for each in (1, 2, 3)}  # it can only send
+    cluster.schedule.network.cut = {
+        (each, cluster.follower.id) for each in (1, 2, 3)
+    }  # the follower can only send
     cluster.put(cluster.follower, b"k", b"once")
     cluster.run(0.02)
     for number in range(60):
         cluster.put(cluster.leader, b"other", b"%d" % number)
-        cluster.leader.machine.flushes.store_soon()  # or its log would not be trimmed yet
+        cluster.leader.machine.flushes.store_soon()  # the log is trimmed only after a flush
         cluster.run(0.005)
     assert cluster.values_written().count(b"once") == 1
     cluster.schedule.network.cut = set()
@@ -43,8 +45,8 @@ def test_batch_in_a_snapshot_is_not_applied_again(tmp_path, monkeypatch):
     assert cluster.values_written().count(b"once") == 1
 
 
-def test_a_member_that_is_often_started_anew_trims_its_log(tmp_path):
-    """It must count the entries that were in the log before it started."""
+def test_a_member_that_restarts_often_trims_its_log(tmp_path):
+    """The member must count the entries that were in its log before it started."""
     cluster = ThreeMembers(tmp_path)
     member = cluster.follower
     for number in range(40):
@@ -98,28 +100,27 @@ def test_a_finished_stream_creates_no_watch(tmp_path):
 
 
 def test_an_old_leader_expires_nothing_in_its_successors_term(tmp_path):
-    """A leader is paused, and another one is elected, which renews the lease. When the old leader continues, the
-    lease is due by its own clock. A tick comes before the turn in which it learns that it does not lead any more
-    (seed 6136)."""
+    """A leader is paused, and another one is elected, which renews the lease. When the old leader resumes, the lease
+    has expired by its clock. Its lease timer fires before the turn in which it learns that it has been deposed."""
     cluster = ThreeMembers(tmp_path)
-    old = cluster.leader
-    cluster.call(old, GRANT, pb.LeaseGrantRequest(ID=7, TTL=2))
+    old_leader = cluster.leader
+    cluster.call(old_leader, GRANT, pb.LeaseGrantRequest(ID=7, TTL=2))
     cluster.run(0.2)
-    cluster.schedule.network.cut = {(a, b) for a in (1, 2, 3) for b in (1, 2, 3) if old.id in (a, b)}
-    old.process.paused_until = cluster.schedule.simulator.now + 60
+    cluster.schedule.network.cut = {(a, b) for a in (1, 2, 3) for b in (1, 2, 3) if old_leader.id in (a, b)}
+    old_leader.process.paused_until = cluster.schedule.simulator.now + 60
     cluster.run(1.0)
-    new = next(
-        each for each in cluster.schedule.members.values() if each is not old and each.driver.is_leader
+    new_leader = next(
+        each for each in cluster.schedule.members.values() if each is not old_leader and each.driver.is_leader
     )
     renewed = []
     for _ in range(4):
-        new.lease_manager.renew(7, lambda ttl_ms, problem: renewed.append(ttl_ms))
+        new_leader.lease_manager.renew(7, lambda ttl_ms, problem: renewed.append(ttl_ms))
         cluster.run(0.5)
     assert renewed == [2000] * 4
     cluster.schedule.network.cut = set()
-    old.process.paused_until = 0.0
-    old.driver.received([Heartbeat(new.id, old.id, new.driver.term, 0)])
-    old.lease_manager.tick()
+    old_leader.process.paused_until = 0.0
+    old_leader.driver.received([Heartbeat(new_leader.id, old_leader.id, new_leader.driver.term, 0)])
+    old_leader.lease_manager.tick()
     cluster.run(0.5)
     assert not cluster.schedule.history.lease_ends
 

@@ -1,4 +1,4 @@
-"""A short run of the repair simulation, and proof that it notices seeded bugs."""
+"""A short run of the repair simulation, and a check that it detects seeded bugs."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""A leader whose disk is slow hands over within a second, and only once."""
+"""A leader whose disk is slow transfers leadership within a second, and only once."""
 
 from dataclasses import replace
 

@@ -1,4 +1,4 @@
-"""Three simulated members without faults and without clients, for tests that say what happens."""
+"""Three simulated members without faults and without clients, for tests that script the events themselves."""
 
 from dataclasses import replace
 from random import Random
@@ -47,7 +47,7 @@ class ThreeMembers:
         self.call(member, PUT, PutRequest(key=key, value=value))
 
     def write(self, seconds, per_second):
-        """The members store it at once, so they trim their logs with every few writes."""
+        """Puts a key at the given rate. The members flush promptly, so they trim their logs every few writes."""
         for number in range(int(seconds * per_second)):
             self.put(self.leader, b"k", b"%d" % number)
             for member in self.schedule.members.values():

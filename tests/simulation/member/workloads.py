@@ -62,35 +62,37 @@ class WorkloadSession(Session):
         compare-and-swap."""
         random, clients = self.random, self.clients
         start, end = random.choice(PREFIXES[:3])
-        watching = None
-        known = {}
+        watch_client = None
+        mod_revisions = {}
         while not clients.is_stopping:
-            if watching is None or watching.ended:
+            if watch_client is None or watch_client.ended:
                 listed = yield self.call(
                     pb.RangeRequest(key=start, range_end=end, serializable=random.random() < 0.3)
                 )
                 if not listed.succeeded:
                     yield self.think()
                     continue
-                known = {kv.key: kv.mod_revision for kv in listed.response.kvs}
-                watching = WatchClient(self, [self._watch_of(start, end, listed.revision + 1)], known)
+                mod_revisions = {kv.key: kv.mod_revision for kv in listed.response.kvs}
+                watch_client = WatchClient(
+                    self, [self._watch_of(start, end, listed.revision + 1)], mod_revisions
+                )
             yield self.think()
-            key = random.choice([*sorted(known), start + b"%d" % random.randint(0, 5)])
+            key = random.choice([*sorted(mod_revisions), start + b"%d" % random.randint(0, 5)])
             request = pb.TxnRequest()
             compare = request.compare.add(key=key, result=0, target=2)
-            compare.mod_revision = known.get(key, 0)
-            if random.random() < 0.2 and key in known:
+            compare.mod_revision = mod_revisions.get(key, 0)
+            if random.random() < 0.2 and key in mod_revisions:
                 request.success.add().request_delete_range.key = key
             else:
                 request.success.add().request_put.CopyFrom(pb.PutRequest(key=key, value=clients.new_value()))
             request.failure.add().request_range.key = key
-            done = yield self.call(request)
-            if done.succeeded and not done.response.succeeded:
-                found = done.response.responses[0].response_range.kvs
-                known.pop(key, None)
-                known.update({kv.key: kv.mod_revision for kv in found})
-        if watching is not None:
-            watching.maybe_close()
+            txn = yield self.call(request)
+            if txn.succeeded and not txn.response.succeeded:
+                current_kvs = txn.response.responses[0].response_range.kvs
+                mod_revisions.pop(key, None)
+                mod_revisions.update({kv.key: kv.mod_revision for kv in current_kvs})
+        if watch_client is not None:
+            watch_client.maybe_close()
 
     def lease(self):
         """Grants a lease, attaches keys, renews it for a while, and then revokes it or lets it expire."""
@@ -102,7 +104,7 @@ class WorkloadSession(Session):
                 yield self.think()
                 continue
             lease_id, ttl_s = granted.response.ID, granted.response.TTL
-            keeping = KeepAliveClient(self, lease_id)
+            keep_alive = KeepAliveClient(self, lease_id)
             for _ in range(random.randint(0, 8)):
                 if clients.is_stopping:
                     break
@@ -110,7 +112,7 @@ class WorkloadSession(Session):
                     key = random.choice((self.key(), b"/lease/%d" % random.randint(0, 5)))
                     yield self.call(pb.PutRequest(key=key, value=clients.new_value(), lease=lease_id))
                 if random.random() < 0.6:
-                    keeping.renew()
+                    keep_alive.renew()
                 yield self.sleep(random.uniform(0, ttl_s / 2))
                 if random.random() < 0.3:
                     self.switch_member()
@@ -120,44 +122,44 @@ class WorkloadSession(Session):
             if random.random() < 0.5:
                 yield self.call(pb.LeaseRevokeRequest(ID=lease_id))
                 if random.random() < 0.5:
-                    keeping.renew()
+                    keep_alive.renew()
                     yield self.sleep(0.1)
             yield self.think()
-            keeping.close()
+            keep_alive.close()
 
     def watch(self):
-        """Opens watches with random options, one stream after another, and writes now and then."""
+        """Opens watches with random options, one stream after another, and writes occasionally."""
         random, clients = self.random, self.clients
         while not clients.is_stopping:
             requests = [self._any_watch() for _ in range(random.choice((1, 1, 2, 3)))]
-            watching = WatchClient(self, requests)
+            watch_client = WatchClient(self, requests)
             for _ in range(random.randint(1, 12)):
                 if clients.is_stopping:
                     break
                 yield self.sleep(random.uniform(0, 0.3))
                 if random.random() < 0.4:
-                    watching.request_progress()
+                    watch_client.request_progress()
                 if random.random() < 0.15:
-                    watching.cancel_one()
+                    watch_client.cancel_one()
                 if random.random() < 0.3:
                     yield self.call(self._any_put())
-                if watching.ended:
+                if watch_client.ended:
                     self.switch_member()
-                    watching = WatchClient(self, watching.resume_requests())
-            watching.maybe_close()
+                    watch_client = WatchClient(self, watch_client.resume_requests())
+            watch_client.maybe_close()
             self.switch_member()
 
     def compact(self):
-        """Compacts the history regularly, at times up to a revision that is too low or too high."""
+        """Compacts the history regularly, sometimes to a revision that is too low or too high."""
         random, clients = self.random, self.clients
         while not clients.is_stopping:
             yield self.sleep(clients.options.compaction_s * random.uniform(0.7, 1.3))
             revision = clients.known_revision - random.choice((-1, 0, 0, 1, 5, 20, 50))
             if revision > 0:
-                done = yield self.call(
+                compaction = yield self.call(
                     pb.CompactionRequest(revision=revision, physical=random.random() < 0.2)
                 )
-                if done.succeeded:
+                if compaction.succeeded:
                     clients.compact_revision = max(clients.compact_revision, revision)
             if random.random() < 0.3:
                 self.switch_member()
@@ -165,15 +167,15 @@ class WorkloadSession(Session):
     def quota(self):
         """Sets and removes quotas that other clients sometimes exceed. Its responses are not recorded; the recorder
         compares what the members do with the reference model."""
-        clients, own = self.clients, Random(self.clients.options.duration_s)
+        clients, quota_random = self.clients, Random(self.clients.options.duration_s)
         while not clients.is_stopping:
-            yield self.sleep(own.uniform(0.0, 0.4))
-            prefix = own.choice(QUOTA_PREFIXES)
+            yield self.sleep(quota_random.uniform(0.0, 0.4))
+            prefix = quota_random.choice(QUOTA_PREFIXES)
             path, request = "Remove", QuotaRemoveRequest(prefix=prefix).SerializeToString()
-            if own.random() < 0.6:
-                limits = QuotaSetRequest(prefix=prefix, keys_max=own.randint(1, 8))
-                if own.random() < 0.5:
-                    limits.bytes_max = own.randint(0, 300)
+            if quota_random.random() < 0.6:
+                limits = QuotaSetRequest(prefix=prefix, keys_max=quota_random.randint(1, 8))
+                if quota_random.random() < 0.5:
+                    limits.bytes_max = quota_random.randint(0, 300)
                 path, request = "Set", limits.SerializeToString()
             clients.servers.unary(self.member, f"/kvstore.v1.Quota/{path}", request, lambda answer: None)
             self.switch_member()
@@ -248,7 +250,7 @@ class WorkloadSession(Session):
             if random.random() < 0.5:
                 request.start_revision = max(0, self.clients.known_revision + random.randint(-10, 5))
             elif random.random() < 0.4:
-                request.start_revision = self.clients.compact_revision  # the lowest possible
+                request.start_revision = self.clients.compact_revision  # the oldest available revision
         request.prev_kv = random.random() < 0.5
         request.progress_notify = random.random() < 0.5
         request.fragment = random.random() < 0.5

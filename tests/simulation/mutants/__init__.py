@@ -1,3 +1,4 @@
-"""Mutation testing: known bugs of other stores are put into the code one at a time, and the simulators must find
-each, or a test where few schedules would. catalogue.py lists them, and `make verify-bugs` searches for all.
+"""Mutation testing: known bugs of other stores are injected into the code one at a time. A simulator must detect each
+bug, or a named test if few schedules would trigger it. catalogue.py lists the bugs, and `make verify-bugs` searches for
+all of them.
 """

@@ -5,8 +5,10 @@ from tests.simulation.mutants import configurations, elections, logs, reads, sta
 
 def _mutants_of(module):
     """Returns the mutants of a module, in the order of the file."""
-    own = [value for value in vars(module).values() if getattr(value, "__module__", "") == module.__name__]
-    return [value for value in own if callable(value) and not value.__name__.startswith("_")]
+    defined_here = [
+        value for value in vars(module).values() if getattr(value, "__module__", "") == module.__name__
+    ]
+    return [value for value in defined_here if callable(value) and not value.__name__.startswith("_")]
 
 
 FAMILIES = {
@@ -50,9 +52,9 @@ _BY_FILE = {
 }
 FOUND_BY_TESTS = {
     name: f"tests/unit/{file}::test_{test}"
-    for file, found in _BY_FILE.items()
-    for name, test in found.items()
+    for file, tests in _BY_FILE.items()
+    for name, test in tests.items()
 }
-"""By mutant: the test that finds what only few schedules bring about."""
+"""Maps each mutant that few schedules would trigger to the test that must detect it."""
 
 ALL = [mutant for family in FAMILIES.values() for mutant in family]

@@ -1,5 +1,5 @@
-"""Mutants of membership changes and snapshots. Each returns the patches that put one bug into the code, a
-bug that a real store has had. The number below it is the row in the catalogue of bugs (FOUND.md).
+"""Mutants of membership changes and snapshots. Each mutant injects a bug that a real store has had. Its docstring
+starts with the bug's row in the catalogue of bugs (FOUND.md).
 """
 
 from kvstore.member.replication import recovery
@@ -98,13 +98,13 @@ def log_kept_where_state_is_ahead():
     original = recovery.combine_log_and_state
 
     def combine_log_and_state(recovered, **state):
-        begun, gave_way = original(recovered, **state)
-        if not gave_way:
-            return begun, False
-        kept, _ = original(
+        start, log_replaced = original(recovered, **state)
+        if not log_replaced:
+            return start, False
+        start_with_old_log, _ = original(
             recovered, applied=recovered.base_index, term=recovered.base_term, conf=state["conf"]
         )
-        return kept, False
+        return start_with_old_log, False
 
     return [(each, "combine_log_and_state", combine_log_and_state) for each in (simulated, recovery)]
 

@@ -1,5 +1,5 @@
-"""Mutants of elections, terms and votes. Each returns the patches that put one bug into the code, a bug that
-a real store has had. The number below it is the row in the catalogue of bugs (FOUND.md).
+"""Mutants of elections, terms and votes. Each mutant injects a bug that a real store has had. Its docstring starts with
+the bug's row in the catalogue of bugs (FOUND.md).
 """
 
 from raft import Raft, RawNode, candidate, leader, membership
@@ -13,10 +13,10 @@ vote_not_persisted = edited(Raft._answer_vote, "self.send_after_persist", "self.
 @instead_of(RawNode, "ready")
 def term_not_persisted(original, self):
     """2: a new term alone is not written to the disk."""
-    taken = original(self)
-    if taken.hard_state is not None and not taken.entries:
-        taken.hard_state = None
-    return taken
+    ready = original(self)
+    if ready.hard_state is not None and not ready.entries:
+        ready.hard_state = None
+    return ready
 
 
 vote_lost_on_step_down = edited(Raft._reset, "self.votes = {}", "self.votes, self.vote = {}, NOBODY")

@@ -1,5 +1,5 @@
-"""Mutants of log, commit and replication. Each returns the patches that put one bug into the code, a bug
-that a real store has had. The number below it is the row in the catalogue of bugs (FOUND.md).
+"""Mutants of log, commit and replication. Each mutant injects a bug that a real store has had. Its docstring starts
+with the bug's row in the catalogue of bugs (FOUND.md).
 """
 
 from raft import Raft, RawNode, follower, leader

@@ -1,5 +1,5 @@
-"""Patches the code with a mutant, and restores it afterwards. A mutant returns (owner, attribute, replacement) of
-everything that it changes."""
+"""Patches the code with a mutant, and restores it afterwards. A mutant is a function that returns a list of (owner,
+attribute, replacement), one for each attribute that it changes."""
 
 import __future__
 
@@ -14,19 +14,20 @@ from unittest.mock import patch
 
 
 def edited(function, *texts):
-    """A mutant of a function whose source has one text in place of another. texts: old, new, old, new and so on."""
+    """Returns a mutant that recompiles `function` with parts of its source replaced. `texts` alternates between old and
+    new text."""
 
     def mutant():
         source = dedent(getsource(function))
         for old, new in zip(texts[::2], texts[1::2], strict=True):
             assert old in source, f"{function.__qualname__} has no {old!r}: see {mutant.__name__}"
             source = source.replace(old, new)
-        module, made = sys.modules[function.__module__], {}
+        module, namespace = sys.modules[function.__module__], {}
         code = compile(source, function.__qualname__, "exec", __future__.annotations.compiler_flag)
-        exec(code, vars(module), made)
+        exec(code, vars(module), namespace)
         *owners, name = function.__qualname__.split(".")
         owner = getattr(module, *owners) if owners else module
-        return [(owner, name, made[name])]
+        return [(owner, name, namespace[name])]
 
     return mutant
 
@@ -40,28 +41,30 @@ def both(one, other):
 
 
 def describe(module_name):
-    """Gives the mutants of a module their names, and the texts below them as docstrings."""
+    """Names each mutant that a module assigns to a variable, and makes the string below the assignment its
+    docstring."""
     module = sys.modules[module_name]
-    for made, text in pairwise(ast.parse(getsource(module)).body):
-        if isinstance(made, ast.Assign):
-            name = made.targets[0].id
+    for statement, docstring in pairwise(ast.parse(getsource(module)).body):
+        if isinstance(statement, ast.Assign):
+            name = statement.targets[0].id
             mutant = getattr(module, name)
-            mutant.__name__, mutant.__doc__, mutant.__module__ = name, text.value.value, module_name
+            mutant.__name__, mutant.__doc__, mutant.__module__ = name, docstring.value.value, module_name
 
 
 def instead_of(owner, name):
-    """Makes a mutant of a function that is called in place of this one. It gets that as its first argument."""
+    """Returns a decorator that turns a function into a mutant, which replaces `owner.name`. The decorated function
+    receives the original function as its first argument."""
 
     def decorate(changed):
         @wraps(changed)
         def mutant():
             original = getattr(owner, name)
 
-            def in_its_place(*given, **named):
-                return changed(original, *given, **named)
+            def replacement(*args, **kwargs):
+                return changed(original, *args, **kwargs)
 
-            in_its_place.__signature__ = signature(partial(changed, original))
-            return [(owner, name, in_its_place)]
+            replacement.__signature__ = signature(partial(changed, original))
+            return [(owner, name, replacement)]
 
         return mutant
 
@@ -70,7 +73,7 @@ def instead_of(owner, name):
 
 @contextmanager
 def mutated(mutant):
-    """Runs the body with the mutant in the code."""
+    """Applies the mutant for the duration of the `with` block."""
     patches = [patch.object(owner, name, value) for owner, name, value in mutant()]
     for each in patches:
         each.start()

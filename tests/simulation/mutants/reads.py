@@ -1,5 +1,5 @@
-"""Mutants of linearizable reads. Each returns the patches that put one bug into the code, a bug that a real
-store has had. The number below it is the row in the catalogue of bugs (FOUND.md).
+"""Mutants of linearizable reads. Each mutant injects a bug that a real store has had. Its docstring starts with the
+bug's row in the catalogue of bugs (FOUND.md).
 """
 
 from raft import follower, leader

@@ -1,6 +1,6 @@
-"""Mutants of the state machine, compaction, watches and leases. Each returns the patches that put one bug
-into the code, a bug that a real store has had. Schedules of whole members find them. The number below it is
-the row in the catalogue of bugs (FOUND.md).
+"""Mutants of the state machine, compaction, watches and leases. Each mutant injects a bug that a real store has had.
+Its docstring starts with the bug's row in the catalogue of bugs (FOUND.md). The simulator of whole members detects
+these bugs.
 """
 
 from kvstore.member.api.services.kv import KvService

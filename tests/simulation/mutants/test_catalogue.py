@@ -19,12 +19,12 @@ REPOSITORY = Path(__file__).parents[3]
 def test_every_mutant_can_be_applied():
     """A mutant must also accept the original's arguments, because a TypeError would count as a detected bug."""
     for mutant in ALL:
-        for owner, name, changed in mutant():
-            if isfunction(changed):
+        for owner, name, replacement in mutant():
+            if isfunction(replacement):
                 parameters = signature(getattr(owner, name)).parameters.values()
-                named = {each.name: each for each in parameters if each.kind is each.KEYWORD_ONLY}
-                given = [each for each in parameters if each.kind is each.POSITIONAL_OR_KEYWORD]
-                signature(changed).bind(*given, **named)
+                keywords = {each.name: each for each in parameters if each.kind is each.KEYWORD_ONLY}
+                positional = [each for each in parameters if each.kind is each.POSITIONAL_OR_KEYWORD]
+                signature(replacement).bind(*positional, **keywords)
         with mutated(mutant):
             pass
 

@@ -1,6 +1,6 @@
 """A simulated cluster: nodes with their disks, and the network between them.
 
-After every input to a node the invariants of raft/ must hold, and the checks of protocol_checks.py.
+After every input to a node, the invariants of raft/ and the checks of protocol_checks.py must hold.
 """
 
 from random import Random
@@ -19,26 +19,26 @@ from tests.simulation.raft.trace import describe
 
 ELECTION_TICKS = 10
 LEASE_TICKS = 2 * ELECTION_TICKS + 1
-"""A leader must step down after so many ticks without a message from a quorum."""
+"""A leader must step down after this many ticks without a message from a quorum."""
 
 
 class Cluster:
-    """The nodes, the network, and what clients were told."""
+    """Holds the nodes, the network, and the writes that were acknowledged to clients."""
 
     def __init__(self, simulator, options, seed):
         self.simulator = simulator
         self.random = simulator.random
         self.options = options
-        first = membership.initial(tuple(range(1, options.nodes + 1)))
+        initial_conf = membership.initial(tuple(range(1, options.nodes + 1)))
         self.ids = list(range(1, options.nodes + options.spare_nodes + 1))
         self.nodes = {
-            each: SimulatedNode(
-                each,
-                first if each in first.voters else membership.EMPTY_CONF,
-                Random(seed * 1000 + each),
-                log_bytes=(1 << 62, 2000, 0)[(seed + each) % 3],
+            node_id: SimulatedNode(
+                node_id,
+                initial_conf if node_id in initial_conf.voters else membership.EMPTY_CONF,
+                Random(seed * 1000 + node_id),
+                log_bytes=(1 << 62, 2000, 0)[(seed + node_id) % 3],
             )
-            for each in self.ids
+            for node_id in self.ids
         }
         self.history = ClusterHistory()
         self.checks = ProtocolChecks()
@@ -46,13 +46,13 @@ class Cluster:
         self.on_sent = lambda message, delay: None
         # Network
         self.is_healed = False  # no more loss, duplication or long delays
-        self.cut = set()  # (sender, receiver) of links that lose everything
-        self.clogged_until = {}  # links that hold messages back
+        self.cut = set()  # the (sender, receiver) pairs of the links that drop all messages
+        self.clogged_until = {}  # link -> time until which its messages are delayed
         self.connected_since = {}  # node -> time before which messages to it were lost
-        # What clients were told
+        # Client requests
         self.proposed = {}  # (term, index) of a proposal -> its leader
-        self.acknowledged = 0  # highest index of a proposal that was answered
-        self.reads = {}  # context of a read in progress -> acknowledged when it was invoked
+        self.acknowledged = 0  # the highest index of an acknowledged proposal
+        self.reads = {}  # context of a read in progress -> `acknowledged` when the read began
 
     def leaders(self):
         return [node for node in self.nodes.values() if node.raw is not None and node.raw.is_leader]
@@ -114,7 +114,8 @@ class Cluster:
     # One step of a node
 
     def step(self, node, action, message=None):
-        """Gives a node one input, perhaps a message, carries out its Readys, and checks the invariants."""
+        """Calls `action`, which gives the node one input, then handles the node's Ready objects and checks the
+        invariants. `message` is that input, if it is a message."""
         raft, (before, conf) = node.raw, node.checked
         action()
         if raft.role == Role.LEADER:
@@ -164,12 +165,12 @@ class Cluster:
         if self.random.random() < 0.2:
             node.durable = max(node.durable, node.applied[-1][0])
 
-    def _read_log(self, node, raw, wanted):
-        """Reads entries that a follower needs, while the node goes on."""
+    def _read_log(self, node, raw, requested):
+        """Reads entries that a follower needs, while the node keeps running."""
 
         def finish():
             if node.raw is raw:
-                self.step(node, lambda: raw.entries_read(wanted, node.read(wanted)))
+                self.step(node, lambda: raw.entries_read(requested, node.read(requested)))
 
         self.simulator.schedule(self._disk_delay(node), finish)
 
@@ -188,7 +189,7 @@ class Cluster:
             raise InvariantViolated(f"n{node.id} reads at {index} what was acknowledged up to {acknowledged}")
 
     def _finish_write(self, node):
-        """The oldest write in progress reaches the disk; writes finish in order."""
+        """Makes the oldest pending write durable. Writes finish in order."""
         raw = node.raw
         if raw is None or not node.disk.writing:
             return
@@ -211,11 +212,11 @@ class Cluster:
         follower = self.nodes[response.sender].raw
         if leader is None or follower is None or not leader.is_leader or leader.term != response.term:
             return
-        theirs, ours = leader.log.term(response.index), follower.log.term(response.index)
-        if theirs != ours and response.index > max(leader.log.base, follower.log.base):
+        leader_term, follower_term = leader.log.term(response.index), follower.log.term(response.index)
+        if leader_term != follower_term and response.index > max(leader.log.base, follower.log.base):
             raise InvariantViolated(
-                f"n{response.sender}@{response.term} acknowledges {response.index}@{ours}, "
-                f"its leader has {response.index}@{theirs}"
+                f"n{response.sender}@{response.term} acknowledges {response.index}@{follower_term}, "
+                f"its leader has {response.index}@{leader_term}"
             )
 
     # Network
@@ -249,42 +250,42 @@ class Cluster:
         if isinstance(message, InstallSnapshot):
             self._send_snapshot(message, lost=not copies)
             return
-        sent = self.simulator.now
+        sent_at = self.simulator.now
         for _ in range(copies):
             delay = random.uniform(0.01, options.delay_max if not self.is_healed else 0.3)
             clogged_until = self.clogged_until.get((message.sender, message.to), 0.0)
             delay += max(0.0, clogged_until - self.simulator.now)
             self.on_sent(message, delay)
-            self.simulator.schedule(delay, lambda: self._deliver(message, sent))
+            self.simulator.schedule(delay, lambda: self._deliver(message, sent_at))
 
     def _send_snapshot(self, message, *, lost):
-        """Sends the sender's durable state, which may be older than what raft asked for."""
+        """Sends the sender's durable state, which may be older than the snapshot that Raft requested."""
         sender = self.nodes[message.sender]
         index, term, conf = sender.state_at(sender.durable)
-        sent = self.simulator.now
+        sent_at = self.simulator.now
         snapshot = InstallSnapshot(message.sender, message.to, message.term, SnapshotMeta(index, term, conf))
 
         def arrive():
             ok = not lost and (message.sender, message.to) not in self.cut
             ok = ok and self.nodes[message.to].raw is not None and index > 0
             if ok:
-                self._deliver(snapshot, sent)
+                self._deliver(snapshot, sent_at)
             if sender.raw is not None:
                 raw = sender.raw
                 self.step(sender, lambda: raw.report_snapshot(message.to, ok))
 
         self.simulator.schedule(self.random.uniform(0.1, 5), arrive)
 
-    def _deliver(self, message, sent):
+    def _deliver(self, message, sent_at):
         node = self.nodes[message.to]
         if node.raw is None or (message.sender, message.to) in self.cut:
             self._report_unreachable(message)
             return
         if node.paused_until > self.simulator.now:
             delay = node.paused_until - self.simulator.now + 0.01
-            self.simulator.schedule(delay, lambda: self._deliver(message, sent))
+            self.simulator.schedule(delay, lambda: self._deliver(message, sent_at))
             return
-        if self.connected_since and sent < self.connected_since.get(message.to, 0.0):
+        if self.connected_since and sent_at < self.connected_since.get(message.to, 0.0):
             return
         node.last_heard[message.sender] = node.ticks
         raw = node.raw
@@ -292,7 +293,7 @@ class Cluster:
         self.step(node, lambda: raw.step(message), message)
 
     def _report_unreachable(self, message):
-        """The sender sometimes notices that a message was not delivered, as by a broken connection."""
+        """Sometimes tells the sender that a message was not delivered, as a broken connection would."""
         sender = self.nodes[message.sender].raw
         if sender is not None and self.random.random() < 0.2:
             self.step(self.nodes[message.sender], lambda: sender.report_unreachable(message.to))

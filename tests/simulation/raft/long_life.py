@@ -1,9 +1,8 @@
-"""Months in the life of one simulated cluster: incidents, and quiet hours between them that cost almost nothing.
+"""Simulates one cluster for months: periods of faults, called incidents, alternate with idle hours that are skipped.
 
-An incident is a stretch of the faults of Schedule, followed by the same check that the cluster recovers. When nothing
-but ticks and heartbeats has happened for two election timeouts, the clock jumps to the next incident. No node can tell:
-it counts ticks, and does not know the time. Terms, logs, snapshots and configurations live on from one incident to the
-next.
+An incident injects the faults of Schedule, and then checks that the cluster recovers. When only ticks and heartbeats
+have occurred for two election timeouts, the clock jumps to the next incident. Nodes cannot notice the jump, because
+they only count ticks. Terms, logs, snapshots and configurations persist from one incident to the next.
 """
 
 from raft.invariants import InvariantViolated
@@ -11,8 +10,8 @@ from tests.simulation.raft import schedule
 from tests.simulation.raft.cluster import ELECTION_TICKS
 from tests.simulation.raft.schedule import LIVENESS_TICKS, Schedule
 
-TICKS_PER_HOUR = 36_000  # of a real member, 0.1 s each
-QUIET_HOURS = (1.0, 168.0)  # between two incidents
+TICKS_PER_HOUR = 36_000  # a tick of a real member lasts 0.1 s
+QUIET_HOURS = (1.0, 168.0)  # the minimum and maximum time between two incidents
 LIFE_DAYS = 91.3125  # a quarter of a year
 
 
@@ -20,13 +19,13 @@ class LongLife(Schedule):
     """A Schedule whose faults come in incidents."""
 
     def __init__(self, seed, *, events, on_trace=None):
-        """events: the most in one incident."""
+        """`events` is the maximum number of events in one incident."""
         super().__init__(seed, events=events, on_trace=on_trace)
         self.incidents = 0
         self._is_quiet = False
 
     def run(self):
-        """Raises InvariantViolated."""
+        """Runs all incidents. Raises InvariantViolated."""
         self._start_nodes()
         while self.simulator.now < LIFE_DAYS * 24 * TICKS_PER_HOUR:
             self._is_quiet = self.cluster.is_healed = False
@@ -54,19 +53,19 @@ class LongLife(Schedule):
         deadline = simulator.now + LIVENESS_TICKS
         while unchanged < 4:
             if simulator.now > deadline:
-                raise InvariantViolated(f"the cluster does not come to rest: {before}")
+                raise InvariantViolated(f"the cluster does not become idle: {before}")
             simulator.run_until(simulator.now + ELECTION_TICKS / 2)
             state = self._state()
             unchanged, before = (unchanged + 1 if state == before else 0), state
 
     def _state(self):
         """Returns the state of each running node, which must not change in an idle cluster."""
-        found = []
+        states = []
         for node in self.cluster.nodes.values():
             if (raft := node.raw) is not None:
                 log = raft.log
-                found.append((raft.role, raft.term, log.last_index, log.durable, log.committed, log.applied))
-        return found
+                states.append((raft.role, raft.term, log.last_index, log.durable, log.committed, log.applied))
+        return states
 
 
 def run_schedule(seed, on_trace=None, *, events=400):

@@ -1,5 +1,5 @@
 """One simulated node: a real RawNode, a disk that loses unsynced writes in a crash, and a state machine that only
-remembers what it applied. The node may send a message only when the disk holds what the message promises.
+remembers what it applied. The node may send a message only when the state that the message depends on is durable.
 """
 
 from collections import deque
@@ -39,14 +39,14 @@ class Disk:
 
     @property
     def last(self):
-        """The last entry, or what the log begins after."""
+        """The last entry, or the base of the log if the log is empty."""
         return self.entries[-1] if self.entries else self.base
 
     def term_at(self, index):
-        at = index - self.base.index - 1
-        if at == -1:
+        offset = index - self.base.index - 1
+        if offset == -1:
             return self.base.term
-        return self.entries[at].term if 0 <= at < len(self.entries) else None
+        return self.entries[offset].term if 0 <= offset < len(self.entries) else None
 
     def write(self, ready, entry_count=None, *, whole=True):
         """Makes a Ready durable. A torn write (whole=False) keeps the first entry_count entries, not the hard
@@ -78,7 +78,8 @@ class Disk:
         self.base = SnapshotMeta(index, term, membership.EMPTY_CONF)
 
     def crash(self, random):
-        """Keeps a random prefix of the writes in progress. The first lost one may be torn: kept in part."""
+        """Keeps a random prefix of the writes in progress. The first lost write may be torn, so that a part of it
+        survives."""
         survivors = random.randint(0, len(self.writing))
         for _ in range(survivors):
             self.write(self.writing.popleft())
@@ -90,19 +91,19 @@ class Disk:
 
 
 class SimulatedNode:
-    """Survives its crashes; `raw` is None while it is down."""
+    """A node that outlives its crashes. `raw` is None while the node is down."""
 
     def __init__(self, node_id, conf, random, log_bytes):
-        """log_bytes: of its log in memory, at most. The rest is read from the disk."""
+        """`log_bytes` limits the log entries that stay in memory. Older entries are read from the disk."""
         self.id = node_id
         self.log_bytes = log_bytes
         self.random = random
         self.disk = Disk()
-        # After each entry, oldest first: its index and term, and the configuration in force.
+        # One (index, term, configuration) for each applied entry, oldest first.
         self.applied = [(0, 0, conf)]
         self.durable = 0  # index up to which the state machine survives a crash
         self.raw = None
-        self.checked = None  # what was observed after the last check, and the configuration
+        self.checked = None  # (observed state, configuration) as of the last check
         self.paused_until = 0.0
         self.disk_delay_min = 0.0  # ticks
         self.ticks = 0
@@ -148,18 +149,18 @@ class SimulatedNode:
         self.checked = observe(self.raw), self.raw.conf
         self.last_heard, self.ticks, self.config_since = {}, 0, 0
 
-    def read(self, wanted):
-        """Reads the first of these entries, as many as one message may have, from the disk."""
-        at = wanted.first - self.disk.base.index - 1
-        if at < 0:
+    def read(self, requested):
+        """Reads up to ten of the requested entries from the disk. Returns [] if they were compacted or overwritten."""
+        offset = requested.first - self.disk.base.index - 1
+        if offset < 0:
             return []
-        found = self.disk.entries[at : min(at + 10, wanted.last - self.disk.base.index)]
-        return found if all(entry.term == wanted.term for entry in found) else []
+        entries = self.disk.entries[offset : min(offset + 10, requested.last - self.disk.base.index)]
+        return entries if all(entry.term == requested.term for entry in entries) else []
 
     def crash(self):
         self.disk.crash(self.random)
         self.raw = None
-        self.applied = [at for at in self.applied if at[0] <= self.durable]
+        self.applied = [state for state in self.applied if state[0] <= self.durable]
 
     def state_at(self, index):
         """Returns the newest state at or before index."""
@@ -175,12 +176,12 @@ class SimulatedNode:
         self.applied.append((entry.index, entry.term, conf))
 
     def install(self, meta):
-        """Installs a snapshot. As in a real member, the new state is durable before the log is told."""
+        """Installs a snapshot. As in a real member, the new state is durable before the log is reset."""
         self.applied = [(meta.index, meta.term, meta.conf_state)]
         self.durable = meta.index
 
     def check_durable_index(self):
-        """The entry that the core counts as durable is the one on the disk."""
+        """Checks that the last entry that Raft counts as durable is really on the disk."""
         log, disk = self.raw.log, self.disk
         durable = log.durable
         if durable > log.base and durable > disk.base.index and disk.term_at(durable) != log.term(durable):
@@ -193,7 +194,7 @@ class SimulatedNode:
         """At the moment a message is sent, the disk must hold its term, the vote it grants, and the entries it
         acknowledges."""
         if isinstance(message, PreVoteRequest) or (isinstance(message, PreVoteResponse) and message.granted):
-            return  # their term is the next one, which has not begun
+            return  # these messages carry the next term, which has not begun
         hard_state, last_index = self.disk.hard_state, self.disk.last.index
         missing = ""
         if hard_state.term < message.term:

@@ -21,22 +21,22 @@ def up_to(random, high, chance):
 
 
 def sometimes(high, chance=0.5):
-    """Up to `high`, or 0."""
+    """A field that is drawn from 0 to `high` with probability `chance`, and is 0 otherwise."""
     return drawn(lambda random: up_to(random, high, chance))
 
 
 def draw_all(options, random):
-    """Those of a dataclass that are drawn(), in their order."""
+    """Returns an instance of the dataclass `options`, with its drawn() fields drawn in order."""
     return options(**{each.name: each.metadata["draw"](random) for each in fields(options) if each.metadata})
 
 
 @dataclass(frozen=True)
 class Options:
-    """Faults are probabilities: of the network for each message, of all others for each step of the nemesis. Delays
-    are in ticks of a node."""
+    """The options of one schedule. Network faults are probabilities per message, and other faults are probabilities per
+    step of the nemesis. Delays are in ticks."""
 
     nodes: int = one_of(1, 2, 3, 3, 3, 4, 5)  # voters of the initial configuration
-    spare_nodes: int = one_of(0, 1, 2)  # in no configuration at first; membership changes add them
+    spare_nodes: int = one_of(0, 1, 2)  # nodes that only a membership change can add
     loss: float = sometimes(0.3, 0.6)
     duplication: float = sometimes(0.3, 0.6)
     delay_max: float = one_of(0.2, 1.0, 4.0, 12.0)

@@ -1,7 +1,7 @@
-"""Checks a node by what was delivered to it and by what is on its disk, never by what the node says of itself. The
-invariants of raft/ look at states instead.
+"""Checks each node against the messages delivered to it and the contents of its disk. The invariants of raft/, by
+contrast, examine the state that the node itself reports.
 
-Majorities are counted here again, so that a mistake in raft/membership.py does not hide itself.
+Quorums are computed independently here, so that a bug in raft/membership.py cannot go unnoticed.
 """
 
 from collections import defaultdict
@@ -34,11 +34,12 @@ class ProtocolChecks:
 
     def __init__(self):
         self._time = 0
-        self._votes = defaultdict(set)
-        self._held = defaultdict(dict)  # last index that each follower acknowledged
-        self._rounds = {}  # number of a heartbeat round -> time at which it began
-        self._heard = defaultdict(dict)  # begin of the last round that each answered
-        self._reads = {}  # context of a read -> time at which it came to the leader
+        # A leadership is a (term, leader ID) pair.
+        self._votes = defaultdict(set)  # leadership -> the nodes that granted their vote
+        self._acknowledged = defaultdict(dict)  # leadership -> follower -> last acknowledged index
+        self._rounds = {}  # (leadership, number of a heartbeat round) -> time at which the round began
+        self._heard = defaultdict(dict)  # leadership -> follower -> start of its last confirmed round
+        self._reads = {}  # context of a read -> time at which it reached the leader
 
     def sent(self, node, message):
         if isinstance(message, InstallSnapshot):
@@ -52,26 +53,26 @@ class ProtocolChecks:
             self.read(node, message.context)
 
     def delivered(self, node, message):
-        """Before the node gets it."""
-        reign = message.term, message.to
+        """Records a message just before the node receives it."""
+        leadership = message.term, message.to
         if isinstance(message, VoteResponse) and message.granted:
-            self._votes[reign].add(message.sender)
+            self._votes[leadership].add(message.sender)
         elif isinstance(message, AppendResponse) and not message.reject:
-            held = self._held[reign]
-            held[message.sender] = max(held.get(message.sender, 0), message.index)
+            acknowledged = self._acknowledged[leadership]
+            acknowledged[message.sender] = max(acknowledged.get(message.sender, 0), message.index)
         elif isinstance(message, HeartbeatResponse) and message.context:
-            heard, began = self._heard[reign], self._rounds[reign, message.context]
+            heard, began = self._heard[leadership], self._rounds[leadership, message.context]
             heard[message.sender] = max(heard.get(message.sender, 0), began)
         elif isinstance(message, ReadIndexRequest):
             self.asked(message.context)
 
     def asked(self, context):
-        """A read comes to a leader."""
+        """Records that a read has reached a leader."""
         self._time += 1
         self._reads.setdefault(context, self._time)
 
     def restarted(self, node):
-        """It remembers its term and vote, and the newest configuration in its log."""
+        """Checks that a restarted node remembers its term, its vote, and the newest configuration in its log."""
         raft, state = node.raw, node.disk.hard_state
         if raft.term < state.term or (raft.term == state.term and raft.vote != state.vote):
             raise InvariantViolated(f"n{node.id}@{raft.term} forgets {state}")
@@ -81,7 +82,7 @@ class ProtocolChecks:
             raise InvariantViolated(f"n{node.id}@{raft.term} restarts in {raft.conf}, its log says {conf}")
 
     def elected(self, node):
-        """By votes of a quorum, its own on its disk."""
+        """Checks that a new leader has the votes of a quorum. Its own vote counts only if it is durable."""
         raft, state = node.raw, node.disk.hard_state
         own = {node.id} if (state.term, state.vote) == (raft.term, node.id) else set()
         votes = own | self._votes[raft.term, node.id]
@@ -89,15 +90,18 @@ class ProtocolChecks:
             raise InvariantViolated(f"n{node.id}@{raft.term} leads with votes of {sorted(votes)}")
 
     def committed(self, node, before, conf, message=None):
-        """A leader commits an entry of its term that a quorum has on disk, and a follower what a message covers.
-        before, conf: commit index and configuration before the step."""
+        """Checks that a leader commits only an entry of its term that is durable on a quorum, and that a follower
+        commits only entries that the message covers. `before` and `conf` are the commit index and the configuration
+        before the step."""
         raft = node.raw
         index = raft.log.committed
         if index == before:
             return
         if isinstance(message, InstallSnapshot):
             meta = message.meta
-            is_installed = raft.log.base == raft.log.last_index == meta.index  # else it had the entry before
+            is_installed = (
+                raft.log.base == raft.log.last_index == meta.index
+            )  # otherwise the log had the entry
             if is_installed and raft.conf != meta.conf_state:
                 raise InvariantViolated(f"n{node.id}@{raft.term} installs {meta}, and is in {raft.conf}")
         elif isinstance(message, AppendEntries | Heartbeat | CommitNotice):
@@ -108,14 +112,14 @@ class ProtocolChecks:
                 raise InvariantViolated(f"n{node.id}@{raft.term} commits {index}, was told {covered}")
         elif node.raw.is_leader:
             term = raft.log.term(index)
-            holders = {peer for peer, last in self._held[raft.term, node.id].items() if last >= index}
+            holders = {peer for peer, last in self._acknowledged[raft.term, node.id].items() if last >= index}
             if node.disk.base.index > index or node.disk.term_at(index) == term:
                 holders.add(node.id)
             if term != raft.term or not is_quorum(conf, holders):
                 raise InvariantViolated(f"n{node.id}@{raft.term} commits {index}@{term}, held by {holders}")
 
     def written(self, node):
-        """All of its log is on its disk, or on the way there."""
+        """Checks that the node's entire log is on its disk or is being written."""
         log, disk = node.raw.log, node.disk
         last = disk.last
         for ready in reversed(disk.writing):
@@ -127,7 +131,7 @@ class ProtocolChecks:
             raise InvariantViolated(f"n{node.id}@{node.raw.term} has {index}@{log.last_term}, writes {last}")
 
     def configured(self, node):
-        """A leader changes the configuration once it has committed an entry of its term."""
+        """Checks that a leader changes the configuration only after it has committed an entry of its term."""
         raft = node.raw
         if node.raw.is_leader and raft.log.term(raft.log.committed) != raft.term:
             raise InvariantViolated(
@@ -135,12 +139,15 @@ class ProtocolChecks:
             )
 
     def read(self, node, context):
-        """A leader answers a read when a quorum has heard from it since."""
+        """Checks that a leader serves a read only after it has committed an entry of its term, and a quorum has
+        confirmed a heartbeat round that began after the read arrived."""
         raft = node.raw
         if not node.raw.is_leader or context not in self._reads:
             return
-        asked = self._reads[context]
-        heard = {peer for peer, at in self._heard[raft.term, node.id].items() if at > asked} | {node.id}
+        asked_at = self._reads[context]
+        heard = {
+            peer for peer, confirmed_at in self._heard[raft.term, node.id].items() if confirmed_at > asked_at
+        } | {node.id}
         if not is_quorum(raft.conf, heard) or raft.log.term(raft.log.committed) != raft.term:
             raise InvariantViolated(
                 f"n{node.id}@{raft.term} answers read {context}, heard by {sorted(heard)}"

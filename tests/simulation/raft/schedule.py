@@ -16,7 +16,7 @@ from tests.simulation.raft.options import Options, draw_all
 from tests.simulation.raft.simulator import Simulator, Trace, outcome_of
 
 LIVENESS_TICKS = 40 * ELECTION_TICKS
-TICK_S = 0.1  # of a real member
+TICK_S = 0.1  # the duration of a tick in a real member
 CAMPAIGNS = (Role.PRE_CANDIDATE, Role.CANDIDATE)
 
 
@@ -24,15 +24,15 @@ class Schedule:
     """Drives a Cluster: clients, faults, and the liveness check at the end."""
 
     def __init__(self, seed, *, events, on_trace=None, options=None):
-        """events: length of the fault phase. on_trace: called with each line of the trace. options: in place of those
-        that the seed draws."""
+        """`events` is the length of the fault phase. `on_trace` is called with each line of the trace. `options`
+        replaces the options that the seed draws."""
         self.seed = seed
         self.fault_events = events
         self.simulator = Simulator(seed, on_trace)
         self.random = self.simulator.random
         drawn = draw_all(Options, self.random)
         self.options = options or drawn
-        # These two have generators of their own: a fault that was added later leaves the rest of old seeds as it was.
+        # Exit reports and the operator have dedicated generators, so that they do not shift the other faults.
         self._report_random = Random(f"{seed} leader gone")
         self._report_rate = (
             self._report_random.uniform(0, 0.05) if self._report_random.random() < 0.4 else 0.0
@@ -121,8 +121,8 @@ class Schedule:
             except ProposalDropped:
                 return
             self.simulator.trace(f"n{node.id}@{last.term} appends {len(batch)} proposals, the last as {last}")
-            for back in range(len(batch)):
-                self.cluster.proposed[last.term, last.index - back] = node.id
+            for offset in range(len(batch)):
+                self.cluster.proposed[last.term, last.index - offset] = node.id
 
         self.cluster.step(node, propose)
 
@@ -206,10 +206,10 @@ class Schedule:
             self._report_process_ended(node)
 
     def _leader_or_candidate(self):
-        """Faults find most bugs there."""
+        """Returns a random leader or candidate, or None. Faults in these nodes expose the most bugs."""
         roles = (Role.LEADER, Role.CANDIDATE)
-        found = [n for n in self.cluster.nodes.values() if n.raw is not None and n.raw.role in roles]
-        return self.random.choice(found) if found else None
+        nodes = [n for n in self.cluster.nodes.values() if n.raw is not None and n.raw.role in roles]
+        return self.random.choice(nodes) if nodes else None
 
     def _crash(self, node):
         if node.raw is None:
@@ -242,8 +242,8 @@ class Schedule:
         self._restart(node)
 
     def _report_process_ended(self, node, ended=0):
-        """Tells a node that the process of a peer has ended, as a refused connection does. ended=0: that of its
-        leader, whether or not that is true."""
+        """Tells a node that the process of the peer `ended` has exited, as a refused connection does. If `ended` is 0,
+        the report is about the node's leader, and may be false."""
         raw = node.raw
         if raw is None or node.paused_until > self.simulator.now or ended == node.id:
             return
@@ -254,7 +254,7 @@ class Schedule:
     # Liveness
 
     def _heal(self):
-        """Ends all faults and starts every node. Keeps a copy of the disk of one that was down."""
+        """Ends all faults and starts every node. Keeps a copy of the disk of one node that was down."""
         nodes = self.cluster.nodes.values()
         self.cluster.heal_network()
         self.simulator.trace("all faults are healed")
@@ -272,7 +272,8 @@ class Schedule:
             pass
 
     def _steps_to_progress(self):
-        """Within 40 election timeouts there is a leader, and all members apply a new proposal."""
+        """Yields after each event. Checks that within 40 election timeouts there is a leader, and all members apply a
+        new proposal."""
         cluster, deadline = self.cluster, self.simulator.now + LIVENESS_TICKS
         target = 0  # index of the new proposal
         while self.simulator.now < deadline:
@@ -308,7 +309,7 @@ class Schedule:
         node.crash()
         node.disk, node.applied, node.durable = disk, applied, applied[-1][0]
         node.start()
-        # An append under way could bring the entries back.
+        # An append that is still in flight could restore the lost entries.
         cluster.connected_since[node.id] = self.simulator.now
         cluster.history.restarted(node.id)
         self.simulator.trace(f"n{node.id} restarts on an old disk; it had acknowledged {acknowledged}")
@@ -325,6 +326,7 @@ class Schedule:
 
 
 def run_schedule(seed, on_trace=None, *, events=1000, kind=Schedule):
-    """on_trace: called with each line of the trace. Without it, there is none."""
+    """Runs the schedule of a seed, and returns its Outcome. The run is traced only if `on_trace` is given, which
+    receives each line."""
     trace = Trace(on_trace)
     return outcome_of(seed, kind(seed, events=events, on_trace=trace if on_trace else None), trace)

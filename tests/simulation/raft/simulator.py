@@ -1,4 +1,4 @@
-"""Virtual time and randomness: one queue of events and one seeded generator. Nothing else moves a simulation."""
+"""Virtual time and randomness: one queue of events and one seeded generator. A simulation has no other input."""
 
 import hashlib
 import heapq
@@ -12,8 +12,8 @@ class Outcome:
     """The result of one schedule."""
 
     seed: int
-    violation: str = ""  # what a check said; "": none
-    counts: Counter[str] = field(default_factory=Counter)  # of what was done, by its name in print
+    violation: str = ""  # the message of the failed check, or ""
+    counts: Counter[str] = field(default_factory=Counter)  # statistics of the run, by display name
     trace_hash: str = ""
 
 
@@ -30,7 +30,7 @@ def outcome_of(seed, schedule, trace):
 
 
 class Trace:
-    """The lines of a trace: hashed, and printed."""
+    """Hashes the lines of a trace, and passes them to `on_line`."""
 
     def __init__(self, on_line=None):
         self.digest = hashlib.sha256()
@@ -43,10 +43,10 @@ class Trace:
 
 
 class Simulator:
-    """Runs events in the order of their time; events of the same time in the order they were scheduled."""
+    """Runs events in the order of their time; events with equal times run in the order in which they were scheduled."""
 
     def __init__(self, seed, on_trace=None):
-        """on_trace: called with each line of the event trace. None: the run is not traced."""
+        """`on_trace` is called with each line of the event trace. If it is None, the run is not traced."""
         self.random = Random(seed)
         self.now = 0.0
         self.events = 0
@@ -64,7 +64,7 @@ class Simulator:
             self._on_trace(f"{self.now:9.4f}  {text}")
 
     def next_order(self):
-        """Returns 1, 2, 3 …: numbers recorded events in their order."""
+        """Returns the next sequence number, starting at 1. These numbers order the events of a history."""
         self._last_order += 1
         return self._last_order
 

@@ -1,4 +1,4 @@
-"""Three months of a cluster pass in seconds, and faults happen in them."""
+"""Simulating three months of a cluster takes seconds, and includes several periods of faults."""
 
 import pytest
 

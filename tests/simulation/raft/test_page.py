@@ -12,14 +12,14 @@ SCHEDULES = 40
 
 @pytest.fixture
 def world():
-    made = World(seed=1)
-    yield made
-    made.close()
+    new_world = World(seed=1)
+    yield new_world
+    new_world.close()
 
 
 def leader(state):
-    found = [member for member in state["members"] if member["role"] == "leader"]
-    return max(found, key=lambda member: member["term"])
+    leaders = [member for member in state["members"] if member["role"] == "leader"]
+    return max(leaders, key=lambda member: member["term"])
 
 
 def test_an_isolated_leader_is_replaced_and_its_new_entries_are_not_committed(world):
@@ -42,10 +42,10 @@ def test_a_run_is_replayed_from_its_seed_and_actions(world):
     for act in (("slow", 1), ("crash", 2), ("link", 3, 4), ("write",)):
         world.act(*act)
         world.advance(60)
-    again = World(seed=1, acts=world.acts())
-    wanted, got = (json.loads(each.advance(150)) for each in (world, again))
-    assert got["members"] == wanted["members"]
-    assert got["now"] == wanted["now"]
+    replay = World(seed=1, acts=world.acts())
+    expected, actual = (json.loads(each.advance(150)) for each in (world, replay))
+    assert actual["members"] == expected["members"]
+    assert actual["now"] == expected["now"]
 
 
 @pytest.mark.parametrize("bug", BUGS)
@@ -63,6 +63,6 @@ def test_a_seed_gives_the_same_run_as_make_sim():
     lines = []
     run_schedule(3, lines.append)
     world = World(seed=3, faults=True)
-    told = json.loads(world.advance(float("inf")))["told"]
-    assert len(told) > 50
-    assert told == [line for line in lines if line in set(told)]
+    trace = json.loads(world.advance(float("inf")))["trace"]
+    assert len(trace) > 50
+    assert trace == [line for line in lines if line in set(trace)]

@@ -1,4 +1,4 @@
-"""How a message looks in a trace."""
+"""Formats Raft messages for a trace."""
 
 from dataclasses import fields
 
@@ -16,5 +16,4 @@ def describe(message):
         for each in fields(message)
         if each.name not in ("sender", "to", "term")
     ]
-    # Shown only where it is True.
     return " ".join([head, *values])

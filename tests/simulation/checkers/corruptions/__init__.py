@@ -1,8 +1,8 @@
 """Corruptions turn a valid history into an invalid one, to show that the checkers report it.
 
-A corruption is a function of a random generator and a history, which it changes. What it changes is invalid wherever
-that is. For example, dropping the last event of a watch whose member crashed would not be a corruption, because that
-can happen.
+A corruption is a function that takes a random generator and modifies a history. The result must always be invalid. For
+example, dropping the last event of a watch whose member crashed is not a corruption, because a correct store may do
+that.
 """
 
 from inspect import isfunction

@@ -8,15 +8,15 @@ from tests.simulation.checkers.corruptions.common import NothingToCorrupt, pick,
 
 
 def _pick_end(random, history, wanted=lambda end: end.expired):
-    """Returns the index of the end of a lease, that end, and the lease's start."""
-    at = pick(random, [at for at, end in enumerate(history.lease_ends) if wanted(end)])
-    end = history.lease_ends[at]
-    return at, end, next(each for each in history.lease_starts if each.lease == end.lease)
+    """Picks a LeaseEnd. Returns its index in the history, the LeaseEnd, and the matching LeaseStart."""
+    index = pick(random, [index for index, end in enumerate(history.lease_ends) if wanted(end)])
+    end = history.lease_ends[index]
+    return index, end, next(each for each in history.lease_starts if each.lease == end.lease)
 
 
 def lease_gone_too_early(random, history):
-    at, end, start = _pick_end(random, history)
-    history.lease_ends[at] = end._replace(at_s=start.at_s + start.ttl_s * random.uniform(0.1, 0.99))
+    index, end, start = _pick_end(random, history)
+    history.lease_ends[index] = end._replace(at_s=start.at_s + start.ttl_s * random.uniform(0.1, 0.99))
 
 
 def lease_gone_though_renewed(random, history):
@@ -28,27 +28,27 @@ def lease_gone_though_renewed(random, history):
 
 def lease_revived(random, history):
     _, end, start = _pick_end(random, history, lambda end: True)
-    at, at_s = end.order, end.at_s + 1e6
-    history.renewals.append(Renewal(end.lease, start.ttl_s, at + 1, at + 2, at_s, at_s))
+    order, at_s = end.order, end.at_s + 1e6
+    history.renewals.append(Renewal(end.lease, start.ttl_s, order + 1, order + 2, at_s, at_s))
 
 
 def renewal_denied(random, history):
-    at = pick(random, [at for at, each in enumerate(history.renewals) if each.ttl_s])
-    renewal = history.renewals[at]
+    index = pick(random, [index for index, each in enumerate(history.renewals) if each.ttl_s])
+    renewal = history.renewals[index]
     if any(end.lease == renewal.lease and end.order < renewal.answered for end in history.lease_ends):
         raise NothingToCorrupt
-    history.renewals[at] = replace(renewal, ttl_s=0)
+    history.renewals[index] = replace(renewal, ttl_s=0)
 
 
-def lease_that_stays(random, history):
-    at, _, _ = _pick_end(random, history, lambda end: end.expired and not end.revision)
-    del history.lease_ends[at]
+def lease_never_expires(random, history):
+    index, _, _ = _pick_end(random, history, lambda end: end.expired and not end.revision)
+    del history.lease_ends[index]
 
 
 def key_that_outlives_its_lease(random, history):
     """The end of a lease reports that no keys were deleted, though the lease had keys."""
-    at, end, _ = _pick_end(random, history, lambda end: end.revision)
-    history.lease_ends[at] = end._replace(revision=0)
+    index, end, _ = _pick_end(random, history, lambda end: end.revision)
+    history.lease_ends[index] = end._replace(revision=0)
 
 
 def grant_lost(random, history):
@@ -65,10 +65,10 @@ def revocation_lost(random, history):
     history.lease_ends = ends
 
 
-def revoked_by_nobody(random, history):
-    asked = {o.request.ID for o in history.operations if isinstance(o.request, LeaseRevokeRequest)}
-    at, end, _ = _pick_end(random, history, lambda end: end.expired and end.lease not in asked)
-    history.lease_ends[at] = end._replace(expired=False)
+def revoked_without_a_request(random, history):
+    revoked_ids = {o.request.ID for o in history.operations if isinstance(o.request, LeaseRevokeRequest)}
+    index, end, _ = _pick_end(random, history, lambda end: end.expired and end.lease not in revoked_ids)
+    history.lease_ends[index] = end._replace(expired=False)
 
 
 def keys_of_a_lease_wrong(random, history):
@@ -81,7 +81,7 @@ def keys_of_a_lease_wrong(random, history):
         keys.append(b"another")
 
 
-def living_lease_said_to_be_gone(random, history):
+def live_lease_reported_as_expired(random, history):
     ends = {end.lease: end.order for end in history.lease_ends}
 
     def lives(operation):

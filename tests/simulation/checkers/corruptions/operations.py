@@ -12,22 +12,22 @@ from tests.simulation.checkers.corruptions.common import NothingToCorrupt, chang
 def stale_read(random, history):
     """A range returns the state of a revision older than one that a client already knew of."""
 
-    def known(operation):
+    def known_revision(operation):
         before = (o.revision for o in history.operations if o.succeeded and o.returned < operation.invoked)
         return max(before, default=0)
 
     def reads_the_newest(operation):
         request = operation.request
-        return not request.serializable and not request.revision and known(operation) > 2
+        return not request.serializable and not request.revision and known_revision(operation) > 2
 
     operation = pick_operation(random, history, RangeRequest, reads_the_newest)
-    _read_at(history, operation, random.randint(1, known(operation) - 1))
+    _read_at(history, operation, random.randint(1, known_revision(operation) - 1))
 
 
 def read_from_the_future(random, history):
     operation = pick_operation(random, history, RangeRequest, lambda o: not o.request.revision)
-    known = sum(revision.order < operation.returned for revision in history.log) + 1
-    _read_at(history, operation, pick(random, range(known + 1, history.log[-1].number + 1)))
+    last_revision = sum(revision.order < operation.returned for revision in history.log) + 1
+    _read_at(history, operation, pick(random, range(last_revision + 1, history.log[-1].number + 1)))
 
 
 def _read_at(history, operation, revision):
@@ -35,8 +35,8 @@ def _read_at(history, operation, revision):
     operation.response = range_response(operation.request, Timeline(history.log).at(revision))
 
 
-def answer_changed(random, history):
-    """Any field of any answer, nested transactions included."""
+def response_changed(random, history):
+    """Changes any field of any response, including the responses of nested transactions."""
     operation = pick_operation(random, history, (PutRequest, DeleteRangeRequest, RangeRequest, TxnRequest))
     change_field(random, operation.response)
 
@@ -76,9 +76,9 @@ def _end_watches(history):
 
 def acknowledged_write_overwritten(random, history):
     number = pick_operation(random, history, PutRequest).revision
-    [at] = [at for at, each in enumerate(history.log) if each.number == number]
-    changed = tuple(kv._replace(value=kv.value + b"?") for kv in history.log[at].events)
-    history.log[at] = history.log[at]._replace(events=changed)
+    [index] = [index for index, each in enumerate(history.log) if each.number == number]
+    changed = tuple(kv._replace(value=kv.value + b"?") for kv in history.log[index].events)
+    history.log[index] = history.log[index]._replace(events=changed)
 
 
 def write_taking_effect_twice(random, history):
@@ -92,7 +92,7 @@ def write_taking_effect_twice(random, history):
     _end_watches(history)
 
 
-def revision_nobody_asked_for(random, history):
+def failed_write_takes_effect(random, history):
     """A write that failed has taken effect."""
     operation = pick_operation(random, history, PutRequest)
     operation.error, operation.response, operation.revision = "NoLeader", None, 0

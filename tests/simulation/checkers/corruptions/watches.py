@@ -13,15 +13,15 @@ def _has_events(watch, number):
     return bool(watch.responses[number].response.events)
 
 
-def _is_missed(watch, number):
-    """Whether the watch received later events, so that those of this response must not be missing."""
+def _has_later_events(watch, number):
+    """Returns whether this response has events and the watch received later ones, so that a gap is detectable."""
     events = watch.responses[number].response.events
     last = max((e.kv.mod_revision for each in watch.responses for e in each.response.events), default=0)
     return bool(events) and events[-1].kv.mod_revision < last
 
 
 def event_dropped(random, history):
-    watch, number = pick_response(random, history, _is_missed)
+    watch, number = pick_response(random, history, _has_later_events)
     events = watch.responses[number].response.events
     del events[random.randrange(len(events))]
     if not events:
@@ -29,7 +29,7 @@ def event_dropped(random, history):
 
 
 def response_dropped(random, history):
-    watch, number = pick_response(random, history, _is_missed)
+    watch, number = pick_response(random, history, _has_later_events)
     del watch.responses[number]
 
 
@@ -68,8 +68,8 @@ def responses_swapped(random, history):
             each.response.events for each in watch.responses[number + 1 : number + 2]
         )
 
-    watch, at = pick_response(random, history, is_followed)
-    watch.responses[at : at + 2] = reversed(watch.responses[at : at + 2])
+    watch, number = pick_response(random, history, is_followed)
+    watch.responses[number : number + 2] = reversed(watch.responses[number : number + 2])
 
 
 def revision_split(random, history):
@@ -78,16 +78,16 @@ def revision_split(random, history):
         last = [event.kv.mod_revision for event in response.events[-2:]]
         return not response.fragment and len(last) == 2 and last[0] == last[1]
 
-    watch, at = pick_response(random, history, has_several)
-    received = watch.responses[at]
+    watch, number = pick_response(random, history, has_several)
+    received = watch.responses[number]
     second = copy.deepcopy(received.response)
     del received.response.events[-1]
     del second.events[:-1]
-    watch.responses.insert(at + 1, received._replace(response=second))
+    watch.responses.insert(number + 1, received._replace(response=second))
 
 
 def event_changed(random, history):
-    """Its type, or any field of its pairs."""
+    """Changes the type of an event, or any field of its key-value pairs."""
     change_field(random, pick_event(random, history))
 
 
@@ -108,7 +108,7 @@ def _is_in_range(watch, kv):
 
 
 def event_that_was_filtered(random, history):
-    """An event comes that the range or the filters of the watch exclude."""
+    """A watch receives an event that its range or its filters exclude."""
     by_number = {revision.number: revision for revision in history.log}
 
     def is_unwanted(watch, kv):
@@ -127,7 +127,7 @@ def event_that_was_filtered(random, history):
 
 
 def event_below_the_start(random, history):
-    """An event comes from before the requested start revision."""
+    """A watch receives an event from before its start revision."""
 
     def before(watch):
         revisions = history.log[: max(0, watch.request.start_revision - 2)]
@@ -167,10 +167,10 @@ def events_after_the_cancellation(random, history):
     watch.responses.append(other.responses[number])
 
 
-def cancelled_for_what_was_not_compacted(random, history):
+def cancelled_without_a_compaction(random, history):
     watch, number = pick_response(random, history, lambda w, n: w.responses[n].response.compact_revision)
-    never = random.choice((1, history.log[-1].number + 5))
-    watch.responses[number].response.compact_revision = never
+    uncompacted_revision = random.choice((1, history.log[-1].number + 5))
+    watch.responses[number].response.compact_revision = uncompacted_revision
 
 
 def cancelled_without_need(random, history):

@@ -1,1 +1,1 @@
-"""The simulated cluster as a web page: Python runs in the browser, and with it the code of raft/ that members run."""
+"""The simulated cluster as a web page. Pyodide runs the same raft/ code in the browser that real members run."""

@@ -1,6 +1,6 @@
-"""python -m tests.simulation.raft.page PYODIDE FOLDER: builds the page into FOLDER, which any web server can serve.
+"""python -m tests.simulation.raft.page PYODIDE DIRECTORY builds the page as static files in DIRECTORY.
 
-PYODIDE is the folder of the npm package of that name.
+PYODIDE is the directory of the npm package `pyodide`.
 """
 
 import importlib
@@ -12,24 +12,30 @@ from pathlib import Path
 HERE = Path(__file__).parent
 ROOT = HERE.parents[3]
 CONSOLE = ROOT / "kvstore/member/console/files"
-OF_THE_CONSOLE = ("console.css", "dom.js", "theme.js", "icon.svg")
-OF_PYODIDE = ("pyodide.mjs", "pyodide.asm.mjs", "pyodide.asm.wasm", "pyodide-lock.json", "python_stdlib.zip")
+CONSOLE_FILES = ("console.css", "dom.js", "theme.js", "icon.svg")
+PYODIDE_FILES = (
+    "pyodide.mjs",
+    "pyodide.asm.mjs",
+    "pyodide.asm.wasm",
+    "pyodide-lock.json",
+    "python_stdlib.zip",
+)
 
 
-def build(pyodide, folder):
-    shutil.rmtree(folder, ignore_errors=True)
-    shutil.copytree(HERE / "files", folder)
-    for name in OF_THE_CONSOLE:
-        shutil.copy(CONSOLE / name, folder)
-    (folder / "pyodide").mkdir()
-    for name in OF_PYODIDE:
-        shutil.copy(pyodide / name, folder / "pyodide")
-    with zipfile.ZipFile(folder / "code.zip", "w", zipfile.ZIP_DEFLATED) as code:
-        for path in needed():
+def build(pyodide, directory):
+    shutil.rmtree(directory, ignore_errors=True)
+    shutil.copytree(HERE / "files", directory)
+    for name in CONSOLE_FILES:
+        shutil.copy(CONSOLE / name, directory)
+    (directory / "pyodide").mkdir()
+    for name in PYODIDE_FILES:
+        shutil.copy(pyodide / name, directory / "pyodide")
+    with zipfile.ZipFile(directory / "code.zip", "w", zipfile.ZIP_DEFLATED) as code:
+        for path in imported_files():
             code.write(path, path.relative_to(ROOT))
 
 
-def needed():
+def imported_files():
     """Returns the files of all project modules that world.py imports."""
     sys.modules["google"] = None  # the page has no protobuf, so importing it must fail here
     importlib.import_module("tests.simulation.raft.page.world")

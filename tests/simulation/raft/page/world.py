@@ -68,9 +68,9 @@ class World:
     def __init__(self, seed, *, faults=False, bug="", acts="[]"):
         """With `faults`, the seed generates faults as in `make sim SEED=n`. `acts` is a JSON list of the actions of an
         earlier run, which are replayed."""
-        self._code = ExitStack()
+        self._patches = ExitStack()
         if bug:
-            self._code.enter_context(mutated(BUGS[bug]))
+            self._patches.enter_context(mutated(BUGS[bug]))
         self._lines = []
         self._sent = []
         self._schedule = Schedule(
@@ -83,13 +83,13 @@ class World:
         self._cluster.on_sent = self._note_sent
         self._steps = self._schedule.steps()
         self._acts = []
-        self._coming = json.loads(acts)
+        self._pending_acts = json.loads(acts)
         self._checks = 0
         self._ended = ""  # why the run has ended
         self._violation = ""
 
     def close(self):
-        self._code.close()
+        self._patches.close()
 
     def _note_sent(self, message, delay):
         now = self._schedule.simulator.now
@@ -102,8 +102,8 @@ class World:
         """Runs until the given time in ticks, or until an invariant is violated. Returns state()."""
         simulator = self._schedule.simulator
         while not self._ended and simulator.now < until:
-            while self._coming and self._coming[0][0] <= simulator.events:
-                self.act(*self._coming.pop(0)[1:])
+            while self._pending_acts and self._pending_acts[0][0] <= simulator.events:
+                self.act(*self._pending_acts.pop(0)[1:])
             self._guarded(lambda: next(self._steps))
             self._checks += 1
         return self.state()
@@ -115,10 +115,10 @@ class World:
             self._ended = (
                 "All faults have ended. The cluster has a leader, and every member has all committed writes."
             )
-        except AssertionError as broken:
-            self._violation = self._ended = str(broken) or type(broken).__name__
-        except Exception as broken:  # a real member would crash
-            self._violation = self._ended = repr(broken)
+        except AssertionError as error:
+            self._violation = self._ended = str(error) or type(error).__name__
+        except Exception as error:  # a real member would crash
+            self._violation = self._ended = repr(error)
 
     # User actions
 
@@ -142,14 +142,14 @@ class World:
     def _slow(self, member):
         node = self._cluster.nodes[member]
         node.disk_delay_min = 0.0 if node.disk_delay_min else SLOW_DISK_TICKS
-        self._tell(f"the disk of n{member} is {'slow' if node.disk_delay_min else 'fast again'}")
+        self._trace(f"the disk of n{member} is {'slow' if node.disk_delay_min else 'fast again'}")
 
     def _link(self, one, other):
         """Cuts the link between two members, or restores it."""
         both = {(one, other), (other, one)}
         is_cut = both <= self._cluster.cut
         self._cluster.cut = self._cluster.cut - both if is_cut else self._cluster.cut | both
-        self._tell(f"the link between n{one} and n{other} is {'restored' if is_cut else 'cut'}")
+        self._trace(f"the link between n{one} and n{other} is {'restored' if is_cut else 'cut'}")
 
     def _isolate(self, member):
         """Cuts all links of a member, or restores them."""
@@ -161,7 +161,7 @@ class World:
         }
         is_cut = links <= self._cluster.cut
         self._cluster.cut = self._cluster.cut - links if is_cut else self._cluster.cut | links
-        self._tell(f"n{member} is {'reconnected' if is_cut else 'isolated'}")
+        self._trace(f"n{member} is {'reconnected' if is_cut else 'isolated'}")
 
     def _heal(self):
         self._cluster.cut = set()
@@ -169,9 +169,9 @@ class World:
             node.disk_delay_min = 0.0
             if node.raw is None:
                 self._cluster.restart(node)
-        self._tell("all faults are cleared")
+        self._trace("all faults are cleared")
 
-    def _tell(self, text):
+    def _trace(self, text):
         self._schedule.simulator.trace(text)
 
     # State for the page
@@ -181,7 +181,7 @@ class World:
 
     def state(self):
         """Returns the cluster's state, and the messages and trace lines since the last call, as JSON."""
-        told = [line for line in self._lines if not _MESSAGE.match(line) and "Options(" not in line]
+        trace = [line for line in self._lines if not _MESSAGE.match(line) and "Options(" not in line]
         sent = list(self._sent)
         self._lines.clear()
         self._sent.clear()
@@ -196,7 +196,7 @@ class World:
                     if pair[0] < pair[1] or pair[::-1] not in self._cluster.cut
                 ],
                 "sent": sent,
-                "told": told,
+                "trace": trace,
                 "committed": history.highest,
                 "terms": len(history.leaders),
                 "checks": self._checks,
@@ -227,8 +227,8 @@ class World:
 
 def _rule(violation):
     """Returns the text in raft/invariants.py of the invariant that a violation names."""
-    found = re.match(r"I\d", violation)
-    if found is None:
+    invariant = re.match(r"I\d", violation)
+    if invariant is None:
         return ""
-    text = re.search(rf"^ {found[0]}  (.*?)(?=\n I\d|\Z)", invariants.__doc__ or "", re.M | re.S)
+    text = re.search(rf"^ {invariant[0]}  (.*?)(?=\n I\d|\Z)", invariants.__doc__ or "", re.M | re.S)
     return " ".join(text[1].split()).partition(". ")[0] if text else ""

@@ -15,23 +15,23 @@ let isBusy = true; // the cluster is being created or advanced
 let run = {}; // {seed, faults, bug}: the arguments of the current World
 let speed = "Normal";
 let clock = 0; // ticks
-let sent = []; // [from, to, kind, when, arrives]
-const marks = {}; // member -> its place and elements
-const wires = new Map(); // "1-2" -> its element
+let sent = []; // the messages in flight, as [from, to, kind, when, arrives]
+const marks = {}; // member ID -> its position and SVG elements
+const wires = new Map(); // link, such as "1-2" -> its SVG element
 
 const worker = new Worker(new URL("worker.js", import.meta.url), { type: "module" });
-const answers = new Map(); // request number -> the callbacks that wait for its response
-let asked = 0;
+const pendingRequests = new Map(); // request number -> the callbacks that wait for its response
+let requestCount = 0;
 
-/** Calls Python: one of the calls in worker.js. */
-function ask(...words) {
-  asked += 1;
-  worker.postMessage([asked, ...words]);
-  return new Promise((resolve, reject) => answers.set(asked, { resolve, reject }));
+/** Calls one of the functions in worker.js, and returns a promise of its result. */
+function ask(...args) {
+  requestCount += 1;
+  worker.postMessage([requestCount, ...args]);
+  return new Promise((resolve, reject) => pendingRequests.set(requestCount, { resolve, reject }));
 }
 worker.onmessage = ({ data: [number, error, value] }) => {
-  const { resolve, reject } = answers.get(number);
-  answers.delete(number);
+  const { resolve, reject } = pendingRequests.get(number);
+  pendingRequests.delete(number);
   error ? reject(new Error(error)) : resolve(value);
 };
 const failed = (error) => notice("bad", `The simulator failed: ${error.message ?? error}`);
@@ -50,13 +50,13 @@ async function begin() {
   });
   let last = performance.now();
   requestAnimationFrame(function frame(at) {
-    go(Math.min(at - last, 100) / 1000).catch(failed);
+    advance(Math.min(at - last, 100) / 1000).catch(failed);
     last = at;
     requestAnimationFrame(frame);
   });
 }
 
-/** Another cluster in place of this one. from: what came before is skipped. */
+/** Replaces the cluster with a new one, and fast-forwards it to the tick `from`. */
 async function open(wanted, from = 0) {
   isBusy = true;
   run = wanted;
@@ -75,16 +75,16 @@ async function open(wanted, from = 0) {
   draw();
 }
 
-async function go(seconds) {
-  drawSent();
+async function advance(seconds) {
+  drawMessages();
   if (isBusy || state.ended) return;
   clock += seconds * SPEEDS[speed];
   if (clock <= state.now) return;
   isBusy = true;
-  const of = run;
-  const found = JSON.parse(await ask("advance", clock));
-  if (run !== of) return;
-  state = found;
+  const startedRun = run;
+  const nextState = JSON.parse(await ask("advance", clock));
+  if (run !== startedRun) return; // another cluster was opened meanwhile
+  state = nextState;
   isBusy = false;
   if (state.ended) clock = state.now;
   draw();
@@ -142,18 +142,18 @@ function draw() {
   const cut = new Set(state.cut.map(([a, b]) => `${Math.min(a, b)}-${Math.max(a, b)}`));
   for (const [name, wire] of wires) wire.toggleAttribute("data-cut", cut.has(name));
   drawLogs(cut);
-  drawTold();
+  drawTrace();
   $("summary").textContent = [
     plural(state.committed, "entry committed", "entries committed"),
     plural(state.terms, "leader so far", "leaders so far"),
     plural(state.checks, "step checked", "steps checked"),
   ].join(", ");
-  if (state.violation && !state.isTold) {
+  if (state.violation && !state.isEndShown) {
     notice("bad", h("b", {}, "A check failed: "), h("code", {}, state.violation), state.rule && h("p", {}, `Violated invariant: ${state.rule}.`));
-    state.isTold = true;
-  } else if (state.ended && !state.isTold) {
+    state.isEndShown = true;
+  } else if (state.ended && !state.isEndShown) {
     notice("good", state.ended);
-    state.isTold = true;
+    state.isEndShown = true;
   }
 }
 
@@ -161,8 +161,8 @@ function drawLogs(cut) {
   const newest = Math.max(ENTRIES, ...state.members.flatMap((member) => member.log.map(([index]) => index)));
   const ids = state.members.map((member) => member.id);
   const isolated = (id) => ids.every((other) => other === id || cut.has(`${Math.min(id, other)}-${Math.max(id, other)}`));
-  const toggle = (name, id, words, pressed) =>
-    h("button", { class: "small", "aria-pressed": String(pressed), "data-act": `${name} ${id}` }, words);
+  const toggle = (name, id, label, pressed) =>
+    h("button", { class: "small", "aria-pressed": String(pressed), "data-act": `${name} ${id}` }, label);
   const rows = state.members.map((member) =>
     h("div", { class: "log-row" },
       h("div", {}, h("b", {}, `n${member.id}`), h("small", {}, roleOf(member))),
@@ -190,17 +190,17 @@ const KINDS = [
   ["vote", /grants|refuses|=> (pre_)?candidate|=> follower/],
 ];
 
-function drawTold() {
-  const told = $("told");
-  for (const line of state.told) {
-    const kind = KINDS.find(([, found]) => found.test(line))?.[0];
-    told.prepend(h("li", { "data-kind": kind }, line.replace(/^ *([\d.]+)\d{3}  /, "$1  ")));
+function drawTrace() {
+  const list = $("told");
+  for (const line of state.trace) {
+    const kind = KINDS.find(([, pattern]) => pattern.test(line))?.[0];
+    list.prepend(h("li", { "data-kind": kind }, line.replace(/^ *([\d.]+)\d{3}  /, "$1  ")));
   }
-  state.told = [];
-  while (told.children.length > LINES) told.lastChild.remove();
+  state.trace = [];
+  while (list.children.length > LINES) list.lastChild.remove();
 }
 
-function drawSent() {
+function drawMessages() {
   sent = sent.filter(([, , , , arrives]) => arrives > clock);
   const dots = sent.filter(([from, to, , when]) => from !== to && when <= clock).map(([from, to, kind, when, arrives]) => {
     const share = (clock - when) / (arrives - when);
