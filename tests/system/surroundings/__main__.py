@@ -99,6 +99,8 @@ def main():
     )
     options = parser.parse_args()
     changes = {name: change for name, change in CHANGES.items() if options.only in name}
+    if not changes:
+        parser.error(f"no change has {options.only!r} in its name; the changes are: {'; '.join(CHANGES)}")
     isolate("tests.system.surroundings")
     failed, rows = 0, {}
     with (

@@ -9,7 +9,7 @@ from tools.launcher.hosts import require_namespaces
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("only", ["forgotten", pytest.param("", marks=pytest.mark.deep)])
+@pytest.mark.parametrize("only", ["firewall", pytest.param("", marks=pytest.mark.deep)])
 def test_everything_works_again_without_a_restart(only):
     require_namespaces()
     command = [sys.executable, "-m", "tests.system.surroundings", "--only", only]

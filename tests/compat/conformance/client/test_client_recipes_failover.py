@@ -91,7 +91,7 @@ async def locks(client, done):
                 written.add(entry)
                 tokens.append(lock.token)
 
-    await asyncio.gather(*(repeat_until(add, done.is_set) for _ in range(3)))
+    await asyncio.gather(*(repeat_until(add, lambda: done.is_set() and written) for _ in range(3)))
     entries = await client.values("entries/")
     assert written <= entries.keys(), "an acknowledged write is lost"
     assert int(await client.value("count") or 0) == len(entries), "two clients held the lock concurrently"
@@ -100,7 +100,7 @@ async def locks(client, done):
 
 async def read_write_locks(client, done):
     """A reader that holds the lock reads the same value twice."""
-    numbers, writers = count(), Holders(client, 1)
+    numbers, writers, checked_reads = count(), Holders(client, 1), []
 
     async def write():
         await writers.hold(client.write_lock("pages", ttl_s=5), Op.put("page", str(next(numbers))))
@@ -113,8 +113,12 @@ async def read_write_locks(client, done):
             if second.succeeded:
                 kvs = second.responses[0].kvs
                 assert first == (kvs[0].value if kvs else None), "the value changed under a read lock"
+                checked_reads.append(first)
 
-    await asyncio.gather(*(repeat_until(step, done.is_set) for step in (write, write, read, read)))
+    def is_over():
+        return done.is_set() and writers.tokens and checked_reads
+
+    await asyncio.gather(*(repeat_until(step, is_over) for step in (write, write, read, read)))
 
 
 async def semaphores(client, done):
@@ -213,7 +217,7 @@ async def counters(client, done):
         except OutcomeUnknown:
             unknown += 1
 
-    await asyncio.gather(repeat_until(add, done.is_set), repeat_until(add, done.is_set))
+    await asyncio.gather(*(repeat_until(add, lambda: done.is_set() and acknowledged) for _ in range(2)))
     assert acknowledged <= await client.counter("hits").value() <= acknowledged + unknown
 
 
