@@ -1,4 +1,4 @@
-"""kvstore/member/commands.py: an entry's batch survives the round trip, and damage never passes for one."""
+"""kvstore/member/commands.py: batches of commands round-trip, and a malformed batch is rejected."""
 
 import pytest
 from hypothesis import given
@@ -34,21 +34,21 @@ def test_round_trip(commands, origin, incarnation, sequence):
 
 
 @given(COMMANDS.filter(bool), st.data())
-def test_a_cut_batch_is_malformed(commands, data):
-    whole = encode_batch(commands, origin=1, incarnation=1, sequence=1)
-    cut = data.draw(st.integers(0, len(whole) - 1))
+def test_a_truncated_batch_is_malformed(commands, data):
+    encoded = encode_batch(commands, origin=1, incarnation=1, sequence=1)
+    cut = data.draw(st.integers(0, len(encoded) - 1))
     with pytest.raises(MalformedBatch):
-        list(decode_commands(whole[:cut]))
+        list(decode_commands(encoded[:cut]))
 
 
 def test_bytes_after_the_last_command_are_malformed():
-    whole = encode_batch([(1, b"x")], origin=1, incarnation=1, sequence=1)
+    encoded = encode_batch([(1, b"x")], origin=1, incarnation=1, sequence=1)
     with pytest.raises(MalformedBatch, match="1 bytes follow"):
-        list(decode_commands(whole + b"\0"))
+        list(decode_commands(encoded + b"\0"))
 
 
 def test_the_header_layout_is_fixed():
-    """Logs on disk hold it: a change of these bytes is a change of format."""
+    """Logs on disk contain this header, so changing these bytes changes the data format."""
     data = encode_batch([(1, b"ab")], origin=2, incarnation=3, sequence=4)
     assert data.hex() == "0000000000000002000000000000000300000000000000040000000101000000026162"
     assert BATCH.size == 28
@@ -65,7 +65,8 @@ KINDS = {
 }
 FIELDS = {
     0: {
-        internal.LeaseExpire: "leader term IDs sessions",  # sessions came with Announce, which alone makes any
+        # `sessions` was introduced together with Announce, the only command that creates sessions.
+        internal.LeaseExpire: "leader term IDs sessions",
         internal.MemberRecord: "member data_id promote replaces",
         internal.ConfigContext: "added",
         internal.AuthorizedCommand: "user revision member kind payload",
@@ -74,7 +75,7 @@ FIELDS = {
         internal.AnnounceEnd: "lease_id session grace_ms",
     },
     1: {
-        internal.MemberRecord: "level",  # by which levels are told: an older member reads over it
+        internal.MemberRecord: "level",  # publishes the feature version; an older member ignores it
         internal.Announce: "take_over",
         internal.LeaseCheckpoint: "term IDs remaining_ms grant_indexes",
         quota.QuotaSetRequest: "prefix bytes_max keys_max qps_max",
@@ -82,30 +83,31 @@ FIELDS = {
     },
     2: {
         internal.LeaseExpire: "grant_indexes",
-        internal.MemberRecord: "voter",  # how it is listed: an older member reads over it
+        internal.MemberRecord: "voter",  # affects only the member list; an older member ignores it
     },
-    3: {internal.MemberRecord: "read_only"},  # an older leader would promote it when asked to
+    3: {internal.MemberRecord: "read_only"},  # an older leader would promote the member on request
     5: {internal.Authors: "at_ms authors counts", internal.Author: "user address certificate call"},
 }
 ALARMS = {0: "NONE NOSPACE CORRUPT", 5: "READONLY", 6: "CUTOVER"}
 
 
 def test_new_commands_need_a_new_feature_version():
-    """A kind that is new here needs a level above those before, and so does a field that changes an effect: a member
-    without it would apply the entry otherwise than the rest. Raise FEATURE_VERSION, ask for it where it is proposed,
-    and only then write it down here."""
-    levels = {Kind[name]: level for level, names in KINDS.items() for name in names.split()}
-    assert levels == {kind: REQUIRED_VERSIONS.get(kind, 0) for kind in Kind}
+    """A new command kind needs a new feature version, and so does a new field that changes a command's effect: an
+    older member would apply the entry differently from the others. Raise FEATURE_VERSION, require that version where
+    the command is proposed, and only then add the kind or field to the tables above."""
+    versions = {Kind[name]: version for version, names in KINDS.items() for name in names.split()}
+    assert versions == {kind: REQUIRED_VERSIONS.get(kind, 0) for kind in Kind}
     assert max(*KINDS, *FIELDS, *ALARMS, SPLIT_VERSION) == FEATURE_VERSION
     assert AlarmType.keys() == " ".join(ALARMS.values()).split()
     assert "take_over" in FIELDS[TAKE_OVER_VERSION][internal.Announce]
     assert "grant_indexes" in FIELDS[EXPIRED_GRANTS_VERSION][internal.LeaseExpire]
     assert "read_only" in FIELDS[READ_ONLY_VERSION][internal.MemberRecord]
-    known = {}
+    listed_fields = {}
     for messages in FIELDS.values():
         for message, names in messages.items():
-            known.setdefault(message.DESCRIPTOR.full_name, set()).update(names.split())
-    kinds = {message for each in FIELDS.values() for message in each}
-    assert known == {
-        message.DESCRIPTOR.full_name: {field.name for field in message.DESCRIPTOR.fields} for message in kinds
+            listed_fields.setdefault(message.DESCRIPTOR.full_name, set()).update(names.split())
+    message_types = {message for messages in FIELDS.values() for message in messages}
+    assert listed_fields == {
+        message.DESCRIPTOR.full_name: {field.name for field in message.DESCRIPTOR.fields}
+        for message in message_types
     }

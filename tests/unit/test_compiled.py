@@ -42,86 +42,89 @@ def test_the_proxy_has_a_library_that_members_do_not_load(monkeypatch):
         assert is_proxy == {library == "kvproxy"}
 
 
-def test_no_two_except_clauses_of_a_function_use_one_name_for_two_types(compiled):
-    """A variable has one type there, the first one's, and another exception would be a TypeError."""
-    found = []
+def test_except_clauses_of_a_function_use_one_name_per_exception_type(compiled):
+    """In compiled code a variable keeps the type of its first use, so the second exception would raise a TypeError."""
+    conflicts = []
     for path in compiled:
         for function in ast.walk(ast.parse(path.read_text())):
             if isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef):
                 caught = {}
-                for each in _of(function):
-                    if isinstance(each, ast.ExceptHandler) and each.name and each.type:
-                        caught.setdefault(each.name, set()).add(ast.unparse(each.type))
-                found += [(path.name, function.name, *kinds) for kinds in caught.values() if len(kinds) > 1]
-    assert found == []
+                for node in _own_nodes(function):
+                    if isinstance(node, ast.ExceptHandler) and node.name and node.type:
+                        caught.setdefault(node.name, set()).add(ast.unparse(node.type))
+                conflicts += [
+                    (path.name, function.name, *types) for types in caught.values() if len(types) > 1
+                ]
+    assert conflicts == []
 
 
-def _of(function):
+def _own_nodes(function):
     """All syntax nodes of a function, except those of nested functions."""
-    found = []
+    nodes = []
     for child in ast.iter_child_nodes(function):
         if not isinstance(child, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda):
-            found += [child, *_of(child)]
-    return found
+            nodes += [child, *_own_nodes(child)]
+    return nodes
 
 
-def test_no_class_gives_two_names_one_value_at_once(compiled):
-    """`a = b = 0` in the body of a class: mypyc does not take it."""
-    found = [
+def test_no_class_body_has_a_chained_assignment(compiled):
+    """mypyc rejects `a = b = 0` in the body of a class."""
+    violations = [
         f"{path.name}:{line.lineno}"
         for path in compiled
-        for each in ast.walk(ast.parse(path.read_text()))
-        if isinstance(each, ast.ClassDef)
-        for line in each.body
+        for node in ast.walk(ast.parse(path.read_text()))
+        if isinstance(node, ast.ClassDef)
+        for line in node.body
         if isinstance(line, ast.Assign) and len(line.targets) > 1
     ]
-    assert found == []
+    assert violations == []
 
 
-def test_nothing_interpreted_inherits_from_what_is_compiled(compiled):
-    found = [
-        f"{name}.{each.__name__} inherits from {base.__module__}.{base.__name__}"
+def test_no_interpreted_class_inherits_from_a_compiled_class(compiled):
+    violations = [
+        f"{name}.{cls.__name__} inherits from {base.__module__}.{base.__name__}"
         for name, module in _modules(outside=compiled)
-        for _, each in inspect.getmembers(module, inspect.isclass)
-        if each.__module__ == name
-        for base in each.__mro__[1:]
-        if _file(base) in compiled
+        for _, cls in inspect.getmembers(module, inspect.isclass)
+        if cls.__module__ == name
+        for base in cls.__mro__[1:]
+        if _source_file(base) in compiled
     ]
-    assert found == []
+    assert violations == []
 
 
 def test_nothing_compiled_is_held_by_a_weak_reference(compiled):
-    found = [path.name for path in compiled if "import weakref" in path.read_text()]
-    assert found == []
+    violations = [path.name for path in compiled if "import weakref" in path.read_text()]
+    assert violations == []
 
 
 def test_nothing_compiled_reads_the_sockets_of_a_server(compiled):
-    """asyncio.Server.sockets is typed as a tuple, but uvloop returns a list, which compiled code refuses. Only tests
-    need it."""
-    found = [
-        f"{path.name}:{each.lineno}"
+    """asyncio.Server.sockets is typed as a tuple, but uvloop returns a list, which compiled code rejects. The
+    exception is `ports`, which only tests use."""
+    violations = [
+        f"{path.name}:{node.lineno}"
         for path in compiled
         for function in ast.walk(ast.parse(path.read_text()))
         if isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef) and function.name != "ports"
-        for each in ast.walk(function)
-        if isinstance(each, ast.Attribute) and each.attr == "sockets"
+        for node in ast.walk(function)
+        if isinstance(node, ast.Attribute) and node.attr == "sockets"
     ]
-    assert found == []
+    assert violations == []
 
 
 def _modules(outside):
-    named = [each.name for each in pkgutil.walk_packages([str(ROOT / "kvstore")], "kvstore.")]
+    """Imports the modules of kvstore whose files are not in `outside`. Returns (name, module) pairs."""
+    names = [info.name for info in pkgutil.walk_packages([str(ROOT / "kvstore")], "kvstore.")]
     skipped = ("kvstore.pb", "kvstore.__main__", "kvstore.cli.__main__")
-    found = []
-    for name in named:
+    modules = []
+    for name in names:
         if not name.startswith(skipped) and ROOT / (name.replace(".", "/") + ".py") not in outside:
-            found.append((name, importlib.import_module(name)))
-    return found
+            modules.append((name, importlib.import_module(name)))
+    return modules
 
 
-def _file(each):
+def _source_file(cls):
     try:
-        return Path(inspect.getfile(each))
+        return Path(inspect.getfile(cls))
     except (TypeError, OSError):
         return None
 
@@ -140,12 +143,12 @@ def test_python_is_installed_with_the_reason_if_nothing_can_be_compiled(
     python = tmp_path / "python"
     python.write_text(f"#!/bin/sh\n{build}\n")
     python.chmod(0o755)
-    told = []
+    messages = []
     monkeypatch.chdir(ROOT)
     monkeypatch.delenv("KVSTORE_COMPILE", raising=False)
     monkeypatch.setattr(sys, "executable", str(python))
     monkeypatch.setattr(setup, "missing", lambda: missing)
-    monkeypatch.setattr(setup, "tell", lambda text, end="": told.append(text))
+    monkeypatch.setattr(setup, "tell", lambda text, end="": messages.append(text))
     monkeypatch.setattr(setup.build_meta, "build_wheel", lambda *_: "kvctl-py3-none-any.whl")
     assert setup.build_wheel(str(tmp_path)) == "kvctl-py3-none-any.whl"
-    assert told[-1] == f"installed without compiled code, which is slower: {reason}"
+    assert messages[-1] == f"installed without compiled code, which is slower: {reason}"

@@ -20,7 +20,7 @@ PAGES = sorted(
     for path in ROOT.glob(pattern)
 )
 MANUAL = [*ROOT.glob("*.md"), *MANUAL_PAGES]
-OF_OTHERS = {
+FLAGS_OF_OTHER_PROGRAMS = {
     "--enable-optimizations": "CPython's",
     "--network": "Docker's",
     "--no-build-isolation": "pip's",
@@ -29,7 +29,7 @@ OF_OTHERS = {
     "--time": "Docker's",
 }
 
-OF_THE_SYSTEM = (
+OS_ERRORS = (
     "Address already in use",
     "Connection refused",
     "no space left on device",
@@ -43,7 +43,7 @@ def anchors(page):
     """The anchors that GitHub gives to the headings of a page."""
     text = re.sub(r"^```.*?^```", "", page.read_text(), flags=re.DOTALL | re.MULTILINE)
     headings = re.findall(r"^#+ (.*)", text, re.MULTILINE)
-    return {re.sub(r"[^\w\- ]", "", each.lower()).strip().replace(" ", "-") for each in headings}
+    return {re.sub(r"[^\w\- ]", "", heading.lower()).strip().replace(" ", "-") for heading in headings}
 
 
 def known_flags():
@@ -66,14 +66,14 @@ def source():
 @pytest.mark.parametrize("page", PAGES, ids=lambda path: str(path.relative_to(ROOT)))
 def test_every_link_and_every_file_that_is_named_exists(page):
     named = re.findall(r"`((?:benchmarks|deploy|docs|kvstore|proto|raft|tests)/[\w./-]*)`", page.read_text())
-    assert [each for each in named if not (ROOT / each).exists()] == []
+    assert [file for file in named if not (ROOT / file).exists()] == []
     for target in re.findall(r"\]\(([^)\s]+)\)", page.read_text()):
         name, _, anchor = target.partition("#")
         if "://" in name:
             continue
-        found = page.parent / name if name else page
-        assert found.exists(), target
-        assert not anchor or anchor in anchors(found), target
+        linked = page.parent / name if name else page
+        assert linked.exists(), target
+        assert not anchor or anchor in anchors(linked), target
 
 
 @pytest.mark.parametrize("page", MANUAL, ids=lambda path: path.name)
@@ -87,70 +87,71 @@ def test_every_table_column_has_a_label_and_no_link_shows_a_file_name(page):
 def test_the_site_has_every_page(tmp_path):
     site.main(tmp_path)
     assert (tmp_path / "site-pages/source/kvstore/member/api/services/kv.py.md").exists(), (
-        "a link to the source"
+        "a linked source file has no page"
     )
 
 
 def test_the_readme_leads_to_every_page():
     """Every page can be reached by links from the README."""
-    found, new = set[Path](), {ROOT / "README.md"}
-    while new:
-        page = new.pop()
-        found.add(page)
+    visited, pending = set[Path](), {ROOT / "README.md"}
+    while pending:
+        page = pending.pop()
+        visited.add(page)
         links = re.findall(r"\]\(([^)\s#]+\.md)", page.read_text())
-        new |= {(page.parent / each).resolve() for each in links if "://" not in each} - found
-    assert set(MANUAL_PAGES) - found == set()
+        pending |= {(page.parent / link).resolve() for link in links if "://" not in link} - visited
+    assert set(MANUAL_PAGES) - visited == set()
 
 
 def test_every_flag_exists():
-    known = {*known_flags(), *OF_OTHERS, "--help", "--version"}
+    known = {*known_flags(), *FLAGS_OF_OTHER_PROGRAMS, "--help", "--version"}
     for page in MANUAL:
         unknown = set(re.findall(r"`(--[a-z][a-z0-9-]+)(?![\w-])", page.read_text())) - known
         assert not unknown, (
-            f"{page.name}: neither kvstore nor kvctl has {unknown}; name another program's in OF_OTHERS"
+            f"{page.name}: neither kvstore nor kvctl has {unknown}; "
+            "add other programs' flags to FLAGS_OF_OTHER_PROGRAMS"
         )
 
 
 def test_kvctl_has_each_counterpart_of_consuls_commands():
     commands = re.findall(r"`(kvctl [^`]+)`", (ROOT / "docs/how-to/from-consul.md").read_text())
     assert len(commands) > 20
-    for each in commands:
-        if each != "kvctl announce":  # the program, not a command
-            parse(shlex.split(each))
+    for command in commands:
+        if command != "kvctl announce":  # the program, not a command
+            parse(shlex.split(command))
 
 
 @pytest.mark.parametrize("page", ["members", "recovery", "troubleshooting"])
-def test_messages_are_quoted_as_the_product_says_them(page):
-    """Messages are in the first column of a table. Compared are the parts between "…", numbers and addresses."""
-    said = source()
+def test_messages_are_quoted_as_the_product_prints_them(page):
+    """Messages are in the first column of a table. The test compares the parts between "…", numbers and addresses."""
+    product_source = source()
     cells = re.findall(r"^\| (.*?) \| ", (ROOT / path_of(page)).read_text(), re.MULTILINE)
     for message in re.findall(r"`([^`]+)`", "\n".join(cells)):
         for piece in re.split(r"…|\b\d\S*", message):
             text = re.sub(r"^(etcdserver|kvstore): ", "", piece.strip(" ():"))
-            assert text in said or text in OF_THE_SYSTEM, message
+            assert text in product_source or text in OS_ERRORS, message
 
 
-def test_the_architecture_names_every_folder_and_the_functions_of_its_walks():
+def test_the_architecture_page_names_every_package_and_only_existing_functions():
     text = (ROOT / "docs/explanation/architecture.md").read_text()
     packages = {f"`kvstore/{path.parent.name}/`" for path in (ROOT / "kvstore").glob("*/__init__.py")}
-    assert {each for each in packages if each not in text} == set()
+    assert {package for package in packages if package not in text} == set()
     steps = re.findall(r"\[`([\w.]+)`\]\(\.\./\.\./([\w/]+\.py)\)", text)
     assert len(steps) > 20
     assert [(name, path) for name, path in steps if name not in defined_in(ROOT / path)] == []
 
 
 def defined_in(path):
-    """Functions, classes and their methods."""
-    found = set()
+    """Returns the names of the functions, classes and methods that a file defines."""
+    names = set()
     for node in ast.parse(path.read_text()).body:
         if isinstance(node, ast.ClassDef):
-            found |= {f"{node.name}.{one.name}" for one in node.body if hasattr(one, "name")}
-        found.add(getattr(node, "name", ""))
-    return found
+            names |= {f"{node.name}.{method.name}" for method in node.body if hasattr(method, "name")}
+        names.add(getattr(node, "name", ""))
+    return names
 
 
 def test_every_make_target_has_a_rule():
-    """make says "Nothing to be done" for one in .PHONY without a rule, and succeeds."""
+    """make says "Nothing to be done" for a .PHONY target without a rule, and succeeds."""
     text = (ROOT / "Makefile").read_text().replace("\\\n", " ")
     rules = set(re.findall(r"^([a-z][\w-]*):(?!=)", text, re.MULTILINE))
     (parts,) = re.findall(r"^VERIFY := (.*)", text, re.MULTILINE)

@@ -21,5 +21,5 @@ ROOT = Path(__file__).parents[2]
 )
 def test_generated_file_is_up_to_date(file, tool):
     command = [sys.executable, "-m", tool]
-    made = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True)
-    assert (ROOT / file).read_text() == made.stdout, f"{file} is stale: python -m {tool} > {file}"
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True)
+    assert (ROOT / file).read_text() == result.stdout, f"{file} is stale: python -m {tool} > {file}"

@@ -1,4 +1,4 @@
-"""The container image's own settings (Dockerfile) and its health check, without an engine."""
+"""The container image's own settings (Dockerfile) and its health check, without a container engine."""
 
 import importlib.machinery
 import importlib.util
@@ -25,7 +25,7 @@ def test_settings_in_the_image_can_be_overridden():
 @pytest.fixture(scope="module")
 def healthcheck():
     loader = importlib.machinery.SourceFileLoader("healthcheck", str(ROOT / "deploy/image/healthcheck"))
-    loader.set_data = lambda path, data, **_: None  # leaves nothing beside it
+    loader.set_data = lambda path, data, **_: None  # do not write a .pyc file
     spec = importlib.util.spec_from_loader("healthcheck", loader)
     module = importlib.util.module_from_spec(spec)
     loader.exec_module(module)
@@ -44,9 +44,11 @@ def healthcheck():
         ),
     ],
 )
-def test_health_is_asked_where_the_member_listens(tmp_path, healthcheck, flags, variables, url):
-    words = ["/opt/kvstore/bin/python", "/opt/kvstore/bin/kvstore", *flags]
-    (tmp_path / "cmdline").write_text("".join(word + "\0" for word in words))
-    given = {**IMAGE, **variables}
-    (tmp_path / "environ").write_text("".join(f"{name}={value}\0" for name, value in given.items()))
+def test_the_health_check_uses_the_address_that_the_member_listens_on(
+    tmp_path, healthcheck, flags, variables, url
+):
+    arguments = ["/opt/kvstore/bin/python", "/opt/kvstore/bin/kvstore", *flags]
+    (tmp_path / "cmdline").write_text("".join(argument + "\0" for argument in arguments))
+    environment = {**IMAGE, **variables}
+    (tmp_path / "environ").write_text("".join(f"{name}={value}\0" for name, value in environment.items()))
     assert healthcheck.listened(tmp_path) == url

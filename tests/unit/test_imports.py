@@ -25,34 +25,34 @@ IDLE = set(
 """The modules that an idle member imports. Each one takes memory on every host, so import any other module where it is
 used, provided that it is self-contained (docs/explanation/architecture.md)."""
 if sys.version_info >= (3, 13):
-    IDLE |= {"annotationlib", "codeop", "compression", "glob", "grp"}  # by the standard library itself
+    IDLE |= {"annotationlib", "codeop", "compression", "glob", "grp"}  # the standard library imports them
 MEMBER = """#!{python}
 import os, signal, sys
 before = set(sys.modules)
 from kvstore.__main__ import main
 
-def tell(*_):
-    with open("{folder}/%d.new" % os.getpid(), "w") as file:
+def list_modules(*_):
+    with open("{directory}/%d.new" % os.getpid(), "w") as file:
         print(*set(sys.modules) - before, file=file)
-    os.rename(file.name, "{folder}/%d" % os.getpid())
+    os.rename(file.name, "{directory}/%d" % os.getpid())
 
-signal.signal(signal.SIGUSR1, tell)
+signal.signal(signal.SIGUSR1, list_modules)
 sys.exit(main())
 """
 
 
 def test_modules_that_an_idle_member_has_imported(tmp_path):
     program = tmp_path / "member"
-    program.write_text(MEMBER.format(python=sys.executable, folder=tmp_path))
+    program.write_text(MEMBER.format(python=sys.executable, directory=tmp_path))
     program.chmod(0o755)
     with running_cluster(
         size=2, prepare=lambda member: setattr(member, "program", [str(program)])
     ) as cluster:
         for member in cluster.members:
-            told = tmp_path / str(member.process.pid)
+            listing = tmp_path / str(member.process.pid)
             member.signal(signal.SIGUSR1)
-            wait_for(told.exists, "the member lists its modules")
-            loaded = set(told.read_text().split())
+            wait_for(listing.exists, "the member lists its modules")
+            loaded = set(listing.read_text().split())
             assert not {"kvstore.client", "kvstore.cli", "kvstore.services"} & loaded
             packages = {name.partition(".")[0] for name in loaded if not name.startswith("_")}
             assert packages - IDLE == set()
@@ -80,19 +80,19 @@ assert main(['--endpoints=127.0.0.1:1', 'get', 'a']) == 1
             "kvstore.client.transport.http2",
             "grpc kvstore.log kvstore.transport.wire.connection logging.handlers",
         ),
-        # A short command needs no event loop and no TLS: together they take as long as all the rest.
+        # A short command needs no event loop and no TLS: importing them would double the import time.
         (
             "import kvstore.cli.main, kvstore.cli.commands.kv, kvstore.client.rpc.methods",
             "kvstore.cli.fastpath.connection",
             "asyncio ssl kvstore.client.client",
         ),
-        # xDS and the check grpc: load it when they run.
+        # The xDS router and the `grpc:` readiness check import grpc only when they run.
         (
             EVERY_COMMAND,
             "kvstore.cli.commands.announce.instance kvstore.cli.commands.route.haproxy kvstore.client.transport.http2",
             "grpc",
         ),
-        # A plain member saves their memory.
+        # A member that uses neither HTTP nor TLS saves the memory of these modules.
         (
             "import kvstore.member.server.member",
             "kvstore.member.http.server",
@@ -104,6 +104,6 @@ assert main(['--endpoints=127.0.0.1:1', 'get', 'a']) == 1
 )
 def test_modules_that_are_loaded_only_when_they_are_needed(program, loaded, left_out):
     command = [sys.executable, "-c", f"{program}\nimport sys\nprint(*sys.modules)"]
-    found = set(subprocess.run(command, capture_output=True, text=True, check=True).stdout.split())
-    assert set(loaded.split()) <= found
-    assert not set(left_out.split()) & found
+    imported = set(subprocess.run(command, capture_output=True, text=True, check=True).stdout.split())
+    assert set(loaded.split()) <= imported
+    assert not set(left_out.split()) & imported

@@ -1,4 +1,4 @@
-"""Large files are deleted without a trace, step by step."""
+"""Large files are deleted completely, and their space is freed in steps."""
 
 import mmap
 import os
@@ -7,9 +7,11 @@ from kvstore.member import large_files
 from tools.launcher.waiting import wait_for
 
 
-def open_files(folder):
+def open_files(directory):
     links = [f"/proc/self/fd/{number}" for number in os.listdir("/proc/self/fd")]
-    return [os.readlink(link) for link in links if os.path.islink(link) and str(folder) in os.readlink(link)]
+    return [
+        os.readlink(link) for link in links if os.path.islink(link) and str(directory) in os.readlink(link)
+    ]
 
 
 def test_space_is_freed_in_steps(tmp_path, monkeypatch):

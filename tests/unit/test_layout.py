@@ -25,9 +25,9 @@ REPLICATION = STATE | {"kvstore.member.wal", "kvstore.member.peers", "kvstore.me
 API = REPLICATION | {"kvstore.member.api", "kvstore.member.settings", "kvstore.member.snapshot"}
 CLIENT = SHARED | {
     "kvstore.client",
-    # HTTP/2 as numbers and gRPC's framing, which are the same at both ends; nothing of the server.
+    # HTTP/2 frames and gRPC's framing are the same on both sides. The client imports no server code.
     *("kvstore.transport.wire.frames", "kvstore.transport.wire.messages"),
-    # Certificates are judged the same at both ends, and renewed.
+    # Both sides verify and reload certificates in the same way.
     *("kvstore.transport.tls.verification", "kvstore.transport.tls.reloaded", "kvstore.transport.tls.der"),
 }
 # The builtin proxy serves TLS as a member does.
@@ -41,7 +41,7 @@ ALLOWED = {
         "kvstore.transport.wire.frames",
     },
     "kvstore/transport/wire": SHARED | {"kvstore.transport.wire"},
-    # A member stands without what surrounds it. The client is for a discovery service.
+    # A member does not depend on the CLI or the services. It needs the client to contact a discovery service.
     "kvstore/member": API | CLIENT | {"kvstore.member", "kvstore.etcd_db"},
     "kvstore/member/settings": MEMBER | {"kvstore.member.settings"},
     "kvstore/member/state": STATE,
@@ -83,64 +83,65 @@ ALLOWED = {
         "kvstore.member.settings.memory",
     },
 }
-# Modules that own a clock, a thread, a socket or a disk: the pure cores may not reach them.
+# Modules that own a clock, a thread, a socket or a disk: the pure cores must not import them.
 IMPURE = {"asyncio", "time", "os", "socket", "ssl", "threading", "subprocess", "select", "uuid", "secrets"}
 # A module declares that it is pure in its docstring. raft/ is pure as a whole.
 PURE = [
     "raft",
     *(
         str(path.relative_to(ROOT))
-        for folder in ("kvstore", "benchmarks")
-        for path in sorted((ROOT / folder).rglob("*.py"))
+        for directory in ("kvstore", "benchmarks")
+        for path in sorted((ROOT / directory).rglob("*.py"))
         if re.search(r"\bPure\b", (re.match(r'(?s)""".*?"""', path.read_text()) or [""])[0])
     ),
 ]
 
 
-def modules(folder):
-    path = ROOT / folder
+def modules(directory):
+    path = ROOT / directory
     return [path] if path.suffix == ".py" else sorted(path.rglob("*.py"))
 
 
 def imports(path):
-    """Every module a file imports, those inside functions too."""
-    found = []
+    """Returns every name that a file imports, including imports inside functions."""
+    names = []
     for node in ast.walk(ast.parse(path.read_text())):
         if isinstance(node, ast.Import):
-            found += [alias.name for alias in node.names]
+            names += [alias.name for alias in node.names]
         elif isinstance(node, ast.ImportFrom):
-            assert node.level == 0, f"{path}: imports are absolute here"
+            assert node.level == 0, f"{path}: use absolute imports"
             base = node.module or ""
-            found += [f"{base}.{alias.name}" for alias in node.names]
-    return found
+            names += [f"{base}.{alias.name}" for alias in node.names]
+    return names
 
 
-def ours(name):
+def is_product_module(name):
     return name.split(".")[0] in ("kvstore", "raft")
 
 
-@pytest.mark.parametrize("room", sorted(ALLOWED))
-def test_dependencies_point_one_way(room):
-    wrong = [
+@pytest.mark.parametrize("directory", sorted(ALLOWED))
+def test_dependencies_point_one_way(directory):
+    violations = [
         f"{path.relative_to(ROOT)} imports {name}"
-        for path in modules(room)
+        for path in modules(directory)
         for name in imports(path)
-        if ours(name) and not any(name == a or name.startswith(a + ".") for a in ALLOWED[room])
+        if is_product_module(name)
+        and not any(name == allowed or name.startswith(allowed + ".") for allowed in ALLOWED[directory])
     ]
-    assert wrong == []
+    assert violations == []
 
 
 @pytest.mark.parametrize("core", PURE)
 def test_cores_are_pure(core):
     files = modules(core)
-    assert files, f"{core} is not there"
-    wrong = [
+    assert files, f"{core} does not exist"
+    violations = [
         f"{path.relative_to(ROOT)} imports {name}"
         for path in files
         for name in imports(path)
         if name.split(".")[0] in IMPURE or (name.split(".")[0] == "random" and name != "random.Random")
     ]
-    assert wrong == []
+    assert violations == []
 
 
 ACYCLIC = [
@@ -158,7 +159,12 @@ def test_a_package_has_no_import_cycles(package):
     files = {".".join(path.relative_to(ROOT).with_suffix("").parts): path for path in modules(package)}
     assert files, f"{package} does not exist"
     graph = {
-        module: {each for name in imports(path) for each in (name, name.rpartition(".")[0]) if each in files}
+        module: {
+            candidate
+            for name in imports(path)
+            for candidate in (name, name.rpartition(".")[0])
+            if candidate in files
+        }
         for module, path in files.items()
     }
     graphlib.TopologicalSorter(graph).prepare()  # raises CycleError
@@ -167,12 +173,12 @@ def test_a_package_has_no_import_cycles(package):
 def test_no_directory_has_more_than_25_source_files():
     tops = ("kvstore", "raft", "tests", "benchmarks", "tools")
     counts = Counter(path.parent for top in tops for path in modules(top))
-    assert {folder: count for folder, count in counts.items() if count > 25} == {}
+    assert {directory: count for directory, count in counts.items() if count > 25} == {}
 
 
 def test_tests_benchmarks_and_tools_import_in_one_direction():
     """Tests may use benchmarks, both may use tools, and nothing imports a test module."""
-    wrong = [
+    violations = [
         f"{path.relative_to(ROOT)} imports {name}"
         for top, forbidden in (
             ("tests", r"tests\..*\.test_"),
@@ -184,11 +190,11 @@ def test_tests_benchmarks_and_tools_import_in_one_direction():
         for name in imports(path)
         if re.match(forbidden, name)
     ]
-    assert wrong == []
+    assert violations == []
 
 
 def exists(name):
-    """Whether there is such a module, or such a name in one."""
+    """Returns whether the dotted name is a module, or a name that appears in a module."""
     path = ROOT / name.replace(".", "/")
     source = path.parent.with_suffix(".py")
     if not source.exists():
@@ -199,15 +205,15 @@ def exists(name):
 
 
 def test_tests_import_what_exists():
-    """Some of them are programs, which `make test` does not run."""
-    wrong = [
+    """Some of these files are scripts that `make test` does not run, so it would not notice a broken import."""
+    violations = [
         f"{path.relative_to(ROOT)} imports {name}"
-        for room in ("tests", "benchmarks", "tools")
-        for path in modules(room)
+        for directory in ("tests", "benchmarks", "tools")
+        for path in modules(directory)
         for name in imports(path)
         if name.split(".")[0] in ("kvstore", "raft", "tests", "benchmarks", "tools") and not exists(name)
     ]
-    assert wrong == [], "helpers of the tests are in tests/support"
+    assert violations == [], "helpers of the tests are in tests/support"
 
 
 def test_raft_needs_only_the_standard_library():
@@ -218,13 +224,13 @@ def test_raft_needs_only_the_standard_library():
 def test_generated_code_is_fresh(tmp_path):
     subprocess.run([sys.executable, "proto/generate.py", tmp_path], cwd=ROOT, check=True)
     assert list(tmp_path.rglob("*.py"))
-    for made in sorted(tmp_path.rglob("*.py*")):
-        kept = ROOT / made.relative_to(tmp_path)
-        assert kept.read_text() == made.read_text(), f"{kept.name} is stale: run `make proto`"
+    for generated in sorted(tmp_path.rglob("*.py*")):
+        committed = ROOT / generated.relative_to(tmp_path)
+        assert committed.read_text() == generated.read_text(), f"{committed.name} is stale: run `make proto`"
 
 
-def test_every_package_has_a_docstring():
-    """A newcomer finds each room's purpose in its first line."""
+def test_every_module_has_a_docstring():
+    """A newcomer finds each module's purpose in its first line."""
     for path in [*modules("kvstore"), *modules("raft")]:
         if "pb" in path.parts and path.name != "__init__.py":
             continue

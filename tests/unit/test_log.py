@@ -1,4 +1,4 @@
-"""kvstore/log.py: JSON for programs, short lines for people, files that are put aside when full."""
+"""kvstore/log.py: JSON for programs, short lines for people, and log rotation."""
 
 import gzip
 import io
@@ -20,8 +20,8 @@ class Terminal(io.StringIO):
 MESSAGES = ["published", "a peer left", "setting has no effect here"]
 
 
-def say_all(**settings):
-    """Logs MESSAGES, and one for terminals alone."""
+def log_messages(**settings):
+    """Logs MESSAGES, and one message that only terminals show."""
     log.configure("info", **settings)
     log.routine("published", member="n1")
     log.for_terminals("kvstore serves\n  here")
@@ -30,11 +30,11 @@ def say_all(**settings):
     log.close()
 
 
-def test_a_terminal_has_short_lines_without_routine(monkeypatch):
-    monkeypatch.setattr(sys, "stderr", shown := Terminal())
+def test_a_terminal_shows_short_lines_and_no_routine_messages(monkeypatch):
+    monkeypatch.setattr(sys, "stderr", stream := Terminal())
     monkeypatch.setenv("NO_COLOR", "1")
-    say_all()
-    assert re.sub(r"\d\d:\d\d:\d\d", "12:00:00", shown.getvalue()).splitlines() == [
+    log_messages()
+    assert re.sub(r"\d\d:\d\d:\d\d", "12:00:00", stream.getvalue()).splitlines() == [
         "kvstore serves",
         "  here",
         "12:00:00 info  a peer left  peer=8e9e  urls=http://a:1,http://b:1",
@@ -44,23 +44,23 @@ def test_a_terminal_has_short_lines_without_routine(monkeypatch):
 
 @pytest.mark.parametrize("output", [io.StringIO, Terminal])
 def test_json_log_format(monkeypatch, output):
-    monkeypatch.setattr(sys, "stderr", shown := output())
-    say_all(log_format="json" if output is Terminal else "")
-    lines = [json.loads(line) for line in shown.getvalue().splitlines()]
+    monkeypatch.setattr(sys, "stderr", stream := output())
+    log_messages(log_format="json" if output is Terminal else "")
+    lines = [json.loads(line) for line in stream.getvalue().splitlines()]
     assert [line["msg"] for line in lines] == MESSAGES
     assert lines[1]["urls"] == ["http://a:1", "http://b:1"]
 
 
 def test_several_outputs(monkeypatch, tmp_path):
-    monkeypatch.setattr(sys, "stdout", shown := io.StringIO())
-    say_all(outputs=["stdout", str(tmp_path / "file")])
-    assert shown.getvalue() == (tmp_path / "file").read_text() != ""
+    monkeypatch.setattr(sys, "stdout", stream := io.StringIO())
+    log_messages(outputs=["stdout", str(tmp_path / "file")])
+    assert stream.getvalue() == (tmp_path / "file").read_text() != ""
 
 
 def test_output_that_a_full_disk_rejects_goes_to_stderr(monkeypatch):
-    monkeypatch.setattr(sys, "stderr", shown := io.StringIO())
-    say_all(outputs=["/dev/full"])
-    reason, *lines = shown.getvalue().splitlines()
+    monkeypatch.setattr(sys, "stderr", stream := io.StringIO())
+    log_messages(outputs=["/dev/full"])
+    reason, *lines = stream.getvalue().splitlines()
     assert reason == "cannot write the log to /dev/full: No space left on device"
     assert [json.loads(line)["msg"] for line in lines] == MESSAGES
 
@@ -72,13 +72,13 @@ def test_log_rotation_removes_the_oldest_file(tmp_path):
     for number in range(5):
         log.info("x" * 700_000, number=number)
     log.close()
-    aside = sorted(set(tmp_path.iterdir()) - {path, other})
-    assert [json.loads(gzip.decompress(each.read_bytes()))["number"] for each in aside] == [2, 3]
+    rotated = sorted(set(tmp_path.iterdir()) - {path, other})
+    assert [json.loads(gzip.decompress(file.read_bytes()))["number"] for file in rotated] == [2, 3]
     assert json.loads(path.read_text())["number"] == 4
     assert other.read_text() == "somebody else's"
 
 
-def test_rotation_as_etcd_writes_it():
+def test_rotation_settings_are_parsed_in_etcds_format():
     assert Rotation.parse('{"maxsize": 5, "compress": true}') == Rotation(maxsize=5, compress=True)
     for wrong in ("{}}", "[]", '{"size": 5}', '{"maxsize": "5"}', '{"maxage": -1}', '{"maxage": true}'):
         with pytest.raises(ValueError):

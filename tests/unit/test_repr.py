@@ -1,4 +1,4 @@
-"""State that one looks at in a debugger prints what matters."""
+"""Objects that are often inspected in a debugger have an informative repr()."""
 
 from kvstore.member.state.watch.hub import Watcher
 from tests.unit.raft.scripted_cluster import ScriptedCluster

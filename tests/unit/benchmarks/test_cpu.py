@@ -1,4 +1,4 @@
-"""The CPU time that benchmarks attribute to a member has that of its child processes."""
+"""The CPU time that benchmarks attribute to a member includes that of its child processes."""
 
 import subprocess
 import sys
@@ -43,4 +43,6 @@ def test_threads_and_children_that_have_exited_count():
         [sys.executable, "-c", EXITED], stdin=subprocess.PIPE, stdout=subprocess.PIPE
     ) as parent:
         parent.stdout.readline()
-        assert cpu_s(parent.pid) >= 0.18  # each of the two times of children is rounded down to 10 ms
+        assert (
+            cpu_s(parent.pid) >= 0.18
+        )  # the children's user and system times are each rounded down to 10 ms

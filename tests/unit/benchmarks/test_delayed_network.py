@@ -12,16 +12,17 @@ DELAY_S = 0.02
 
 def test_frames_arrive_late_and_only_where_they_are_sent():
     pairs = [socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM) for _ in range(3)]
-    machines = [other for _, other in pairs]
-    interfaces = [one.detach() for one, _ in pairs]  # open as long as the thread lives
-    for machine in machines:
-        machine.settimeout(20)
+    hosts = [host_end for _, host_end in pairs]
+    interfaces = [end.detach() for end, _ in pairs]  # they must stay open for the thread
+    for host in hosts:
+        host.settimeout(20)
     delays = memoryview(array("d", [DELAY_S, 0.0, 0.0]))
     threading.Thread(target=forward, args=(interfaces, delays), daemon=True).start()
+    # An Ethernet frame begins with the MAC address of its destination.
     to_second, to_all = b"\x02\0\0\0\0\1 hello", b"\xff" * 6 + b" who is there"
     began = time.perf_counter()
-    machines[0].send(to_second)
-    assert machines[1].recv(100) == to_second
+    hosts[0].send(to_second)
+    assert hosts[1].recv(100) == to_second
     assert time.perf_counter() - began >= DELAY_S
-    machines[0].send(to_all)
-    assert [machines[1].recv(100), machines[2].recv(100)] == [to_all, to_all]
+    hosts[0].send(to_all)
+    assert [hosts[1].recv(100), hosts[2].recv(100)] == [to_all, to_all]

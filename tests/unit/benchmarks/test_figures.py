@@ -15,30 +15,32 @@ from benchmarks.reports import publication
 from benchmarks.reports.figures import Figure, percentile
 
 ROOT = Path(__file__).parents[3]
-FASTER = Figure("put", "rate", "/s", {"kvstore": [30.0, 20.0, 40.0], "etcd": [10.0, 10.0, 20.0]}, 2.5)
-SOONER = Figure("put", "latency", "ms", {"kvstore": [1.0, 3.0], "etcd": [4.0, 4.0]}, at_least=0.6)
-ALONE = Figure("put", "ours alone", "s", {"kvstore": [1.0]})
+THROUGHPUT = Figure("put", "rate", "/s", {"kvstore": [30.0, 20.0, 40.0], "etcd": [10.0, 10.0, 20.0]}, 2.5)
+LATENCY = Figure("put", "latency", "ms", {"kvstore": [1.0, 3.0], "etcd": [4.0, 4.0]}, at_least=0.6)
+WITHOUT_ETCD = Figure("put", "ours alone", "s", {"kvstore": [1.0]})
 
 
 def test_ratio_of_medians_and_spread_of_the_rounds():
-    assert FASTER.ratio == pytest.approx(3.0)
-    assert FASTER.spread == pytest.approx((2.0, 3.0))
-    assert FASTER.advantage == pytest.approx(3.0)
-    assert FASTER.reached is True
-    assert SOONER.ratio == pytest.approx(0.5)
-    assert SOONER.advantage == pytest.approx(2.0)
-    assert SOONER.reached is True
-    assert [ALONE.ratio, ALONE.spread, ALONE.advantage, ALONE.reached] == [None] * 4
+    assert THROUGHPUT.ratio == pytest.approx(3.0)
+    assert THROUGHPUT.spread == pytest.approx((2.0, 3.0))
+    assert THROUGHPUT.advantage == pytest.approx(3.0)
+    assert THROUGHPUT.reached is True
+    assert LATENCY.ratio == pytest.approx(0.5)
+    assert LATENCY.advantage == pytest.approx(2.0)
+    assert LATENCY.reached is True
+    assert [WITHOUT_ETCD.ratio, WITHOUT_ETCD.spread, WITHOUT_ETCD.advantage, WITHOUT_ETCD.reached] == [
+        None
+    ] * 4
 
 
 def test_a_missed_target_is_recognized_in_both_directions():
-    assert replace(FASTER, at_least=3.5).reached is replace(SOONER, at_least=0.4).reached is False
+    assert replace(THROUGHPUT, at_least=3.5).reached is replace(LATENCY, at_least=0.4).reached is False
 
 
 def test_the_table_shows_both_builds_and_keeps_a_group_together():
     other = Figure("proxy", "rate", "/s", {"Caddy": [1200], "kvstore": [3000]})
-    uncompiled = replace(FASTER, values={"kvstore": [10, 20], "etcd": [10, 10]})
-    assert publication.table([FASTER, other, SOONER], [uncompiled]).splitlines()[2:] == [
+    uncompiled = replace(THROUGHPUT, values={"kvstore": [10, 20], "etcd": [10, 10]})
+    assert publication.table([THROUGHPUT, other, LATENCY], [uncompiled]).splitlines()[2:] == [
         "| **put** | | | | |",
         "| rate | 30.00/s | 10.00/s | 3.00 x (2.00–3.00) | 1.50 x (1.00–2.00) |",
         "| latency | 2.00 ms | 4.00 ms | 0.50 x (0.25–0.75) |  |",
@@ -48,7 +50,7 @@ def test_the_table_shows_both_builds_and_keeps_a_group_together():
 
 
 def test_the_bars_of_the_chart_are_proportional():
-    bars = ElementTree.fromstring(publication.chart([SOONER])).findall("{*}rect")[1:]
+    bars = ElementTree.fromstring(publication.chart([LATENCY])).findall("{*}rect")[1:]
     assert [bar.get("width") for bar in bars] == ["190", "380"]
 
 
@@ -63,15 +65,15 @@ def test_nothing_is_published_if_a_case_fails(tmp_path, monkeypatch, capfd):
 def test_the_page_shows_the_recorded_run():
     record = json.loads((ROOT / publication.RECORD).read_text())
     compiled, uncompiled = (
-        [Figure(**each) for each in record[build]] for build in ("compiled", "uncompiled")
+        [Figure(**figure) for figure in record[build]] for build in ("compiled", "uncompiled")
     )
     assert publication.table(compiled, uncompiled) in (ROOT / publication.PAGE).read_text()
-    assert all(each.spread for each in compiled + uncompiled)
+    assert all(figure.spread for figure in compiled + uncompiled)
 
 
-@pytest.mark.parametrize(("share", "expected"), [(0.0, 1), (0.5, 50), (0.501, 51), (0.99, 99), (1.0, 100)])
-def test_a_percentile(share, expected):
-    assert percentile([float(n) for n in range(100, 0, -1)], share) == expected
+@pytest.mark.parametrize(("fraction", "expected"), [(0.0, 1), (0.5, 50), (0.501, 51), (0.99, 99), (1.0, 100)])
+def test_a_percentile(fraction, expected):
+    assert percentile([float(n) for n in range(100, 0, -1)], fraction) == expected
 
 
 def test_regressions_of_more_than_20_percent_are_reported():

@@ -43,9 +43,9 @@ def test_pages_that_two_processes_share_count_once():
 
 
 def test_memory_of_one_process_is_its_resident_size():
-    """The text of a file in several mappings among it, and the kernel's own few pages aside."""
+    """This holds for files with several mappings too. The tolerance covers the few pages that the kernel maps."""
     rollup = Path(f"/proc/{os.getpid()}/smaps_rollup").read_text()
     resident = next(int(line.split()[1]) for line in rollup.splitlines() if line.startswith("Rss:"))
-    found = total_memory([Path("/proc/self/smaps").read_text()])
-    assert found.resident == pytest.approx(resident / 1024, rel=0.05)
-    assert 0 < found.anonymous < found.resident
+    memory = total_memory([Path("/proc/self/smaps").read_text()])
+    assert memory.resident == pytest.approx(resident / 1024, rel=0.05)
+    assert 0 < memory.anonymous < memory.resident

@@ -1,4 +1,4 @@
-"""The benchmarks' own client keeps HTTP/2's rules, however long it runs."""
+"""The benchmarks' raw client follows HTTP/2's flow control rules, however long it runs."""
 
 from benchmarks.harness import raw_client
 from benchmarks.harness.raw_client import RawConnection
@@ -14,9 +14,9 @@ class Transport:
 
 
 def test_window_updates_return_only_what_data_used(monkeypatch):
-    """Without those of the stream, a snapshot of more than two GiB never ended. If the client also gave back the bytes
-    of other frames, the window would exceed its maximum after some millions of calls, and the server would close the
-    connection."""
+    """The stream needs window updates too, or a snapshot of more than 2 GiB would never finish. If the client also
+    returned the bytes of frames other than DATA, the window would exceed its maximum after millions of calls, and the
+    server would close the connection."""
     monkeypatch.setattr(raw_client, "WINDOW_AGAIN", 1000)
     connection, transport = RawConnection("a"), Transport()
     connection.connection_made(transport)
@@ -27,7 +27,7 @@ def test_window_updates_return_only_what_data_used(monkeypatch):
         connection.data_received(h2.frame(h2.PING, h2.ACK, 0, b"12345678") + data[:50])
         connection.data_received(data[50:])
     assert transport.written == b"".join(
-        h2.frame(h2.WINDOW_UPDATE, 0, number, h2.U32.pack(12 * 90)) for number in (stream, 0)
+        h2.frame(h2.WINDOW_UPDATE, 0, stream_id, h2.U32.pack(12 * 90)) for stream_id in (stream, 0)
     )
 
 

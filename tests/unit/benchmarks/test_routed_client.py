@@ -18,21 +18,21 @@ CLOSE = b""
 def proxy(*connections):
     """Sends the given responses, a list for each connection. A connection is closed after its last response. CLOSE
     reads a request and closes the connection without a response."""
-    with socket.create_server(("127.0.0.1", 0)) as listening:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
 
         def serve():
-            for answers in connections:
-                connected, _ = listening.accept()
-                with connected:
-                    for answer in answers:
-                        if not connected.recv(65536) or not answer:
+            for responses in connections:
+                connection, _ = listener.accept()
+                with connection:
+                    for response in responses:
+                        if not connection.recv(65536) or not response:
                             break
-                        connected.sendall(answer[:20])
-                        connected.sendall(answer[20:])
+                        connection.sendall(response[:20])
+                        connection.sendall(response[20:])
 
         thread = threading.Thread(target=serve)
         thread.start()
-        yield HttpClient(listening.getsockname()[1], "shop.example")
+        yield HttpClient(listener.getsockname()[1], "shop.example")
         thread.join(10)
 
 

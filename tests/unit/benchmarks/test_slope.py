@@ -6,27 +6,27 @@ import pytest
 
 from benchmarks.reports.slope import quantile, slope
 
-HOURS = [n / 1000 for n in range(100)]
+HOURS = [n / 1000 for n in range(100)]  # their mean is 0.0495
 
 
 @pytest.mark.parametrize("percent", [0, 5])
 def test_slope_of_a_straight_line_is_exact(percent):
-    found = slope(HOURS, [100 + percent * (hour - 0.0495) for hour in HOURS])
-    assert found.percent_per_h == pytest.approx(percent)
-    assert found.half_width == pytest.approx(0, abs=1e-6)
+    estimate = slope(HOURS, [100 + percent * (hour - 0.0495) for hour in HOURS])
+    assert estimate.percent_per_h == pytest.approx(percent)
+    assert estimate.half_width == pytest.approx(0, abs=1e-6)
 
 
 def test_confidence_interval_covers_the_slope_of_noisy_samples():
-    chance, held = random.Random(1), 0
+    rng, covered = random.Random(1), 0
     for _ in range(400):
-        found = slope(HOURS, [100 + 20 * hour + chance.gauss(0, 1) for hour in HOURS])
-        held += abs(found.percent_per_h * 0.01 * (100 + 20 * 0.0495) - 20) <= found.half_width
-    assert 0.92 <= held / 400 <= 0.985
+        estimate = slope(HOURS, [100 + 20 * hour + rng.gauss(0, 1) for hour in HOURS])
+        covered += abs(estimate.percent_per_h * 0.01 * (100 + 20 * 0.0495) - 20) <= estimate.half_width
+    assert 0.92 <= covered / 400 <= 0.985
 
 
 def test_correlated_samples_do_not_narrow_the_interval():
-    chance = random.Random(2)
-    single = [100 + chance.gauss(0, 1) for _ in range(25)]
+    rng = random.Random(2)
+    single = [100 + rng.gauss(0, 1) for _ in range(25)]
     repeated = [value for value in single for _ in range(4)]
     few = slope(HOURS[::4], single)
     many = slope(HOURS, repeated)

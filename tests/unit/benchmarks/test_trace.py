@@ -36,14 +36,14 @@ def test_stages_are_those_of_the_first_follower_to_acknowledge():
 
 
 def test_hops_add_up_to_the_total():
-    (way, _) = combine(members(LEADER, FAST))
-    assert sum(durations_us([way], *hop)[0] for hop in trace.HOPS) == pytest.approx(
-        durations_us([way], *trace.TOTAL)[0]
+    (put, _) = combine(members(LEADER, FAST))
+    assert sum(durations_us([put], *hop)[0] for hop in trace.HOPS) == pytest.approx(
+        durations_us([put], *trace.TOTAL)[0]
     )
 
 
 def test_only_puts_within_the_given_period():
-    assert [way["in"] for way in combine(members(LEADER, FAST), since=101, until=150)] == [101]
+    assert [put["in"] for put in combine(members(LEADER, FAST), since=101, until=150)] == [101]
 
 
 def test_puts_with_missing_stages_are_left_out():

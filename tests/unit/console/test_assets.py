@@ -14,11 +14,11 @@ def context(*urls, gateway=True):
     return cast(Any, SimpleNamespace(config=SimpleNamespace(enable_grpc_gateway=gateway), machine=machine))
 
 
-async def pages(made):
-    return {route.path: await route.handler({}) for route in console_routes(made)}
+async def pages(member_context):
+    return {route.path: await route.handler({}) for route in console_routes(member_context)}
 
 
-async def test_links_are_relative_and_lead_to_files_that_are_there():
+async def test_links_are_relative_and_point_to_served_files():
     """Relative links let the page work under a path of a reverse proxy, and load nothing from another host."""
     served = await pages(context("http://10.0.0.1:2379"))
     assert served["/console/app.js"].content_type.startswith("text/javascript")
@@ -27,8 +27,8 @@ async def test_links_are_relative_and_lead_to_files_that_are_there():
         assert not re.search(r"""(src|href)="(https?:|/)|import .* from "(https?:|/)|url\(""", page.body), (
             path
         )
-        named = re.findall(r'(?:src=|href=|from )"([^"#]+)"', page.body)
-        assert {urljoin(path, name) for name in named} <= served.keys(), path
+        links = re.findall(r'(?:src=|href=|from )"([^"#]+)"', page.body)
+        assert {urljoin(path, name) for name in links} <= served.keys(), path
     assert len(re.findall(r'="console/', served["/console"].body)) > 5
 
 

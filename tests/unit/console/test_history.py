@@ -23,8 +23,8 @@ def test_history_keeps_one_hour():
         history.add(at, 10 * at, (at, 0, 0, 0, 0, 0))
     kept = history.since(0)
     assert len(kept.at) == len(kept.writes) == len(kept.revision) == KEPT
-    news = history.since(TRIMMED_AT - 1)
-    assert list(news.at) == [TRIMMED_AT, TRIMMED_AT + 1] and news.revision[-1] == 10 * (TRIMMED_AT + 1)
+    recent = history.since(TRIMMED_AT - 1)
+    assert list(recent.at) == [TRIMMED_AT, TRIMMED_AT + 1] and recent.revision[-1] == 10 * (TRIMMED_AT + 1)
     assert not history.since(TRIMMED_AT + 1).at
 
 
@@ -40,25 +40,25 @@ def test_latency_between_two_histogram_states():
 
 
 def test_rates_and_latencies_of_a_sample():
-    timed = Histogram(REQUEST_SECONDS), Histogram(REQUEST_SECONDS)
+    request_histograms = Histogram(REQUEST_SECONDS), Histogram(REQUEST_SECONDS)
     syncs = Histogram(DISK_SECONDS)
     machine = SimpleNamespace(revision=100, meter=SimpleNamespace(ranges=7))
-    calls = SimpleNamespace(all=lambda: [SimpleNamespace(requests=timed)])
+    calls = SimpleNamespace(all=lambda: [SimpleNamespace(requests=request_histograms)])
     history = History()
     sampler = Sampler(
         history, *cast(Any, (machine, calls, SimpleNamespace(sync_seconds=syncs), lambda: 5000.9))
     )
     sampler.tick(1.0)
     sampler.tick(1.0 + INTERVAL_S / 2)
-    assert not history.since(0).at, "two samples make the first figures"
+    assert not history.since(0).at, "the first figures need two samples"
     machine.revision, machine.meter.ranges = 150, 17
-    timed[1].observe(0.001, 16)
+    request_histograms[1].observe(0.001, 16)
     syncs.observe(0.002)
     sampler.tick(1.0 + INTERVAL_S)
-    machine.revision = 90  # from a snapshot
+    machine.revision = 90  # an installed snapshot lowers the revision
     sampler.tick(1.0 + 2 * INTERVAL_S)
-    found = history.since(0)
-    assert list(found.at) == [5000, 5000]
-    assert list(found.writes) == [10, 0] and list(found.reads) == [2, 0]
-    assert found.call_ms[0] == pytest.approx(1) and found.sync_ms[0] == pytest.approx(2)
-    assert list(found.call_ms)[1] == NOT_MEASURED
+    samples = history.since(0)
+    assert list(samples.at) == [5000, 5000]
+    assert list(samples.writes) == [10, 0] and list(samples.reads) == [2, 0]
+    assert samples.call_ms[0] == pytest.approx(1) and samples.sync_ms[0] == pytest.approx(2)
+    assert list(samples.call_ms)[1] == NOT_MEASURED

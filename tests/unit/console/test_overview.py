@@ -17,12 +17,12 @@ from tests.unit.api.harness import ApiHarness, ask
 
 
 class Peers:
-    """Member 2, which answers what it is told to."""
+    """Member 2, whose responses the test supplies."""
 
     peer_ids = (2,)
 
     def __init__(self):
-        self.asked = []
+        self.requests = []
         self.pending = []
         self.round_trip = SimpleNamespace(count=2, sum=0.004)
 
@@ -33,14 +33,14 @@ class Peers:
         return SimpleNamespace(round_trip=self.round_trip)
 
     def request(self, to_id, kind, payload, timeout_s, done):
-        self.asked.append((kind, payload))
+        self.requests.append((kind, payload))
         self.pending.append(done)
 
     def answer(self, payload):
         self.pending.pop(0)(payload, None)
 
 
-class Running:
+class OverviewHarness:
     def __init__(self, api, data_dir):
         self.api, self.peers, self.history = api, Peers(), History()
         machine = api.context.machine
@@ -56,7 +56,8 @@ class Running:
         method.opener(call).message(b"")
         return call
 
-    def told(self, token="", **fields):
+    def report_routed(self, token="", **fields):
+        """Reports, as a router does, that it has applied a change of an instance."""
         request = pb.RoutedRequest(router="r", instances=[pb.RoutedInstance(**fields)])
         return ask(self.overview, "/kvstore.v1.Overview/Routed", request, {"token": token} if token else {})
 
@@ -67,16 +68,18 @@ class Running:
 
 @pytest.fixture(params=[False])
 def running(request, tmp_path):
-    yield Running(ApiHarness(str(tmp_path), Random(1), enabled=request.param), str(tmp_path))
+    """The parameter says whether authentication is enabled."""
+    yield OverviewHarness(ApiHarness(str(tmp_path), Random(1), enabled=request.param), str(tmp_path))
 
 
 def last(call):
+    """Returns the latest response that was sent to a console."""
     return pb.OverviewResponse.FromString(call.sent[-1])
 
 
 def test_members_are_polled_only_while_a_console_is_open(running):
     running.pass_time(60)
-    assert running.peers.asked == []
+    assert running.peers.requests == []
     running.history.add(100, 1, (1, 2, 3, 4, 5, 6))
     call = running.watch()
     first = last(call)
@@ -84,26 +87,26 @@ def test_members_are_polled_only_while_a_console_is_open(running):
     assert list(first.members[0].samples.at) == [100] and first.members[0].round_trips[0].ms == pytest.approx(
         2
     )
-    assert running.peers.asked == [(PeerMessage.OVERVIEW, b"\0\0\0\0")]
+    assert running.peers.requests == [(PeerMessage.OVERVIEW, b"\0\0\0\0")]
 
     figures = pb.MemberOverview(applied=4, samples=pb.Samples(at=[90], writes=[7]))
     running.peers.answer(MARK + pb.OverviewResponse(members=[figures]).SerializeToString())
     running.pass_time(INTERVAL_S)
-    news = last(call)
-    assert not news.members[0].samples.at, "it has been sent"
-    assert news.members[1].applied == 4 and list(news.members[1].samples.at) == [90]
-    assert running.peers.asked[-1] == (PeerMessage.OVERVIEW, b"\0\0\0\x5a")
+    update = last(call)
+    assert not update.members[0].samples.at, "the sample was already sent"
+    assert update.members[1].applied == 4 and list(update.members[1].samples.at) == [90]
+    assert running.peers.requests[-1] == (PeerMessage.OVERVIEW, b"\0\0\0\x5a")
     running.history.add(105, 1, (1, 2, 3, 4, 5, 6))
-    assert list(last(running.watch()).members[1].samples.at) == [90], "who comes later gets everything"
+    assert list(last(running.watch()).members[1].samples.at) == [90], "a new console gets all samples"
     running.pass_time(INTERVAL_S)
-    assert list(last(call).members[0].samples.at) == [105], "and takes no news from the others"
+    assert list(last(call).members[0].samples.at) == [105], "the first console still gets the new sample"
 
     running.pass_time(SILENT_S)
     assert last(call).members[1].applied == 4 and not last(call).members[1].is_reached
 
 
 def test_slow_console_gets_all_samples_later(running):
-    """An older member is also listed, without figures."""
+    """A member of an older version is also listed, without figures."""
     call = running.watch()
     running.peers.answer(b"\xff" * 9)
     call.buffered_bytes = UNREAD_BYTES_MAX + 1
@@ -112,28 +115,30 @@ def test_slow_console_gets_all_samples_later(running):
     assert len(call.sent) == 1
     call.buffered_bytes = 0
     running.pass_time(INTERVAL_S)
-    own, older = last(call).members
-    assert list(own.samples.at) == [100]
+    local, older = last(call).members
+    assert list(local.samples.at) == [100]
     assert older.is_reached and not older.disk_bytes
 
 
 def test_other_members_get_only_new_samples(running):
     running.history.add(100, 1, (1, 2, 3, 4, 5, 6))
     running.history.add(105, 1, (1, 2, 3, 4, 5, 6))
-    answers = []
-    running.overview.serve_peer(b"\0\0\0\x64", answers.append)
-    running.overview.serve_peer(b"", answers.append)
-    assert answers[0] is not None and answers[0].startswith(MARK) and answers[1] is None
-    figures = pb.OverviewResponse.FromString(answers[0][1:]).members[0]
+    responses = []
+    running.overview.serve_peer(b"\0\0\0\x64", responses.append)
+    running.overview.serve_peer(b"", responses.append)
+    assert responses[0] is not None and responses[0].startswith(MARK) and responses[1] is None
+    figures = pb.OverviewResponse.FromString(responses[0][1:]).members[0]
     assert list(figures.samples.at) == [105] and figures.disk_bytes > 0
 
 
-def test_routers_are_counted_and_the_slowest_counts(running):
+def test_routers_are_counted_and_the_longest_delay_is_reported(running):
     call = running.watch()
     for after_ms in (3.0, 5.0, 4.0):
-        assert running.told(key=b"a", since_ms=9, after_ms=after_ms).ended == (0, "")
+        assert running.report_routed(key=b"a", since_ms=9, after_ms=after_ms).ended == (0, "")
     running.pass_time(INTERVAL_S)
-    assert [(one.key, one.routers, one.after_ms) for one in last(call).routed] == [(b"a", 3, 5.0)]
+    assert [(instance.key, instance.routers, instance.after_ms) for instance in last(call).routed] == [
+        (b"a", 3, 5.0)
+    ]
     running.pass_time(INTERVAL_S)
     assert not last(call).routed, "nothing has changed"
 
@@ -141,9 +146,9 @@ def test_routers_are_counted_and_the_slowest_counts(running):
 @pytest.mark.parametrize("running", [True], indirect=True)
 def test_overview_respects_read_permissions(running):
     tokens = running.api.tokens
-    assert running.told(tokens["reader"], key=b"a", since_ms=9, after_ms=1).ended == (0, "")
-    refused = running.told(tokens["reader"], key=b"d", since_ms=9, after_ms=1)
+    assert running.report_routed(tokens["reader"], key=b"a", since_ms=9, after_ms=1).ended == (0, "")
+    refused = running.report_routed(tokens["reader"], key=b"d", since_ms=9, after_ms=1)
     assert refused.ended is not None and refused.ended[0] == 7
-    running.told(tokens["root"], key=b"d", since_ms=9, after_ms=1)
-    assert [one.key for one in last(running.watch(tokens["reader"])).routed] == [b"a"]
-    assert [one.key for one in last(running.watch(tokens["root"])).routed] == [b"a", b"d"]
+    running.report_routed(tokens["root"], key=b"d", since_ms=9, after_ms=1)
+    assert [instance.key for instance in last(running.watch(tokens["reader"])).routed] == [b"a"]
+    assert [instance.key for instance in last(running.watch(tokens["root"])).routed] == [b"a", b"d"]

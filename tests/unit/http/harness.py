@@ -15,7 +15,7 @@ CONFIG = {"max_request_bytes": 3 << 19, "enable_grpc_gateway": True, "cors": ("*
 
 @asynccontextmanager
 async def http_server(methods, *routes, **settings):
-    """Serves these methods and pages on a port of its own, which is its attribute `port`."""
+    """Serves these methods and pages on a free port. Yields the server, with the port in its attribute `port`."""
     machine = SimpleNamespace(
         alarms=[],
         applied_index=5,
@@ -27,14 +27,14 @@ async def http_server(methods, *routes, **settings):
     context = SimpleNamespace(config=SimpleNamespace(**CONFIG | settings), driver=driver, machine=machine)
     context.member_id, context.certificates = 9, False
     context.health, context.usages = HealthMeter(), Usages()
-    made = HttpServer(context, methods)
-    made.routes += routes
+    server = HttpServer(context, methods)
+    server.routes += routes
     sock = socket.create_server(("127.0.0.1", 0))
     sock.setblocking(False)
-    listening = await serve(sock, {}, http1_factory=made.protocol)
-    made.port = sock.getsockname()[1]
+    listener = await serve(sock, {}, http1_factory=server.protocol)
+    server.port = sock.getsockname()[1]
     try:
-        yield made
+        yield server
     finally:
-        await made.close()
-        await listening.close(0.1)
+        await server.close()
+        await listener.close(0.1)

@@ -9,7 +9,7 @@ def test_wildcards_allow_everything():
     access = AccessControl(origins=("*",), hosts=("*",))
     assert access.host_allowed("") and access.host_allowed("anything:1") and access.origin_allowed("http://a")
     assert access.cors_headers("")["Access-Control-Allow-Origin"] == "*"
-    assert AccessControl(origins=(), hosts=()).host_allowed("x")  # a list left empty allows, as etcd's does
+    assert AccessControl(origins=(), hosts=()).host_allowed("x")  # an empty list allows all, as in etcd
 
 
 @pytest.mark.parametrize(
@@ -31,7 +31,7 @@ MEMBERS = ("http://10.0.0.1:2379", "http://db.example:2379")
 @pytest.mark.parametrize(
     ("origin", "host", "site", "allowed"),
     [
-        ("", "db.example:2379", "", True),  # no browser
+        ("", "db.example:2379", "", True),  # not a browser
         ("", "localhost:2379", "same-origin", True),
         ("", "localhost:2379", "cross-site", False),
         ("", "localhost:2379", "same-site", False),  # another port of localhost
@@ -42,17 +42,22 @@ MEMBERS = ("http://10.0.0.1:2379", "http://db.example:2379")
         ("http://localhost:3000", "localhost:2379", "same-site", False),
         ("http://shop.example", "localhost:2379", "cross-site", False),
         ("null", "localhost:2379", "cross-site", False),  # a sandboxed frame, or a file
-        # A name that was given the member's address.
+        # DNS rebinding: a foreign name resolves to the member's address.
         ("http://evil.example:2379", "evil.example:2379", "", False),
         ("http://db.example:2379", "db.example:2379", "", True),
-        ("http://10.0.0.1:2379", "10.0.0.2:2379", "cross-site", True),  # goes on with another member
+        (
+            "http://10.0.0.1:2379",
+            "10.0.0.2:2379",
+            "cross-site",
+            True,
+        ),  # the page fails over to another member
     ],
 )
 def test_only_pages_of_members_may_write(origin, host, site, allowed):
     access = AccessControl(origins=(), hosts=("*",), members=lambda: MEMBERS)
     assert access.origin_allowed(origin, host, site=site) is allowed
     assert AccessControl(origins=("*",), hosts=("*",)).origin_allowed(origin, host, site=site)
-    # With TLS the certificate tells whose name it is.
+    # With TLS, the certificate proves that the host name belongs to the member.
     assert access.origin_allowed(f"https://{host}", host, secure=True)
     assert not access.origin_allowed("https://other.example", host, secure=True)
 

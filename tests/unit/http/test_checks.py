@@ -22,29 +22,29 @@ from kvstore.shared.meters import HealthMeter
 class Member:
     """The part of a member that the checks use."""
 
-    folder: Path
+    directory: Path
     leader_id: int = 1
-    read_problem: errors.StoreError | None = None
-    range_problem: errors.StoreError | None = None
+    read_error: errors.StoreError | None = None
+    range_error: errors.StoreError | None = None
     alarms: list[AlarmMember] = field(default_factory=list)
     over_quota: bool = False
     learners: tuple[int, ...] = ()
     read_only: bool = False
     submitted_to: int = 7
     persisted_to: int = 7
-    answers: bool = True
+    responds: bool = True
 
     def read(self, done):
-        if self.answers:
-            done(self.read_problem)
+        if self.responds:
+            done(self.read_error)
 
     def range(self, request):
-        if self.range_problem is not None:
-            raise self.range_problem
+        if self.range_error is not None:
+            raise self.range_error
 
     @property
     def checks(self):
-        (self.folder / "member").mkdir(exist_ok=True)
+        (self.directory / "member").mkdir(exist_ok=True)
         machine = SimpleNamespace(
             alarms=self.alarms,
             space=SimpleNamespace(is_over_quota=self.over_quota),
@@ -53,7 +53,7 @@ class Member:
         )
         machine.cluster = SimpleNamespace(members={1: MemberRecord(read_only=self.read_only)})
         self.node = SimpleNamespace(conf=SimpleNamespace(learners=self.learners, learners_next=()))
-        config = SimpleNamespace(data_dir=str(self.folder), quota_backend_bytes=8)
+        config = SimpleNamespace(data_dir=str(self.directory), quota_backend_bytes=8)
         context = SimpleNamespace(config=config, driver=self, machine=machine, member_id=1)
         context.health = HealthMeter()
         return Checks(context)
@@ -68,11 +68,11 @@ def member(tmp_path):
     return Member(tmp_path)
 
 
-def raised(kind):
+def alarms_of(kind):
     return [AlarmMember(memberID=1, alarm=AlarmType.Name(kind))]
 
 
-LEARNER = {"alarms": raised(AlarmType.CORRUPT), "learners": (1,)}
+LEARNER = {"alarms": alarms_of(AlarmType.CORRUPT), "learners": (1,)}
 CORRUPT = "alarm activated: CORRUPT"
 
 
@@ -80,24 +80,24 @@ CORRUPT = "alarm activated: CORRUPT"
     ("path", "state", "failed"),
     [
         ("/readyz", LEARNER, {"data_corruption": CORRUPT, "non_learner": "not supported for learner"}),
-        ("/readyz", {**LEARNER, "read_only": True}, {"data_corruption": CORRUPT}),  # it never gets a vote
-        ("/livez", {"leader_id": 0, "answers": False, **LEARNER}, {}),
-        ("/livez", {"range_problem": errors.Corrupt()}, {"serializable_read": "etcdserver: corrupt cluster"}),
+        ("/readyz", {**LEARNER, "read_only": True}, {"data_corruption": CORRUPT}),  # a permanent learner
+        ("/livez", {"leader_id": 0, "responds": False, **LEARNER}, {}),
+        ("/livez", {"range_error": errors.Corrupt()}, {"serializable_read": "etcdserver: corrupt cluster"}),
         ("/writez", {"leader_id": 0}, {"leader": "no leader"}),
-        ("/writez", {"alarms": raised(AlarmType.NOSPACE)}, {"space": "alarm activated: NOSPACE"}),
+        ("/writez", {"alarms": alarms_of(AlarmType.NOSPACE)}, {"space": "alarm activated: NOSPACE"}),
         ("/writez", {"over_quota": True}, {"space": "9 bytes stored, the quota is 8"}),
-        ("/writez", {"alarms": raised(AlarmType.CORRUPT)}, {"data_corruption": CORRUPT}),
-        ("/writez", {"read_problem": errors.RequestTimeout()}, {"quorum": "etcdserver: request timed out"}),
+        ("/writez", {"alarms": alarms_of(AlarmType.CORRUPT)}, {"data_corruption": CORRUPT}),
+        ("/writez", {"read_error": errors.RequestTimeout()}, {"quorum": "etcdserver: request timed out"}),
     ],
 )
 async def test_probes(tmp_path, path, state, failed):
     page = await Member(tmp_path, **state).get(path)
     assert dict(re.findall(r"\[-\](\w+) failed: (.*)\n", page.body)) == failed
     assert page.status == (503 if failed else 200)
-    assert list((tmp_path / "member").iterdir()) == [], "the disk's probe leaves nothing behind"
+    assert list((tmp_path / "member").iterdir()) == [], "the disk check leaves no file behind"
 
 
-async def test_results_are_listed_if_asked_for_or_if_one_failed(member):
+async def test_results_are_listed_if_verbose_or_if_a_check_failed(member):
     assert await member.get("/readyz") == Page("ok\n")
     names = ("data_corruption", "serializable_read", "linearizable_read", "non_learner")
     listed = "".join(f"[+]{name} ok\n" for name in names)
@@ -115,64 +115,64 @@ async def test_health_reports_the_first_problem_in_etcds_order(member):
         assert (page.status, body["health"]) == ((503, "false") if body["reason"] else (200, "true"))
         return str(body["reason"])
 
-    member.leader_id, member.alarms = 0, raised(AlarmType.NOSPACE) + raised(AlarmType.CORRUPT)
+    member.leader_id, member.alarms = 0, alarms_of(AlarmType.NOSPACE) + alarms_of(AlarmType.CORRUPT)
     assert await reason() == "ALARM NOSPACE"
     assert await reason(exclude=["NOSPACE"]) == "ALARM CORRUPT"
     assert await reason(exclude=["NOSPACE", "CORRUPT"]) == "RAFT NO LEADER"
     assert await reason(exclude=["NOSPACE", "CORRUPT"], serializable=["true"]) == ""
     member.leader_id, member.alarms = 1, []
-    member.read_problem = errors.RequestTimeout()
+    member.read_error = errors.RequestTimeout()
     assert await reason() == "RANGE ERROR:etcdserver: request timed out"
     assert await reason(serializable=["true"]) == ""
 
 
 async def test_exclude_and_allowlist(member):
-    member.alarms, member.learners = raised(AlarmType.CORRUPT), (1,)
-    both = ["data_corruption", "non_learner"]
-    assert (await member.get("/readyz", exclude=both)).status == 200
-    assert (await member.get("/readyz", exclude=both[:1])).status == 503
-    assert (await member.get("/readyz", exclude=["unheard_of", *both])).status == 200
+    member.alarms, member.learners = alarms_of(AlarmType.CORRUPT), (1,)
+    failing = ["data_corruption", "non_learner"]
+    assert (await member.get("/readyz", exclude=failing)).status == 200
+    assert (await member.get("/readyz", exclude=failing[:1])).status == 503
+    assert (await member.get("/readyz", exclude=["unheard_of", *failing])).status == 200
     assert (await member.get("/readyz", allowlist=["linearizable_read"])).status == 200
-    assert (await member.get("/readyz", allowlist=both)).status == 503
+    assert (await member.get("/readyz", allowlist=failing)).status == 503
     assert (await member.get("/readyz", allowlist=["unheard_of"])).status == 400
-    assert (await member.get("/readyz", allowlist=both, exclude=both)).status == 400
+    assert (await member.get("/readyz", allowlist=failing, exclude=failing)).status == 400
 
 
-async def test_writez_needs_the_log_a_majority_and_the_disk(member, monkeypatch):
+async def test_writez_needs_the_log_a_quorum_and_the_disk(member, monkeypatch):
     monkeypatch.setattr(module, "STALL_TIMEOUT_S", 0.05)
-    member.persisted_to, member.answers = 6, False
+    member.persisted_to, member.responds = 6, False
     checks = member.checks
     assert "stalled" in await checks.log()
     assert "no quorum responded" in await checks.quorum()
     member.persisted_to = 7
     assert await checks.log() == ""
-    (member.folder / "member").rmdir()
+    (member.directory / "member").rmdir()
     assert "cannot write a small test file: No such file" in await checks.disk()
 
 
 async def test_hanging_disk_blocks_one_thread(member, monkeypatch):
-    begun = []
+    futures = []
 
     def run_in_executor(*_):
-        begun.append(asyncio.get_running_loop().create_future())
-        return begun[-1]
+        futures.append(asyncio.get_running_loop().create_future())
+        return futures[-1]
 
     monkeypatch.setattr(module, "STALL_TIMEOUT_S", 0.02)
     monkeypatch.setattr(asyncio.get_running_loop(), "run_in_executor", run_in_executor)
     checks = member.checks
     for _ in range(3):
         assert "has not synced" in await checks.disk()
-    assert len(begun) == 1
-    begun[0].set_result(None)
-    asyncio.get_running_loop().call_soon(lambda: begun[1].set_result(None))
-    assert await checks.disk() == "" and len(begun) == 2
+    assert len(futures) == 1
+    futures[0].set_result(None)
+    asyncio.get_running_loop().call_soon(lambda: futures[1].set_result(None))
+    assert await checks.disk() == "" and len(futures) == 2
 
 
 async def test_checks_run_concurrently():
-    both = asyncio.Barrier(2)
+    barrier = asyncio.Barrier(2)
 
     async def meet():
-        await both.wait()
+        await barrier.wait()
         return ""
 
     async with asyncio.timeout(10):

@@ -18,7 +18,7 @@ from tools.launcher.waiting import until
 
 MESSAGE_BYTES_MAX = CONFIG["max_request_bytes"] + (512 << 10)
 RANGE, PUT, TXN, WATCH = (f"/etcdserverpb.{name}" for name in ("KV/Range", "KV/Put", "KV/Txn", "Watch/Watch"))
-BUG = 666  # what a stream fails at
+FAILING_WATCH_ID = 666  # the fake stream raises an exception when it receives this ID
 SNAPSHOT, COMPACT = "/etcdserverpb.Maintenance/Snapshot", "/etcdserverpb.KV/Compact"
 
 
@@ -27,31 +27,31 @@ class Stream:
 
     def __init__(self, service, call):
         self.call = call
-        self.heard = []
-        self.said = asyncio.Queue()
+        self.watch_ids = []  # from the received requests
+        self.callbacks = asyncio.Queue()  # the names of the methods that the server has called
         service.streams.put_nowait(self)
 
     def message(self, data):
         watch_id = WatchRequest.FromString(data).cancel_request.watch_id
-        assert watch_id != BUG
-        self.heard.append(watch_id)
-        self.said.put_nowait("message")
+        assert watch_id != FAILING_WATCH_ID
+        self.watch_ids.append(watch_id)
+        self.callbacks.put_nowait("message")
 
     def half_closed(self):
-        self.said.put_nowait("half_closed")
+        self.callbacks.put_nowait("half_closed")
 
     def cancelled(self):
-        self.said.put_nowait("cancelled")
+        self.callbacks.put_nowait("cancelled")
 
     def drained(self):
-        self.said.put_nowait("drained")
+        self.callbacks.put_nowait("drained")
 
     def send(self, watch_id, reason=""):
         self.call.send(WatchResponse(watch_id=watch_id, cancel_reason=reason).SerializeToString())
 
-    async def until(self, word):
+    async def until(self, callback):
         async with asyncio.timeout(10):
-            while await self.said.get() != word:
+            while await self.callbacks.get() != callback:
                 pass
 
 
@@ -78,7 +78,7 @@ class Service:
         return reply.SerializeToString()
 
 
-class Running:
+class Gateway:
     def __init__(self, server, service, url, session):
         self.server = server
         self.service = service
@@ -86,10 +86,10 @@ class Running:
         self.session = session
 
     async def post(self, path, body=b"", **options):
-        async with self.session.post(self.url + path, data=body, **options) as answer:
-            text = await answer.text()
-            is_json = text and answer.content_type == "application/json"
-            return answer.status, json.loads(text) if is_json else text
+        async with self.session.post(self.url + path, data=body, **options) as response:
+            text = await response.text()
+            is_json = text and response.content_type == "application/json"
+            return response.status, json.loads(text) if is_json else text
 
     async def stream(self):
         async with asyncio.timeout(10):
@@ -106,19 +106,18 @@ async def start():
             server = await stack.enter_async_context(http_server(service.methods(), *routes, **settings))
             await server.load()
             session = await stack.enter_async_context(aiohttp.ClientSession())
-            return Running(server, service, f"http://127.0.0.1:{server.port}", session)
+            return Gateway(server, service, f"http://127.0.0.1:{server.port}", session)
 
         yield begin
 
 
 @pytest.fixture
 async def running(start):
-    made = await start()
-    return made
+    return await start()
 
 
 async def settled(value):
-    """Waits until a number no longer changes."""
+    """Waits until the result of `value()` stops changing."""
     unchanged, last = 0, value()
     async with asyncio.timeout(10):
         while unchanged < 20:
@@ -152,26 +151,26 @@ async def test_unknown_paths_and_wrong_methods(running, start):
     assert await running.post("/v3/kv/nothing") == (404, "Not Found\n")
     assert await running.post("/nothing") == (404, "404 page not found\n")
     for path, allow in (("/v3/kv/put", "POST"), ("/v3/watch", "POST")):
-        async with running.session.get(running.url + path) as answer:
-            assert (answer.status, answer.headers["Allow"]) == (405, allow)
-    async with running.session.post(running.url + "/version") as answer:
-        assert (answer.status, answer.headers["Allow"]) == (405, "GET, HEAD")
-    without = await start(enable_grpc_gateway=False)
-    assert await without.post("/v3/kv/put", b"{}") == (404, "404 page not found\n")
+        async with running.session.get(running.url + path) as response:
+            assert (response.status, response.headers["Allow"]) == (405, allow)
+    async with running.session.post(running.url + "/version") as response:
+        assert (response.status, response.headers["Allow"]) == (405, "GET, HEAD")
+    no_gateway = await start(enable_grpc_gateway=False)
+    assert await no_gateway.post("/v3/kv/put", b"{}") == (404, "404 page not found\n")
 
 
 async def test_size_limit(running):
     def body(size):
         return io.BytesIO(json.dumps({"value": base64.b64encode(b"x" * size).decode()}).encode())
 
-    most = MESSAGE_BYTES_MAX - 4  # beside the field's tag and length
-    status, reply = await running.post("/v3/kv/put", body(most))
-    assert status == 200 and len(base64.b64decode(reply["prev_kv"]["value"])) == most
-    status, reply = await running.post("/v3/kv/put", body(most + 1))
+    largest = MESSAGE_BYTES_MAX - 4  # the field's tag and length take 4 bytes
+    status, reply = await running.post("/v3/kv/put", body(largest))
+    assert status == 200 and len(base64.b64decode(reply["prev_kv"]["value"])) == largest
+    status, reply = await running.post("/v3/kv/put", body(largest + 1))
     assert (status, reply["code"]) == (429, 8) and "larger than max (2097153 vs. 2097152)" in reply["message"]
-    for path, refused in (("/v3/kv/put", 413), ("/v3/watch", 429)):
-        status, reply = await running.post(path, body(2 * most))
-        assert (status, reply["code"]) == (refused, 8)
+    for path, expected_status in (("/v3/kv/put", 413), ("/v3/watch", 429)):
+        status, reply = await running.post(path, body(2 * largest))
+        assert (status, reply["code"]) == (expected_status, 8)
 
 
 async def test_metadata(running):
@@ -199,24 +198,24 @@ async def test_deadlines(running):
     assert (status, body["code"], body["message"]) == (504, 4, "context deadline exceeded")
     call = await running.service.calls.get()
     assert call.cancelled and call.deadline is not None
-    call.reply(b"late")  # and nothing happens
+    call.reply(b"late")  # a late reply is ignored
     status, body = await running.post("/v3/watch", b"{}", headers={"Grpc-Timeout": "20m"})
     assert (status, body["error"]["grpc_code"]) == (504, 4)
     await (await running.stream()).until("cancelled")
     status, body = await running.post("/v3/kv/range", headers={"Grpc-Timeout": "soon"})
     assert (status, body["message"]) == (400, "invalid grpc-timeout: soon")
-    # None, as in etcd.
+    # A timeout of zero means no deadline, as in etcd.
     assert (await running.post("/v3/kv/put", b"{}", headers={"Grpc-Timeout": "0S"}))[0] == 200
 
 
-async def test_a_write_that_is_complete_after_its_deadline_is_not_carried_out(running):
+async def test_a_request_whose_body_arrives_after_its_deadline_is_not_executed(running):
     async def slowly():
         yield b"{"
         await asyncio.sleep(0.05)
         yield b"}"
 
-    status, answer = await running.post("/v3/kv/range", slowly(), headers={"Grpc-Timeout": "20m"})
-    assert (status, answer["message"]) == (504, "context deadline exceeded")
+    status, response = await running.post("/v3/kv/range", slowly(), headers={"Grpc-Timeout": "20m"})
+    assert (status, response["message"]) == (504, "context deadline exceeded")
     assert running.service.calls.empty()
 
 
@@ -224,10 +223,10 @@ async def test_disconnect_cancels_the_call(running):
     task = asyncio.create_task(running.post("/v3/kv/range"))
     call = await running.service.calls.get()
     task.cancel()
-    answer = asyncio.create_task(running.session.post(running.url + "/v3/watch", data=b"{}"))
+    response = asyncio.create_task(running.session.post(running.url + "/v3/watch", data=b"{}"))
     stream = await running.stream()
     stream.send(1)
-    (await answer).close()
+    (await response).close()
     await stream.until("cancelled")
     await until(lambda: call.cancelled and stream.call.cancelled)
 
@@ -247,32 +246,32 @@ async def test_large_reply(running):
 
 
 async def test_stream_in_both_directions(running):
-    pieces = asyncio.Queue()
+    chunks = asyncio.Queue()
 
     async def body():
-        while (piece := await pieces.get()) is not None:
-            yield piece
+        while (chunk := await chunks.get()) is not None:
+            yield chunk
 
-    pieces.put_nowait(b'{"cancel_request":{"watch_id":1}}{"cancelRequest":')
-    begun = asyncio.create_task(running.session.post(running.url + "/v3/watch", data=body()))
+    chunks.put_nowait(b'{"cancel_request":{"watch_id":1}}{"cancelRequest":')
+    response_task = asyncio.create_task(running.session.post(running.url + "/v3/watch", data=body()))
     stream = await running.stream()
     await stream.until("message")
     stream.send(1)
-    answer = await begun
-    assert answer.headers["Content-Type"].startswith("application/json")
-    assert await answer.content.readline() == b'{"result":{"watch_id":"1"}}\n'
-    pieces.put_nowait(b'{"watch_id":"2"}}\n{"cancel_request":{"watch_id":3}}')
+    response = await response_task
+    assert response.headers["Content-Type"].startswith("application/json")
+    assert await response.content.readline() == b'{"result":{"watch_id":"1"}}\n'
+    chunks.put_nowait(b'{"watch_id":"2"}}\n{"cancel_request":{"watch_id":3}}')
     await stream.until("message")
     await stream.until("message")
-    assert stream.heard == [1, 2, 3]
-    pieces.put_nowait(None)
+    assert stream.watch_ids == [1, 2, 3]
+    chunks.put_nowait(None)
     await stream.until("half_closed")
     stream.send(4)  # the end of the body has not ended the stream
-    assert await answer.content.readline() == b'{"result":{"watch_id":"4"}}\n'
+    assert await response.content.readline() == b'{"result":{"watch_id":"4"}}\n'
     stream.call.finish(Status.UNAVAILABLE, "etcdserver: no leader")
-    error = json.loads(await answer.content.readline())["error"]
+    error = json.loads(await response.content.readline())["error"]
     assert (error["grpc_code"], error["http_code"], error["message"]) == (14, 503, "etcdserver: no leader")
-    assert await answer.content.read() == b""
+    assert await response.content.read() == b""
 
 
 async def test_stream_that_fails_immediately_has_an_http_status(running):
@@ -299,27 +298,29 @@ async def test_malformed_json(running):
 
 
 async def test_stream_waits_for_a_slow_client(running):
-    answer_task = asyncio.create_task(running.session.post(running.url + "/v3/watch", data=b"{}"))
+    response_task = asyncio.create_task(running.session.post(running.url + "/v3/watch", data=b"{}"))
     stream = await running.stream()
     await stream.until("half_closed")
     line, count = "x" * 50_000, 600  # 30 MB: more than the sockets and both sides' buffers hold
     for number in range(count):
         stream.send(number, line)
-    answer = await answer_task
+    response = await response_task
     await settled(lambda: stream.call.buffered_bytes)
-    assert stream.call.buffered_bytes > 8 << 20 and stream.said.empty()
+    assert stream.call.buffered_bytes > 8 << 20 and stream.callbacks.empty()
     for number in range(count):
-        assert json.loads(await answer.content.readuntil(b"\n"))["result"].get("watch_id", "0") == str(number)
+        assert json.loads(await response.content.readuntil(b"\n"))["result"].get("watch_id", "0") == str(
+            number
+        )
     await stream.until("drained")
     assert stream.call.buffered_bytes == 0
-    answer.close()
+    response.close()
 
 
 async def test_a_server_stream_takes_one_request(running):
     task = asyncio.create_task(running.post("/v3/maintenance/snapshot", b"{}{}"))
     stream = await running.stream()
     await stream.until("half_closed")
-    assert stream.heard == [0]
+    assert stream.watch_ids == [0]
     stream.call.finish()
     assert (await task)[0] == 200
 
@@ -337,10 +338,10 @@ async def test_stream_over_a_websocket(running):
         await socket.send_str('{"cancel_request":{"watch_id":2}}\n{"cancel_request":{"watch_id":3}}')
         await stream.until("message")
         await stream.until("message")
-        assert stream.heard == [1, 2, 3]
+        assert stream.watch_ids == [1, 2, 3]
         stream.send(5)
         assert await socket.receive_str() == '{"result":{"watch_id":"5"}}'
-    await stream.until("cancelled")  # a websocket's end ends the call: there is no half-close
+    await stream.until("cancelled")  # closing a websocket cancels the call: there is no half-close
 
 
 async def test_a_websocket_ends_with_its_call(running):
@@ -349,46 +350,46 @@ async def test_a_websocket_ends_with_its_call(running):
         (await running.stream()).call.finish(Status.UNAVAILABLE, "etcdserver: no leader")
         assert json.loads(await socket.receive_str())["error"]["grpc_code"] == 14
         assert (await socket.receive()).type == aiohttp.WSMsgType.CLOSE
-    for path, sent, heard in (
+    for path, sent, expected in (
         ("/v3/watch", "bad", {"code": 3}),
         ("/v3/kv/put", '{"value":"YQ=="}', {"prev_kv": {"value": "YQ=="}}),
     ):
         async with running.session.ws_connect(running.url + path) as socket:
             await socket.send_str(sent)
-            assert json.loads(await socket.receive_str()).items() >= heard.items()
+            assert json.loads(await socket.receive_str()).items() >= expected.items()
             assert (await socket.receive()).type == aiohttp.WSMsgType.CLOSE
 
 
 # Access
 
 
-async def test_a_browser_is_sent_from_the_root_to_the_console(start):
+async def test_a_browser_is_redirected_from_the_root_to_the_console(start):
     async def console(query):
         return Page("the console")
 
     running = await start()
     browser = {"Accept": "text/html,*/*;q=0.8"}
-    async with running.session.get(running.url + "/", headers=browser) as answer:
-        assert answer.status == 404, "there is no console here"
+    async with running.session.get(running.url + "/", headers=browser) as response:
+        assert response.status == 404, "this server has no console"
     running = await start(Route(CONSOLE, console))
-    async with running.session.get(running.url + "/", headers=browser, allow_redirects=False) as answer:
-        # Relative: perhaps below a path.
-        assert (answer.status, answer.headers["Location"]) == (302, "console")
-    async with running.session.get(running.url + "/") as answer:
-        assert (answer.status, await answer.text()) == (404, "404 page not found\n")
+    async with running.session.get(running.url + "/", headers=browser, allow_redirects=False) as response:
+        # The location is relative, because a reverse proxy may serve the member under a path prefix.
+        assert (response.status, response.headers["Location"]) == (302, "console")
+    async with running.session.get(running.url + "/") as response:
+        assert (response.status, await response.text()) == (404, "404 page not found\n")
 
 
 async def test_hosts_and_origins(start):
     running = await start(cors=["http://good"], host_whitelist=["127.0.0.1"])
-    async with running.session.get(running.url + "/version", headers={"Origin": "http://good"}) as answer:
-        assert answer.headers["Access-Control-Allow-Origin"] == "http://good"
-    async with running.session.get(running.url + "/version", headers={"Origin": "http://evil"}) as answer:
-        assert answer.status == 200 and "Access-Control-Allow-Origin" not in answer.headers
-    async with running.session.get(running.url + "/version", headers={"Host": "evil:2379"}) as answer:
-        assert answer.status == 421 and "--host-whitelist=evil" in await answer.text()
+    async with running.session.get(running.url + "/version", headers={"Origin": "http://good"}) as response:
+        assert response.headers["Access-Control-Allow-Origin"] == "http://good"
+    async with running.session.get(running.url + "/version", headers={"Origin": "http://evil"}) as response:
+        assert response.status == 200 and "Access-Control-Allow-Origin" not in response.headers
+    async with running.session.get(running.url + "/version", headers={"Host": "evil:2379"}) as response:
+        assert response.status == 421 and "--host-whitelist=evil" in await response.text()
     options = {"Origin": "http://good", "Access-Control-Request-Method": "POST"}
-    async with running.session.options(running.url + "/v3/kv/put", headers=options) as answer:
-        assert answer.status == 200 and "POST" in answer.headers["Access-Control-Allow-Methods"]
+    async with running.session.options(running.url + "/v3/kv/put", headers=options) as response:
+        assert response.status == 200 and "POST" in response.headers["Access-Control-Allow-Methods"]
     for headers, status in (
         ({"Origin": "http://evil", "Content-Type": "text/plain"}, 403),
         ({"Sec-Fetch-Site": "cross-site"}, 403),

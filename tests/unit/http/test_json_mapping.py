@@ -31,9 +31,9 @@ ORDER = {"sort_order": pb.RangeRequest.DESCEND}
             '{"KEY":"YQ==","range_end":"Yg==","rangeEnd":"Yg==","countOnly":true}',
             {"range_end": b"b", "count_only": True},
         ),
-        # Both alphabets, with and without padding.
+        # The standard and the URL-safe base64 alphabet, with and without padding.
         *((f'{{"key":"{text}"}}', {"key": b"\xfb\xff"}) for text in ("+/8=", "-_8=", "+/8", "-_8")),
-        # Ruby's encode64, Python's encodebytes and the base64 command produce line ends.
+        # Ruby's encode64, Python's encodebytes and the base64 command produce line breaks.
         *((json.dumps({"key": text}), {"key": b"AAA"}) for text in ("QUFB\n", "QU\r\nFB", "QUFB\r\n\r\n")),
         *(
             (f'{{"limit":{text}}}', {"limit": 7})
@@ -47,7 +47,7 @@ def test_spellings_of_a_request(text, fields):
     assert to_message(parse(text.encode()), pb.RangeRequest) == pb.RangeRequest(**fields)
 
 
-WRONG = (
+INVALID_RANGES = (
     ('{"key":"Zm9', "invalid JSON at character 7"),
     ("[]", "it must be a JSON object, not an array"),
     ('"x"', "it must be a JSON object, not a string"),
@@ -74,7 +74,7 @@ WRONG = (
     ('{"sort_order":true}', "sort_order must be a name or a number"),
     ('{"serializable":"true"}', "serializable must be true or false, not a string"),
 )
-NESTED = (
+INVALID_TXNS = (
     ('{"compare":{"key":""}}', "compare must be a JSON array, not an object"),
     ('{"compare":[null]}', r"compare\[0\] must be a JSON object, not null"),
     ('{"compare":["abc"]}', r"compare\[0\] must be a JSON object, not a string"),
@@ -87,9 +87,9 @@ NESTED = (
 @pytest.mark.parametrize(
     ("kind", "text", "problem"),
     [
-        *((pb.TxnRequest, *row) for row in NESTED),
+        *((pb.TxnRequest, *row) for row in INVALID_TXNS),
         (pb.MemberAddRequest, '{"peerURLs":[5]}', r"peerURLs\[0\] must be a string, not a number"),
-        *((pb.RangeRequest, *row) for row in WRONG),
+        *((pb.RangeRequest, *row) for row in INVALID_RANGES),
     ],
 )
 def test_errors(kind, text, problem):
@@ -98,7 +98,7 @@ def test_errors(kind, text, problem):
 
 
 def test_responses_in_etcds_spelling():
-    """An empty message that is set is kept."""
+    """A field that is set to an empty message appears in the output."""
     header = pb.ResponseHeader(cluster_id=(1 << 64) - 1, revision=7, raft_term=2)
     event = Event(type=Event.DELETE, kv=KeyValue(key=b"\xfb\xff", mod_revision=7))
     reply = pb.WatchResponse(header=header, watch_id=-1, events=[event, Event(kv=KeyValue(key="é".encode()))])
@@ -130,10 +130,10 @@ def test_bytes_fields_are_decoded_completely_or_refused(text):
 def test_large_replies_are_converted_in_pieces(data, count, piece_bytes):
     header = pb.ResponseHeader(cluster_id=1 << 60, revision=7)
     kvs = [KeyValue(key=b"k%d" % number, value=b"v" * number, version=1) for number in range(count)]
-    ranged = pb.RangeResponse(header=header, kvs=kvs, more=count > 2, count=count * 1000)
+    range_response = pb.RangeResponse(header=header, kvs=kvs, more=count > 2, count=count * 1000)
     leases = pb.LeaseTimeToLiveResponse(header=header, ID=-1, TTL=9, keys=[kv.key for kv in kvs])
-    nested = pb.TxnResponse(succeeded=True, responses=[pb.ResponseOp(response_range=ranged)] * count)
-    for message in (ranged, leases, nested, pb.RangeResponse()):
+    nested = pb.TxnResponse(succeeded=True, responses=[pb.ResponseOp(response_range=range_response)] * count)
+    for message in (range_response, leases, nested, pb.RangeResponse()):
         encoded = message.SerializeToString()
         cuts = sorted(data.draw(st.lists(st.integers(0, len(encoded)), max_size=4)))
         parts = [encoded[start:end] for start, end in itertools.pairwise([0, *cuts, len(encoded)])]
@@ -141,14 +141,14 @@ def test_large_replies_are_converted_in_pieces(data, count, piece_bytes):
             patched.setattr(json_mapping, "PIECE_BYTES", piece_bytes)
             patched.setattr(json_mapping, "WHOLE_BYTES_MAX", data.draw(st.integers(0, 60)))
             patched.setattr(json_mapping, "BASE64_BYTES", 3)
-            found = list(reply_json(type(message), parts))
-        wanted = json_format.MessageToDict(message, preserving_proto_field_name=True)
-        assert json.loads(b"".join(found)) == wanted
+            pieces = list(reply_json(type(message), parts))
+        expected = json_format.MessageToDict(message, preserving_proto_field_name=True)
+        assert json.loads(b"".join(pieces)) == expected
 
 
 def test_a_range_within_a_transaction_is_converted_in_pieces():
     kvs = [KeyValue(key=b"k%d" % number, value=b"v" * 50, version=1) for number in range(2_000)]
     reply = pb.TxnResponse(responses=[pb.ResponseOp(response_range=pb.RangeResponse(kvs=kvs, count=2_000))])
-    found = list(reply_json(pb.TxnResponse, [reply.SerializeToString()]))
-    assert max(map(len, found)) < 2 * json_mapping.WHOLE_BYTES_MAX
-    assert json.loads(b"".join(found)) == json_format.MessageToDict(reply, preserving_proto_field_name=True)
+    pieces = list(reply_json(pb.TxnResponse, [reply.SerializeToString()]))
+    assert max(map(len, pieces)) < 2 * json_mapping.WHOLE_BYTES_MAX
+    assert json.loads(b"".join(pieces)) == json_format.MessageToDict(reply, preserving_proto_field_name=True)

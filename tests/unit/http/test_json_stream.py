@@ -18,13 +18,13 @@ OBJECTS = st.lists(st.dictionaries(st.text(max_size=3), VALUES, max_size=3), max
 
 
 @given(OBJECTS, st.sampled_from(["", "\n", " \r\n\t"]), st.integers(1, 7))
-def test_any_fragmentation(values, between, size):
-    body = (between.join(map(json.dumps, values)) + between).encode()
-    objects, found = JsonObjects(1 << 20), list[bytes]()
+def test_any_fragmentation(values, separator, size):
+    body = (separator.join(map(json.dumps, values)) + separator).encode()
+    objects, parsed = JsonObjects(1 << 20), list[bytes]()
     for start in range(0, len(body), size):
-        found += objects.feed(body[start : start + size])
+        parsed += objects.feed(body[start : start + size])
     objects.end()
-    assert [json.loads(each) for each in found] == values
+    assert [json.loads(text) for text in parsed] == values
 
 
 def test_object_is_returned_with_its_last_byte():

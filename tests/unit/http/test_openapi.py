@@ -1,4 +1,4 @@
-"""The OpenAPI description: complete, with valid references, and in step with the served paths."""
+"""The OpenAPI description: complete, with valid references, and consistent with the served paths."""
 
 import json
 import re

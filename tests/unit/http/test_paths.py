@@ -1,4 +1,4 @@
-"""The gateway's tables: which methods are streams, and HTTP statuses. tests/compat/released has all paths."""
+"""The gateway's tables: which methods are streams, and HTTP statuses. tests/compat/released checks all paths."""
 
 from kvstore.member.http.paths import bindings
 from kvstore.member.http.status import HTTP_STATUS, http_status
@@ -7,7 +7,7 @@ from kvstore.rpc import Status
 
 def test_streaming_methods():
     streams = {binding.method: (binding.client_streams, binding.server_streams) for binding in bindings()}
-    assert {method: both for method, both in streams.items() if any(both)} == {
+    assert {method: directions for method, directions in streams.items() if any(directions)} == {
         "/etcdserverpb.Watch/Watch": (True, True),
         "/etcdserverpb.Lease/LeaseKeepAlive": (True, True),
         "/etcdserverpb.Maintenance/Snapshot": (False, True),

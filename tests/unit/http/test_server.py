@@ -24,19 +24,19 @@ METHODS = {
 
 @pytest.fixture
 async def server():
-    async with http_server(METHODS) as made:
-        yield made
+    async with http_server(METHODS) as started:
+        yield started
 
 
 async def exchange(server, head, body=b"", fields=""):
-    """Sends one request, as it is, on a new connection."""
+    """Sends one raw request on a new connection. Returns the status and the body of the response."""
     reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
     length = f"Content-Length: {len(body)}\r\n" if body else ""
     writer.write(f"{head} HTTP/1.1\r\nHost: h\r\nConnection: close\r\n{fields}{length}\r\n".encode() + body)
-    answer = await reader.read()
+    response = await reader.read()
     writer.close()
-    top, _, rest = answer.partition(b"\r\n\r\n")
-    return int(top.split()[1]), rest
+    headers, _, rest = response.partition(b"\r\n\r\n")
+    return int(headers.split()[1]), rest
 
 
 async def test_first_request_larger_than_the_buffer(server):
@@ -64,12 +64,12 @@ async def test_pages(server):
 
 
 async def test_connections_while_loading(server):
-    """One of which ends before."""
+    """One of the connections is aborted before the server has loaded."""
     _, writer = await asyncio.open_connection("127.0.0.1", server.port)
     writer.write(b"GET /livez HTTP/1.1\r\n")
     writer.transport.abort()
-    answers = await asyncio.gather(*(exchange(server, "GET /livez") for _ in range(5)))
-    assert answers == [(200, b"ok\n")] * 5
+    responses = await asyncio.gather(*(exchange(server, "GET /livez") for _ in range(5)))
+    assert responses == [(200, b"ok\n")] * 5
 
 
 async def test_large_pages_are_compressed(server):
@@ -83,11 +83,11 @@ async def test_large_pages_are_compressed(server):
         status, body = await exchange(server, "GET /metrics", fields=f"Accept-Encoding: {accepted}\r\n")
         assert (status, gzip.decompress(body)) == (200, text.encode())
     for refused in ("identity", "gzip;q=0", "gzip; q=0.000", "x-gzip-not"):
-        answer = await exchange(server, "GET /metrics", fields=f"Accept-Encoding: {refused}\r\n")
-        assert answer == (200, text.encode())
+        response = await exchange(server, "GET /metrics", fields=f"Accept-Encoding: {refused}\r\n")
+        assert response == (200, text.encode())
 
 
-async def test_it_is_loaded_again_after_a_failure(server, monkeypatch):
+async def test_loading_is_retried_after_a_failure(server, monkeypatch):
     def fail(name):
         raise OSError(24, "Too many open files")
 

@@ -15,7 +15,7 @@ def stored(*pairs, revision=5):
 
 def test_counts_by_service_and_state():
     counts = InstanceCounts()
-    ready = stored(*((one.key, encode(one)) for one in WEB))
+    ready = stored(*((instance.key, encode(instance)) for instance in WEB))
     assert counts.count(ready, {}, 0) == {("web", "ready"): 3}
     failed = Instance("web", "w1", "10.0.0.1:80", state=State.FAILED)
     drained = stored((failed.key, encode(failed)), (drain_key(WEB[1].key), b"{}"), revision=6)
@@ -32,7 +32,7 @@ def test_malformed_instances_are_not_counted():
 
 
 def test_service_without_instances_has_none_ready_for_a_day():
-    """Whether a scrape saw it, or it came and went between two."""
+    """This holds both for a service that a scrape saw (web) and for one that existed only between two scrapes (job)."""
     counts, hour = InstanceCounts(), 3600
     counts.count(stored((WEB[0].key, encode(WEB[0]))), {}, 0)
     announced = {b"/kvstore/services/job": 12.0 * hour, b"other/key": 12.0 * hour}

@@ -22,10 +22,10 @@ def unused_url():
     return f"http://127.0.0.1:{free_ports(1)[0]}"
 
 
-async def asked(member, to, text):
-    answer = asyncio.get_running_loop().create_future()
-    member.transport.request(to, 1, text, 5.0, lambda payload, problem: answer.set_result(payload))
-    return await answer
+async def send_request(member, to, text):
+    response = asyncio.get_running_loop().create_future()
+    member.transport.request(to, 1, text, 5.0, lambda payload, problem: response.set_result(payload))
+    return await response
 
 
 @pytest.mark.parametrize("kind", ["unused_url", "silent", "a name without address", "none"])
@@ -39,27 +39,27 @@ async def test_wrong_url_of_one_member_does_not_break_the_link(kind):
         }
         async with running(one, two, urls={(1, 2): urls.get(kind, [])}):
             await until_connected(one, two)
-            one.gone.clear()  # before it dialed, it seemed so
+            one.gone.clear()  # member 2 may have seemed to be down before it dialed
             one.transport._links[2].redial()
             one.transport.send([heartbeat(1)])
             two.transport.send([heartbeat(2, to=1)])
             await two.until(lambda: len(two.messages) == 1)
             await one.until(lambda: len(one.messages) == 1)
-            assert await asked(one, 2, b"there?") == b"1 asked: there?"
-            assert await asked(two, 1, b"there?") == b"2 asked: there?"
+            assert await send_request(one, 2, b"there?") == b"1 asked: there?"
+            assert await send_request(two, 1, b"there?") == b"2 asked: there?"
             assert one.transport.notify(2, 5, b"note")
             await two.until(lambda: two.notes == [(1, 5, b"note")])
-            assert not one.gone, "it speaks, so it is there"
+            assert not one.gone, "a peer that sends messages is not down"
 
 
 @pytest.mark.parametrize("seed", range(5))
 async def test_link_recovers_if_one_member_can_dial(seed):
-    """It recovers after random faults: connections break and URLs change while messages are exchanged."""
+    """The link recovers after random faults: connections break and URLs change while messages are exchanged."""
     rng, nowhere = random.Random(seed), unused_url()
     one, two = Member(1), Member(2)
     sent = 0
 
-    async def speak():
+    async def send_heartbeats():
         nonlocal sent
         while True:
             sent += 1
@@ -68,7 +68,7 @@ async def test_link_recovers_if_one_member_can_dial(seed):
             await asyncio.sleep(rng.choice([0, 0, 0.001]))
 
     async with running(one, two):
-        speaking = asyncio.create_task(speak())
+        sending = asyncio.create_task(send_heartbeats())
         for _ in range(20):
             member, other = rng.sample([one, two], 2)
             link = member.transport._links[other.self_id]
@@ -78,16 +78,16 @@ async def test_link_recovers_if_one_member_can_dial(seed):
             else:
                 member.transport.set_peer(other.self_id, [rng.choice([nowhere, other.url])])
             await asyncio.sleep(rng.choice([0, 0.001, 0.01, 0.03]))
-        dials, answers = rng.sample([one, two], 2)
-        dials.transport.set_peer(answers.self_id, [answers.url])
-        answers.transport.set_peer(dials.self_id, [nowhere])
-        answers.transport.disconnect(dials.self_id)
+        dialer, acceptor = rng.sample([one, two], 2)
+        dialer.transport.set_peer(acceptor.self_id, [acceptor.url])
+        acceptor.transport.set_peer(dialer.self_id, [nowhere])
+        acceptor.transport.disconnect(dialer.self_id)
         last = sent
         for member in (one, two):
             await member.until(lambda m=member: m.batches[-1][-1].context > last)
             contexts = [message.context for message in member.messages if isinstance(message, Heartbeat)]
-            assert len(contexts) == len(set(contexts)), "a message came twice"
-        speaking.cancel()
+            assert len(contexts) == len(set(contexts)), "a message arrived twice"
+        sending.cancel()
 
 
 @pytest.mark.parametrize("wrong", ["", "http://localhost:99999"])
@@ -115,7 +115,7 @@ async def test_other_connection_is_used_when_one_breaks():
         one.transport.set_peer(2, [unused_url()])
         one.transport._links[2]._dialed.abort()
         await one.until(lambda: one.unreachable == [2])
-        assert one.transport.connected(2), "at once"
+        assert one.transport.connected(2), "the accepted connection takes over immediately"
         assert one.transport.meter(2).disconnects == 0
         one.transport.send([heartbeat(1)])
         await two.until(lambda: len(two.messages) == 1)
@@ -127,7 +127,7 @@ async def test_other_connection_is_used_when_one_breaks():
 
 
 async def test_connection_to_an_earlier_process_is_replaced():
-    """The peer's machine failed, so this member has not noticed the end of the old connection."""
+    """The peer's host failed, so this member has not noticed that the old connection is dead."""
     one, two = Member(1), Member(2)
     two.transport.incarnation = 5
     async with (
@@ -152,7 +152,7 @@ def encoded(message):
     return b"".join(parts)
 
 
-async def test_no_messages_to_an_older_member_on_its_own_connection():
+async def test_no_messages_to_an_older_member_on_the_connection_that_it_dialed():
     one = Member(1)
     async with fake_peer(PeerWelcome()) as older, running(one):
         reader, writer = await asyncio.open_connection("127.0.0.1", one.sock.getsockname()[1])
@@ -167,15 +167,15 @@ async def test_no_messages_to_an_older_member_on_its_own_connection():
         one.transport.send([heartbeat(2)])
         await one.until(lambda: bool(older.frames))
         ((kind, _),) = older.frames
-        assert kind == protocol.RAFT, "no verdict: it would not understand one"
-        older.writer.write(encoded(heartbeat(3, to=1)))  # it has not said who it is
+        assert kind == protocol.RAFT, "an older member would not understand a WELCOME from the dialer"
+        older.writer.write(encoded(heartbeat(3, to=1)))  # its welcome did not identify it
         await one.until(lambda: 2 in one.unreachable)
         assert len(one.messages) == 1
         writer.close()
 
 
 async def test_member_that_lost_its_data_is_refused_by_the_dialer():
-    """It cannot dial others, so this is its only way to learn that it must not vote under its old id."""
+    """The member cannot dial its peers, so only this rejection tells it that it must not vote under its old ID."""
     one, two = Member(1), Member(2, data_id=8)
     one.known_data[2] = 7
     async with running(one, two, urls={(2, 1): [unused_url()]}):
@@ -209,10 +209,10 @@ async def test_redial_waits_after_a_dropped_connection():
             writer.write(protocol.encode_welcome(PeerWelcome()))
             await writer.drain()
             writer.close()
-            back, to = await asyncio.open_connection("127.0.0.1", one.sock.getsockname()[1])
-            to.write(protocol.encode_hello(hello(2, 1, minor=0)))
-            await back.read(1 << 16)
-            to.close()
+            back_reader, back_writer = await asyncio.open_connection("127.0.0.1", one.sock.getsockname()[1])
+            back_writer.write(protocol.encode_hello(hello(2, 1, minor=0)))
+            await back_reader.read(1 << 16)
+            back_writer.close()
 
         async with tcp_server(hang_up) as address:
             one.transport.set_peer(2, [f"http://{address}"])
@@ -227,12 +227,12 @@ async def test_snapshot_to_a_member_that_cannot_be_dialed(tmp_path):
     async with running(one, two, urls={(1, 2): [unused_url()]}):
         await until_connected(one, two)
         path = snapshot(tmp_path, 3 << 20)
-        greeting = one.transport.hello(2, "snapshot")
-        greeting.level = 3
-        await transfers.send(one.transport.connect, greeting, MESSAGE, str(path))
+        snapshot_hello = one.transport.hello(2, "snapshot")
+        snapshot_hello.level = 3
+        await transfers.send(one.transport.connect, snapshot_hello, MESSAGE, str(path))
         ((_, _, arrived),) = receiving.arrived
         assert Path(arrived).read_bytes() == path.read_bytes()
-        assert two.greeted[-1].level == 3, "or it would install what it does not know"
+        assert two.greeted[-1].level == 3, "the receiver must learn the snapshot's feature version"
         sent, received = one.transport.meter(2).snapshots_sent, two.transport.meter(1).snapshots_received
         assert (sent.successes, sent.failures, sent.in_flight) == (1, 0, 0)
         assert (received.successes, received.failures, received.in_flight) == (1, 0, 0)
@@ -246,10 +246,10 @@ async def test_host_with_several_addresses(monkeypatch):
     await two.transport.start(["http://[::1]:0"])
     port = two.transport.ports[0]
     loop = asyncio.get_running_loop()
-    asked_for = []
+    resolved_hosts = []
 
-    async def found(host, port, **more):
-        asked_for.append(host)
+    async def getaddrinfo(host, port, **options):
+        resolved_hosts.append(host)
         return [
             (socket.AF_INET, socket.SOCK_STREAM, 0, "", ("127.0.0.1", port)),
             (socket.AF_INET6, socket.SOCK_STREAM, 0, "", ("::1", port)),
@@ -258,31 +258,31 @@ async def test_host_with_several_addresses(monkeypatch):
     await one.transport.start(sockets=[(one.sock, False)])
     one.transport.set_peer(2, [f"http://[::1]:{port}"])
     await one.until(lambda: one.transport.connected(2))
-    monkeypatch.setattr(loop, "getaddrinfo", found)
+    monkeypatch.setattr(loop, "getaddrinfo", getaddrinfo)
     one.transport.set_peer(2, [f"http://moved.example:{port}"])
     one.transport._links[2]._dialed.abort()
     await one.until(lambda: one.transport._links[2].reached_at == f"http://moved.example:{port}")
-    assert asked_for[-1] == b"moved.example"
+    assert resolved_hosts[-1] == b"moved.example"
     await one.transport.close()
     await two.transport.close()
     two.sock.close()  # not used: this member listens on IPv6
 
 
 async def test_connection_without_any_response_is_closed():
-    """For example behind a proxy that keeps the connections of a dead member open, so that TCP sees no error."""
+    """This happens behind a proxy that keeps the connections of a dead member open, so that TCP reports no error."""
     one = Member(1)
     one.transport.silence_s = 0.05
-    async with fake_peer(PeerWelcome()) as deaf, running(one):
-        one.transport.set_peer(2, [deaf.url])
+    async with fake_peer(PeerWelcome()) as unresponsive, running(one):
+        one.transport.set_peer(2, [unresponsive.url])
         await one.until(lambda: one.transport.connected(2))
         await asyncio.sleep(0.06)
         one.transport.request(2, 1, b"", 0.1, lambda payload, problem: None)
         await one.until(lambda: 2 in one.unreachable)
-        assert [kind for kind, _ in deaf.frames] == [protocol.REQUEST]
+        assert [kind for kind, _ in unresponsive.frames] == [protocol.REQUEST]
 
 
 async def test_stuck_connection_is_replaced_by_the_other_one():
-    """TCP alone would take five seconds to close it."""
+    """TCP alone would take five seconds to close the stuck connection."""
     one, two = Member(1), Member(2)
     one.transport.check_s = 0.05
     async with (
@@ -302,14 +302,14 @@ async def test_stuck_connection_is_replaced_by_the_other_one():
 async def test_http_requests_on_the_peer_port():
     one, request = Member(1), b"GET /version HTTP/1.1\r\n"
     async with running(one):
-        for first in (len(request), 2):
+        for split_at in (len(request), 2):
             received = asyncio.StreamReader()
-            served = asyncio.StreamReaderProtocol(received, lambda _, answer: answer.close())
+            served = asyncio.StreamReaderProtocol(received, lambda _, server_writer: server_writer.close())
             one.replace_callbacks(http=lambda served=served: served)
             _, writer = await asyncio.open_connection("127.0.0.1", one.sock.getsockname()[1])
-            writer.write(request[:first])
+            writer.write(request[:split_at])
             await asyncio.sleep(0.01)
-            writer.write(request[first:])
+            writer.write(request[split_at:])
             assert await asyncio.wait_for(received.readline(), 5) == request
             writer.close()
         assert not one.transport.accepted

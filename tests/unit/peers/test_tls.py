@@ -27,10 +27,10 @@ def pair(authority):
     return authority.issue("member", cn="member")
 
 
-def peer(self_id, pair, ca, **more):
+def peer(self_id, pair, ca, **settings):
     """A member that listens with TLS if it has a certificate, and otherwise only trusts the CA."""
     member = Member(self_id)
-    fields = {"trusted_ca_file": str(ca.cert) if ca else "", **more}
+    fields = {"trusted_ca_file": str(ca.cert) if ca else "", **settings}
     if pair is not None:
         fields |= {"cert_file": str(pair.cert), "key_file": str(pair.key)}
         member.url = member.url.replace("http:", "https:")
@@ -41,9 +41,9 @@ def peer(self_id, pair, ca, **more):
     return member
 
 
-def reasons(caplog):
+def logged_errors(caplog):
     fields = [getattr(record, "fields", {}) for record in caplog.records]
-    return [each["error"] for each in fields if "error" in each]
+    return [entry["error"] for entry in fields if "error" in entry]
 
 
 async def test_certificate_of_an_unknown_ca_is_logged_once(authority, pair, tmp_path, caplog):
@@ -51,12 +51,12 @@ async def test_certificate_of_an_unknown_ca_is_logged_once(authority, pair, tmp_
     one, two = peer(1, stranger.issue("one"), stranger), peer(2, pair, authority)
     with caplog.at_level(logging.WARNING, logger="kvstore"):
         async with running(one, two):
-            await one.until(lambda: len(reasons(caplog)) >= 2)
-            one.transport._links[2].redial()  # try again at once
+            await one.until(lambda: len(logged_errors(caplog)) >= 2)
+            one.transport._links[2].redial()  # retry immediately
             one.transport._links[2].redial()
             assert not one.transport.connected(2) and not two.transport.connected(1)
-    told = [text for text in reasons(caplog) if "certificate verify failed" in text]
-    assert 1 <= len(told) <= 2, "once for each of the two members"
+    failures = [text for text in logged_errors(caplog) if "certificate verify failed" in text]
+    assert 1 <= len(failures) <= 2, "once for each of the two members"
 
 
 async def test_address_that_is_not_in_the_certificate(authority, caplog):
@@ -65,11 +65,11 @@ async def test_address_that_is_not_in_the_certificate(authority, caplog):
     with caplog.at_level(logging.WARNING, logger="kvstore"):
         async with running(two):
             assert await probe(two.url, hello(), two.transport.security) is None
-    assert "IP address mismatch, certificate is not valid for '127.0.0.1'" in reasons(caplog)[0]
+    assert "IP address mismatch, certificate is not valid for '127.0.0.1'" in logged_errors(caplog)[0]
 
 
 async def test_members_found_in_dns_have_a_certificate_for_the_domain(authority, pair, monkeypatch):
-    """As in etcd: not those whose CA is given, as it vouches for them."""
+    """As in etcd, the domain is not required if a trusted CA is configured, because that CA vouches for the members."""
     monkeypatch.setenv("SSL_CERT_FILE", str(authority.cert))
     for names, ca, is_accepted in (
         (["127.0.0.1"], None, False),
@@ -87,18 +87,18 @@ async def test_error_between_a_plain_and_a_tls_member_is_clear(authority, pair, 
     plain, secure = peer(1, None, None), peer(2, pair, authority)
     with caplog.at_level(logging.WARNING, logger="kvstore"):
         async with running(plain, secure):
-            await plain.until(lambda: len(reasons(caplog)) >= 1)
+            await plain.until(lambda: len(logged_errors(caplog)) >= 1)
             wrong = secure.url.replace("https:", "http:")
             assert await probe(wrong, hello()) is None
             wrong = plain.url.replace("http:", "https:")
             assert await probe(wrong, hello(), secure.transport.security) is None
-    told = " / ".join(reasons(caplog))
-    assert "its URL is https, but this member has no TLS for peers" in told
-    assert "received TLS instead of plain frames: only one of the two peer URLs is https" in told
+    logged = " / ".join(logged_errors(caplog))
+    assert "its URL is https, but this member has no TLS for peers" in logged
+    assert "received TLS instead of plain frames: only one of the two peer URLs is https" in logged
 
 
 async def test_link_with_tls_at_one_end_only(authority, pair):
-    """As while a cluster moves to TLS: the plain member cannot dial the other."""
+    """This happens while a cluster migrates to TLS. The plaintext member cannot dial the TLS member."""
     plain, secure = peer(1, None, None), peer(2, pair, authority)
     async with linked(plain, secure):
         plain.transport.send([heartbeat(1)])
@@ -108,23 +108,23 @@ async def test_link_with_tls_at_one_end_only(authority, pair):
 
 
 async def test_no_messages_to_an_unproven_dialer_of_an_https_member(authority, pair):
-    """If the listener demands no certificate, messages are received from it. It is sent messages only when its data id
-    is recorded."""
+    """A listener that requires no client certificate accepts messages from the dialer, but sends messages to the
+    dialer only once the dialer's data ID is recorded."""
     one, two = peer(1, pair, authority), peer(2, pair, authority)
     one.transport._add_tls = TlsAcceptor(
         CertificateReloader(TlsSettings("peer", str(pair.cert), str(pair.key), checks_address=True))
     ).add_tls
-    recorded = 0
-    one.replace_callbacks(data_id=lambda node_id: recorded, on_copy=lambda *copy: None)
-    wants_copy = hello(2, 1, channel=COPY)
+    recorded_data_id = 0
+    one.replace_callbacks(data_id=lambda node_id: recorded_data_id, on_copy=lambda *copy: None)
+    copy_hello = hello(2, 1, channel=COPY)
     async with running(one, two, urls={(1, 2): ["https://127.0.0.1:1"]}):
         await two.until(lambda: two.transport.connected(1))
         two.transport.send([heartbeat(1, to=1)])
         await one.until(lambda: len(one.messages) == 1)
         assert not one.transport.connected(2)
-        assert (await probe(one.url, wants_copy, two.transport.security)).code == "not-proven"
-        recorded = two.transport.data_id
-        assert (await probe(one.url, wants_copy, two.transport.security)).code == ""
+        assert (await probe(one.url, copy_hello, two.transport.security)).code == "not-proven"
+        recorded_data_id = two.transport.data_id
+        assert (await probe(one.url, copy_hello, two.transport.security)).code == ""
         one.transport.disconnect(2)
         await one.until(lambda: one.transport.connected(2))
 
@@ -134,32 +134,32 @@ async def test_allowed_names_apply_to_dialed_members_too(authority, pair, caplog
     other = peer(2, authority.issue("other", cn="other"), authority)
     with caplog.at_level(logging.WARNING, logger="kvstore"):
         async with running(strict, other):
-            await strict.until(lambda: len(reasons(caplog)) >= 2)
+            await strict.until(lambda: len(logged_errors(caplog)) >= 2)
             assert not strict.transport.connected(2) and not other.transport.connected(1)
-    assert 'client certificate authentication failed: its CN is "other"' in reasons(caplog)
+    assert 'client certificate authentication failed: its CN is "other"' in logged_errors(caplog)
 
 
 async def test_separate_client_certificate(authority):
-    """--peer-client-cert-file, for CAs that issue no certificate for both uses."""
+    """--peer-client-cert-file is for CAs that do not issue one certificate for both server and client use."""
     serving = authority.issue("serving", uses=SERVER_ONLY)
     dialing = authority.issue("dialing")
     fields = {"client_cert_file": str(dialing.cert), "client_key_file": str(dialing.key)}
     one, two = peer(1, serving, authority, **fields), peer(2, serving, authority, **fields)
     bad = peer(3, serving, authority)
     async with running(one, two, bad, urls={(1, 2): ["https://127.0.0.1:1"]}):
-        await until_connected(one, two)  # one cannot dial: the certificate proves who the other is
+        await until_connected(one, two)  # member 1 cannot dial; the client certificate identifies member 2
         assert await probe(one.url, hello(3, 1), bad.transport.security) is None
 
 
 async def test_self_signed_certificates(tmp_path):
-    """--peer-auto-tls: neither can verify the other, but nobody in between can eavesdrop."""
+    """With --peer-auto-tls, neither member can verify the other, but the traffic is encrypted."""
     settings = [
         self_signed.with_certificate(TlsSettings("peer", auto=True), str(tmp_path / name), ["127.0.0.1"])
         for name in ("one", "two")
     ]
     one, two = (
-        peer(number, KeyPair(Path(each.cert_file), Path(each.key_file), 0), None, self_signed=True)
-        for number, each in enumerate(settings, start=1)
+        peer(number, KeyPair(Path(tls.cert_file), Path(tls.key_file), 0), None, self_signed=True)
+        for number, tls in enumerate(settings, start=1)
     )
     async with linked(one, two):
         one.transport.send([heartbeat(1)])
@@ -170,12 +170,12 @@ async def test_snapshot_transfer(authority, pair, tmp_path):
     reloader = CertificateReloader(
         TlsSettings("peer", str(pair.cert), str(pair.key), trusted_ca_file=str(authority.cert))
     )
-    receiving = Receiver(tmp_path / "receiving")
-    receiving.transport._add_tls = TlsAcceptor(reloader).add_tls
-    url = receiving.member.url = receiving.url.replace("http:", "https:")
-    path = snapshot(tmp_path, 30 << 20)  # more than is held before it is written: reading pauses meanwhile
-    async with running(receiving.member):
+    receiver = Receiver(tmp_path / "receiving")
+    receiver.transport._add_tls = TlsAcceptor(reloader).add_tls
+    url = receiver.member.url = receiver.url.replace("http:", "https:")
+    path = snapshot(tmp_path, 30 << 20)  # exceeds the receiver's buffer, so reading has to pause
+    async with running(receiver.member):
         await sender(tmp_path).send(connector(url, Dialing(reloader)), HELLO, MESSAGE, str(path))
-        [(_, _, found)] = receiving.arrived
-        assert Path(found).read_bytes() == path.read_bytes()
-        await receiving.transfers.close()
+        [(_, _, received_path)] = receiver.arrived
+        assert Path(received_path).read_bytes() == path.read_bytes()
+        await receiver.transfers.close()

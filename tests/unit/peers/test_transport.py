@@ -32,32 +32,33 @@ async def test_messages_arrive_in_order_and_one_send_is_one_callback():
 
 async def test_responses_refusals_and_timeouts_of_requests():
     async with linked() as (one, two):
-        answers = []
+        results = []
 
-        def done(answer, error):
-            answers.append((answer, error))
+        def done(payload, error):
+            results.append((payload, error))
             one.changed.set()
 
+        # The test member responds to requests of kind 1, declines kind 2, and leaves kind 3 pending.
         one.transport.request(2, 1, b"what?", 5.0, done)
-        assert not answers, "answered from inside the call"
-        await one.until(lambda: len(answers) == 1)
-        assert answers == [(b"1 asked: what?", None)]
+        assert not results, "the callback ran before request() returned"
+        await one.until(lambda: len(results) == 1)
+        assert results == [(b"1 asked: what?", None)]
         one.transport.request(2, 2, b"", 5.0, done)
-        await one.until(lambda: len(answers) == 2)
-        assert isinstance(answers[1][1], transport.PeerDeclined)
+        await one.until(lambda: len(results) == 2)
+        assert isinstance(results[1][1], transport.PeerDeclined)
         one.transport.request(2, 3, b"", 0.01, done)
-        await one.until(lambda: len(answers) == 3)
-        assert isinstance(answers[2][1], transport.PeerRequestTimeout)
+        await one.until(lambda: len(results) == 3)
+        assert isinstance(results[2][1], transport.PeerRequestTimeout)
         await two.until(lambda: len(two.replies) == 1)
         two.replies[0](b"too late")
         one.transport.request(9, 1, b"", 5.0, done)
-        await one.until(lambda: len(answers) == 4)
-        assert isinstance(answers[3][1], transport.PeerUnreachable)
+        await one.until(lambda: len(results) == 4)
+        assert isinstance(results[3][1], transport.PeerUnreachable)
         one.transport.request(2, 3, b"", 5.0, done)
         await two.until(lambda: len(two.replies) == 2)
         await two.transport.close()
-        await one.until(lambda: len(answers) == 5)
-        assert isinstance(answers[4][1], transport.PeerUnreachable)
+        await one.until(lambda: len(results) == 5)
+        assert isinstance(results[4][1], transport.PeerUnreachable)
         assert not one.transport.notify(9, 5, b"")
 
 
@@ -70,9 +71,9 @@ async def test_refused_members(code):
         one.transport.set_peer(2, [two.url])
         await one.until(lambda: bool(one.refusals))
         assert (one.refusals[0][0], one.refusals[0][1].code) == (2, code)
-        if code == "cluster-mismatch":  # etcd's words, which people search logs for
-            told = f"cluster ID mismatch: this member belongs to cluster {CLUSTER:x}, not to c2"
-            assert one.refusals[0][1].refusal == told
+        if code == "cluster-mismatch":  # etcd's wording, which operators search logs for
+            expected = f"cluster ID mismatch: this member belongs to cluster {CLUSTER:x}, not to c2"
+            assert one.refusals[0][1].refusal == expected
         assert not one.transport.connected(2)
         one.transport.send([heartbeat(1)])
         await one.until(lambda: one.unreachable == [2])
@@ -80,14 +81,14 @@ async def test_refused_members(code):
 
 
 async def test_copy_for_a_member_that_has_not_published_its_data_id():
-    """It was damaged right after its first start."""
-    two, asked = Member(2), []
-    two.replace_callbacks(data_id=lambda node_id: 0, on_copy=lambda *copy: asked.append(copy[0]))
+    """This happens if the member's data is corrupted right after its first start."""
+    two, requesters = Member(2), []
+    two.replace_callbacks(data_id=lambda node_id: 0, on_copy=lambda *copy: requesters.append(copy[0]))
     async with running(two):
         two.transport.set_peer(1, ["http://127.0.0.1:1"])
         for from_id, code in ((1, ""), (3, "not-proven")):
             assert (await probe(two.url, hello(from_id, channel=protocol.COPY))).code == code
-    assert asked == [1]
+    assert requesters == [1]
 
 
 async def test_probe():
@@ -101,7 +102,7 @@ async def test_probe():
     assert await probe("http://127.0.0.1", hello()) is None
 
 
-async def test_removed_peer_gets_what_is_queued():
+async def test_removed_peer_gets_the_queued_messages():
     async with linked() as (one, two):
         one.transport.send([heartbeat(9)])
         await one.transport.remove_peer(2)
@@ -112,8 +113,8 @@ async def test_removed_peer_gets_what_is_queued():
 async def test_send_buffer_of_a_peer_that_does_not_read_is_bounded():
     one = Member(1)
     one.transport.send_buffer_bytes_max = 1 << 20
-    async with fake_peer(PeerWelcome(), reads=False) as deaf, running(one):
-        one.transport.set_peer(2, [deaf.url])
+    async with fake_peer(PeerWelcome(), reads=False) as stuck, running(one):
+        one.transport.set_peer(2, [stuck.url])
         await one.until(lambda: one.transport.connected(2))
         message = AppendEntries(1, 2, 1, 0, 0, [Entry(1, 1, b"x" * 300_000)], 0)
         sent = 0
@@ -127,7 +128,7 @@ async def test_send_buffer_of_a_peer_that_does_not_read_is_bounded():
 
 
 HELLO = hello(minor=0)
-STRANGE = [
+INVALID_INPUTS = [
     b"GET / HTTP/1.1\r\nHost: x\r\n\r\n",
     HEAD.pack(1 << 31, 1),
     HEAD.pack(0, 1),
@@ -139,12 +140,12 @@ STRANGE = [
 ]
 
 
-@pytest.mark.parametrize("data", STRANGE, ids=range(len(STRANGE)))
+@pytest.mark.parametrize("data", INVALID_INPUTS, ids=range(len(INVALID_INPUTS)))
 async def test_bytes_of_another_protocol_end_the_connection(data):
     two = Member(2)
     async with running(two):
         reader, writer = await asyncio.open_connection("127.0.0.1", int(two.url.rsplit(":", 1)[1]))
-        if data is STRANGE[-1]:
+        if data is INVALID_INPUTS[-1]:
             writer.write(encode_hello(HELLO))
             await reader.readexactly(5)
         writer.write(data)
@@ -159,11 +160,11 @@ def test_frame_parser_with_any_fragmentation():
     sent = [(rng.randrange(256), rng.randbytes(rng.choice([0, 1, 5, 300]))) for _ in range(200)]
     stream = b"".join(encode_frame(kind, body) for kind, body in sent)
     for seed in range(30):
-        rng, parser, found, at = random.Random(seed), FrameParser(1000), [], 0
-        while at < len(stream):
+        rng, parser, parsed, offset = random.Random(seed), FrameParser(1000), [], 0
+        while offset < len(stream):
             size = rng.choice([1, 2, 4, 5, 6, 100, 3000])
-            found += [(frame.kind, frame.body) for frame in parser.feed(stream[at : at + size])]
-            at += size
-        assert found == sent
+            parsed += [(frame.kind, frame.body) for frame in parser.feed(stream[offset : offset + size])]
+            offset += size
+        assert parsed == sent
     with pytest.raises(PeerProtocolError, match="a frame of 1001 bytes"):
         FrameParser(1000).feed(encode_frame(1, bytes(1000)))

@@ -11,7 +11,7 @@ from kvstore.shared.certs_layout import MEMBER_MARKER
 from tests.support.programs import run_kvctl
 from tools.launcher.certificates import Authority
 
-DIRECTORY = "--certs-dir=certs/members/n1"
+CERTS_DIR_FLAG = "--certs-dir=certs/members/n1"
 
 
 @pytest.fixture(autouse=True)
@@ -20,8 +20,8 @@ def initialized(tmp_path, monkeypatch):
     assert run_kvctl("certs init n1=10.0.0.1 n2=b.example.com n3=fd00::3".split())[0] == 0
 
 
-def test_both_sides_use_mutual_tls():
-    config = load([DIRECTORY, "--listen-metrics-urls=http://127.0.0.1:2381"], {})
+def test_clients_and_peers_use_mutual_tls():
+    config = load([CERTS_DIR_FLAG, "--listen-metrics-urls=http://127.0.0.1:2381"], {})
     for side in (config.client_tls, config.peer_tls):
         assert side.client_cert_auth
         assert side.files == tuple(
@@ -38,16 +38,16 @@ def test_the_defaults_of_an_image_become_https():
         "KVSTORE_DEFAULT_LISTEN_CLIENT_URLS": "http://0.0.0.0:2379",
         "KVSTORE_DEFAULT_ADVERTISE_CLIENT_URLS": "http://n1:2379",
     }
-    assert [str(url) for url in load([DIRECTORY], defaults).advertise_client_urls] == ["https://n1:2379"]
+    assert [str(url) for url in load([CERTS_DIR_FLAG], defaults).advertise_client_urls] == ["https://n1:2379"]
 
 
-@pytest.mark.parametrize(("name", "listened"), [("n1", "10.0.0.1"), ("n2", "0.0.0.0"), ("n3", "fd00::3")])
-def test_generated_settings(name, listened):
+@pytest.mark.parametrize(("name", "listen_host"), [("n1", "10.0.0.1"), ("n2", "0.0.0.0"), ("n3", "fd00::3")])
+def test_generated_settings(name, listen_host):
     lines = Path(f"certs/members/{name}/member.env").read_text().splitlines()
     variables = dict(line.split("=", 1) for line in lines if not line.startswith("#"))
     config = load([], variables | {"KVSTORE_CERTS_DIR": f"certs/members/{name}"})
     config.check_initial_cluster()
-    assert (config.name, config.listen_peer_urls[0].host, config.notices) == (name, listened, ())
+    assert (config.name, config.listen_peer_urls[0].host, config.notices) == (name, listen_host, ())
 
 
 @pytest.mark.parametrize(
@@ -66,17 +66,17 @@ def test_generated_settings(name, listened):
 )
 def test_rejected_settings(flag, error):
     with pytest.raises(ConfigError, match=error):
-        load([DIRECTORY, flag], {})
+        load([CERTS_DIR_FLAG, flag], {})
 
 
 def test_a_certificate_from_another_tool_needs_a_restriction_on_peers(tmp_path):
     shutil.copy(Authority(tmp_path / "own").issue("n1").cert, "certs/members/n1/member.crt")
-    config = load([DIRECTORY], {})
+    config = load([CERTS_DIR_FLAG], {})
     assert not config.peer_tls.allowed_hostnames and "peer port" in config.notices[0].message
-    assert not load([DIRECTORY, "--peer-cert-allowed-cn=n1"], {}).notices
+    assert not load([CERTS_DIR_FLAG, "--peer-cert-allowed-cn=n1"], {}).notices
 
 
-def test_a_member_certificate_that_the_unit_does_not_use_is_refused(tmp_path):
+def test_a_member_certificate_that_the_systemd_unit_does_not_use_is_refused(tmp_path):
     environment = {"CONFIGURATION_DIRECTORY": str(tmp_path / "kvstore")}
     (tmp_path / "kvstore/certs").mkdir(parents=True)
     refuse_unused_certificate(environment)

@@ -8,26 +8,28 @@ from kvstore.member.settings.values import FlagError
 
 
 @pytest.mark.parametrize(
-    "words", [["--name=x"], ["--name", "x"], ["-name", "x"], ["-name=x"]], ids=lambda words: " ".join(words)
+    "arguments",
+    [["--name=x"], ["--name", "x"], ["-name", "x"], ["-name=x"]],
+    ids=lambda arguments: " ".join(arguments),
 )
-def test_flag_forms(words):
-    assert load(words, {}).name == "x"
+def test_flag_forms(arguments):
+    assert load(arguments, {}).name == "x"
 
 
 def test_switch_takes_no_separate_value():
     assert load(["--force-new-cluster=false", "--client-cert-auth=false"], {}).client_tls.is_empty
     given = read_arguments(["--pre-vote", "--name", "x", "--strict-reconfig-check=false"])
-    texts = {name: each.text for name, each in given.items()}
+    texts = {name: setting.text for name, setting in given.items()}
     assert texts == {"pre-vote": "true", "name": "x", "strict-reconfig-check": "false"}
 
 
 def test_precedence():
     """The order is: a flag, a KVSTORE_ variable, an ETCD_ variable, and the image's default."""
-    given = {"KVSTORE_DEFAULT_NAME": "image", "ETCD_NAME": "etcd", "KVSTORE_NAME": "kvstore"}
-    assert load(["--name=flag"], given).name == "flag"
-    while given:
-        variable, name = given.popitem()
-        assert load([], {**given, variable: name}).name == name
+    environment = {"KVSTORE_DEFAULT_NAME": "image", "ETCD_NAME": "etcd", "KVSTORE_NAME": "kvstore"}
+    assert load(["--name=flag"], environment).name == "flag"
+    while environment:
+        variable, name = environment.popitem()
+        assert load([], {**environment, variable: name}).name == name
 
 
 NO_SUCH = "there is no such setting"
@@ -35,7 +37,7 @@ KUBERNETES = ("ETCD_SERVICE_HOST", "ETCD_PORT", "ETCD_PORT_2379_TCP_ADDR", "KVST
 
 
 @pytest.mark.parametrize(
-    ("words", "variables", "logged"),
+    ("arguments", "variables", "logged"),
     [
         (
             [],
@@ -54,9 +56,9 @@ KUBERNETES = ("ETCD_SERVICE_HOST", "ETCD_PORT", "ETCD_PORT_2379_TCP_ADDR", "KVST
         ),
     ],
 )
-def test_notices_about_settings(words, variables, logged):
-    notices = load(words, dict.fromkeys(variables, "1")).notices
-    assert {each.setting: each.reason for each in notices} == logged
+def test_notices_about_settings(arguments, variables, logged):
+    notices = load(arguments, dict.fromkeys(variables, "1")).notices
+    assert {notice.setting: notice.reason for notice in notices} == logged
 
 
 def test_advertised_port_in_an_image():
@@ -65,11 +67,11 @@ def test_advertised_port_in_an_image():
         "KVSTORE_DEFAULT_ADVERTISE_CLIENT_URLS": "http://127.0.0.1:2379",
     }
 
-    def told(listened):
-        return [str(url) for url in load([f"--listen-client-urls={listened}"], image).advertise_client_urls]
+    def advertised(listen_url):
+        return [str(url) for url in load([f"--listen-client-urls={listen_url}"], image).advertise_client_urls]
 
-    assert told("http://0.0.0.0:3000") == ["http://127.0.0.1:3000"]
-    assert told("http://10.0.0.1:3000") == ["http://10.0.0.1:3000"]
+    assert advertised("http://0.0.0.0:3000") == ["http://127.0.0.1:3000"]
+    assert advertised("http://10.0.0.1:3000") == ["http://10.0.0.1:3000"]
 
 
 def test_error_names_the_flag_or_variable():
@@ -80,7 +82,7 @@ def test_error_names_the_flag_or_variable():
 
 
 @pytest.mark.parametrize(
-    ("words", "field", "value"),
+    ("arguments", "field", "value"),
     [
         (["--log-level=ERROR"], "log_level", "error"),
         (["--debug"], "log_level", "debug"),
@@ -110,13 +112,13 @@ def test_error_names_the_flag_or_variable():
         (["--experimental-watch-progress-notify-interval=5s"], "watch_progress_notify_interval_s", 5.0),
     ],
 )
-def test_accepted_values(words, field, value):
-    assert getattr(load(words, {}), field) == value
+def test_accepted_values(arguments, field, value):
+    assert getattr(load(arguments, {}), field) == value
 
 
 def test_socket_files_and_repeated_urls():
-    words = ["--listen-client-urls=unix:///run/k.sock,unix://localhost:1,http://h:1,http://h:1"]
-    config = load(words, {})
+    arguments = ["--listen-client-urls=unix:///run/k.sock,unix://localhost:1,http://h:1,http://h:1"]
+    config = load(arguments, {})
     assert [str(url) for url in config.listen_client_urls] == [
         "unix:///run/k.sock",
         "unix://localhost:1",
@@ -126,7 +128,7 @@ def test_socket_files_and_repeated_urls():
 
 
 @pytest.mark.parametrize(
-    ("words", "message"),
+    ("arguments", "message"),
     [
         (["--listen-client-urls", "foo"], 'invalid value "foo" for flag -listen-client-urls: URL scheme'),
         (["--listen-client-urls", "http://a"], "host:port"),
@@ -140,8 +142,8 @@ def test_socket_files_and_repeated_urls():
         (["--initial-cluster-state", "old"], "must be one of new, existing"),
         (["--name"], "flag needs an argument: -name"),
         *(
-            (words, "flag provided but not defined: -bogus")
-            for words in (["--bogus"], ["-bogus=1"], ["-bogus", "1"])
+            (arguments, "flag provided but not defined: -bogus")
+            for arguments in (["--bogus"], ["-bogus=1"], ["-bogus", "1"])
         ),
         (["stray"], "'stray' is not a valid flag"),
         (["--feature-gates=InitialCorruptChek=true"], "unrecognized feature gate: InitialCorruptChek"),
@@ -151,13 +153,13 @@ def test_socket_files_and_repeated_urls():
         ),
     ],
 )
-def test_malformed_arguments(words, message):
+def test_malformed_arguments(arguments, message):
     with pytest.raises(FlagError, match=message):
-        load(words, {})
+        load(arguments, {})
 
 
 @pytest.mark.parametrize(
-    ("words", "message"),
+    ("arguments", "message"),
     [
         (["--election-timeout", "400"], "at least as 5 times"),
         (["--election-timeout", "60000"], "too long"),
@@ -174,6 +176,6 @@ def test_malformed_arguments(words, message):
         (["--listen-client-http-urls", "https://localhost:2378"], "must be provided for client url"),
     ],
 )
-def test_contradicting_flags(words, message):
+def test_contradicting_flags(arguments, message):
     with pytest.raises(ConfigError, match=message):
-        load(words, {})
+        load(arguments, {})

@@ -32,10 +32,10 @@ tls-min-version: 'TLS1.2'
 """
 
 
-def read(folder, text, words=(), **environment):
-    path = folder / "etcd.yml"
+def read(directory, text, arguments=(), **environment):
+    path = directory / "etcd.yml"
     path.write_text(text)
-    return load(words, {"ETCD_CONFIG_FILE": str(path), **environment})
+    return load(arguments, {"ETCD_CONFIG_FILE": str(path), **environment})
 
 
 def test_etcds_sample(tmp_path):
@@ -51,17 +51,17 @@ def test_etcds_sample(tmp_path):
     assert config.notices == ()
 
 
-def test_other_settings_are_ignored_and_logged(tmp_path):
+def test_flags_and_variables_are_ignored_and_logged(tmp_path):
     config = read(
         tmp_path, "name: file\n", ("--name=flag",), ETCD_SNAPSHOT_COUNT="7", KVSTORE_DEFAULT_DATA_DIR="/image"
     )
     assert (config.name, config.snapshot_count, config.data_dir) == ("file", 2000, "file.etcd")
-    assert [each.setting for each in config.notices] == ["--name", "ETCD_SNAPSHOT_COUNT"]
+    assert [notice.setting for notice in config.notices] == ["--name", "ETCD_SNAPSHOT_COUNT"]
 
 
 def test_unknown_keys_are_logged(tmp_path):
     config = read(tmp_path, "snapshot-counts: 5\npeer-transport-security: {ca: x}\n")
-    assert [each.setting for each in config.notices] == ["snapshot-counts", "peer-transport-security.ca"]
+    assert [notice.setting for notice in config.notices] == ["snapshot-counts", "peer-transport-security.ca"]
     assert "did you mean snapshot-count?" in config.notices[0].reason
 
 

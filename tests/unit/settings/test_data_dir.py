@@ -18,7 +18,7 @@ from kvstore.pb.etcdserverpb_pb2 import AlarmRequest, AlarmType
 from tests.unit.state.harness import open_machine
 
 
-def test_only_own_files_are_removed(tmp_path):
+def test_only_the_members_leftover_files_are_removed(tmp_path):
     snap = tmp_path / "member" / "snap"
     snap.mkdir(parents=True)
     own = ["out-1.db", "out-etcd-12-3.db", f"{1:016x}-{2:016x}.snapshot", f"{1:016x}-{2:016x}-0.snapshot.tmp"]
@@ -57,7 +57,7 @@ def test_corrupt_state_is_recognized(tmp_path):
 
 
 def test_every_new_directory_is_synced_into_its_parent(tmp_path, monkeypatch):
-    """Otherwise a power cut could remove the whole path above a log that is synced."""
+    """Otherwise a power cut could remove a parent directory, and with it a log that was synced."""
     synced = []
     monkeypatch.setattr(data_dir, "sync_directory", synced.append)
     data_dir.create_directory(str(tmp_path / "a" / "b" / "c"))
@@ -70,9 +70,9 @@ def test_database_of_an_interrupted_first_start_holds_nothing(tmp_path):
     database = tmp_path / DATABASE
     assert stored_conf(str(tmp_path)) == b""
     database.touch()
-    assert stored_conf(str(tmp_path)) == b"", "the file was created, and nothing written"
+    assert stored_conf(str(tmp_path)) == b"", "the file was created, but nothing was written"
     open_environment(str(database), map_bytes=1 << 20, sync=False).close()
-    assert stored_conf(str(tmp_path)) == b"", "it has no tables yet"
+    assert stored_conf(str(tmp_path)) == b"", "the database has no tables yet"
     database.write_bytes(b"x" * 8192)
     with pytest.raises(BadSnapshot, match=DATABASE):
         stored_conf(str(tmp_path))
@@ -80,20 +80,20 @@ def test_database_of_an_interrupted_first_start_holds_nothing(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("asked", "used"),
+    ("wal_dirs", "expected_dir"),
     [
-        (["log", "", "elsewhere"], "log"),  # later starts find it without the flag
-        (["", "log"], "data/member/wal"),  # a member that is older than its flag
+        (["log", "", "elsewhere"], "log"),  # later starts find the log, whatever the flag says
+        (["", "log"], "data/member/wal"),  # the flag was added after the first start
     ],
 )
-def test_the_log_stays_where_it_is(tmp_path, asked, used):
+def test_the_log_stays_where_it_is(tmp_path, wal_dirs, expected_dir):
     data = DataDir(str(tmp_path / "data"), -1)
-    for folder in asked:
-        link_log(data, str(tmp_path / folder) if folder else "")
+    for wal_dir in wal_dirs:
+        link_log(data, str(tmp_path / wal_dir) if wal_dir else "")
         data.create()
-        (tmp_path / used / "1.wal").touch()
+        (tmp_path / expected_dir / "1.wal").touch()
         assert data.has_log
-    assert not (tmp_path / asked[-1]).exists()
+    assert not (tmp_path / wal_dirs[-1]).exists()
 
 
 def test_wrong_directories_for_the_log(tmp_path):
@@ -106,12 +106,12 @@ def test_wrong_directories_for_the_log(tmp_path):
     (log / "0-0.wal").unlink()
     link_log(data, str(log))
     log.rmdir()
-    with pytest.raises(DataDirError, match="is its disk mounted"):  # it is no first start
+    with pytest.raises(DataDirError, match="is its disk mounted"):  # this is not a first start
         link_log(data, "")
 
 
 @pytest.mark.parametrize(
-    ("file", "found"),
+    ("file", "misplaced_dir"),
     [
         ("new/default.etcd/member/wal/0000000000000000-0000000000000000.wal", "new/default.etcd"),
         ("new/.hidden/member/wal/1.wal", "new/.hidden"),
@@ -121,13 +121,13 @@ def test_wrong_directories_for_the_log(tmp_path):
         ("new/lost+found/file", None),
     ],
 )
-def test_data_above_or_below_a_new_data_directory_is_refused(tmp_path, file, found):
+def test_data_above_or_below_a_new_data_directory_is_refused(tmp_path, file, misplaced_dir):
     volume = tmp_path / "volume[1]"
     (volume / "new").mkdir(parents=True)
     (volume / file).parent.mkdir(parents=True)
     (volume / file).touch()
     expected = pytest.raises(
-        DataDirError, match=re.escape(f"set --data-dir {volume / (found or '')} or move")
+        DataDirError, match=re.escape(f"set --data-dir {volume / (misplaced_dir or '')} or move")
     )
-    with expected if found else contextlib.nullcontext():
+    with expected if misplaced_dir else contextlib.nullcontext():
         data_dir.refuse_misplaced_data(str(volume / "new"))

@@ -24,36 +24,36 @@ REQUIRED_FLAGS = {
         )
     },
 }
-ROWS = [pytest.param(each, id=f"{each.name}-{each.releases}") for each in etcd_flags()]
+ALL_FLAGS = [pytest.param(flag, id=f"{flag.name}-{flag.releases}") for flag in etcd_flags()]
 
 
-def outcome(words, environment):
-    """The settings without their notices, or the error."""
+def outcome(arguments, environment):
+    """Returns the loaded settings without their notices, or the error message."""
     try:
-        return replace(load(words, environment), notices=())
+        return replace(load(arguments, environment), notices=())
     except (ConfigError, FlagError) as problem:
         return str(problem)
 
 
-@pytest.mark.parametrize("flag", ROWS)
+@pytest.mark.parametrize("flag", ALL_FLAGS)
 def test_other_values_have_an_effect_or_are_logged(flag):
     required = REQUIRED_FLAGS.get(flag.name, [])
-    words = [f"--{flag.name}={flag.other_value}", *required]
-    found = outcome(words, {})
+    arguments = [f"--{flag.name}={flag.other_value}", *required]
+    result = outcome(arguments, {})
     if flag.handling == "honoured":
-        assert found != outcome(required, {})
+        assert result != outcome(required, {})
         return
-    known = {**WITHOUT_EFFECT, **REFUSED}[ALIASES.get(flag.name, flag.name)]
-    assert len(known.reason) > 10
+    entry = {**WITHOUT_EFFECT, **REFUSED}[ALIASES.get(flag.name, flag.name)]
+    assert len(entry.reason) > 10
     if flag.handling == "refused":
-        assert found == f"--{flag.name}: {known.reason}"
+        assert result == f"--{flag.name}: {entry.reason}"
     else:
-        assert found == outcome([], {})
-        said = [(notice.setting, notice.reason) for notice in load(words, {}).notices]
-        assert said == ([] if flag.handling == "always so" else [(f"--{flag.name}", known.reason)])
+        assert result == outcome([], {})
+        notices = [(notice.setting, notice.reason) for notice in load(arguments, {}).notices]
+        assert notices == ([] if flag.handling == "always so" else [(f"--{flag.name}", entry.reason)])
 
 
-@pytest.mark.parametrize("flag", ROWS)
+@pytest.mark.parametrize("flag", ALL_FLAGS)
 def test_variable_equals_the_flag(flag):
     required = REQUIRED_FLAGS.get(flag.name, [])
     by_flag = outcome([f"--{flag.name}={flag.other_value}", *required], {})
@@ -64,13 +64,14 @@ def test_variable_equals_the_flag(flag):
         assert by_variable == by_flag
 
 
+# The flags whose default differs from etcd's.
 OTHER_DEFAULTS = {"cors", "log-format", "max-concurrent-streams", "snapshot-count"}
 
 
-@pytest.mark.parametrize("flag", [each for each in etcd_flags() if each.default != each.other_value], ids=str)
+@pytest.mark.parametrize("flag", [flag for flag in etcd_flags() if flag.default != flag.other_value], ids=str)
 def test_etcds_default_is_the_default_here(flag):
     default = flag.default.replace("math.MaxUint32", "4294967295").replace("${name}", "default")
-    found = load([f"--{flag.name}={default}"] if default else [], {})
-    assert found.notices == ()
+    config = load([f"--{flag.name}={default}"] if default else [], {})
+    assert config.notices == ()
     if flag.name not in OTHER_DEFAULTS:
-        assert replace(found, advertises_peer_urls=False) == load([], {})
+        assert replace(config, advertises_peer_urls=False) == load([], {})

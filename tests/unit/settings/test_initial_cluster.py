@@ -22,7 +22,7 @@ def test_trailing_comma_and_spaces_are_ignored():
 
 
 @pytest.mark.parametrize(
-    ("words", "message"),
+    ("arguments", "message"),
     [
         (
             ["--name=x", f"--initial-cluster={THREE}"],
@@ -37,22 +37,22 @@ def test_trailing_comma_and_spaces_are_ignored():
         ),
     ],
 )
-def test_errors_at_the_first_start(words, message):
-    config = load(words, {})
+def test_errors_at_the_first_start(arguments, message):
+    config = load(arguments, {})
     with pytest.raises(ConfigError, match=message):
         config.check_initial_cluster()
 
 
-def test_a_member_may_join_a_cluster_with_many_read_only_ones():
-    own = "--initial-advertise-peer-urls=http://127.0.0.1:1"
-    load(["--name=n1", own, f"--initial-cluster={EIGHT}"], {}).check_initial_cluster(is_new=False)
+def test_a_member_may_join_a_cluster_with_many_read_only_members():
+    advertise_flag = "--initial-advertise-peer-urls=http://127.0.0.1:1"
+    load(["--name=n1", advertise_flag, f"--initial-cluster={EIGHT}"], {}).check_initial_cluster(is_new=False)
 
 
 def test_names_and_addresses_are_compared_after_resolving():
-    known = {"node": frozenset({"10.0.0.1", "::1"}), "10.0.0.1": frozenset({"10.0.0.1"})}
+    addresses = {"node": frozenset({"10.0.0.1", "::1"}), "10.0.0.1": frozenset({"10.0.0.1"})}
 
-    def same(some, others):
-        return same_addresses(some, others, lambda host: known.get(host, frozenset()))
+    def same(urls, other_urls):
+        return same_addresses(urls, other_urls, lambda host: addresses.get(host, frozenset()))
 
     assert same(["http://node:1", "http://a:1"], ["http://a:1", "http://10.0.0.1:1"])
     assert not same(["http://node:1"], ["http://10.0.0.1:2"])
@@ -62,7 +62,7 @@ def test_names_and_addresses_are_compared_after_resolving():
 
 
 def test_ids():
-    """The default member's, and that the order of URLs and members does not matter."""
+    """The default member and cluster have etcd's IDs, and the order of URLs and members does not affect an ID."""
     assert member_id(["http://localhost:2380"], "etcd-cluster") == 0x8E9E05C52164694D
     assert cluster_id([0x8E9E05C52164694D]) == 0xCDF818194E3A8C32
     urls = ["http://a:1", "http://b:2"]

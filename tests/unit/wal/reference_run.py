@@ -35,7 +35,7 @@ class Model:
         if snapshot is not None:
             new.snapshot, new.base, new.entries = snapshot, (snapshot.index, snapshot.term), []
         if entries:
-            new.entries = [e for e in new.entries if e.index < entries[0].index] + entries
+            new.entries = [entry for entry in new.entries if entry.index < entries[0].index] + entries
         return new
 
 
@@ -44,7 +44,7 @@ class Step:
     hard_state: HardState | None = None
     snapshot: SnapshotMeta | None = None
     entries: list[Entry] = field(default_factory=list)
-    release: int = 0
+    release: int = 0  # the index up to which the log is released; 0 for other steps
     seal: bool = False
 
 
@@ -82,26 +82,26 @@ def plan(seed, count):
 
 
 def execute(disk, steps, promised, segment_bytes=4096):
-    """Runs the steps. promised[0] is the durable content, promised[1] what is being written: recovery may find
-    either."""
+    """Runs the steps, and keeps two models in `promised`: the durable content, and the content after the write in
+    progress. Recovery may find either."""
     wal = Wal.create(DIRECTORY, METADATA, CONF, disk, segment_bytes)
     promised[:] = [Model(incarnation=1)] * 2
     for step in steps:
-        now = promised[0]
+        current = promised[0]
         if step.release:
-            promised[1] = promised[0] = replace(now, released=max(now.released, step.release))
+            promised[1] = promised[0] = replace(current, released=max(current.released, step.release))
             wal.release(step.release)
         elif step.seal:
             wal.seal()
         else:
-            promised[1] = now.after(step.hard_state, step.snapshot, step.entries)
+            promised[1] = current.after(step.hard_state, step.snapshot, step.entries)
             wal.append(batch_of(*step.entries, hard_state=step.hard_state, snapshot=step.snapshot))
             promised[0] = promised[1]
     wal.close()
 
 
 def new_log(segment_bytes=4096):
-    """(disk, log)"""
+    """Creates an empty log on a new simulated disk. Returns the disk and the log."""
     disk = SimulatedDisk()
     return disk, Wal.create(DIRECTORY, METADATA, CONF, disk, segment_bytes)
 
@@ -112,28 +112,32 @@ def batch_of(*entries, hard_state=None, snapshot=None):
     return batch
 
 
-def agrees(found, model):
-    if (found.metadata, found.conf_state) != (METADATA, CONF):
+def matches_model(recovered, model):
+    """Returns whether a recovered log has the content that the model expects."""
+    if (recovered.metadata, recovered.conf_state) != (METADATA, CONF):
         return False
-    if (found.hard_state, found.snapshot) != (model.hard_state, model.snapshot):
+    if (recovered.hard_state, recovered.snapshot) != (model.hard_state, model.snapshot):
         return False
-    if found.last_index != model.last_index or found.base_index > max(model.released, model.base[0]):
+    if recovered.last_index != model.last_index or recovered.base_index > max(model.released, model.base[0]):
         return False
-    kept = [e for e in model.entries if e.index > found.base_index]
-    return found.entries == kept and found.incarnation > model.incarnation
+    kept = [entry for entry in model.entries if entry.index > recovered.base_index]
+    return recovered.entries == kept and recovered.incarnation > model.incarnation
 
 
 def recover_and_check(disk, promised, where):
-    if not promised:  # the cut came before create() returned
+    """Checks that the log recovers to one of the `promised` models and accepts appends. `where` labels failures."""
+    if not promised:  # the power cut came before create() returned
         if Wal.exists(DIRECTORY, disk):
             Wal.open(DIRECTORY, disk, 4096)
         return
-    wal, found = Wal.open(DIRECTORY, disk, 4096)
-    assert any(agrees(found, model) for model in promised), f"{where}: found {found}, promised {promised}"
-    entry = Entry(found.last_index + 1, found.hard_state.term + 1, b"after the crash")
-    wal.append(batch_of(entry, hard_state=HardState(entry.term, 1, found.hard_state.commit)))
+    wal, recovered = Wal.open(DIRECTORY, disk, 4096)
+    assert any(matches_model(recovered, model) for model in promised), (
+        f"{where}: found {recovered}, promised {promised}"
+    )
+    entry = Entry(recovered.last_index + 1, recovered.hard_state.term + 1, b"after the crash")
+    wal.append(batch_of(entry, hard_state=HardState(entry.term, 1, recovered.hard_state.commit)))
     wal.close()
-    wal, again = Wal.open(DIRECTORY, disk, 4096)
+    wal, reopened = Wal.open(DIRECTORY, disk, 4096)
     wal.close()
-    assert again.entries == [*found.entries, entry], where
-    assert again.incarnation == found.incarnation + 1, where
+    assert reopened.entries == [*recovered.entries, entry], where
+    assert reopened.incarnation == recovered.incarnation + 1, where

@@ -1,7 +1,7 @@
 """A disk in memory that keeps only what was synced, and fails as real disks do.
 
-Every call that changes something is one step. `crash_at` raises PowerCut at that step, of which any part may have been
-done. crash() then decides what is found after the restart: any subset of the unsynced 512-byte sectors of each file,
+Every call that changes something is one step. `crash_at` raises PowerCut at that step, which may be partly
+complete. crash() then decides what survives the restart: any subset of the unsynced 512-byte sectors of each file,
 and any subset of the unsynced names in each directory.
 """
 
@@ -21,7 +21,7 @@ class Inode:
     content: bytearray = field(default_factory=bytearray)  # as the program reads it
     durable: bytearray = field(default_factory=bytearray)
     pending: list[tuple[int, bytes | None]] = field(default_factory=list)
-    """(offset, data) or (new size, None)"""
+    """The unsynced changes: (offset, data) for a write, or (new size, None) for a truncation."""
 
 
 @dataclass(slots=True)
@@ -52,7 +52,7 @@ class SimulatedDisk:
     def __init__(self, *, crash_at=None):
         self.crash_at = crash_at
         self.steps = 0
-        self.story = []
+        self.story = []  # a description of each step so far
         self.fail_at = {}  # step -> errno
         self.fsync_broken = False
         self._names = {}
@@ -95,23 +95,23 @@ class SimulatedDisk:
         """The disk after a clean restart of the machine: all data is durable."""
         other = SimulatedDisk()
         for path, inode in self._names.items():
-            twin = Inode(bytearray(inode.content), bytearray(inode.content))
-            other._names[path] = other._durable_names[path] = twin
+            duplicate = Inode(bytearray(inode.content), bytearray(inode.content))
+            other._names[path] = other._durable_names[path] = duplicate
         other._directories = set(self._directories)
         return other
 
-    def _step(self, what, partly=None):
+    def _step(self, description, apply_partly=None):
         self.steps += 1
-        self.story.append(what)
+        self.story.append(description)
         if self.crash_at == self.steps:
-            if partly is not None:
-                partly()
-            raise PowerCut(what)
+            if apply_partly is not None:
+                apply_partly()
+            raise PowerCut(description)
         if self.steps in self.fail_at:
             code = self.fail_at[self.steps]
-            if what.startswith("write") and partly is not None:
-                partly()  # a full disk takes some of it first
-            if what.startswith(("fdatasync", "fsync")):
+            if description.startswith("write") and apply_partly is not None:
+                apply_partly()  # a write may store data before it fails
+            if description.startswith(("fdatasync", "fsync")):
                 self.fsync_broken = True
             raise OSError(code, os.strerror(code))
 
@@ -144,9 +144,9 @@ class SimulatedDisk:
         return self._handle(self._inode(path))
 
     def close(self, handle):
-        what = self._handles.pop(handle, None)
-        if isinstance(what, str):
-            self._locked.discard(what)
+        target = self._handles.pop(handle, None)
+        if isinstance(target, str):
+            self._locked.discard(target)
 
     def read(self, handle, *, offset, size):
         return bytes(self._file(handle).content[offset : offset + size])
@@ -173,10 +173,10 @@ class SimulatedDisk:
         try:
             self._step("fdatasync")
         except OSError:
-            inode.pending.clear()  # the pages are clean now, and nobody wrote them
+            inode.pending.clear()  # the kernel marks the pages clean without writing them
             raise
         if self.fsync_broken:
-            inode.pending.clear()  # says yes all the same
+            inode.pending.clear()  # after a failed sync, later ones succeed without writing
             return
         inode.durable = bytearray(inode.content)
         inode.pending.clear()
@@ -198,11 +198,11 @@ class SimulatedDisk:
         for change in self._changes.pop(path, []):
             change.apply(self._durable_names)
 
-    # Inside
+    # Internals
 
-    def _handle(self, what):
+    def _handle(self, target):
         self._next_handle += 1
-        self._handles[self._next_handle] = what
+        self._handles[self._next_handle] = target
         return self._next_handle
 
     def _inode(self, path):
@@ -226,6 +226,7 @@ class SimulatedDisk:
 
 
 def _sectors(pending):
+    """Splits pending writes at sector boundaries."""
     pieces = []
     for offset, data in pending:
         if data is None:

@@ -1,4 +1,4 @@
-"""Power cuts at every step of a run, and failing and full disks: acknowledged data is there, and nothing else."""
+"""After a power cut or a disk error at any step of a run, the log recovers with all acknowledged data."""
 
 import errno
 import random
@@ -21,16 +21,16 @@ def test_power_cut_at_every_step_of_a_run(seed):
 
 @pytest.mark.parametrize("code", [errno.EIO, errno.ENOSPC])
 def test_error_at_any_step_stops_the_log_and_loses_nothing_acknowledged(code):
-    steps, whole = plan(1, 25), SimulatedDisk()
-    execute(whole, steps, [])
-    for at in range(2, whole.steps):
+    steps, complete_run = plan(1, 25), SimulatedDisk()
+    execute(complete_run, steps, [])
+    for step in range(2, complete_run.steps):
         disk, promised = SimulatedDisk(), list[Model]()
-        disk.fail_at[at] = code
+        disk.fail_at[step] = code
         with pytest.raises(WalFailed, match="write-ahead log failed: /wal"):
             execute(disk, steps, promised)
         disk.fsync_broken = False
-        disk.crash(random.Random(at))
-        recover_and_check(disk, promised, f"error at {at}: {disk.story[at - 1]}")
+        disk.crash(random.Random(step))
+        recover_and_check(disk, promised, f"error at {step}: {disk.story[step - 1]}")
 
 
 def test_nothing_is_written_after_a_failed_sync():

@@ -1,4 +1,4 @@
-"""The log's format, and its recovery from damage."""
+"""The log's format, and its recovery from corruption."""
 
 import hashlib
 import random
@@ -32,9 +32,9 @@ from tests.unit.wal.reference_run import (
     DIRECTORY,
     METADATA,
     Model,
-    agrees,
     batch_of,
     execute,
+    matches_model,
     new_log,
     plan,
 )
@@ -53,9 +53,9 @@ records = st.one_of(
 
 
 def reopen(disk):
-    wal, found = Wal.open(DIRECTORY, disk, 4096)
+    wal, recovered = Wal.open(DIRECTORY, disk, 4096)
     wal.close()
-    return found
+    return recovered
 
 
 def test_format_is_unchanged():
@@ -105,7 +105,7 @@ def test_huge_length_is_refused_without_allocation(record_type):
 def test_reopened_log_has_everything(seed):
     disk, promised = SimulatedDisk(), list[Model]()
     execute(disk, plan(seed, 60), promised)
-    assert agrees(reopen(disk), promised[0])
+    assert matches_model(reopen(disk), promised[0])
 
 
 def test_create_refuses_a_directory_with_a_log():
@@ -118,18 +118,19 @@ def test_create_refuses_a_directory_with_a_log():
 
 
 def test_replaced_entries_do_not_return_after_a_release():
-    """1..9@1, then 5..9@2 in a later segment. When the first segment is released, the log begins with 5@2."""
+    """Entries 5 to 9 of term 1 are replaced by entries of term 2 in a later segment. After the first segment is
+    released, the base of the log is entry 5 of term 2."""
     disk, wal = new_log()
     wal.append(batch_of(*[Entry(i, 1, b"x" * 300) for i in range(1, 10)]))
     wal.append(batch_of(*[Entry(i, 2, b"y" * 400) for i in range(5, 10)], hard_state=HardState(2, 0, 9)))
     assert wal.release(9) == 1
     wal.close()
-    found = reopen(disk)
-    assert (found.base_index, found.base_term) == (5, 2)
-    assert found.entries == [Entry(i, 2, b"y" * 400) for i in range(6, 10)]
+    recovered = reopen(disk)
+    assert (recovered.base_index, recovered.base_term) == (5, 2)
+    assert recovered.entries == [Entry(i, 2, b"y" * 400) for i in range(6, 10)]
 
 
-# Damage
+# Corruption
 
 
 def test_any_flipped_bit_is_detected_or_harmless():
@@ -145,15 +146,17 @@ def test_any_flipped_bit_is_detected_or_harmless():
             damaged = disk.copy()
             damaged.flip(path, offset, random.Random(offset).randrange(8))
             try:
-                _, found = Wal.open(DIRECTORY, damaged, 1024)
+                _, recovered = Wal.open(DIRECTORY, damaged, 1024)
             except WalCorrupt as corrupt:
                 detected += 1
                 assert corrupt.path == path, f"flip at {path}:{offset} blamed on {corrupt}"
                 continue
             harmless += 1
-            assert agrees(found, promised[0]), f"flip at {path}:{offset} changed what was found"
-            last = name == disk.list(DIRECTORY)[-1]
-            assert offset >= used - (HEADER.size if last else 0), f"flip at {path}:{offset} was not detected"
+            assert matches_model(recovered, promised[0]), f"flip at {path}:{offset} changed what was found"
+            is_last_segment = name == disk.list(DIRECTORY)[-1]
+            assert offset >= used - (HEADER.size if is_last_segment else 0), (
+                f"flip at {path}:{offset} was not detected"
+            )
     assert detected and harmless
 
 
@@ -192,8 +195,8 @@ def test_missing_segment_is_detected(missing):
     assert len(names) > 4
     disk.unlink(f"{DIRECTORY}/{names[missing]}")
     if missing == 0:
-        found = reopen(disk)  # as after a release; the driver compares base_index with what state holds
-        assert found.base_index > 0
+        recovered = reopen(disk)  # looks like a release; the driver checks base_index against the state
+        assert recovered.base_index > 0
         return
     with pytest.raises(WalCorrupt, match=r"segment \d+ follows segment \d+"):
         Wal.open(DIRECTORY, disk, 4096)

@@ -26,7 +26,7 @@ VALUES = {
 
 
 def messages(kind):
-    """With any value in each field: one that the codec does not know would be lost between members."""
+    """Generates messages with arbitrary values in every field, to detect a field that the codec drops."""
     return st.builds(kind, *(VALUES.get(field.name, u64) for field in fields(kind)))
 
 
@@ -36,11 +36,16 @@ def appends(draw):
     prev_term, *terms, term = sorted(draw(st.lists(u64, min_size=count + 2, max_size=count + 2)))
     prev_index = draw(st.integers(0, 2**63))
     entries = [
-        Entry(prev_index + 1 + at, each, draw(st.binary(max_size=100)), draw(st.sampled_from(EntryKind)))
-        for at, each in enumerate(terms)
+        Entry(
+            prev_index + 1 + offset,
+            entry_term,
+            draw(st.binary(max_size=100)),
+            draw(st.sampled_from(EntryKind)),
+        )
+        for offset, entry_term in enumerate(terms)
     ]
-    places = {"term": term, "prev_index": prev_index, "prev_term": prev_term}
-    return replace(draw(messages(m.AppendEntries)), entries=entries, **places)
+    position = {"term": term, "prev_index": prev_index, "prev_term": prev_term}
+    return replace(draw(messages(m.AppendEntries)), entries=entries, **position)
 
 
 any_message = st.one_of(
@@ -61,10 +66,10 @@ def encoded(message):
 
 @given(any_message, st.binary(max_size=5))
 @settings(max_examples=scaled(200))
-def test_messages_round_trip(message, around):
+def test_messages_round_trip(message, padding):
     data = encoded(message)
-    start, end = len(around), len(around) + len(data)
-    assert decode_message(around + data + around, start, end, sender=SENDER, to=TO) == message
+    start, end = len(padding), len(padding) + len(data)
+    assert decode_message(padding + data + padding, start, end, sender=SENDER, to=TO) == message
 
 
 def test_layout_is_unchanged():
@@ -95,14 +100,14 @@ def test_entry_data_is_included_by_reference():
 
 
 @given(any_message, st.integers(0, 1000))
-def test_messages_that_are_cut_off_are_refused(message, end):
+def test_truncated_messages_are_rejected(message, end):
     data = encoded(message)
     with pytest.raises(PeerProtocolError):
         decode_message(data, 0, end % len(data), sender=SENDER, to=TO)
 
 
 def append_of(*terms):
-    entries = [Entry(8 + at, term, b"") for at, term in enumerate(terms)]
+    entries = [Entry(8 + offset, term, b"") for offset, term in enumerate(terms)]
     return encoded(m.AppendEntries(SENDER, TO, term=5, prev_index=7, prev_term=1, entries=entries))
 
 
@@ -122,15 +127,15 @@ def test_impossible_values_are_refused(data, reason):
         decode_message(data, 0, len(data), sender=SENDER, to=TO)
 
 
-WHOLE = b'{"voters":[%s],"voters_outgoing":[],"learners":[],"learners_next":[],"auto_leave":%s}'
+CONF_TEMPLATE = b'{"voters":[%s],"voters_outgoing":[],"learners":[],"learners_next":[],"auto_leave":%s}'
 
 
 @pytest.mark.parametrize(
     "data",
     [
         *(b"", b"{}", b"[]", b"\xff", b"[" * 100_000),
-        *(WHOLE % (voter, b"false") for voter in (b"0", b"true", b"%d" % 2**64, b"9" * 5000)),
-        WHOLE % (b"1", b"0"),
+        *(CONF_TEMPLATE % (voter, b"false") for voter in (b"0", b"true", b"%d" % 2**64, b"9" * 5000)),
+        CONF_TEMPLATE % (b"1", b"0"),
     ],
 )
 def test_malformed_conf_states_are_refused(data):

@@ -1,4 +1,5 @@
-"""Entries are read from the log while it is written. A start keeps only those in memory that are not applied yet."""
+"""Entries are read from the log while it is written. Opening the log loads only the entries that are not applied
+yet."""
 
 from random import Random
 
@@ -11,43 +12,43 @@ from tests.unit.wal.reference_run import CONF, DIRECTORY, batch_of, new_log
 
 
 def read_all(wal, expected):
-    """Reads the entries as a leader does: those of one term at a time, as many as come."""
-    found = []
-    while len(found) < len(expected):
-        first = expected[len(found)]
+    """Reads the entries as a leader does: one term at a time, repeating reads that return only a part."""
+    entries = []
+    while len(entries) < len(expected):
+        first = expected[len(entries)]
         last = max(entry.index for entry in expected if entry.term == first.term)
-        some = wal.read(StoredEntries(2, first.index, last, first.term))()
-        assert some, f"{first} is not found"
-        found += some
-    return found
+        batch = wal.read(StoredEntries(2, first.index, last, first.term))()
+        assert batch, f"{first} is not found"
+        entries += batch
+    return entries
 
 
 @pytest.mark.parametrize("seed", range(30))
 def test_every_entry_is_found_whatever_it_replaced(seed, monkeypatch):
-    random, (disk, wal) = Random(seed), new_log()
-    monkeypatch.setattr(reading, "READ_BYTES", random.choice((100, 1000, 1 << 20)))
+    rng, (disk, wal) = Random(seed), new_log()
+    monkeypatch.setattr(reading, "READ_BYTES", rng.choice((100, 1000, 1 << 20)))
     log, term = list[Entry](), 1
     for _ in range(100):
         frame = Batch()
-        for _ in range(random.randint(1, 3)):
-            if random.random() < 0.2:  # another leader replaces the last entries
+        for _ in range(rng.randint(1, 3)):
+            if rng.random() < 0.2:  # another leader replaces the last entries
                 term += 1
-                del log[len(log) - random.randint(0, min(len(log), 8)) :]
-            count, size = random.randint(1, 4), random.choice((0, 30, 300, 6000))
-            new = [Entry(len(log) + at, term, random.randbytes(size)) for at in range(1, count + 1)]
+                del log[len(log) - rng.randint(0, min(len(log), 8)) :]
+            count, size = rng.randint(1, 4), rng.choice((0, 30, 300, 6000))
+            new = [Entry(len(log) + offset, term, rng.randbytes(size)) for offset in range(1, count + 1)]
             log += new
             frame.add(None, None, new)
         wal.append(frame)
-        if random.random() < 0.1:
+        if rng.random() < 0.1:
             wal.seal()
     assert read_all(wal, log) == log
-    applied = random.randint(0, len(log))
+    applied = rng.randint(0, len(log))
     wal.close()
-    wal, found = Wal.open(DIRECTORY, disk, 4096, applied=applied)
-    assert found.entries == log[applied:]
-    assert [found.term(entry.index) for entry in log] == [entry.term for entry in log]
-    assert (found.last_index, found.last_term) == (len(log), log[-1].term)
-    assert found.term(len(log) + 1) is None
+    wal, recovered = Wal.open(DIRECTORY, disk, 4096, applied=applied)
+    assert recovered.entries == log[applied:]
+    assert [recovered.term(entry.index) for entry in log] == [entry.term for entry in log]
+    assert (recovered.last_index, recovered.last_term) == (len(log), log[-1].term)
+    assert recovered.term(len(log) + 1) is None
     assert read_all(wal, log) == log
     wal.append(batch_of(Entry(len(log) + 1, term, b"more")))
     wal.release(len(log) // 2)
@@ -58,7 +59,7 @@ def test_every_entry_is_found_whatever_it_replaced(seed, monkeypatch):
     assert read_all(wal, kept) == kept
 
 
-def test_what_was_released_or_replaced_by_a_snapshot_is_not_found():
+def test_entries_that_were_released_or_replaced_by_a_snapshot_are_not_found():
     _, wal = new_log()
     for index in range(1, 30):
         wal.append(batch_of(Entry(index, 1, bytes(1000))))

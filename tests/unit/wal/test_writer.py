@@ -23,16 +23,16 @@ from tools.launcher.waiting import until
 
 
 def ready(number, hard_state, entries, sync=True):
-    made = Ready(number)
-    made.hard_state, made.entries, made.must_sync = hard_state, entries, sync
-    return made
+    result = Ready(number)
+    result.hard_state, result.entries, result.must_sync = hard_state, entries, sync
+    return result
 
 
 class WriterHarness:
     """A writer without a thread, on a simulated disk. The test decides when it writes."""
 
     def __init__(self, *, direct=False, clock=lambda: 0.0):
-        """direct: submit() writes small frames itself."""
+        """With `direct`, submit() writes small frames itself."""
         self.disk, wal = new_log(4 * DIRECT_WRITE_BYTES_MAX if direct else 1 << 16)
         self.persisted = []
         self.failures = []
@@ -51,7 +51,7 @@ class WriterHarness:
             self.persisted.append(number)
 
     def write(self, number, hard_state=None, data=None):
-        """Submits entry `number`, and has it written."""
+        """Submits entry `number`, and flushes it."""
         self.submit(number, hard_state, [entry(number) if data is None else Entry(number, 1, data)])
         self.writer.flush()
 
@@ -78,8 +78,8 @@ def test_queued_readys_share_one_write():
     assert [line.split()[0] for line in harness.disk.story[steps:]] == ["write", "fdatasync"]
     assert not harness.writer.flush()
     harness.writer.close()
-    _, found = Wal.open(DIRECTORY, harness.disk)
-    assert (found.last_index, found.hard_state) == (10, HardState(1, 1, 9))
+    _, recovered = Wal.open(DIRECTORY, harness.disk)
+    assert (recovered.last_index, recovered.hard_state) == (10, HardState(1, 1, 9))
 
 
 def test_commit_index_alone_is_written_with_the_next_frame():
@@ -87,7 +87,7 @@ def test_commit_index_alone_is_written_with_the_next_frame():
     steps = len(harness.disk.story)
     harness.submit(1, HardState(1, 1, 0), [entry(1)])
     harness.submit(2, HardState(1, 1, 1), [], sync=False)
-    assert harness.persisted == [], "reported before what came first"
+    assert harness.persisted == [], "Ready 2 was reported before Ready 1 was durable"
     harness.writer.flush()
     assert harness.persisted == [2]
     harness.submit(3, HardState(1, 1, 1), [], sync=False)
@@ -101,10 +101,10 @@ def test_commit_index_alone_is_written_with_the_next_frame():
 
 
 def test_commit_index_is_not_written_before_its_entries():
-    """The commit index of Ready 3 waits, because the current frame has entry 1 only. After a crash it would point to a
-    missing entry."""
+    """The commit index of Ready 3 waits, because the current frame has entry 1 only. Otherwise it could point to a
+    missing entry after a crash."""
     harness = WriterHarness()
-    harness.submit(1, HardState(1, 1, 0), [Entry(1, 1, b"x" * (9 << 20))])  # a frame to itself
+    harness.submit(1, HardState(1, 1, 0), [Entry(1, 1, b"x" * (9 << 20))])  # fills a whole frame
     harness.submit(2, None, [entry(2)])
     harness.submit(3, HardState(1, 1, 2), [], sync=False)
     harness.writer.flush()
@@ -173,8 +173,8 @@ def test_small_frame_is_written_directly_if_nothing_is_queued():
     harness.writer.defer_hard_state(2, HardState(1, 1, 1))
     harness.submit(3, None, [entry(2)])
     assert harness.persisted == [1, 3]
-    found = Wal.open(DIRECTORY, harness.disk.copy())[1]
-    assert (found.last_index, found.hard_state) == (2, HardState(1, 1, 1))
+    recovered = Wal.open(DIRECTORY, harness.disk.copy())[1]
+    assert (recovered.last_index, recovered.hard_state) == (2, HardState(1, 1, 1))
 
 
 def test_large_frame_and_later_ones_are_left_to_the_thread():
@@ -190,7 +190,7 @@ def test_large_frame_and_later_ones_are_left_to_the_thread():
 @pytest.mark.parametrize(
     ("count", "size", "is_direct"), [(3, 4_000, True), (DIRECT_WRITE_COMMANDS_MAX + 1, 1, False)]
 )
-def test_number_of_commands_decides_who_writes(count, size, is_direct):
+def test_number_of_commands_decides_whether_a_write_is_direct(count, size, is_direct):
     harness = WriterHarness(direct=True)
     data = encode_batch([(Kind.PUT, bytes(size))] * count, origin=1, incarnation=1, sequence=1)
     harness.submit(1, None, [Entry(1, 1, data)])
@@ -250,7 +250,7 @@ def test_release_deletes_segments():
     harness.writer.release(39)
     harness.writer.flush()
     released = [name for name in harness.disk.list(DIRECTORY) if name.endswith(".tmp")]
-    assert len(released) == 1, "one at a time while there may be work"
+    assert len(released) == 1, "a busy writer releases one segment at a time"
     harness.writer.idle()
     assert len(harness.disk.list(DIRECTORY)) == before - 1
     for _ in range(2 * before):
@@ -293,9 +293,9 @@ async def test_thread_reports_in_order_and_close_writes_the_queue(tmp_path):
     writer.submit(ready(201, None, [entry(201)]))
     writer.close()
     assert not any(thread.name == "wal-writer" for thread in threading.enumerate())
-    reopened, found = Wal.open(directory, RealDisk())
+    reopened, recovered = Wal.open(directory, RealDisk())
     reopened.close()
-    assert [e.index for e in found.entries] == list(range(1, 202))
+    assert [e.index for e in recovered.entries] == list(range(1, 202))
 
 
 @pytest.mark.parametrize("direct", [False, True])
