@@ -2,6 +2,7 @@
 
 python -m tests.system.installed FILE [PYTHON]
     installs a wheel, a source archive or, as root, a Debian package. PYTHON is the interpreter that the wheel is for.
+    With the client-only wheel, the tutorial runs against a member from this tree.
 python -m tests.system.installed
     installs from a git URL on a host without a C compiler.
 """
@@ -14,9 +15,13 @@ import tempfile
 from pathlib import Path
 
 from tests.support.pages import run_readme
+from tests.system.python.environments import Environment
+from tools.launcher.cluster import running_cluster
 from tools.launcher.hosts import isolate, run_shell
 
 ROOT = Path(__file__).parents[2]
+PYTHON_TUTORIAL = (ROOT / "tests/support/python_examples.py", ROOT / "docs/tutorials/python.md")
+"""The script that runs the examples of a page, and the page."""
 
 
 def copy_tracked(target):
@@ -44,6 +49,9 @@ def as_repository(folder):
 def main(package="", python=sys.executable):
     if package.endswith(".deb"):
         run_debian_package(Path(package).absolute())
+        return
+    if Path(package).name.startswith("kvctl_client-"):
+        run_client_wheel(Path(package).absolute())
         return
     with tempfile.TemporaryDirectory(prefix="kvstore-installed-") as folder:
         home = Path(folder)
@@ -79,6 +87,12 @@ def run_debian_package(package):
         run_examples(Path(folder), environment, is_compiled=True)
 
 
+def run_client_wheel(wheel):
+    with tempfile.TemporaryDirectory(prefix="kvstore-installed-") as folder, running_cluster() as cluster:
+        Environment(Path(folder), wheel).python(*PYTHON_TUTORIAL, cluster.endpoints[0])
+    print("the examples of docs/tutorials/python.md run with the client alone")
+
+
 def show_version(environment, *, is_compiled):
     result = subprocess.run(
         ["kvstore", "--version"], env=environment, capture_output=True, text=True, check=True
@@ -96,12 +110,7 @@ def run_examples(home, environment, *, is_compiled):
 
 def run_python_examples(home, environment):
     # Without -P, tests/support/http.py would shadow the standard library.
-    command = [
-        "python",
-        "-P",
-        ROOT / "tests" / "support" / "python_examples.py",
-        ROOT / "docs/tutorials/python.md",
-    ]
+    command = ["python", "-P", *PYTHON_TUTORIAL]
     subprocess.run(command, cwd=home, env=environment, check=True, stdout=subprocess.DEVNULL)
 
 

@@ -1,16 +1,12 @@
 """The client-only distribution is small, complete, and compatible with the libraries that applications already have."""
 
-from pathlib import Path
-
 import pytest
 
+from tests.system.installed import PYTHON_TUTORIAL
 from tests.system.python.environments import Environment
 from tools.launcher.cluster import running_cluster
 
 pytestmark = pytest.mark.deep
-
-ROOT = Path(__file__).parents[3]
-TUTORIAL = (ROOT / "tests/support/python_examples.py", ROOT / "docs/tutorials/python.md")
 
 
 @pytest.fixture(scope="module")
@@ -20,7 +16,7 @@ def environment(client_wheel, tmp_path_factory):
 
 def run_tutorial(environment, server="kvstore", **variables):
     with running_cluster(server) as cluster:
-        output = environment.python(*TUTORIAL, cluster.endpoints[0], **variables)
+        output = environment.python(*PYTHON_TUTORIAL, cluster.endpoints[0], **variables)
     assert "Settings(mode='safe', workers=4)" in output
     assert int(output.split()[-2]) >= 9
 
