@@ -20,14 +20,15 @@ from kvstore.shared.instance import Instance
 from tools.launcher.cluster import new_cluster
 from tools.launcher.process import Programs
 
-ALONE, TOGETHER, CLIENTS, INSTANCES = 2_000, 12_000, 64, 200
+SEQUENTIAL_CALLS, CONCURRENT_CALLS, CLIENTS, INSTANCES = 2_000, 12_000, 64, 200
 TRAINING_S_MAX = 900.0
-PATIENCE_S = 60
-"""Of every call and lease: half a minute of work takes minutes where other programs need the cores."""
+TIMEOUT_S = 60
+"""The timeout of every call and the TTL of every lease. It is long because the training, normally half a minute,
+takes minutes on a busy host."""
 
 
 def member(arguments):
-    """Runs a member that returns on SIGTERM. The `kvstore` command ends by the signal, and would write no profile."""
+    """Runs a member that returns on SIGTERM. The `kvstore` command dies of the signal, and would write no profile."""
     from kvstore.backup.etcd_directory import open_beside
     from kvstore.member.server.member import run
 
@@ -45,19 +46,19 @@ async def train():
         program.write_text(f'#!/bin/sh\nexec {sys.executable} -m benchmarks.training "$@"\n')
         program.chmod(0o700)
         async with asyncio.timeout(TRAINING_S_MAX), Programs() as programs:
-            cluster = await new_cluster(folder, server=str(program)).start(programs, PATIENCE_S)
-            async with Client(cluster.endpoints, timeout_s=PATIENCE_S) as client:
+            cluster = await new_cluster(folder, server=str(program)).start(programs, TIMEOUT_S)
+            async with Client(cluster.endpoints, timeout_s=TIMEOUT_S) as client:
                 await client.prefer_leader()
                 await load(client)
 
 
 async def load(client):
-    seen = 0
+    event_count = 0
 
     async def watch():
-        nonlocal seen
+        nonlocal event_count
         async for batch in client.watch("load/", prefix=True):
-            seen += len(batch.events)
+            event_count += len(batch.events)
 
     async def work(number, calls):
         for call in range(calls):
@@ -74,28 +75,30 @@ async def load(client):
     async def announce(number):
         announced = asyncio.Event()
         registration = Registration(
-            client, PATIENCE_S * 1000, on_lease=lambda lease_id, instance: announced.set()
+            client, TIMEOUT_S * 1000, on_lease=lambda lease_id, instance: announced.set()
         )
         registration.want(Instance("web", f"web-{number}", f"10.0.0.{number}:80"))
-        keeping = asyncio.create_task(registration.run())
+        registration_task = asyncio.create_task(registration.run())
         await announced.wait()
-        keeping.cancel()
-        await asyncio.wait([keeping])
+        registration_task.cancel()
+        await asyncio.wait([registration_task])
 
     watching = [asyncio.create_task(watch()) for _ in range(8)]
-    async with client.lease(PATIENCE_S) as lease:
-        for call in range(ALONE):
+    async with client.lease(TIMEOUT_S) as lease:
+        for call in range(SEQUENTIAL_CALLS):
             await client.put(f"alone/{call % 100}", "v" * 256, lease=lease.id if call % 10 == 0 else 0)
-        await asyncio.gather(*(work(number, TOGETHER // CLIENTS) for number in range(CLIENTS)))
+        await asyncio.gather(*(work(number, CONCURRENT_CALLS // CLIENTS) for number in range(CLIENTS)))
         for number in range(INSTANCES):
             await announce(number)
         for _ in range(100):
-            found = await client.get("load/", prefix=True)
-        await client.compact(found.revision)
+            result = await client.get("load/", prefix=True)
+        await client.compact(result.revision)
     for task in watching:
         task.cancel()
     await asyncio.gather(*watching, return_exceptions=True)
-    print(f"trained with {ALONE + TOGETHER} calls, {INSTANCES} instances, {seen} events")
+    print(
+        f"trained with {SEQUENTIAL_CALLS + CONCURRENT_CALLS} calls, {INSTANCES} instances, {event_count} events"
+    )
 
 
 if __name__ == "__main__":

@@ -17,20 +17,20 @@ async def put_continuously(endpoint):
     """Puts continuously with a single client, and yields the list of latencies in seconds."""
     connection = await RawConnection.connect(endpoint)
     put = pb.PutRequest(key=b"beside", value=b"v" * 256).SerializeToString()
-    took = []
+    latencies_s = []
     is_running = True
 
-    async def go_on():
-        while is_running or not took:
+    async def put_in_a_loop():
+        while is_running or not latencies_s:
             started = time.perf_counter()
             await connection.ask(PUT, put)
-            took.append(time.perf_counter() - started)
+            latencies_s.append(time.perf_counter() - started)
 
     for _ in range(20):
         await connection.ask(PUT, put)
-    task = asyncio.ensure_future(go_on())
+    task = asyncio.ensure_future(put_in_a_loop())
     try:
-        yield took
+        yield latencies_s
         is_running = False
         await task  # the last put may be the one that has waited longest
     finally:

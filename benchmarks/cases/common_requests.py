@@ -32,7 +32,7 @@ UNARY = (
 
 
 async def one_host(bench):
-    async with bench.anew() as plain:
+    async with bench.with_new_clusters() as plain:
         return [
             *await rows.measure(plain, ONE_HOST, UNARY, bench.turns),
             await watch.fan_out(plain, ONE_HOST),
@@ -40,7 +40,7 @@ async def one_host(bench):
 
 
 async def with_tls(bench):
-    async with bench.anew(scheme="https") as secure:
+    async with bench.with_new_clusters(scheme="https") as secure:
         return await rows.measure(secure, WITH_TLS, UNARY[:4], bench.turns)
 
 
@@ -48,10 +48,13 @@ async def emulated_hosts(bench):
     if not bench.has_machines:
         bench.say("skipped: run this case by itself, as root")
         return []
-    async with bench.anew(place=HOSTS) as emulated:
+    async with bench.with_new_clusters(place=HOSTS) as emulated:
         figures = await rows.measure(emulated, EMULATED, PUTS, bench.turns)
-        for event, how, target in (("is killed", failover.KILLED, 0.6), ("freezes", failover.FROZEN, 0.8)):
-            values = await failover.time_without_writes(emulated, how)
+        for event, signal_number, target in (
+            ("is killed", failover.KILLED, 0.6),
+            ("freezes", failover.FROZEN, 0.8),
+        ):
+            values = await failover.time_without_writes(emulated, signal_number)
             figures.append(
                 Figure(EMULATED, f"next write after the leader {event}", "s", values, at_least=target)
             )

@@ -1,8 +1,10 @@
-"""python -m benchmarks.cases.consoles [--consoles 50] [--seconds 30]: what open consoles cost a member at rest.
+"""Measures the CPU time that open consoles cost a member while no service changes.
 
-Starts three members with the services of a shop, and opens to one of them the streams that a page holds: the overview,
-and the watch of all services. Prints the processor time that this member uses meanwhile, and without any console, as a
-share of one core. At rest means that no service changes.
+    python -m benchmarks.cases.consoles [--consoles 50] [--seconds 30]
+
+Starts three members with the services of the sample shop. Each simulated console opens the same streams to one member
+as the real page does: the overview, and a watch of all services. Prints that member's CPU usage without and with the
+consoles, in percent of one core.
 """
 
 from __future__ import annotations
@@ -21,31 +23,31 @@ from kvstore.shared.instance import ROOT
 from tools import sample_shop
 from tools.launcher.cluster import running_cluster
 
-SETTLE_S = 8.0  # after the start, and after the pages are loaded
+SETTLE_S = 8.0  # the pause after the start, and again after the consoles have connected
 
 
-async def share(member, seconds):
-    """Percent of one core."""
+async def cpu_percent(member, seconds):
+    """Returns the member's CPU usage during the next `seconds`, in percent of one core."""
     before, began = cpu_s(member.process.pid), time.monotonic()
     await asyncio.sleep(seconds)
     return 100 * (cpu_s(member.process.pid) - before) / (time.monotonic() - began)
 
 
 async def measure(member, consoles, seconds):
-    """(percent without a console, percent with them)."""
+    """Returns the member's CPU usage in percent, first without consoles and then with them."""
     await asyncio.sleep(SETTLE_S)
-    alone = await share(member, seconds)
+    idle_percent = await cpu_percent(member, seconds)
     async with AsyncExitStack() as stack:
         session = await stack.enter_async_context(
             aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0))
         )
-        heard = [0] * consoles
+        message_counts = [0] * consoles
 
         async def listen(socket, console):
             async for _ in socket:
-                heard[console] += 1
+                message_counts[console] += 1
 
-        start, end = (b64encode(each.encode()).decode() for each in (ROOT, ROOT[:-1] + "0"))
+        start, end = (b64encode(key.encode()).decode() for key in (ROOT, ROOT[:-1] + "0"))
         watch = {"key": start, "range_end": end, "start_revision": 1}
         tasks = []
         for console in range(consoles):
@@ -55,12 +57,14 @@ async def measure(member, consoles, seconds):
                 await socket.send_json(request)
                 tasks.append(asyncio.create_task(listen(socket, console)))
         await asyncio.sleep(SETTLE_S)
-        before = list(heard)
-        watched = await share(member, seconds)
-        assert all(now > then for now, then in zip(heard, before)), "every console goes on being told"
+        before = list(message_counts)
+        open_percent = await cpu_percent(member, seconds)
+        assert all(current > previous for current, previous in zip(message_counts, before)), (
+            "a console stopped receiving updates"
+        )
         for task in tasks:
             task.cancel()
-    return alone, watched
+    return idle_percent, open_percent
 
 
 def main():
@@ -72,8 +76,12 @@ def main():
     options = parser.parse_args()
     with running_cluster(size=3) as cluster:
         cluster.members[0].calls.put_all(sample_shop.instances(Random(1)))
-        alone, watched = asyncio.run(measure(cluster.members[0], options.consoles, options.seconds))
-    print(f"without a console {alone:.2f} % of a core, with {options.consoles} open {watched:.2f} %")
+        idle_percent, open_percent = asyncio.run(
+            measure(cluster.members[0], options.consoles, options.seconds)
+        )
+    print(
+        f"without a console {idle_percent:.2f} % of a core, with {options.consoles} open {open_percent:.2f} %"
+    )
 
 
 if __name__ == "__main__":

@@ -15,39 +15,39 @@ from tools.launcher.process import Program
 
 KILLED, FROZEN = signal.SIGKILL, signal.SIGSTOP
 LIMIT_S = 30.0
-AGAIN_S = 0.02
+RETRY_INTERVAL_S = 0.02
 SETTLE_S = 8.0
 """The pause before a leader is frozen, in which kvstore learns that heartbeats arrive regularly."""
 _PUT = PutRequest(key=b"failover", value=b"v").SerializeToString()
 
 
-async def time_without_writes(bench, how):
-    """Returns the seconds without writes in each run, by server. `how` is KILLED or FROZEN."""
+async def time_without_writes(bench, signal_number):
+    """Returns the seconds without writes in each run, by server. `signal_number` is KILLED or FROZEN."""
     values = {server: [] for server in bench.clusters}
     for number, server in enumerate(bench.alternate()):
-        if how is FROZEN and number % 2 == 0:
+        if signal_number is FROZEN and number % 2 == 0:
             await asyncio.sleep(SETTLE_S)
-        values[server].append(await end_the_leader(bench.clusters[server], how))
+        values[server].append(await fail_leader(bench.clusters[server], signal_number))
         bench.leaders[server] = await leader_of(bench.clusters[server])
     return values
 
 
-async def end_the_leader(cluster, how):
-    """Returns the seconds without writes. When this returns, the leader serves again, as a follower."""
+async def fail_leader(cluster, signal_number):
+    """Returns the seconds without writes. When this returns, the former leader serves again, as a follower."""
     leader = await leader_of(cluster)
     other = next(member for member in cluster.members if member is not leader)
     connection = await RawConnection.connect(other.endpoint)
     await first_success(connection)
-    # Before the kill: the others may elect a leader before this process notices the end.
+    # The clock starts before the signal, because the others may elect a leader before this process notices the exit.
     started = time.perf_counter()
-    leader.signal(how)
-    took = await first_success(connection) - started
+    leader.signal(signal_number)
+    elapsed_s = await first_success(connection) - started
     connection.close()
     leader.signal(signal.SIGKILL)
     await Program(leader).wait_exit()
     leader.start()
     await leader.until_ready()
-    return took
+    return elapsed_s
 
 
 async def first_success(connection):
@@ -62,5 +62,5 @@ async def first_success(connection):
     async with asyncio.timeout(LIMIT_S):
         while not succeeded.done():
             connection.call(PUT, _PUT, None, ended)
-            await asyncio.wait((succeeded,), timeout=AGAIN_S)
+            await asyncio.wait((succeeded,), timeout=RETRY_INTERVAL_S)
     return succeeded.result()

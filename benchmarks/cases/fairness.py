@@ -37,9 +37,11 @@ from kvstore.pb import etcdserverpb_pb2 as pb
 from tools.launcher.process import Programs
 
 REPEATS, REPEATED_S = 11, 6.0
-"""A short call is repeated, and the median counts: a single one may meet a sync of the database, in either server."""
+"""A short call is repeated up to REPEATS times or for REPEATED_S seconds, and the median counts, because a single
+call may coincide with a database sync in either server."""
 TURN_MS_MAX, CLUSTERS_MAX = 25.0, 3
-LOG_LINES = 12  # of each member, beside an election that nobody asked for
+"""A call that causes an iteration longer than TURN_MS_MAX is measured again, in up to CLUSTERS_MAX clusters."""
+LOG_LINES = 12  # lines of each member's log that are shown after an unexpected election
 
 
 async def measure(bench):
@@ -49,40 +51,43 @@ async def measure(bench):
         waits = {}
         calls = [call for call in CALLS if re.search(bench.rows, call.name)]
         for server in bench.alternate():
-            # Members that measure themselves are slower, so others show how long a client waits.
+            # Instrumented members are slower, so the client's wait is measured on ordinary members.
             if server == KVSTORE:
                 for name, busy_ms in (await longest_turns(bench, sizes, calls)).items():
                     busy.setdefault(name, []).append(busy_ms)
             bench.say(f"{server}: {sizes}")
-            its_calls = [call for call in calls if server == KVSTORE or call.on_etcd]
-            async for name, _, wait_ms in measure_calls(bench, bench.program(server), sizes, its_calls, None):
+            server_calls = [call for call in calls if server == KVSTORE or call.on_etcd]
+            async for name, _, wait_ms in measure_calls(
+                bench, bench.program(server), sizes, server_calls, None
+            ):
                 waits.setdefault(name, {}).setdefault(server, []).append(wait_ms)
         group = f"{sizes.keys:,} keys"
         figures += [
-            Figure(f"Longest event loop iteration, {group}", name, "ms", {KVSTORE: each})
-            for name, each in busy.items()
+            Figure(f"Longest event loop iteration, {group}", name, "ms", {KVSTORE: values})
+            for name, values in busy.items()
         ]
         figures += [
-            Figure(f"Longest wait of a put, {group}", name, "ms", each) for name, each in waits.items()
+            Figure(f"Longest wait of a put, {group}", name, "ms", values) for name, values in waits.items()
         ]
     return figures
 
 
 async def longest_turns(bench, sizes, calls):
-    """In milliseconds, by name. A virtual machine that stands still counts that as CPU time, which makes a turn longer
-    but never shorter. So a call with a long turn is made again in a new cluster, and the shorter one counts."""
-    found = {}
+    """Returns the longest event loop iteration in milliseconds, by call name. A stall of a virtual machine counts as
+    CPU time, which can only lengthen an iteration. A call with a long iteration is therefore repeated in a new
+    cluster, and the shorter result counts."""
+    longest_ms = {}
     for _ in range(bench.size(CLUSTERS_MAX, 1)):
         bench.say(f"{KVSTORE}: {sizes}, turns")
         meters = Meters(bench.folder)
         async for name, busy_ms, _ in measure_calls(bench, str(meters.program), sizes, calls, meters):
-            if found.get(name, math.inf) > TURN_MS_MAX:
-                found[name] = min(busy_ms, found.get(name, math.inf))
-        long = [call for call in calls if found.get(call.name, 0.0) > TURN_MS_MAX]
-        if not long:
+            if longest_ms.get(name, math.inf) > TURN_MS_MAX:
+                longest_ms[name] = min(busy_ms, longest_ms.get(name, math.inf))
+        slow_calls = [call for call in calls if longest_ms.get(call.name, 0.0) > TURN_MS_MAX]
+        if not slow_calls:
             break
-        calls = [call for call in calls[: calls.index(long[-1]) + 1] if call.once or call in long]
-    return found
+        calls = [call for call in calls[: calls.index(slow_calls[-1]) + 1] if call.once or call in slow_calls]
+    return longest_ms
 
 
 async def start(bench, program, programs):
@@ -93,7 +98,7 @@ async def start(bench, program, programs):
 
 
 class Meters:
-    """The longest turn of any member of a cluster."""
+    """Creates the program of an instrumented member, and reads the longest event loop iteration of all such members."""
 
     def __init__(self, folder):
         self._folder = folder
@@ -113,43 +118,44 @@ class Meters:
 
 
 async def measure_calls(bench, program, sizes, calls, meters):
-    """Fills a new cluster. Yields for each call its name, the longest turn and the longest wait, in milliseconds."""
+    """Fills a new cluster. For each call, yields its name, the longest iteration and the longest wait, in
+    milliseconds."""
     async with Programs() as programs:
         cluster = await start(bench, program, programs)
         leader = await leader_of(cluster)
         scene = Scene(leader.endpoint, await RawConnection.connect(leader.endpoint), sizes, cluster)
         await fill(bench, scene)
-        beside = LightClient(leader.endpoint)
-        await beside.start()
+        light_client = LightClient(leader.endpoint)
+        await light_client.start()
         for call in calls:
             if len(cluster.members) > 1 or not call.needs_followers:
-                yield call.name, *await measure_call(bench, call, scene, beside, meters)
-        await beside.stop()
+                yield call.name, *await measure_call(bench, call, scene, light_client, meters)
+        await light_client.stop()
 
 
-async def measure_call(bench, call, scene, beside, meters):
+async def measure_call(bench, call, scene, light_client, meters):
     members = scene.cluster.members
     if meters is not None:
         meters.reset()
-    logged = [len(member.lines) for member in members]
-    waits_ms, elections, until = [], 0, time.monotonic() + REPEATED_S
+    log_lengths = [len(member.lines) for member in members]
+    waits_ms, elections, deadline = [], 0, time.monotonic() + REPEATED_S
     for _ in range(1 if call.once or meters is not None else bench.size(REPEATS, 1)):
         term = await term_of(scene)
-        async with beside:
+        async with light_client:
             await run(bench, call, scene)
-        waits_ms.append(1e3 * beside.longest_s)
+        waits_ms.append(1e3 * light_client.longest_s)
         busy_ms = meters.longest_ms() if meters is not None else 0.0
         elections += await term_of(scene) - term
         if len(members) > 1:
             await lead_again(scene)
-        if time.monotonic() > until:
+        if time.monotonic() > deadline:
             break
     bench.say(
         f"{call.name:<45}{busy_ms:9.1f} ms busy {median(waits_ms):9.1f} ms wait"
         + (f"  {elections} elections" if elections else "")
     )
     if elections and call.work is not move_leader:
-        for member, first in zip(members, logged):
+        for member, first in zip(members, log_lengths):
             for line in member.lines[first : first + LOG_LINES]:
                 bench.say(f"  {member.name}: {line}")
     return busy_ms, median(waits_ms)
@@ -160,12 +166,12 @@ async def run(bench, call, scene):
         await call.work(scene)
     except (CallFailed, LoadFailed, TimeoutError) as problem:
         bench.say(f"{call.name}: {type(problem).__name__}: {problem}")
-        await until_it_writes(scene)
+        await wait_until_writable(scene)
     await asyncio.sleep(0.2)
 
 
-async def until_it_writes(scene):
-    """A server may go on with a call that has timed out, and the next row must not pay for that."""
+async def wait_until_writable(scene):
+    """Waits until a put succeeds. A server may continue a call that has timed out, which must not slow the next row."""
     async with asyncio.timeout(LIMIT_S):
         while True:
             with contextlib.suppress(CallFailed):

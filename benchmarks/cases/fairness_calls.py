@@ -1,4 +1,4 @@
-"""The rows of the fairness table: every call that a client can make, and what members do by themselves."""
+"""The rows of the fairness table: every call that a client can make, and the members' background work."""
 
 import asyncio
 import contextlib
@@ -32,9 +32,10 @@ VALUE_BYTES = 64
 OVERVIEW = "/kvstore.v1.Overview/Watch"
 LEASE_TTL_S = 3_600
 FULL_LEASE = 1
+"""The ID of the lease to which fill() attaches many keys."""
 MISSED = 100
-"""Changes of 1 kB that each watcher missed."""
-STREAMS_OF_A_CONNECTION = 10
+"""The number of changes, of 1 kB each, that a resuming watcher has missed."""
+STREAMS_PER_CONNECTION = 10
 LIMIT_S = 300.0
 ALL = {"key": b"k/", "range_end": b"k0"}
 LARGE = {"key": b"large/", "range_end": b"large0"}
@@ -50,7 +51,7 @@ class Sizes:
 
     @property
     def large_values(self):
-        """How many. Together they have about as many bytes as a reply with all keys."""
+        """The number of large values. Their total size is about that of a response with all keys."""
         return self.keys // 1_000
 
     def __str__(self):
@@ -63,7 +64,7 @@ TENFOLD = Sizes(1_000_000, 100_000, 10_000, 1_000)
 
 @dataclass
 class Scene:
-    """A filled cluster, as the calls see it. endpoint: the leader's."""
+    """A filled cluster that the calls run against. `endpoint` and `connection` lead to its leader."""
 
     endpoint: str
     connection: RawConnection
@@ -75,9 +76,9 @@ class Scene:
     def follower(self):
         return next(member for member in self.cluster.members if member.endpoint != self.endpoint)
 
-    async def ask(self, path, request, reply):
+    async def ask(self, path, request, response_type):
         async with asyncio.timeout(LIMIT_S):
-            return reply.FromString(await self.connection.ask(path, request.SerializeToString()))
+            return response_type.FromString(await self.connection.ask(path, request.SerializeToString()))
 
     async def stream(self, path, *requests, messages=0):
         """Sends the requests on one stream. Returns the number of messages when it ends, or after `messages` of
@@ -117,8 +118,8 @@ def ranges(**options):
     return unary(KV + "Range", pb.RangeRequest(**{**ALL, **options}))
 
 
-def txn(count, op, **others):
-    return unary(KV + "Txn", pb.TxnRequest(success=[op] * count, **others))
+def txn(count, op, **fields):
+    return unary(KV + "Txn", pb.TxnRequest(success=[op] * count, **fields))
 
 
 SORTED = pb.RequestOp(
@@ -128,8 +129,8 @@ PUT_OP = pb.RequestOp(request_put=pb.PutRequest(key=b"other", value=b"v"))
 LARGE_GETS = [pb.RequestOp(request_range=pb.RangeRequest(key=b"large/%d" % n)) for n in range(100)]
 
 
-async def give_up(scene):
-    """Cancels a sorted range when much of it is read."""
+async def cancel_sorted_range(scene):
+    """Cancels a sorted range after the server has read much of it."""
     request = pb.RangeRequest(**ALL, sort_order="ASCEND", sort_target="VALUE").SerializeToString()
     connection = await RawConnection.connect(scene.endpoint)
     connection.call(KV + "Range", request, None, None)
@@ -144,30 +145,30 @@ async def puts_in_txns(scene):
 
 
 async def open_watches(scene, start_revision=0, missed=0, metadata=()):
-    """Each watcher has a stream of its own. missed: how many events it gets before the others count it."""
+    """Opens each watch on a separate stream. Returns when all are created and have received `missed` events each."""
     loop = asyncio.get_running_loop()
     done = loop.create_future()
-    left = scene.sizes.watchers
+    remaining = scene.sizes.watchers
     create = pb.WatchCreateRequest(key=b"watched", start_revision=start_revision)
     request = pb.WatchRequest(create_request=create).SerializeToString()
 
     def watcher():
-        wanted = missed
+        awaited_events = missed
 
         def on_message(message):
-            nonlocal wanted, left
-            if wanted < 0:
+            nonlocal awaited_events, remaining
+            if awaited_events < 0:
                 return
-            wanted -= len(pb.WatchResponse.FromString(message).events) if missed else 0
-            if wanted <= 0:
-                wanted, left = -1, left - 1
-                if not left:
+            awaited_events -= len(pb.WatchResponse.FromString(message).events) if missed else 0
+            if awaited_events <= 0:
+                awaited_events, remaining = -1, remaining - 1
+                if not remaining:
                     done.set_result(None)
 
         return on_message
 
     for number in range(scene.sizes.watchers):
-        if number % STREAMS_OF_A_CONNECTION == 0:
+        if number % STREAMS_PER_CONNECTION == 0:
             scene.watchers.append(await RawConnection.connect(scene.endpoint, metadata=metadata))
         scene.watchers[-1].open(WATCH, watcher(), None, request)
     async with asyncio.timeout(LIMIT_S):
@@ -195,12 +196,12 @@ async def miss_changes(scene):
     return int(replies[0].header.revision)
 
 
-async def come_back(scene):
+async def resume_watches(scene):
     await open_watches(scene, await miss_changes(scene), MISSED)
 
 
 async def watch_history(scene):
-    """The first version of every key."""
+    """Watches from the first revision until the first version of every key has arrived."""
     await read_events(scene, scene.sizes.keys, **ALL, start_revision=2)
 
 
@@ -214,7 +215,7 @@ async def read_events(scene, count, **create):
 
 
 async def put_large(scene):
-    """Four at a time, all with one lease."""
+    """Writes the large values, four at a time and all with the same lease."""
     await grant_leases([scene.connection], LARGE_LEASE, 1, LEASE_TTL_S)
     puts = (
         pb.PutRequest(key=b"large/%d" % n, value=Random(n).randbytes(LARGE_BYTES), lease=LARGE_LEASE)
@@ -232,13 +233,13 @@ async def watch_large(scene):
 async def renew(scene):
     requests = [pb.LeaseKeepAliveRequest(ID=2 + number) for number in range(scene.sizes.leases - 1)]
     for start in range(0, len(requests), 5_000):
-        some = requests[start : start + 5_000]
-        await scene.stream(LEASE + "LeaseKeepAlive", *some, messages=len(some))
+        batch = requests[start : start + 5_000]
+        await scene.stream(LEASE + "LeaseKeepAlive", *batch, messages=len(batch))
 
 
 async def expire(scene):
-    """As many leases as there are, with a key each, end at the same time."""
-    first, ttl_s = 1 << 40, 10 + scene.sizes.leases // 1_000  # until all have their key
+    """Grants `sizes.leases` more leases with one key each, and waits until they have expired together."""
+    first, ttl_s = 1 << 40, 10 + scene.sizes.leases // 1_000  # long enough to attach all keys
     await grant_leases([scene.connection], first, scene.sizes.leases, ttl_s)
     puts = (
         pb.PutRequest(key=b"ending/%d" % n, value=b"v", lease=first + n) for n in range(scene.sizes.leases)
@@ -251,26 +252,26 @@ async def expire(scene):
 
 
 async def announce(scene):
-    """Instances arrive all at once, each on a stream of its own."""
+    """Announces many instances concurrently, each on a separate stream, and then disconnects them."""
     announced = asyncio.Event()
-    left = scene.sizes.watchers
+    remaining = scene.sizes.watchers
     connections = [await RawConnection.connect(scene.endpoint) for _ in range(10)]
 
     def on_message(_):
-        nonlocal left
-        left -= 1
-        if not left:
+        nonlocal remaining
+        remaining -= 1
+        if not remaining:
             announced.set()
 
-    for number in range(left):
-        what = Announcement(
+    for number in range(remaining):
+        announcement = Announcement(
             key=b"/services/web/10.0.%d.%d:80" % divmod(number, 256),
             value=b'{"state": "ready"}',
             lease_id=(1 << 41) + number,
             ttl_ms=600_000,
             grace_ms=0,
         )
-        request = AnnounceRequest(announce=what).SerializeToString()
+        request = AnnounceRequest(announce=announcement).SerializeToString()
         connections[number % 10].open(ANNOUNCE.path, on_message, None, request)
     async with asyncio.timeout(LIMIT_S):
         await announced.wait()
@@ -293,8 +294,8 @@ def page(path, body=""):
 
 
 async def change_permissions(scene):
-    """Turns authentication on, which ends the open watches. A user opens them again, gets other permissions, and it is
-    turned off."""
+    """Enables authentication, which ends the open watches, and reopens them as a user. Then changes that user's
+    permissions, and disables authentication."""
 
     async def ask(connection, call, **fields):
         return await connection.ask(
@@ -327,27 +328,27 @@ async def change_permissions(scene):
 
 
 async def watch_ranges(scene):
-    """All watches on one stream, each on another range. A put falls into one, and the stream ends."""
+    """Creates all watches on one stream, each on a different range, and then closes the stream."""
     ranges = ({"key": b"w%05d" % n, "range_end": b"w%05da" % n} for n in range(scene.sizes.watchers))
-    requests = [pb.WatchRequest(create_request=pb.WatchCreateRequest(**each)) for each in ranges]
+    requests = [pb.WatchRequest(create_request=pb.WatchCreateRequest(**key_range)) for key_range in ranges]
     await scene.stream(WATCH, *requests, messages=len(requests))
     await asyncio.sleep(0.5)
 
 
 async def queue_for_lock(scene):
-    """As many as there are users wait for one lock, and each releases it at once."""
+    """Makes `sizes.users` clients wait for one lock. Each releases the lock as soon as it has acquired it."""
 
     async def lock(number):
-        held = await scene.ask(
+        acquired = await scene.ask(
             "/v3lockpb.Lock/Lock", LockRequest(name=b"lock", lease=2 + number), LockResponse
         )
-        await unary("/v3lockpb.Lock/Unlock", UnlockRequest(key=held.key))(scene)
+        await unary("/v3lockpb.Lock/Unlock", UnlockRequest(key=acquired.key))(scene)
 
     await asyncio.gather(*map(lock, range(scene.sizes.users)))
 
 
 async def ask_for_leader(scene):
-    """Of an election that is named like the prefix of all keys. kvstore says that there is none."""
+    """Requests the leader of an election whose name is the prefix of all keys. kvstore responds that there is none."""
     with contextlib.suppress(CallFailed):
         await unary("/v3electionpb.Election/Leader", LeaderRequest(name=b"k"))(scene)
 
@@ -367,7 +368,7 @@ async def status_of(endpoint):
         connection.close()
 
 
-async def until_level(scene, member):
+async def wait_until_caught_up(scene, member):
     revision = (await status_of(scene.endpoint)).header.revision
     async with asyncio.timeout(LIMIT_S):
         while (await status_of(member.endpoint)).header.revision < revision:  # noqa: ASYNC110
@@ -375,18 +376,18 @@ async def until_level(scene, member):
 
 
 async def catch_up(scene):
-    """A follower stands still while a tenth of the keys are written."""
+    """Pauses a follower while a tenth of the keys are written, and waits until it has caught up."""
     follower = scene.follower
     follower.signal(signal.SIGSTOP)
     try:
         await fill_keys(scene.connection, scene.sizes.keys // 10)
     finally:
         follower.signal(signal.SIGCONT)
-    await until_level(scene, follower)
+    await wait_until_caught_up(scene, follower)
 
 
 async def add_member(scene):
-    """A learner is added, gets all that is stored, and is removed."""
+    """Adds a learner, waits until it has received all data, and removes it."""
     cluster = scene.cluster
     member = cluster.members[0].sibling("new")
     request = pb.MemberAddRequest(peerURLs=[member.peer_url], isLearner=True)
@@ -396,7 +397,7 @@ async def add_member(scene):
         member.join(cluster.initial_cluster)
         member.start()
         await member.until_ready(LIMIT_S)
-        await until_level(scene, member)
+        await wait_until_caught_up(scene, member)
     finally:
         await Program(member).kill()
         cluster.members.remove(member)
@@ -404,7 +405,7 @@ async def add_member(scene):
 
 
 async def move_leader(scene, to=None):
-    """to: an endpoint; by default a follower's."""
+    """Transfers leadership to the member at the endpoint `to`, by default to a follower."""
     target = (await status_of(to or scene.follower.endpoint)).header.member_id
     for member in scene.cluster.members:
         status = await status_of(member.endpoint)
@@ -414,7 +415,7 @@ async def move_leader(scene, to=None):
                 MAINTENANCE + "MoveLeader", pb.MoveLeaderRequest(targetID=target).SerializeToString()
             )
             connection.close()
-            await asyncio.sleep(2)  # the new leader starts the clocks of all leases
+            await asyncio.sleep(2)  # the new leader restarts the timers of all leases
 
 
 async def lead_again(scene):
@@ -433,7 +434,7 @@ async def rewrite(scene):
 
 
 async def delete_watched(scene):
-    """A tenth of the keys. The reply has their values, and so has a watcher of the range."""
+    """Deletes a tenth of the keys. Both the response and a watcher of the range receive the previous values."""
     tenth = {"key": b"k/", "range_end": b"k/%08d" % (scene.sizes.keys // 10)}
     create = pb.WatchRequest(create_request=pb.WatchCreateRequest(**tenth, prev_kv=True))
     watched = asyncio.ensure_future(scene.stream(WATCH, create, messages=2))
@@ -447,22 +448,24 @@ async def wait(scene):
 
 
 def until_stored(work):
-    """Members store a large deletion after they have answered it."""
+    """Adds a pause to `work`, because members write a large deletion to the database after they have responded."""
 
-    async def both(scene):
+    async def work_and_wait(scene):
         await work(scene)
         await asyncio.sleep(scene.sizes.keys / 100_000)
 
-    return both
+    return work_and_wait
 
 
 @dataclass(frozen=True)
 class Call:
+    """A row of the table. The third field, `on_etcd`, is False for features that etcd lacks."""
+
     name: str
     work: Work
     on_etcd: bool = True
     needs_followers: bool = False
-    once: bool = False  # it changes what it would meet the next time
+    once: bool = False  # the call changes the state, so a repetition would measure something else
 
 
 CALLS = (
@@ -476,7 +479,7 @@ CALLS = (
     Call("range: ten, by descending revision", ranges(limit=10, sort_order="DESCEND", sort_target="MOD")),
     Call("range: the last ten keys", ranges(limit=10, sort_order="DESCEND")),
     Call("range: all, sorted by value", ranges(sort_order="ASCEND", sort_target="VALUE")),
-    Call("range: all, sorted by value, canceled", give_up),
+    Call("range: all, sorted by value, canceled", cancel_sorted_range),
     Call("range: all, descending", ranges(sort_order="DESCEND")),
     Call("range: filtered by revision", ranges(min_mod_revision=1 << 40)),
     Call(
@@ -519,7 +522,7 @@ CALLS = (
     Call("watches: one put for all watchers", put_to_watchers),
     Call("auth: enable, change all watchers' permission, disable", change_permissions, once=True),
     Call("watches: cancel all", end_watches, once=True),
-    Call("watches: resume after 100 changes", come_back, once=True),
+    Call("watches: resume after 100 changes", resume_watches, once=True),
     Call("watches: cancel all again", end_watches, once=True),
     Call("watches: one, from the first revision", watch_history),
     Call("watches: all on one stream, on ranges", watch_ranges),

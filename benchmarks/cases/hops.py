@@ -1,8 +1,8 @@
 """Shows where the time of a put goes: runs loads on three traced members, and prints the time of each hop.
 
 Tracing itself takes time (kvstore/member/server/tracing.py), so the sums are somewhat too high. "acked → committed"
-is the time from the first acknowledgement until a majority has written the entry. It is 0 if the leader's own disk
-was done before.
+is the time from the first acknowledgement until a quorum has written the entry. It is 0 if the leader's own disk
+finished first.
 """
 
 from __future__ import annotations
@@ -93,17 +93,21 @@ async def open_watch(member):
 
 def show(puts, console):
     table = Table("µs", title="The stages of a put on three members, by the number of puts in flight")
-    for share in ("p50", "p99"):
+    for fraction in ("p50", "p99"):
         for load in puts:
-            table.add_column(f"{load} {share}", justify="right")
+            table.add_column(f"{load} {fraction}", justify="right")
     rows = (*trace.HOPS, trace.TOTAL, *trace.PARALLEL_HOPS)
     for first, last in rows:
         if (first, last) in (trace.TOTAL, trace.PARALLEL_HOPS[0]):
             table.add_section()
-        took = [trace.durations_us(found, first, last) for found in puts.values()]
-        cells = [f"{percentile(each, share):,.0f}" if each else "–" for share in (0.5, 0.99) for each in took]
+        durations = [trace.durations_us(times, first, last) for times in puts.values()]
+        cells = [
+            f"{percentile(values, fraction):,.0f}" if values else "–"
+            for fraction in (0.5, 0.99)
+            for values in durations
+        ]
         table.add_row(f"{first} → {last}", *cells)
-    table.caption = ", ".join(f"{load}: {len(found):,} puts seen" for load, found in puts.items())
+    table.caption = ", ".join(f"{load}: {len(times):,} puts seen" for load, times in puts.items())
     console.print(table)
 
 

@@ -23,26 +23,28 @@ LARGE_VALUE_BYTES = 10_240
 async def measure(bench):
     keys, large_values = bench.size(1_000_000, 20_000), bench.size(80_000, 10_000)
     idle, filled = {}, {}
-    ranges, saved, started = defaultdict(list), defaultdict(list), defaultdict(list)
-    async with bench.anew() as own:
-        for server, leader in own.leaders.items():
-            idle[server] = resident_mib(own.clusters[server])
-            await fill(leader.endpoint, "large/", keys, 128, at_once=PUTS_PER_TXN)
-            filled[server] = resident_mib(own.clusters[server])
-            await fill(leader.endpoint, "value/", large_values, LARGE_VALUE_BYTES, at_once=PUTS_PER_TXN)
+    ranges, snapshot_s, restart_s = defaultdict(list), defaultdict(list), defaultdict(list)
+    async with bench.with_new_clusters() as fresh:
+        for server, leader in fresh.leaders.items():
+            idle[server] = resident_mib(fresh.clusters[server])
+            await fill(leader.endpoint, "large/", keys, 128, puts_per_txn=PUTS_PER_TXN)
+            filled[server] = resident_mib(fresh.clusters[server])
+            await fill(leader.endpoint, "value/", large_values, LARGE_VALUE_BYTES, puts_per_txn=PUTS_PER_TXN)
             bench.say(f"{server} is filled")
-        for server in own.alternate():
-            ranges[server].append(await range_rate(own.leaders[server].endpoint, keys, bench.size(400, 50)))
-        for server in own.alternate():
-            follower = next(each for each in own.clusters[server].members if each is not own.leaders[server])
-            saved[server].append(await time_snapshot(follower))
-            started[server].append(await time_restart(follower))
+        for server in fresh.alternate():
+            ranges[server].append(await range_rate(fresh.leaders[server].endpoint, keys, bench.size(400, 50)))
+        for server in fresh.alternate():
+            follower = next(
+                member for member in fresh.clusters[server].members if member is not fresh.leaders[server]
+            )
+            snapshot_s[server].append(await time_snapshot(follower))
+            restart_s[server].append(await time_restart(follower))
     return [
         Figure(GROUP, "memory of an idle member", "MiB", idle),
         Figure(GROUP, "memory with a million keys", "MiB", filled, at_least=0.7),
         Figure(GROUP, "ranges of 1,000 keys, all different", "/s", dict(ranges)),
-        Figure(GROUP, "startup with 1 GB", "s", dict(started), at_least=0.5),
-        Figure(GROUP, "saving a snapshot of 1 GB", "s", dict(saved)),
+        Figure(GROUP, "startup with 1 GB", "s", dict(restart_s), at_least=0.5),
+        Figure(GROUP, "saving a snapshot of 1 GB", "s", dict(snapshot_s)),
     ]
 
 
@@ -54,7 +56,9 @@ def resident_mib(cluster):
 async def range_rate(endpoint, keys, calls):
     """Returns the requests per second for random ranges of 1,000 keys, which no cache can serve."""
     starts = random.Random(1).sample(range(keys - 1_000), calls)
-    requests = (RangeRequest(key=b"large/%08d" % at, range_end=b"large/%08d" % (at + 1_000)) for at in starts)
+    requests = (
+        RangeRequest(key=b"large/%08d" % start, range_end=b"large/%08d" % (start + 1_000)) for start in starts
+    )
     connections = [await RawConnection.connect(endpoint) for _ in range(4)]
     started = time.perf_counter()
     await pipeline(connections, RANGE, (request.SerializeToString() for request in requests), 1)

@@ -1,7 +1,7 @@
 """Measures the rate of lease renewals.
 
-kvstore stores the remaining TTL of a lease that has not been renewed within the first tenth of it, so that a new leader
-does not extend the lease. The first renewal of such a lease writes to the log, and later ones do not."""
+kvstore stores the remaining TTL of a lease that has not been renewed within the first tenth of its TTL, so that a new
+leader does not extend the lease. The first renewal of such a lease writes to the log, and later ones do not."""
 
 import asyncio
 import contextlib
@@ -28,7 +28,7 @@ async def measure(bench):
     count, first = bench.size(30_000, 5_000), first_id()
     first_rates, later_rates = defaultdict(list), defaultdict(list)
     for server in bench.alternate():
-        async with bench.apart(server) as cluster:
+        async with bench.separate_cluster(server) as cluster:
             leader = await leader_of(cluster)
             with contextlib.closing(await RawConnection.connect(leader.endpoint)) as connection:
                 await grant_leases([connection], first, count, TTL_S)
@@ -56,7 +56,7 @@ async def grant_leases(connections, first, count, ttl_s):
 async def renew_all(connection, first, count):
     """Renews each lease once, on one stream. Returns the seconds it took. Raises LoadFailed if a lease did not exist
     any more."""
-    sent, answered, gone = 0, 0, 0
+    sent, answered, expired = 0, 0, 0
     done = asyncio.get_running_loop().create_future()
 
     def send():
@@ -66,9 +66,9 @@ async def renew_all(connection, first, count):
             sent += 1
 
     def on_message(message):
-        nonlocal answered, gone
+        nonlocal answered, expired
         answered += 1
-        gone += pb.LeaseKeepAliveResponse.FromString(message).TTL <= 0
+        expired += pb.LeaseKeepAliveResponse.FromString(message).TTL <= 0
         send()
         if answered == count:
             done.set_result(None)
@@ -83,10 +83,10 @@ async def renew_all(connection, first, count):
         send()
     async with asyncio.timeout(LIMIT_S):
         await done
-    took = time.perf_counter() - started
+    elapsed_s = time.perf_counter() - started
     connection.reset(stream)
-    if gone:
+    if expired:
         raise LoadFailed(
-            f"{gone} of {count:,} leases had ended before they were renewed: this machine is too slow"
+            f"{expired} of {count:,} leases had ended before they were renewed: this machine is too slow"
         )
-    return took
+    return elapsed_s

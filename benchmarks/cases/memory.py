@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 
 class Memory(NamedTuple):
-    """The memory of a process in MiB. anonymous: the part of resident that the kernel cannot free without swapping."""
+    """The memory of a process in MiB. `anonymous` is the part of `resident` that only swapping can free."""
 
     resident: float
     anonymous: float
@@ -28,7 +28,7 @@ def memory_of(pid):
 
 
 def total_memory(processes):
-    """Returns the memory of the processes of one member. processes: the content of their smaps files."""
+    """Returns the memory of the processes of one member. `processes` has the text of each smaps file."""
     anonymous = shared = 0
     private = {}
     for smaps in processes:
@@ -61,11 +61,10 @@ def mappings(smaps):
 
 
 def descendants(pid):
-    found = []
+    pids = []
     for task in Path(f"/proc/{pid}/task").iterdir():
-        with contextlib.suppress(
-            FileNotFoundError, ProcessLookupError
-        ):  # the thread or its child has just exited
+        # The thread or its child may have just exited.
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
             for child in (task / "children").read_text().split():
-                found += [int(child), *descendants(int(child))]
-    return found
+                pids += [int(child), *descendants(int(child))]
+    return pids

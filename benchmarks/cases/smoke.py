@@ -1,7 +1,7 @@
-"""Compares a few figures with their record, to find out whether something became slower.
+"""Compares a few figures with their recorded baseline, to detect performance regressions.
 
-The servers are measured in many short turns, and the medians are compared, because other load on a shared machine
-usually disturbs only single turns.
+The servers are measured in many short runs, and the medians are compared, because other load on a shared machine
+usually disturbs only single runs.
 """
 
 import json
@@ -16,12 +16,12 @@ from benchmarks.reports.figures import Figure
 from benchmarks.reports.report import build, show
 
 TURNS = 9
-WORSE = 0.8
+REGRESSION_FACTOR = 0.8
 ATTEMPTS = 3
 
 
 # Each row takes kvstore a third of a second, and etcd two to three times as long. These rows have nearly the same
-# ratio when the machine is slow. A single get and puts of 4 KiB have not, so they are not here.
+# ratio when the machine is slow. The ratios of a single get and of 4 KiB puts vary, so they are omitted.
 ROWS = (
     Row("put, 1 x 1 in flight", rows.PUT, put_request(), Shape(1, 1, 400)),
     Row("put, 32 x 1 in flight", rows.PUT, put_request(), Shape(32, 1, 4_000)),
@@ -32,22 +32,22 @@ ROWS = (
 
 
 async def measure(bench):
-    async with bench.anew() as own:
-        figures = await rows.measure(own, "Baseline", ROWS, TURNS)
-        memory = {server: resident_mib(cluster) for server, cluster in own.clusters.items()}
+    async with bench.with_new_clusters() as fresh:
+        figures = await rows.measure(fresh, "Baseline", ROWS, TURNS)
+        memory = {server: resident_mib(cluster) for server, cluster in fresh.clusters.items()}
     return [*figures, Figure("Baseline", "memory of a member afterwards", "MiB", memory)]
 
 
 def main(run, options, console):
-    """Compares the figures with their record. Returns exit status 1 if one is worse than WORSE times its record in
-    each of ATTEMPTS runs: a single bad run may be due to other load on the machine. `run` measures new clusters.
-    With options.record, the medians of ATTEMPTS runs become the record."""
+    """Compares the figures with their baseline. Returns exit status 1 if a figure is below REGRESSION_FACTOR times
+    its baseline in each of ATTEMPTS runs: a single bad run may be due to other load on the machine. `run` measures
+    new clusters. With options.record, the medians of ATTEMPTS runs become the baseline."""
     record_file = Path(__file__).parents[1] / f"baseline-{build()}.json"
     if options.record:
         runs = [advantages(run(), console) for _ in range(ATTEMPTS)]
         if not all(runs):
             return 1  # the error is printed already
-        ratios = {name: round(median(one[name] for one in runs), 2) for name in runs[0]}
+        ratios = {name: round(median(result[name] for result in runs), 2) for name in runs[0]}
         record_file.write_text(json.dumps(ratios, indent=1) + "\n")
         return 0
     if not record_file.exists():
@@ -58,11 +58,13 @@ def main(run, options, console):
     for attempt in range(1, ATTEMPTS + 1):
         for name, ratio in advantages(run(), console).items():
             best[name] = max(best.get(name, 0.0), ratio)
-        late = regressions(best, record)
-        if not late:
-            console.print(f"{len(record)} figures are as recorded, or better than {WORSE:g} of it")
+        regressed = regressions(best, record)
+        if not regressed:
+            console.print(
+                f"{len(record)} figures are as recorded, or better than {REGRESSION_FACTOR:g} of it"
+            )
             return 0
-        for line in late:
+        for line in regressed:
             console.print(f"attempt {attempt} of {ATTEMPTS}: {line}")
     return 1
 
@@ -75,11 +77,11 @@ def advantages(figures, console):
 
 def regressions(measured, recorded):
     """Returns a line for each figure that is missing, or more than a fifth worse than recorded."""
-    found = []
-    for name, was in recorded.items():
-        now = measured.get(name)
-        if now is None:
-            found.append(f"{name}: not measured")
-        elif now < WORSE * was:
-            found.append(f"{name}: {now:.2f} times as good as etcd, recorded {was:.2f}")
-    return found
+    lines = []
+    for name, baseline in recorded.items():
+        current = measured.get(name)
+        if current is None:
+            lines.append(f"{name}: not measured")
+        elif current < REGRESSION_FACTOR * baseline:
+            lines.append(f"{name}: {current:.2f} times as good as etcd, recorded {baseline:.2f}")
+    return lines

@@ -7,8 +7,8 @@ of the time is a warm-up and does not count.
 
 "resident" memory includes cached pages of the database file. "own" memory does not, so it shows leaks best.
 
-With --fault-every there are faults meanwhile, in turn: m1 is paused, m3 is killed, m2 is paused, m3 is stopped. So m3
-starts anew each time, and m1 and m2 live from the beginning to the end.
+--fault-every injects faults in a cycle: m1 is paused, m3 is killed, m2 is paused, m3 is stopped. Only m3 restarts, so
+the processes of m1 and m2 run from the beginning to the end.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ HOURS = 5 / 60
 PAUSE_S = 3.0
 START_LIMIT_S = 600.0
 UNITS = {"own": " MiB", "resident": " MiB", "files": "", "threads": "", "tasks": "", "disk": " MiB"}
-"""What is measured of a member, with its unit."""
+"""The quantities that are measured for each member, with their units."""
 COUNTED_MEMBER = """#!{python}
 import asyncio.tasks, os, sys, threading, time
 from kvstore.__main__ import main
@@ -75,7 +75,7 @@ def count():
 threading.Thread(target=count, daemon=True).start()
 sys.exit(main())
 """
-"""A program: a member that writes the number of its asyncio tasks to a file, each second."""
+"""The script of a member that writes the number of its asyncio tasks to a file every second."""
 
 
 class Load:
@@ -87,14 +87,14 @@ class Load:
         self._first_lease = first_id()
         self._revision = self._compacted = 0
 
-    async def one(self, number):
-        """Raises CallFailed, TimeoutError."""
+    async def perform(self, number):
+        """Performs the operation with this number. Raises CallFailed or TimeoutError."""
         connection = self.connections[number % len(self.connections)]
         key = b"soak/%04d" % (number * 7919 % KEYS)
         async with asyncio.timeout(CALL_LIMIT_S):
             if number % COMPACT_EVERY == COMPACT_EVERY - 1:
                 await self._compact(connection)
-            match number * 37 % 100:
+            match number * 37 % 100:  # 37 is coprime to 100, so this interleaves the kinds
                 case kind if kind < 62:
                     await self._put(connection, pb.PutRequest(key=key, value=b"v" * (64 + number % 7 * 128)))
                 case kind if kind < 78:
@@ -135,7 +135,7 @@ class Load:
 
 @dataclass(slots=True)
 class Samples:
-    """What was measured, by member and kind: pairs of the time in hours and the value."""
+    """The results of a run. `taken` has (time in hours, value) pairs by member name and quantity."""
 
     operations: int = 0
     failed: int = 0
@@ -143,7 +143,7 @@ class Samples:
     taken: dict[tuple[str, str], list[tuple[float, float]]] = field(default_factory=dict)
 
     def take(self, cluster, hours, stopped):
-        """stopped: a member that a fault has ended. Raises LoadFailed if another one has."""
+        """Samples all members except `stopped`, which a fault has stopped. Raises LoadFailed if another has exited."""
         for member in cluster.members:
             if member is stopped:
                 continue
@@ -154,15 +154,15 @@ class Samples:
 
 
 def measure(member):
-    """The values of one member, by kind. Tasks: only those of a counted member."""
+    """Returns a member's current values, by quantity. Only a COUNTED_MEMBER reports its tasks."""
     pid = member.pid
     resident, own = memory_of(pid)
-    processes = [Path(f"/proc/{each}") for each in (pid, *descendants(pid))]
+    processes = [Path(f"/proc/{process_id}") for process_id in (pid, *descendants(pid))]
     values = {
         "own": own,
         "resident": resident,
-        "files": float(sum(len(list((each / "fd").iterdir())) for each in processes)),
-        "threads": float(sum(len(list((each / "task").iterdir())) for each in processes)),
+        "files": float(sum(len(list((process / "fd").iterdir())) for process in processes)),
+        "threads": float(sum(len(list((process / "task").iterdir())) for process in processes)),
         "disk": disk_space(member.data_dir),
     }
     with contextlib.suppress(FileNotFoundError, ValueError):  # it has just started, or is writing the file
@@ -180,7 +180,7 @@ def disk_space(folder):
 
 
 class Faults:
-    """One fault at a time, at fixed intervals."""
+    """Injects one fault at a time, at fixed intervals."""
 
     def __init__(self, cluster, every_s, samples):
         self.stopped = None
@@ -189,7 +189,7 @@ class Faults:
         self._samples = samples
 
     async def run(self):
-        """Goes on until it is cancelled. Raises ProgramFailed when a member does not serve again."""
+        """Injects faults until it is canceled. Raises ProgramFailed when a member does not serve again."""
         m1, m2, m3 = self._cluster.members
         for fault, member in itertools.cycle(
             ((self._pause, m1), (self._restart, m3), (self._pause, m2), (self._restart, m3))
@@ -206,7 +206,7 @@ class Faults:
             member.signal(signal.SIGCONT)
 
     async def _restart(self, member):
-        """Ends a member, every second time with SIGKILL, and starts it again."""
+        """Stops a member, every second time with SIGKILL, and starts it again."""
         self.stopped = member
         if self._samples.faults % 4 == 1:
             await Program(member).kill()
@@ -218,7 +218,8 @@ class Faults:
 
 
 async def soak(server, hours, rate, virtual, fault_every_s=0.0):
-    """fault_every_s: 0 for no faults; then a failed operation ends the run. Raises LoadFailed, ProgramFailed."""
+    """Runs the load, and returns the Samples. If `fault_every_s` is 0, there are no faults and a failed operation
+    ends the run. Raises LoadFailed or ProgramFailed."""
     count = int(hours * 3600 * rate)
     samples = Samples()
     with tempfile.TemporaryDirectory(prefix="kvstore-soak-", ignore_cleanup_errors=True) as folder:
@@ -232,13 +233,13 @@ async def soak(server, hours, rate, virtual, fault_every_s=0.0):
 
             async def work():
                 while (number := next(numbers)) < count:
-                    took = time.perf_counter() - began
-                    if not virtual and took > hours * 3600:
+                    elapsed_s = time.perf_counter() - began
+                    if not virtual and elapsed_s > hours * 3600:
                         return  # the cluster is slower than the rate: stop at the planned time
-                    if not virtual and took < number / rate:
-                        await asyncio.sleep(number / rate - took)
+                    if not virtual and elapsed_s < number / rate:
+                        await asyncio.sleep(number / rate - elapsed_s)
                     try:
-                        await load.one(number)
+                        await load.perform(number)
                         samples.operations += 1
                     except (CallFailed, TimeoutError):
                         if not fault_every_s:
@@ -253,9 +254,9 @@ async def soak(server, hours, rate, virtual, fault_every_s=0.0):
                 async with asyncio.TaskGroup() as group:
                     workers = [group.create_task(work()) for _ in range(IN_FLIGHT)]
                     if fault_every_s:
-                        nemesis = group.create_task(faults.run())
+                        fault_task = group.create_task(faults.run())
                         await asyncio.wait(workers)
-                        nemesis.cancel()
+                        fault_task.cancel()
             except ExceptionGroup as problems:
                 first = problems.exceptions[0]
                 if isinstance(first, (CallFailed, TimeoutError)):
@@ -267,7 +268,7 @@ async def soak(server, hours, rate, virtual, fault_every_s=0.0):
 
 
 def _program(server, folder):
-    """Returns the program to run: from source, a member that counts its tasks."""
+    """Returns the program to run. If kvstore runs from source, this is a member that counts its tasks."""
     if server != KVSTORE or "SERVER_PROGRAM" in os.environ:
         return program_path(server)
     program = folder / "member"
@@ -276,31 +277,31 @@ def _program(server, folder):
     return str(program)
 
 
-async def _reconnect(connections, at, cluster):
+async def _reconnect(connections, index, cluster):
     """Replaces a connection that was lost, as soon as the member accepts one."""
-    if connections[at].failure is not None:
+    if connections[index].failure is not None:
         with contextlib.suppress(OSError):
-            connections[at] = await RawConnection.connect(cluster.endpoints[at])
+            connections[index] = await RawConnection.connect(cluster.endpoints[index])
             return
         await asyncio.sleep(0.2)
 
 
 def slopes(samples):
     """Returns (value after the warm-up, value at the end, slope) for each member and kind in UNITS."""
-    found = {}
+    results = {}
     for name, kind in sorted(samples.taken, key=lambda key: (list(UNITS).index(key[1]), key[0])):
         pairs = samples.taken[name, kind]
         hours, values = zip(*pairs[int(len(pairs) * WARM_UP) :], strict=True)
-        found[name, kind] = values[0], values[-1], slope(hours, values)
-    return found
+        results[name, kind] = values[0], values[-1], slope(hours, values)
+    return results
 
 
 def show(samples, title, console):
-    table = Table("", "of it", "after a third", "at the end", "slope, 95 % confidence", title=title)
-    for (name, kind), (first, last, each) in slopes(samples).items():
+    table = Table("", "quantity", "after a third", "at the end", "slope, 95 % confidence", title=title)
+    for (name, kind), (first, last, growth) in slopes(samples).items():
         digits = 1 if UNITS[kind] else 0
         table.add_row(
-            name, kind, f"{first:.{digits}f}{UNITS[kind]}", f"{last:.{digits}f}{UNITS[kind]}", str(each)
+            name, kind, f"{first:.{digits}f}{UNITS[kind]}", f"{last:.{digits}f}{UNITS[kind]}", str(growth)
         )
     console.print(table)
 
@@ -308,9 +309,9 @@ def show(samples, title, console):
 def main():
     epilog = (
         "  python -m benchmarks.cases.soak                       five minutes\n"
-        "  python -m benchmarks.cases.soak --hours 8 --most 1    overnight; fails where 1 %/h is exceeded for sure\n"
-        "  python -m benchmarks.cases.soak --hours 8 --virtual   the operations of eight hours as fast as they go\n"
-        "  python -m benchmarks.cases.soak --hours 1 --fault-every 60   with a fault a minute"
+        "  python -m benchmarks.cases.soak --hours 8 --most 1    overnight; fails if growth is certainly above 1 %/h\n"
+        "  python -m benchmarks.cases.soak --hours 8 --virtual   eight hours of operations at full speed\n"
+        "  python -m benchmarks.cases.soak --hours 1 --fault-every 60   with one fault per minute"
     )
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks.cases.soak",
@@ -319,22 +320,24 @@ def main():
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("--hours", type=float, default=HOURS, help="how long (default: 5 minutes)")
-    parser.add_argument("--rate", type=float, default=200.0, help="operations a second (default: 200)")
+    parser.add_argument("--rate", type=float, default=200.0, help="operations per second (default: 200)")
     parser.add_argument(
         "--virtual",
         action="store_true",
-        help="do not wait: an hour is 3600 times --rate operations, however soon they are done. Leases and timers "
-        "keep to the wall's time",
+        help="run at full speed, and count 3600 times --rate operations as an hour. Leases and timers "
+        "still use real time",
     )
     parser.add_argument(
         "--fault-every",
         type=float,
         default=0.0,
         metavar="SECONDS",
-        help="pause, kill or stop a member so often",
+        help="pause, kill or stop a member at this interval",
     )
     parser.add_argument("--server", choices=(KVSTORE, ETCD), default=KVSTORE, help="(default: kvstore)")
-    parser.add_argument("--most", type=float, metavar="PERCENT", help="of own memory an hour; more fails")
+    parser.add_argument(
+        "--most", type=float, metavar="PERCENT", help="fail if own memory grows by more than this per hour"
+    )
     options = parser.parse_args()
     if options.hours * 3600 * options.rate < 3 * SAMPLES_MIN or options.rate <= 0:
         parser.error("--hours times --rate are too few operations for a slope")
@@ -346,7 +349,7 @@ def main():
         print(problem, file=sys.stderr)
         return 1
     if min(map(len, samples.taken.values())) * (1 - WARM_UP) < SAMPLES_MIN + 1:
-        print("too little was done for a slope: more --hours, or a lower --rate", file=sys.stderr)
+        print("too few samples for a slope: raise --hours or lower --rate", file=sys.stderr)
         return 1
     pace = "as fast as they go, an hour being" if options.virtual else "at most"
     title = (
@@ -356,7 +359,7 @@ def main():
         title += f", {samples.faults} faults, {samples.failed:,} operations failed"
     show(samples, title, Console(width=None if sys.stdout.isatty() else 130))
     if options.most is not None:
-        worst = max(each.at_least for (_, kind), (_, _, each) in slopes(samples).items() if kind == "own")
+        worst = max(growth.at_least for (_, kind), (_, _, growth) in slopes(samples).items() if kind == "own")
         if worst > options.most:
             print(f"own memory grows by at least {worst:.1f} %/h, above {options.most:g}", file=sys.stderr)
             return 1

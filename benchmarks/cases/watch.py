@@ -20,10 +20,10 @@ async def fan_out(bench, group):
     """Returns the p99 latency. Each watcher has its own stream, and the streams are distributed over the members."""
     p99_ms = defaultdict(list)
     for server in bench.alternate():
-        took = await time_fan_out(
+        latencies_s = await time_fan_out(
             bench.clusters[server], bench.leaders[server].endpoint, WATCHERS, bench.size(300, 15)
         )
-        p99_ms[server].append(1e3 * percentile(took, 0.99))
+        p99_ms[server].append(1e3 * percentile(latencies_s, 0.99))
     return Figure(group, f"p99 latency of a put to {WATCHERS:,} watchers", "ms", dict(p99_ms), at_least=0.6)
 
 
@@ -34,41 +34,41 @@ class Watchers:
         self._endpoints = cluster.endpoints
         self._watchers = watchers
         self._connections = []
-        self._heard = 0
-        self._all = asyncio.get_running_loop().create_future()
+        self._message_count = 0
+        self._all_received = asyncio.get_running_loop().create_future()
 
     def _on_message(self, _):
-        self._heard += 1
-        if self._heard == self._watchers and not self._all.done():
-            self._all.set_result(time.perf_counter())
+        self._message_count += 1
+        if self._message_count == self._watchers and not self._all_received.done():
+            self._all_received.set_result(time.perf_counter())
 
     def _on_end(self, status):
-        if not self._all.done():
-            self._all.set_exception(LoadFailed(f"a watch ended: {status}"))
+        if not self._all_received.done():
+            self._all_received.set_exception(LoadFailed(f"a watch ended: {status}"))
 
     def reset(self):
         """Begins to count messages again from 0."""
-        self._heard = 0
-        self._all = asyncio.get_running_loop().create_future()
+        self._message_count = 0
+        self._all_received = asyncio.get_running_loop().create_future()
 
     async def wait_for_all(self):
         """Returns the time at which every watcher had received a message since reset()."""
         async with asyncio.timeout(LIMIT_S):
-            return await self._all
+            return await self._all_received
 
     async def connect(self, key):
         request = pb.WatchRequest(create_request=pb.WatchCreateRequest(key=key)).SerializeToString()
         self.reset()
         for number in range(self._watchers):
             if number % STREAMS_PER_CONNECTION == 0:
-                at = len(self._connections) % len(self._endpoints)
-                self._connections.append(await RawConnection.connect(self._endpoints[at]))
+                index = len(self._connections) % len(self._endpoints)
+                self._connections.append(await RawConnection.connect(self._endpoints[index]))
             self._connections[-1].open(WATCH, self._on_message, self._on_end, request)
         await self.wait_for_all()  # every watch is created
 
     def close(self):
-        self._all = asyncio.get_running_loop().create_future()
-        self._all.set_result(0.0)
+        self._all_received = asyncio.get_running_loop().create_future()
+        self._all_received.set_result(0.0)
         for connection in self._connections:
             connection.close()
 
@@ -77,19 +77,19 @@ async def time_fan_out(cluster, endpoint, watchers, rounds):
     group = Watchers(cluster, watchers)
     writer = await RawConnection.connect(endpoint)
     put = pb.PutRequest(key=b"fan-out", value=b"v" * 256).SerializeToString()
-    took = []
+    latencies_s = []
     try:
         await group.connect(b"fan-out")
         for _ in range(rounds):
             group.reset()
             started = time.perf_counter()
             await writer.ask(PUT, put)
-            took.append(await group.wait_for_all() - started)
+            latencies_s.append(await group.wait_for_all() - started)
             await asyncio.sleep(0.005)
     finally:
         group.close()
         writer.close()
-    return took
+    return latencies_s
 
 
 class EventCounter:

@@ -24,8 +24,10 @@ class Bench:
         turns: How often each server is measured.
         quick: Whether to use small loads.
         place: Where clusters run, unless a case chooses.
+        keys: The largest data set of the case `fairness`.
+        rows: A regular expression that selects the rows to measure, in the cases that support it.
         has_machines: Whether hosts can be emulated.
-        clusters: Three members of each server, once start() or anew() has started them.
+        clusters: Three members of each server, once start() or with_new_clusters() has started them.
     """
 
     folder: Path
@@ -54,7 +56,7 @@ class Bench:
             self.leaders[server] = await leader_of(self.clusters[server])
 
     @contextlib.asynccontextmanager
-    async def anew(self, *, place=None, scheme="http", servers=(KVSTORE, ETCD)):
+    async def with_new_clusters(self, *, place=None, scheme="http", servers=(KVSTORE, ETCD)):
         """Yields the same environment with new clusters, and stops them afterwards."""
         async with Programs() as programs:
             other = replace(
@@ -74,18 +76,19 @@ class Bench:
         return await self.place.start(self.program(server), folder, programs, members, flags, self.scheme)
 
     @contextlib.asynccontextmanager
-    async def apart(self, server, members=3, flags=()):
+    async def separate_cluster(self, server, members=3, flags=()):
         """Starts a cluster for one measurement, and stops it afterwards."""
         async with Programs() as programs:
             yield await self.cluster(server, programs, members, flags)
 
     def alternate(self, turns=None, servers=(KVSTORE, ETCD)):
-        """Returns the servers in the order of measurement: A B, B A, A B."""
+        """Yields the servers in the order of measurement: A B, B A, A B."""
         for turn in range(turns or self.turns):
             yield from servers if turn % 2 == 0 else reversed(servers)
 
-    def size(self, whole, quick):
-        return quick if self.quick else whole
+    def size(self, full, quick):
+        """Returns `quick` if the run uses small loads, and otherwise `full`."""
+        return quick if self.quick else full
 
 
 def scheme_of(cluster):

@@ -1,11 +1,11 @@
-"""A network whose packets take a while: python -m benchmarks.harness.delayed_network FILE INTERFACE...
+"""A network that delays packets: python -m benchmarks.harness.delayed_network FILE INTERFACE...
 
-FILE holds a delay for each interface, as doubles in seconds, and may change meanwhile. A packet takes as long as the
-slower of its two ends.
+FILE holds a delay in seconds for each interface, as doubles, and may change while the network runs. A packet is delayed
+by the larger of its sender's and its receiver's delay.
 
-Makes these TAP interfaces, which may then be moved into other namespaces, and passes frames between them. An interface
-has its number in the list, from 0 on, as the last byte of its address. `tc netem` would do the same, but many kernels
-are built without it.
+The program creates the TAP interfaces, which may then be moved into other namespaces, and forwards frames between them.
+The last byte of an interface's MAC address must be its index in the list. `tc netem` would do the same, but many
+kernels are built without it.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ def open_tap(name):
 
 
 def forward(taps, delays):
-    """Never returns."""
+    """Forwards each frame between the interfaces after its delay. Never returns."""
     waiting = []  # a heap of (due, number, the receiver, the frame)
     numbers = itertools.count()
     clock = time.perf_counter
@@ -43,11 +43,11 @@ def forward(taps, delays):
         now = clock()
         for tap in readable:
             frame = os.read(tap, FRAME_BYTES)
-            to_all, sender = frame[0] & 1, taps.index(tap)
-            for to in range(len(taps)) if to_all else (frame[5],):
-                if to != sender:
-                    due = now + max(delays[sender], delays[to])
-                    heapq.heappush(waiting, (due, next(numbers), taps[to], frame))
+            is_broadcast, sender = frame[0] & 1, taps.index(tap)
+            for target in range(len(taps)) if is_broadcast else (frame[5],):
+                if target != sender:
+                    due = now + max(delays[sender], delays[target])
+                    heapq.heappush(waiting, (due, next(numbers), taps[target], frame))
         while waiting and waiting[0][0] <= clock():
             _, _, receiver, frame = heapq.heappop(waiting)
             with contextlib.suppress(OSError):  # an interface that is down
@@ -56,7 +56,7 @@ def forward(taps, delays):
 
 def main():
     taps = [open_tap(name) for name in sys.argv[2:]]
-    # Ahead of the members, so that a packet is not late because they are busy.
+    # Real-time priority keeps busy members from delaying packets further.
     os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(1))
     print("ready", flush=True)
     with open(sys.argv[1], "rb") as file:

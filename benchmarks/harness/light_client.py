@@ -1,7 +1,8 @@
-"""A client with one small put at a time, in a process of its own: what the calls of another client cost it.
+"""A separate process that sends one small put at a time, to measure how much another client's requests delay it.
 
-python -m benchmarks.harness.light_client ENDPOINT       answers each line on stdin with the longest wait since, in
-seconds
+    python -m benchmarks.harness.light_client ENDPOINT
+
+It responds to each line on stdin with the longest latency since the previous line, in seconds.
 """
 
 from __future__ import annotations
@@ -19,8 +20,8 @@ from kvstore.pb.etcdserverpb_pb2 import PutRequest
 
 
 async def _main(endpoint):
-    loop, asked = asyncio.get_running_loop(), asyncio.Event()
-    loop.add_reader(sys.stdin, lambda: asked.set() if sys.stdin.readline() else sys.exit())
+    loop, report_requested = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_reader(sys.stdin, lambda: report_requested.set() if sys.stdin.readline() else sys.exit())
     connection = await RawConnection.connect(endpoint)
     put = PutRequest(key=b"beside", value=b"v" * 256).SerializeToString()
     longest_s = 0.0
@@ -28,17 +29,18 @@ async def _main(endpoint):
         started = time.perf_counter()
         try:
             await connection.ask(PUT, put)
-        except CallFailed:  # it has waited until the server gave up, or the server is gone
+        except CallFailed:  # the request timed out, or the server is down
             await asyncio.sleep(0)
         longest_s = max(longest_s, time.perf_counter() - started)
-        if asked.is_set():
-            asked.clear()
+        if report_requested.is_set():
+            report_requested.clear()
             print(longest_s, flush=True)
             longest_s = 0.0
 
 
 class LightClient:
-    """async with LightClient(endpoint) as client: … ; client.longest_s"""
+    """Controls the process. After start(), each `async with` block sets `longest_s` to the longest latency within
+    it."""
 
     def __init__(self, endpoint):
         self._endpoint = endpoint

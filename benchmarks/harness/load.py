@@ -12,7 +12,7 @@ from kvstore.pb.etcdserverpb_pb2 import PutRequest
 
 @dataclass(frozen=True)
 class Shape:
-    """Number of connections, of concurrent streams on each, and of calls in total, as many on each connection."""
+    """The shape of a load: connections, concurrent streams per connection, and total calls, which are split evenly."""
 
     connections: int
     streams: int
@@ -51,19 +51,19 @@ def put_request(value_bytes=256):
 
 
 async def run_h2load(url, shape, request, metadata=None, *, log=False):
-    """Runs h2load. url: http://ENDPOINT/SERVICE/METHOD. log: record the time of every call, which slows h2load down
-    at high rates; without it, the percentiles in the result are the mean. Raises LoadFailed."""
+    """Runs h2load against `url`, which is http://ENDPOINT/SERVICE/METHOD. `log` records the time of every call, which
+    slows h2load down at high rates; without it, the percentiles in the result are the mean. Raises LoadFailed."""
     program = shutil.which("h2load")
     if program is None:
         raise LoadFailed("h2load is not installed: apt-get install nghttp2-client")
-    calls = request.with_suffix(".log")
-    calls.unlink(missing_ok=True)
-    given = [f"{name}: {value}" for name, value in (metadata or {}).items()]
-    headers = [part for header in given for part in ("-H", header)]
+    log_file = request.with_suffix(".log")
+    log_file.unlink(missing_ok=True)
+    header_lines = [f"{name}: {value}" for name, value in (metadata or {}).items()]
+    headers = [part for header in header_lines for part in ("-H", header)]
     process = await asyncio.create_subprocess_exec(
         *(program, "-n", str(shape.calls), "-c", str(shape.connections), "-m", str(shape.streams)),
         *("-d", str(request), "-H", "content-type: application/grpc", "-H", "te: trailers", *headers),
-        *(("--log-file", str(calls)) if log else ()),
+        *(("--log-file", str(log_file)) if log else ()),
         "--npn-list=h2",
         url,
         stdout=asyncio.subprocess.PIPE,
@@ -78,5 +78,5 @@ async def run_h2load(url, shape, request, metadata=None, *, log=False):
     mean_ms = float(mean[1]) * {"us": 1e-3, "ms": 1.0, "s": 1e3}[mean[2]]
     if not log:
         return Result(float(rate[1]), mean_ms, mean_ms, mean_ms)
-    each = [int(line.split("\t")[2]) / 1000 for line in calls.read_text().splitlines()]
-    return Result(float(rate[1]), mean_ms, percentile(each, 0.5), percentile(each, 0.99))
+    latencies_ms = [int(line.split("\t")[2]) / 1000 for line in log_file.read_text().splitlines()]
+    return Result(float(rate[1]), mean_ms, percentile(latencies_ms, 0.5), percentile(latencies_ms, 0.99))

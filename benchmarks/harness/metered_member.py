@@ -1,11 +1,11 @@
-"""Runs a kvstore member that measures its own event loop: the longest CPU time of one turn, from the end of one wait
-for the network to the next.
+"""Runs a kvstore member that measures its own event loop: the longest CPU time of one iteration, from the end of one
+wait for the network to the start of the next.
 
     python -m benchmarks.harness.metered_member FILE FLAG...        FILE gets the seconds, as a native double
 
-CPU time of the event loop's thread is counted. Neighbours can make a core several times slower for a moment, so a fixed
-loop is timed right after a long turn, and the turn's time is scaled to the fastest run of it. The member runs on
-asyncio's own loop, because uvloop does not show its turns. Whoever reads the file may set it to zero.
+Only the CPU time of the event loop's thread counts. Other load can briefly make a core several times slower, so a fixed
+loop is timed right after a long iteration, and the iteration's time is scaled to the fastest run of that loop. The
+member uses asyncio's event loop, because uvloop does not expose its iterations. A reader may reset the file to zero.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ if __name__ == "__main__":
     selector, serve = MeteredSelector(sys.argv.pop(1)), MemberServer.serve_until_signal
 
     def serve_after_reset(member):
-        """Nobody is served during the start."""
+        """Discards the iterations of the startup, during which no client is served."""
         selector.reset()
         return serve(member)
 

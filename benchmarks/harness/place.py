@@ -1,4 +1,4 @@
-"""Where a cluster stands: on the loopback of this machine, or on machines of their own. The cases do not know."""
+"""Places a cluster on this host's loopback interface or on emulated hosts. The cases work with either placement."""
 
 import atexit
 import contextlib
@@ -13,22 +13,22 @@ from tools.launcher.cluster import Cluster, new_cluster, new_member
 from tools.launcher.hosts import Host, address, make_bridge, run_shell
 
 CGROUPS, MEMORY = Path("/mnt"), Path("/dev/shm")
-"""Mounted for this program alone, which has a mount namespace of its own."""
+"""These mounts are private, because the benchmark has its own mount namespace."""
 CORES = 0.5
 CPU_PERIOD_US = 10_000
-MOST_WEIGHT, MOST_SHARES = 10_000, 262_144  # a member gets what is its own, whatever else runs
+WEIGHT_MAX, SHARES_MAX = 10_000, 262_144  # a member gets its full CPU quota, whatever else runs
 DELAYED_MTU = 65_000
 SYNCS = "fsync,fdatasync,msync,pwritev2"
-"""What waits for the disk. kvstore calls pwritev2 only with RWF_DSYNC."""
+"""The system calls that wait for the disk. kvstore calls pwritev2 only with RWF_DSYNC."""
 STRACE_US = 50
-"""What strace itself takes for each of them."""
+"""The overhead of strace for each of these calls, in microseconds."""
 
 
-_numbers = itertools.count(2)  # of machines; 1 are the clients
+_numbers = itertools.count(2)  # the numbers of the emulated hosts; the clients have number 1
 
 
 def prepare():
-    """Makes it possible to start Machines. Once, after tools.launcher.hosts.isolate()."""
+    """Creates the bridge and the mounts that Machines needs. Call it once, after tools.launcher.hosts.isolate()."""
     make_bridge()
     run_shell(
         f"""mount -t tmpfs none {MEMORY}
@@ -36,13 +36,13 @@ def prepare():
             mount -t cgroup2 none {CGROUPS}
             echo +cpu > {CGROUPS}/cgroup.subtree_control
         }}
-        # What runs that were killed have left behind. Groups in use stay.
+        # Remove the cgroups that killed runs have left behind. Groups that are in use stay.
         find {CGROUPS} -maxdepth 1 -name 'kvstore-*' -mmin +1 -exec rmdir {{}} + || true"""
     )
 
 
 def _remove(group):
-    with contextlib.suppress(OSError):  # a process has not ended yet
+    with contextlib.suppress(OSError):  # a process has not exited yet
         group.rmdir()
 
 
@@ -54,21 +54,23 @@ def _member_options(server, flags, scheme):
 
 class Loopback:
     async def start(self, server, folder, programs, count, flags, scheme):
-        """Starts members, and returns when all serve. They end with `programs`."""
+        """Starts members, and returns when all serve. They stop when `programs` is closed."""
         return await new_cluster(folder, count, **_member_options(server, flags, scheme)).start(programs)
 
     def share_of_cpu(self, name):
-        """The command that runs a program within a share of its own: here there are none."""
+        """Returns an empty command prefix, because CPU time is not limited on loopback."""
         return []
 
 
 @dataclass
 class Machines:
-    """Each member has an address, a share of the CPU and a disk of its own. Needs prepare().
+    """Emulated hosts: each member has its own address, CPU quota and disk. Call prepare() first.
 
-    delay_ms: what a packet takes from one member to another; clients are near to all. cores: the most that a member
-    gets, so that none can use what another leaves. sync_ms: what a sync takes, with files in memory; None: the disk is
-    that of this machine."""
+    Attributes:
+        delay_ms: The one-way delay between members. Packets of clients are not delayed.
+        cores: The CPU limit of a member, which cannot use what another member leaves idle.
+        sync_ms: The duration of a sync, with the files in memory. None means that the real disk is used.
+    """
 
     delay_ms: float | None = None
     cores: float | None = None
@@ -76,7 +78,7 @@ class Machines:
     groups: dict[str, Path] = field(default_factory=dict)
     """The control group of each member, by its name."""
     delays: Path | None = None
-    """What the network reads: see delayed_network.py."""
+    """The file from which delayed_network.py reads the delays."""
 
     async def start(self, server, folder, programs, count, flags, scheme):
         hosts = [Host(f"m{number}", address(number)) for number in itertools.islice(_numbers, count)]
@@ -90,7 +92,7 @@ class Machines:
             member = new_member(
                 host.name, self._disk_of(host, disk), host=host.address, peer_host=peer_host, **options
             )
-            member.program = [*self._within(host), *member.program]
+            member.program = [*self._command_prefix(host), *member.program]
             member.log_path = folder / member.log_path.name  # the log must not share the measured disk
             members.append(member)
         return await Cluster(members).start(programs)
@@ -118,24 +120,25 @@ class Machines:
     def _disk_of(self, host, disk):
         return disk
 
-    def _within(self, host):
+    def _command_prefix(self, host):
         return [*self._delay_syncs(), *host.enter, *self.share_of_cpu(host.name)]
 
     def share_of_cpu(self, name):
-        """The command that runs a program, which has this name, within a share of its own."""
+        """Creates a cgroup with a CPU quota for the program `name`. Returns the command prefix that joins it."""
         group = self.groups[name] = Path(tempfile.mkdtemp(prefix="kvstore-", dir=CGROUPS))
         atexit.register(_remove, group)
         quota_us = round((self.cores or CORES) * CPU_PERIOD_US)
         if (group / "cpu.max").exists():
-            limits = {"max": f"{quota_us} {CPU_PERIOD_US}", "weight": MOST_WEIGHT}
+            limits = {"max": f"{quota_us} {CPU_PERIOD_US}", "weight": WEIGHT_MAX}
         else:
-            limits = {"cfs_period_us": CPU_PERIOD_US, "cfs_quota_us": quota_us, "shares": MOST_SHARES}
+            limits = {"cfs_period_us": CPU_PERIOD_US, "cfs_quota_us": quota_us, "shares": SHARES_MAX}
         for name, value in limits.items():
             (group / f"cpu.{name}").write_text(str(value))
         return ["sh", "-c", f'echo 0 > {group}/cgroup.procs && exec "$@"', "sh"]
 
     def _delay_syncs(self):
-        """strace injects the delay, in the kernel's own calls: also in those of a program in Go."""
+        """Returns a command prefix that delays syncs. strace intercepts system calls, so it works for Go programs
+        too."""
         if self.sync_ms is None:
             return []
         delay_us = max(1, round(self.sync_ms * 1000) - STRACE_US)

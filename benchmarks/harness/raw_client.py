@@ -37,7 +37,8 @@ from kvstore.transport.wire.frames import (
 
 HEADER_TABLE_SIZE = 1
 WINDOW_AGAIN = 1 << 28
-_PREFIX = struct.Struct(">BI")
+"""The number of received bytes after which the client sends a WINDOW_UPDATE."""
+_PREFIX = struct.Struct(">BI")  # the 5 bytes before a gRPC message: the compression flag and the length
 
 
 GREETING = b"".join(
@@ -78,13 +79,13 @@ class RawConnection(asyncio.Protocol):
         self._authority = host
         self._transport = None
         self._calls = {}
-        self._next = 1
+        self._next_stream = 1
         self._buffer = b""
-        self._blocks = {}
+        self._header_blocks = {}
         self._block = b""
         self._block_flags = 0
         self._window = self._stream_window = 65_535
-        self._waiting = deque()
+        self._waiting = deque()  # (stream, data, end) that waits for the connection's window
         self._received = 0
         self._metadata = ()
         self.scheme = "http"
@@ -115,7 +116,7 @@ class RawConnection(asyncio.Protocol):
             self._transport.close()
 
     def open(self, path, on_message=None, on_end=None, message=b""):
-        """Opens a stream for more messages, and returns its id. message: the first one."""
+        """Opens a stream for more messages, and returns its id. `message` is sent first, if it is given."""
         stream = self._begin(path, on_message, on_end)
         if message:
             self.send(stream, message)
@@ -144,20 +145,20 @@ class RawConnection(asyncio.Protocol):
 
     def reset(self, stream):
         self._calls.pop(stream, None)
-        self._write(frame(RST_STREAM, 0, stream, U32.pack(8)))
+        self._write(frame(RST_STREAM, 0, stream, U32.pack(8)))  # 8 is the error code CANCEL
 
     def _begin(self, path, on_message, on_end):
         if self.failure is not None:
             raise CallFailed(self.failure)
-        stream, self._next = self._next, self._next + 2
+        stream, self._next_stream = self._next_stream, self._next_stream + 2
         self._calls[stream] = Call(on_message, on_end)
         self._write(frame(HEADERS, END_HEADERS, stream, self._headers(path)))
         return stream
 
     def _headers(self, path):
-        if path not in self._blocks:
-            self._blocks[path] = _header_block(path, self._authority, self.scheme, self._metadata)
-        return self._blocks[path]
+        if path not in self._header_blocks:
+            self._header_blocks[path] = _header_block(path, self._authority, self.scheme, self._metadata)
+        return self._header_blocks[path]
 
     def _send(self, stream, data, end):
         while len(data) > MAX_FRAME_BYTES:
@@ -194,15 +195,15 @@ class RawConnection(asyncio.Protocol):
 
     def data_received(self, data):
         data = self._buffer + data if self._buffer else data
-        at, size = 0, len(data)
-        while size - at >= FRAME_BYTES:
-            high, low, kind, flags, stream = FRAME.unpack_from(data, at)
-            end = at + FRAME_BYTES + (high << 8 | low)
+        offset, size = 0, len(data)
+        while size - offset >= FRAME_BYTES:
+            high, low, kind, flags, stream = FRAME.unpack_from(data, offset)
+            end = offset + FRAME_BYTES + (high << 8 | low)
             if end > size:
                 break
-            self._frame(kind, flags, stream, data[at + FRAME_BYTES : end])
-            at = end
-        self._buffer = data[at:]
+            self._frame(kind, flags, stream, data[offset + FRAME_BYTES : end])
+            offset = end
+        self._buffer = data[offset:]
         if self._received > WINDOW_AGAIN:
             self._write(frame(WINDOW_UPDATE, 0, 0, U32.pack(self._received)))
             self._received = 0
@@ -220,8 +221,8 @@ class RawConnection(asyncio.Protocol):
             self._stream_window = dict(SETTING.iter_unpack(payload)).get(
                 INITIAL_WINDOW_SIZE, self._stream_window
             )
-            for each, call in self._calls.items():
-                self._send_held(each, call)
+            for stream_id, call in self._calls.items():
+                self._send_held(stream_id, call)
         elif kind == PING and not flags & ACK:
             self._write(frame(PING, ACK, 0, payload))
         elif kind == WINDOW_UPDATE and stream == 0:
@@ -249,18 +250,18 @@ class RawConnection(asyncio.Protocol):
         if call.buffer:
             call.buffer += payload
             if len(call.buffer) < 5 or len(call.buffer) < 5 + _PREFIX.unpack_from(call.buffer)[1]:
-                return  # without a copy each time, which takes long for a reply of 100 MB
+                return  # copying the buffer for each frame would be slow for a response of 100 MB
             payload = bytes(call.buffer)
             call.buffer.clear()
-        data, at = payload, 0
-        while len(data) - at >= 5:
-            end = at + 5 + _PREFIX.unpack_from(data, at)[1]
+        data, offset = payload, 0
+        while len(data) - offset >= 5:
+            end = offset + 5 + _PREFIX.unpack_from(data, offset)[1]
             if end > len(data):
                 break
             if call.on_message is not None:
-                call.on_message(data[at + 5 : end])
-            at = end
-        call.buffer += data[at:]
+                call.on_message(data[offset + 5 : end])
+            offset = end
+        call.buffer += data[offset:]
 
     def _header_block(self, kind, flags, stream, payload):
         if kind == HEADERS:
@@ -287,7 +288,7 @@ class RawConnection(asyncio.Protocol):
 
 
 def opening(endpoint, path, message):
-    """All that a client sends on a connection with a single stream, which stays open after its first message."""
+    """Returns the bytes that open a connection and one stream, and send a first message. The stream stays open."""
     block = _header_block(path, endpoint, "http", ())
     data = _PREFIX.pack(0, len(message)) + message
     return GREETING + frame(HEADERS, END_HEADERS, 1, block) + frame(DATA, 0, 1, data)
@@ -308,8 +309,8 @@ def _header_block(path, authority, scheme, metadata):
 
 @functools.lru_cache(1024)
 def _status_of(block):
-    """ "" for OK and for headers without a status. There is no dynamic table, so equal blocks have equal headers on all
-    connections."""
+    """Returns the error in a header block, or "" if its status is OK or absent. The result can be cached: there is no
+    dynamic table, so equal blocks have equal headers on all connections."""
     decoder = Decoder()
     decoder.header_table_size = 0
     fields = {str(name): str(value) for name, value, *_ in decoder.decode(block, raw=False)}

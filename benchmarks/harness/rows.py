@@ -1,4 +1,4 @@
-"""Loads of one repeated unary call, several of them in each turn."""
+"""Measures table rows that each repeat one unary call. Every run of a server measures all rows."""
 
 import asyncio
 from typing import NamedTuple
@@ -45,10 +45,10 @@ async def measure(bench, group, rows, turns):
     values = [{server: [] for server in bench.clusters} for _ in rows]
     for server in bench.alternate(turns):
         endpoint = f"{scheme_of(bench.clusters[server])}://{bench.leaders[server].endpoint}"
-        for row, request, found in zip(rows, bodies, values, strict=True):
+        for row, request, row_values in zip(rows, bodies, values, strict=True):
             result = await run_h2load(endpoint + row.method, row.shape, request, log=row.is_latency)
-            found[server].append(result.p50_ms if row.is_latency else result.per_s)
+            row_values[server].append(result.p50_ms if row.is_latency else result.per_s)
     return [
-        Figure(group, row.name, "ms" if row.is_latency else "/s", found, at_least=row.at_least)
-        for row, found in zip(rows, values, strict=True)
+        Figure(group, row.name, "ms" if row.is_latency else "/s", row_values, at_least=row.at_least)
+        for row, row_values in zip(rows, values, strict=True)
     ]

@@ -18,7 +18,7 @@ async def pipeline(connections, path, requests, in_flight):
     LoadFailed at the first call that fails."""
     loop = asyncio.get_running_loop()
     done = loop.create_future()
-    took = []
+    latencies_s = []
     pending = 0
 
     def begin(connection):
@@ -36,7 +36,7 @@ async def pipeline(connections, path, requests, in_flight):
         def end(status):
             nonlocal pending
             pending -= 1
-            took.append(time.perf_counter() - started)
+            latencies_s.append(time.perf_counter() - started)
             if status and not done.done():
                 done.set_exception(LoadFailed(f"{path}: {status}"))
             elif not done.done():
@@ -48,7 +48,7 @@ async def pipeline(connections, path, requests, in_flight):
         for _ in range(in_flight):
             begin(connection)
     await done
-    return took
+    return latencies_s
 
 
 def puts(prefix, count, value_bytes=256, first=0):
@@ -60,18 +60,20 @@ def puts(prefix, count, value_bytes=256, first=0):
 
 def group_in_txns(puts, count):
     """Yields encoded transactions with up to `count` puts each."""
-    while some := list(islice(puts, count)):
-        yield TxnRequest(success=[RequestOp(request_put=put) for put in some]).SerializeToString()
+    while batch := list(islice(puts, count)):
+        yield TxnRequest(success=[RequestOp(request_put=put) for put in batch]).SerializeToString()
 
 
-async def fill(endpoint, prefix, count, value_bytes=256, first=0, at_once=1):
-    """Writes `count` keys, at_once of them in a transaction. Returns the puts per second."""
+async def fill(endpoint, prefix, count, value_bytes=256, first=0, puts_per_txn=1):
+    """Writes `count` keys, `puts_per_txn` in each transaction. Returns the puts per second."""
     connections = [await RawConnection.connect(endpoint) for _ in range(8)]
     requests = puts(prefix, count, value_bytes, first)
     started = time.perf_counter()
     try:
-        if at_once > 1:
-            await pipeline(connections, TXN, group_in_txns(map(PutRequest.FromString, requests), at_once), 64)
+        if puts_per_txn > 1:
+            await pipeline(
+                connections, TXN, group_in_txns(map(PutRequest.FromString, requests), puts_per_txn), 64
+            )
         else:
             await pipeline(connections, PUT, requests, 64)
     finally:

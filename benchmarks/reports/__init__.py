@@ -1,1 +1,1 @@
-"""Turns measurements into statistics, tables and plots."""
+"""Turns measurements into statistics, tables and a chart."""

@@ -29,6 +29,7 @@ class Figure:
         return self.unit == "/s"
 
     def of(self, server):
+        """Returns the median of a server's runs."""
         return median(self.values[server])
 
     @property
@@ -84,7 +85,7 @@ class Figure:
 
     def to_json(self):
         """Returns the arguments of the constructor, with the values rounded to five digits."""
-        values = {server: [float(f"{each:.5g}") for each in runs] for server, runs in self.values.items()}
+        values = {server: [float(f"{value:.5g}") for value in runs] for server, runs in self.values.items()}
         return {**asdict(self), "values": values}
 
 
@@ -92,9 +93,9 @@ def _times(ratio):
     return f"{ratio:.2f}" if ratio >= 0.01 else f"{ratio:.3f}"
 
 
-def percentile(values, share):
-    """Returns a percentile by the nearest-rank method; share=0.99 is p99. Raises ValueError without values."""
+def percentile(values, fraction):
+    """Returns a percentile by the nearest-rank method; fraction=0.99 is p99. Raises ValueError without values."""
     if not values:
         raise ValueError("no values")
-    rank = math.ceil(round(share * len(values), 6))
+    rank = math.ceil(round(fraction * len(values), 6))
     return sorted(values)[max(rank, 1) - 1]

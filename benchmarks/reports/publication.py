@@ -26,7 +26,7 @@ CHARTED = "ready to first response: "
 
 
 def publish(builds_by_case, etcd, turns, resume):
-    """Measures each case in a process of its own, and returns the exit status. With `resume`, the cases that an
+    """Measures each case in a separate process, and returns the exit status. With `resume`, the cases that an
     interrupted or failed run has finished are not measured again."""
     if not resume:
         shutil.rmtree(PARTS, ignore_errors=True)
@@ -40,7 +40,7 @@ def publish(builds_by_case, etcd, turns, resume):
             if not part.exists():
                 subprocess.run([*command, f"--json={part}"], env=environment, check=False)
             if part.exists():
-                figures[build] += [Figure(**each) for each in json.loads(part.read_text())]
+                figures[build] += [Figure(**fields) for fields in json.loads(part.read_text())]
             else:
                 failed.append(f"{case} ({build})")
     if failed:
@@ -50,26 +50,28 @@ def publish(builds_by_case, etcd, turns, resume):
         return 1
     version = subprocess.check_output([etcd, "--version"], text=True).split()[2]
     method = f"Measured on {datetime.date.today()} with etcd {version}, on {machine()}."
-    record = {"method": method} | {build: [each.to_json() for each in figures[build]] for build in figures}
+    record = {"method": method} | {
+        build: [figure.to_json() for figure in figures[build]] for build in figures
+    }
     RECORD.write_text(json.dumps(record, ensure_ascii=False).replace('{"group"', '\n{"group"') + "\n")
     rewrite(PAGE, f"{table(figures[COMPILED], figures[UNCOMPILED])}\n\n{method}")
-    CHART.write_text(chart([each for each in figures[COMPILED] if each.name.startswith(CHARTED)]))
+    CHART.write_text(chart([figure for figure in figures[COMPILED] if figure.name.startswith(CHARTED)]))
     return 0
 
 
 def table(compiled, uncompiled):
     """Returns the Markdown table, with the groups in the order of their first rows."""
-    other_ratios = {(each.group, each.name): each.ratio_text() for each in uncompiled}
+    other_ratios = {(figure.group, figure.name): figure.ratio_text() for figure in uncompiled}
     lines = [f"| Workload | {' | '.join(SERVERS)} | Ratio (range) | Ratio, uncompiled |", "|---" * 5 + "|"]
-    for group in dict.fromkeys(each.group for each in compiled):
+    for group in dict.fromkeys(figure.group for figure in compiled):
         lines.append(f"| **{group}** | | | | |")
-        for each in compiled:
-            if each.group == group:
+        for figure in compiled:
+            if figure.group == group:
                 cells = (
-                    each.name,
-                    *each.cells(),
-                    each.ratio_text(),
-                    other_ratios.get((group, each.name), ""),
+                    figure.name,
+                    *figure.cells(),
+                    figure.ratio_text(),
+                    other_ratios.get((group, figure.name), ""),
                 )
                 lines.append(f"| {' | '.join(cells)} |")
     return "\n".join(lines)
@@ -77,9 +79,9 @@ def table(compiled, uncompiled):
 
 def chart(figures):
     """Returns an SVG bar chart of the latencies below 20 ms, with one pair of bars for each proxy."""
-    figures = [each for each in figures if each.of(each.peer) < 20]
+    figures = [figure for figure in figures if figure.of(figure.peer) < 20]
     scale, height = (
-        380 / max(each.of(name) for each in figures for name in each.values),
+        380 / max(figure.of(name) for figure in figures for name in figure.values),
         48 * len(figures) + 44,
     )
     shapes = [
@@ -100,6 +102,6 @@ def chart(figures):
 def rewrite(page, content):
     """Replaces the text between the markers of a page. Raises ValueError if there are none."""
     text = page.read_text()
-    if (found := re.search(f"{BEGIN}.*{END}", text, re.DOTALL)) is None:
+    if (match := re.search(f"{BEGIN}.*{END}", text, re.DOTALL)) is None:
         raise ValueError(f"{page} has no {BEGIN} … {END}")
-    page.write_text(f"{text[: found.start()]}{BEGIN}\n{content}\n{END}{text[found.end() :]}")
+    page.write_text(f"{text[: match.start()]}{BEGIN}\n{content}\n{END}{text[match.end() :]}")

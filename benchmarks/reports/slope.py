@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from statistics import fmean
 
-Z = 1.959964  # of the normal distribution's middle 95 %
+Z = 1.959964  # the two-sided 95 % quantile of the normal distribution
 SAMPLES_MIN = 8
 
 
@@ -18,6 +18,7 @@ class Slope:
 
     @property
     def at_least(self):
+        """The lower bound of the confidence interval."""
         return self.percent_per_h - self.half_width
 
     def __str__(self):
@@ -31,18 +32,18 @@ def slope(hours, values):
     count = len(values)
     if count < SAMPLES_MIN or len(hours) != count:
         raise ValueError(f"{count} samples are too few for a slope")
-    middle, mean = fmean(hours), fmean(values)
-    spread = sum((hour - middle) ** 2 for hour in hours)
-    steep = sum((hour - middle) * (value - mean) for hour, value in zip(hours, values)) / spread
-    rest = [value - mean - steep * (hour - middle) for hour, value in zip(hours, values)]
-    squares = sum(each**2 for each in rest)
+    mean_hour, mean = fmean(hours), fmean(values)
+    spread = sum((hour - mean_hour) ** 2 for hour in hours)
+    gradient = sum((hour - mean_hour) * (value - mean) for hour, value in zip(hours, values)) / spread
+    residuals = [value - mean - gradient * (hour - mean_hour) for hour, value in zip(hours, values)]
+    squares = sum(residual**2 for residual in residuals)
     if squares < 1e-18 * max(mean**2, 1.0) * count:
-        return Slope(100 * steep / mean, 0.0)
-    correlation = max(0.0, sum(a * b for a, b in pairwise(rest)) / squares)
+        return Slope(100 * gradient / mean, 0.0)
+    correlation = max(0.0, sum(a * b for a, b in pairwise(residuals)) / squares)
     independent = max(3.0, count * (1 - correlation) / (1 + correlation))
     # The standard error of the slope, with the effective number of samples.
     error = math.sqrt(squares / (independent - 2) / spread * count / independent)
-    return Slope(100 * steep / mean, 100 * quantile(independent - 2) * error / mean)
+    return Slope(100 * gradient / mean, 100 * quantile(independent - 2) * error / mean)
 
 
 def quantile(freedom):

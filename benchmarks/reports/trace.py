@@ -15,11 +15,11 @@ STAGES = (
     "acked",  # read by the leader
     "committed",
     "applied",
-    "out",  # the answer was written to the client's socket
+    "out",  # the response was written to the client's socket
 )
 HOPS = tuple(pairwise(STAGES))
 PARALLEL_HOPS = (("appended", "synced"), ("applied", "watched"))
-"""Stages beside this sequence: the leader's own sync, and the event to a watcher."""
+"""The hops that run in parallel to STAGES: the leader's own sync, and the event to a watcher."""
 TOTAL = ("in", "out")
 
 PutTimes = dict[str, int]
@@ -28,7 +28,7 @@ PutTimes = dict[str, int]
 
 @dataclass(slots=True)
 class Member:
-    """Timestamps by log index; those of watches by revision."""
+    """The trace of one member. `at` has timestamps by event kind and log index, and `watches` has them by revision."""
 
     id: str = ""
     at: dict[str, dict[int, int]] = field(default_factory=dict)
@@ -74,20 +74,20 @@ def combine(members, since=0, until=1 << 62):
         for revision, at in member.watches.items():
             watched[revision] = min(at, watched.get(revision, at))
     entries = {}
-    found = []
+    puts = []
     for origin in members:
-        for index, revision, came, proposed, applied, out in origin.puts:
-            if not since <= came <= until:
+        for index, revision, received_at, proposed, applied, out in origin.puts:
+            if not since <= received_at <= until:
                 continue
             entry = entries.get(index)
             if entry is None:
                 entry = entries[index] = _entry(members, by_id, index)
-            times = {"in": came, "proposed": proposed, **entry, "applied": applied, "out": out}
+            times = {"in": received_at, "proposed": proposed, **entry, "applied": applied, "out": out}
             if revision in watched:
                 times["watched"] = watched[revision]
             if all(stage in times for stage in STAGES):
-                found.append(times)
-    return found
+                puts.append(times)
+    return puts
 
 
 def _entry(members, by_id, index):
@@ -104,7 +104,11 @@ def _entry(members, by_id, index):
     ):
         if (at := leader.at.get(kind, {}).get(index)) is not None:
             times[stage] = at
-    acks = [(at, name) for name, given in leader.acks.items() if (at := _first(given, index)) is not None]
+    acks = [
+        (at, name)
+        for name, confirmations in leader.acks.items()
+        if (at := _first(confirmations, index)) is not None
+    ]
     if not acks:
         return times
     times["acked"], name = min(acks)
@@ -119,12 +123,13 @@ def _entry(members, by_id, index):
     return times
 
 
-def _first(given, index):
-    """Returns the first time at which everything up to index was confirmed. given: (index, time), ascending."""
-    at = bisect_left(given, (index, 0))
-    return given[at][1] if at < len(given) else None
+def _first(confirmations, index):
+    """Returns the first time at which everything up to index was confirmed. `confirmations` has (index, time) pairs
+    in ascending order."""
+    position = bisect_left(confirmations, (index, 0))
+    return confirmations[position][1] if position < len(confirmations) else None
 
 
-def durations_us(found, first, last):
+def durations_us(puts, first, last):
     """Returns the µs between two stages, for each put that has both."""
-    return [(times[last] - times[first]) / 1e3 for times in found if first in times and last in times]
+    return [(times[last] - times[first]) / 1e3 for times in puts if first in times and last in times]

@@ -1,2 +1,2 @@
-"""Many hosts: what each costs a cluster (costs.py), thousands that watch through relays (watchers.py), and thousands
-that start at the same time (arrival.py)."""
+"""Benchmarks with many hosts: the cost of each host to a cluster (costs.py), thousands of hosts that watch through
+relays (watchers.py), and thousands that start at the same time (arrival.py)."""

@@ -1,8 +1,8 @@
-"""Everything starts at once: many hosts arrive at a running cluster of three members within seconds.
+"""Measures a mass start: many hosts connect to a running cluster of three members within seconds.
 
-A few processes play the hosts (arriving_hosts.py). One is a router with the code of `kvctl route` (router.py), and some
-connections watch all services, as relays do. This process is a client that was there before: it puts a key every 20 ms
-and watches it. All of them share the machine's cores with the members.
+A few processes simulate the hosts (arriving_hosts.py). Another process is a router with the code of `kvctl route`
+(router.py), and some connections watch all services, as relays do. This process is an existing client, which puts a key
+every 20 ms and watches that key. All processes share the CPU cores with the members.
 """
 
 import asyncio
@@ -18,7 +18,7 @@ from pathlib import Path
 from rich.table import Table
 
 from benchmarks.cases.cpu import cpu_s
-from benchmarks.cases.hosts.instances import trusting
+from benchmarks.cases.hosts.instances import unverified_tls_context
 from benchmarks.cases.memory import memory_of
 from benchmarks.cases.routed.crowd import shares
 from benchmarks.cases.routed.testbed import LineProcess
@@ -41,21 +41,21 @@ KEY = b"known/key"
 @dataclass(frozen=True, slots=True)
 class Options:
     hosts: int = 5_000
-    instances: int = 4  # of each host
-    within_s: float = 10.0  # the hosts start at random times of this interval
+    instances: int = 4  # per host
+    within_s: float = 10.0  # the hosts start at random times within this interval
     ttl_ms: int = 2_000
     relays: int = 20  # connections that watch all services
-    processes: int = 2  # that play the hosts
+    processes: int = 2  # processes that simulate the hosts
     before_s: float = 4.0  # measured before the hosts arrive, for comparison
-    after_s: float = 6.0  # in which no instance may be lost
+    after_s: float = 6.0  # the time after the arrival in which lost instances are still counted
     limit_s: float = 90.0
     members: int = 3
     is_tls: bool = False
 
 
 @dataclass(slots=True)
-class Known:
-    """What a client notices that was there before. In ms."""
+class Latencies:
+    """The latencies that the existing client observes, in milliseconds."""
 
     puts: list[float] = field(default_factory=list)
     watches: list[float] = field(default_factory=list)  # from the put to its event
@@ -65,21 +65,21 @@ class Known:
 class Arrival:
     options: Options
     announced_s: float  # from the first host's start until the last instance was announced
-    slowest_s: float  # from a host's start until its last instance was announced, 99 of 100 instances
+    slowest_s: float  # the p99 of the time from a host's start until one of its instances was announced
     routed_s: float  # from the first host's start until the router had all instances
-    before: Known
-    meanwhile: Known
-    lost: int  # instances that were withdrawn though their host was there
-    problems: dict[str, int]  # that the hosts met, and overcame
+    before: Latencies
+    meanwhile: Latencies
+    lost: int  # instances that were withdrawn although their host was running
+    problems: dict[str, int]  # the errors after which hosts retried, with their counts
     cpu_s: list[float]  # of each member
     memory_mib: list[float]
 
 
-class KnownClient:
-    """It was there before."""
+class ExistingClient:
+    """A client that connects before the hosts arrive, and measures its puts and watch events."""
 
     def __init__(self):
-        self.seen = Known()
+        self.seen = Latencies()
         self._put_at = {}
 
     async def run(self, writer, watcher):
@@ -96,8 +96,8 @@ class KnownClient:
 
     def _receive(self, message):
         for event in WatchResponse.FromString(message).events:
-            if (at := self._put_at.pop(event.kv.value, None)) is not None:
-                self.seen.watches.append(1e3 * (time.perf_counter() - at))
+            if (put_at := self._put_at.pop(event.kv.value, None)) is not None:
+                self.seen.watches.append(1e3 * (time.perf_counter() - put_at))
 
 
 async def measure(options):
@@ -108,7 +108,7 @@ async def measure(options):
         programs = await stack.enter_async_context(Programs())
         cluster = await Loopback().start("kvstore", Path(folder), programs, options.members, flags, scheme)
         leader = (await leader_of(cluster)).endpoint
-        other = next((each for each in cluster.endpoints if each != leader), leader)
+        other = next((endpoint for endpoint in cluster.endpoints if endpoint != leader), leader)
         total = options.hosts * options.instances
         services = [f"service-{number}" for number in range(options.instances)]
         urls = [f"{scheme}://{endpoint}" for endpoint in cluster.endpoints]
@@ -117,33 +117,36 @@ async def measure(options):
         )
         stack.push_async_callback(router.close)
         await router.read_line()
-        tls = trusting() if options.is_tls else None
+        tls = unverified_tls_context() if options.is_tls else None
         for _ in range(options.relays):
             await watch_all(await RawConnection.connect(leader, tls))
-        hosts = [await _start_hosts(stack, options, cluster.endpoints, first) for first in _firsts(options)]
-        client = KnownClient()
+        workers = [
+            await _start_hosts(stack, options, cluster.endpoints, host_range)
+            for host_range in _host_ranges(options)
+        ]
+        client = ExistingClient()
         writer, watcher = await RawConnection.connect(leader, tls), await RawConnection.connect(other, tls)
         running = asyncio.ensure_future(client.run(writer, watcher))
         stack.callback(running.cancel)
         await asyncio.sleep(options.before_s)
 
-        before, client.seen = client.seen, Known()
+        before, client.seen = client.seen, Latencies()
         members = [member.pid for member in cluster.members]
         used_s = [cpu_s(pid) for pid in members]
         started = time.monotonic()
-        reports = [json.loads(await each.request("begin")) for each in hosts]
+        reports = [json.loads(await worker.request("begin")) for worker in workers]
         while sum(report["announced"] for report in reports) < total:
             if time.monotonic() > started + options.limit_s:
                 raise ProgramFailed(f"not all are announced after {options.limit_s:g} s: {reports}")
             await asyncio.sleep(1)
-            reports = [json.loads(await each.request("report")) for each in hosts]
+            reports = [json.loads(await worker.request("report")) for worker in workers]
             announced = sum(report["announced"] for report in reports)
             print(f"{time.monotonic() - started:.0f} s: {announced:,} of {total:,}", file=sys.stderr)
         routed_at = float(await router.read_line(options.limit_s))
-        meanwhile, client.seen = client.seen, Known()
-        used_s = [cpu_s(pid) - at for pid, at in zip(members, used_s, strict=True)]
+        meanwhile, client.seen = client.seen, Latencies()
+        used_s = [cpu_s(pid) - start_s for pid, start_s in zip(members, used_s, strict=True)]
         await asyncio.sleep(options.after_s)
-        reports = [json.loads(await each.request("report")) for each in hosts]
+        reports = [json.loads(await worker.request("report")) for worker in workers]
         memory = [memory_of(pid).resident for pid in members]
     problems = Counter()
     for report in reports:
@@ -162,17 +165,17 @@ async def measure(options):
     )
 
 
-def _firsts(options):
-    """(number of the first host, number of hosts) of each process."""
-    found, first = [], 0
+def _host_ranges(options):
+    """Returns (index of the first host, number of hosts) for each process."""
+    ranges, first = [], 0
     for count in shares(options.hosts, options.processes):
-        found.append((first, count))
+        ranges.append((first, count))
         first += count
-    return found
+    return ranges
 
 
 async def _start_hosts(stack, options, endpoints, hosts):
-    given = {
+    arguments = {
         "endpoints": endpoints,
         "first": hosts[0],
         "count": hosts[1],
@@ -182,7 +185,7 @@ async def _start_hosts(stack, options, endpoints, hosts):
         "tls": options.is_tls,
     }
     process = await LineProcess.run(
-        sys.executable, "-m", "benchmarks.cases.hosts.arriving_hosts", json.dumps(given)
+        sys.executable, "-m", "benchmarks.cases.hosts.arriving_hosts", json.dumps(arguments)
     )
     stack.push_async_callback(process.close)
     await process.read_line()
@@ -218,8 +221,8 @@ def show(arrival, console):
         table.add_row(
             f"{name}, p99", f"{percentile(new, 0.99):.0f} ms (before: {percentile(old, 0.99):.0f} ms)"
         )
-    table.add_row("CPU of the members", ", ".join(f"{each:.1f} s" for each in arrival.cpu_s))
-    table.add_row("memory of the members", ", ".join(f"{each:.0f} MiB" for each in arrival.memory_mib))
+    table.add_row("CPU of the members", ", ".join(f"{value:.1f} s" for value in arrival.cpu_s))
+    table.add_row("memory of the members", ", ".join(f"{value:.0f} MiB" for value in arrival.memory_mib))
     console.print(table)
     for problem, count in arrival.problems.items():
         console.print(f"{count:,} x {problem}")

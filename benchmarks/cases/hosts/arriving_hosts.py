@@ -1,10 +1,10 @@
-"""Hosts that start at the same time, as `kvctl announce folder` does: a process that plays many of them.
+"""A process that simulates many hosts which start at the same time and act like `kvctl announce folder`.
 
     python -m benchmarks.cases.hosts.arriving_hosts '{"endpoints": […], "first": 0, "count": 2500, "within_s": 10, …}'
 
-Each host connects to every member, asks which one leads, and announces its instances there, each on a stream of its
-own. Whatever fails is repeated with kvctl's timeouts and pauses. The process prints a line of JSON when it is ready,
-and one for each line on stdin, with what has happened so far; the line `begin` lets the hosts arrive.
+Each host connects to every member, finds the leader, and announces its instances there, each on a separate stream.
+Failed steps are retried with kvctl's timeouts and backoff. The process prints a line of JSON when it is ready, and
+responds to each line on stdin with its statistics so far. The line `begin` starts the hosts.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from collections import Counter
 
 import uvloop
 
-from benchmarks.cases.hosts.instances import instance, trusting
+from benchmarks.cases.hosts.instances import instance, unverified_tls_context
 from benchmarks.harness.raw_client import CallFailed, RawConnection
 from benchmarks.reports.figures import percentile
 from kvstore.client.rpc.methods import ANNOUNCE, STATUS
@@ -43,14 +43,14 @@ class Lost(Exception):
 
 
 class Figures:
-    """Of all hosts of this process."""
+    """The statistics of all hosts in this process."""
 
     def __init__(self):
         self.announced = 0
         self.last_announced_at = 0.0  # monotonic seconds
         self.took_s = []  # from a host's start until its instance was announced
         self.problems = Counter()
-        self.lost = 0  # instances that were withdrawn though their host was there
+        self.lost = 0  # instances that were withdrawn although their host was running
 
 
 class Host:
@@ -62,7 +62,7 @@ class Host:
         self._tls = tls
         self._figures = figures
         self._connections = {}
-        self._phase = random.random()
+        self._renewal_phase = random.random()
         self._started_at = 0.0
 
     async def run(self, after_s):
@@ -75,44 +75,48 @@ class Host:
 
     async def _connect(self, endpoint):
         """All instances of the host share a connection to each member."""
-        known = self._connections.get(endpoint)
-        if known is None or (known.done() and (known.exception() or known.result().failure)):
-            known = asyncio.ensure_future(RawConnection.connect(endpoint, self._tls))
-            self._connections[endpoint] = known
+        connecting = self._connections.get(endpoint)
+        if connecting is None or (
+            connecting.done() and (connecting.exception() or connecting.result().failure)
+        ):
+            connecting = asyncio.ensure_future(RawConnection.connect(endpoint, self._tls))
+            self._connections[endpoint] = connecting
         async with asyncio.timeout(DIAL_TIMEOUT_S):
-            return await asyncio.shield(known)
+            return await asyncio.shield(connecting)
 
     async def _prefer_leader(self):
         async def leads(endpoint):
             with contextlib.suppress(OSError, CallFailed, TimeoutError):
                 async with asyncio.timeout(LEADER_TIMEOUT_S):
                     connection = await self._connect(endpoint)
-                    answer = await connection.ask(STATUS.path, StatusRequest().SerializeToString())
-                    status = StatusResponse.FromString(answer)
+                    response = await connection.ask(STATUS.path, StatusRequest().SerializeToString())
+                    status = StatusResponse.FromString(response)
                     return status.leader == status.header.member_id
             return False
 
-        found = await asyncio.gather(*(leads(endpoint) for endpoint in self._endpoints))
-        self._endpoints = [each for _, each in sorted(zip(found, self._endpoints, strict=True), reverse=True)]
+        is_leader = await asyncio.gather(*(leads(endpoint) for endpoint in self._endpoints))
+        self._endpoints = [
+            endpoint for _, endpoint in sorted(zip(is_leader, self._endpoints, strict=True), reverse=True)
+        ]
 
-    async def _keep_announced(self, one):
+    async def _keep_announced(self, host_instance):
         lease_id = random.getrandbits(62) | 1
-        pauses = store_backoff()
-        is_known = is_counted = False
-        patience = 1
+        backoff = store_backoff()
+        is_probed = is_counted = False
+        timeout_factor = 1
         while True:
             for endpoint in self._endpoints:
                 try:
                     stream = await AnnouncedStream.open(await self._connect(endpoint))
                     try:
-                        if not is_known:
-                            await stream.ask(PROBE, patience)
-                        is_known = True
-                        ttl_ms = await stream.announce(one, lease_id, self._ttl_ms, patience)
+                        if not is_probed:
+                            await stream.ask(PROBE, timeout_factor)
+                        is_probed = True
+                        ttl_ms = await stream.announce(host_instance, lease_id, self._ttl_ms, timeout_factor)
                         if not is_counted:
                             self._count()
                         is_counted = True
-                        pauses, patience = store_backoff(ttl_ms / 1000), 1
+                        backoff, timeout_factor = store_backoff(ttl_ms / 1000), 1
                         await self._renew(stream, ttl_ms)
                     finally:
                         stream.close()
@@ -120,9 +124,9 @@ class Host:
                     self._figures.lost += 1
                 except (OSError, CallFailed, TimeoutError) as problem:
                     if isinstance(problem, TimeoutError):
-                        patience = min(2 * patience, MAX_PATIENCE)
+                        timeout_factor = min(2 * timeout_factor, MAX_PATIENCE)
                     self._figures.problems[str(problem)[:80] or type(problem).__name__] += 1
-            await asyncio.sleep(pauses.next_s())
+            await asyncio.sleep(backoff.next_s())
 
     def _count(self):
         figures = self._figures
@@ -132,38 +136,40 @@ class Host:
 
     async def _renew(self, stream, ttl_ms):
         while True:
-            await stream.wait(renewal_pause_s(ttl_ms / 3000, time.monotonic(), self._phase))
-            answer = await stream.ask(KEEP_ALIVE)
-            if answer.kind == AnnounceResponse.LOST:
+            await stream.wait(renewal_pause_s(ttl_ms / 3000, time.monotonic(), self._renewal_phase))
+            response = await stream.ask(KEEP_ALIVE)
+            if response.kind == AnnounceResponse.LOST:
                 raise Lost
-            ttl_ms = max(self._ttl_ms, answer.ttl_ms)  # shorter again once fewer arrive, as for kvctl
+            ttl_ms = max(self._ttl_ms, response.ttl_ms)  # as in kvctl, the TTL shrinks again after the rush
 
 
 class AnnouncedStream:
     def __init__(self, connection):
         self._connection = connection
-        self._answer = None
+        self._response = None
         self._ended = asyncio.get_running_loop().create_future()
         self._status = ""
-        self._number = connection.open(ANNOUNCE.path, self._receive, self._end)
+        self._stream = connection.open(ANNOUNCE.path, self._receive, self._end)
 
     @classmethod
     async def open(cls, connection):
         return cls(connection)
 
-    async def announce(self, one, lease_id, ttl_ms, patience):
-        """Returns the TTL that the store has given."""
-        announcement = Announcement(key=one.key, value=encode(one), lease_id=lease_id, ttl_ms=ttl_ms)
-        answer = await self.ask(AnnounceRequest(announce=announcement).SerializeToString(), patience)
-        return answer.ttl_ms or ttl_ms
+    async def announce(self, host_instance, lease_id, ttl_ms, timeout_factor):
+        """Returns the TTL that the store has granted."""
+        announcement = Announcement(
+            key=host_instance.key, value=encode(host_instance), lease_id=lease_id, ttl_ms=ttl_ms
+        )
+        response = await self.ask(AnnounceRequest(announce=announcement).SerializeToString(), timeout_factor)
+        return response.ttl_ms or ttl_ms
 
-    async def ask(self, request, patience=1):
+    async def ask(self, request, timeout_factor=1):
         if self._ended.done():
             raise CallFailed(self._status)
-        self._answer = asyncio.get_running_loop().create_future()
-        self._connection.send(self._number, request)
-        async with asyncio.timeout(ANSWER_TIMEOUT_S * patience):
-            return await self._answer
+        self._response = asyncio.get_running_loop().create_future()
+        self._connection.send(self._stream, request)
+        async with asyncio.timeout(ANSWER_TIMEOUT_S * timeout_factor):
+            return await self._response
 
     async def wait(self, seconds):
         """Raises CallFailed as soon as the stream ends."""
@@ -172,23 +178,23 @@ class AnnouncedStream:
             raise CallFailed(self._status)
 
     def _receive(self, message):
-        if self._answer is not None and not self._answer.done():
-            self._answer.set_result(AnnounceResponse.FromString(message))
+        if self._response is not None and not self._response.done():
+            self._response.set_result(AnnounceResponse.FromString(message))
 
     def _end(self, status):
         self._status = status or "the stream ended"
         if not self._ended.done():
             self._ended.set_result(None)
-        if self._answer is not None and not self._answer.done():
-            self._answer.set_exception(CallFailed(self._status))
+        if self._response is not None and not self._response.done():
+            self._response.set_exception(CallFailed(self._status))
 
     def close(self):
         if not self._ended.done():
-            self._connection.reset(self._number)
+            self._connection.reset(self._stream)
 
 
 async def main(options):
-    tls = trusting() if options["tls"] else None
+    tls = unverified_tls_context() if options["tls"] else None
     figures = Figures()
     hosts = [Host(options["first"] + number, options, tls, figures) for number in range(options["count"])]
     reader = asyncio.StreamReader()
@@ -200,7 +206,7 @@ async def main(options):
     async for line in reader:
         if line.strip() == b"begin":
             running += [
-                asyncio.ensure_future(each.run(random.uniform(0, options["within_s"]))) for each in hosts
+                asyncio.ensure_future(host.run(random.uniform(0, options["within_s"]))) for host in hosts
             ]
         report = {
             "announced": figures.announced,
@@ -210,7 +216,7 @@ async def main(options):
             "lost": figures.lost,
         }
         print(json.dumps(report), flush=True)
-    os._exit(0)  # without a word to the members, like a machine without power
+    os._exit(0)  # exit without withdrawing the instances
 
 
 if __name__ == "__main__":

@@ -1,14 +1,14 @@
-"""What each host costs a cluster: the basis of docs/explanation/scale.md.
+"""Measures what each host costs a cluster. docs/explanation/scale.md is based on the results.
 
-A host has a connection of its own, announces some instances on it, and watches all services. There is one member, and
-one relay. For each number of hosts it measures
+Each host has a separate connection, announces some instances on it, and watches all services. There is one member and
+one relay. For each number of hosts, three situations are measured:
 
-    a change     one instance changes, and every host hears of it: from the member, and then through the relay
+    a change     one instance changes, and every host receives the event: from the member, and then through the relay
     announcing   all instances arrive at the same time
     renewing     nothing changes; each instance is renewed every third of its TTL
 
-in CPU time and bytes of the server, without those of this process, which plays the hosts. What an idle server uses is
-subtracted.
+The results are the server's CPU time, memory and traffic. They exclude this process, which simulates the hosts. The CPU
+time of an idle server is subtracted.
 """
 
 import asyncio
@@ -44,20 +44,20 @@ _RECEIVED = re.compile(r"^etcd_network_client_grpc_received_bytes_total ([\d.e+]
 
 @dataclass(frozen=True, slots=True)
 class Costs:
-    """Of one number of hosts. CPU times are of the server named."""
+    """The results for one number of hosts."""
 
     hosts: int
-    change_us: float  # CPU of the member for a change that nobody watches
-    direct_us: float  # more of it for each host that hears of the change
-    change_bytes: float  # to each host
+    change_us: float  # CPU of the member for a change without watchers
+    direct_us: float  # additional CPU of the member per watching host
+    change_bytes: float  # bytes of a change per watching host
     behind_relay_us: float  # CPU of the member for a change, with all hosts behind the relay
-    relay_us: float  # CPU of the relay for each of them
-    watch_kib: float  # memory of the member for a host that watches
-    announced_s: float  # until all instances are announced
-    announcement_us: float  # CPU of the member for each
-    renewal_us: float  # CPU of the member for each
-    renewal_bytes: float  # both ways
-    instance_kib: float  # memory of the member for each
+    relay_us: float  # CPU of the relay for a change, per host
+    watch_kib: float  # memory of the member per watching host
+    announced_s: float  # time until all instances are announced
+    announcement_us: float  # CPU of the member per announcement
+    renewal_us: float  # CPU of the member per renewal
+    renewal_bytes: float  # bytes per renewal, in both directions
+    instance_kib: float  # memory of the member per instance
 
 
 class Server:
@@ -71,26 +71,26 @@ class Server:
         return cpu_s(self.pid)
 
     async def bytes(self):
-        """To and from clients so far."""
+        """Returns the total number of bytes that the server has exchanged with clients."""
         page = await asyncio.to_thread(self._metrics)
-        return sum(float(found[1]) for each in (_SENT, _RECEIVED) if (found := each.search(page)))
+        return sum(float(match[1]) for pattern in (_SENT, _RECEIVED) if (match := pattern.search(page)))
 
     def _metrics(self):
-        with urllib.request.urlopen(f"http://{self.endpoint}/metrics", timeout=20) as answer:
-            return str(answer.read().decode())
+        with urllib.request.urlopen(f"http://{self.endpoint}/metrics", timeout=20) as response:
+            return str(response.read().decode())
 
 
 class Hosts:
-    """All hosts, played by this process."""
+    """All hosts, which this process simulates."""
 
     def __init__(self, count, instances, ttl_s):
         self.count = count
         self.renewals = 0
-        self.heard = 0  # events, by all hosts together
+        self.event_count = 0  # the total of all hosts
         self._instances = instances
         self._ttl_s = ttl_s
         self._connections = []
-        self._announcements = [[] for _ in range(count)]  # of each host
+        self._announcements = [[] for _ in range(count)]  # a list of announcers per host
         self._created = 0
 
     async def announce(self, endpoint):
@@ -99,28 +99,28 @@ class Hosts:
 
         async def announce_one(host, number):
             async with limit:
-                one = StreamAnnouncer(self._connections[host], instance(host, number), self._ttl_s)
-                await one.announce()
-                self._announcements[host].append(one)
+                announcer = StreamAnnouncer(self._connections[host], instance(host, number), self._ttl_s)
+                await announcer.announce()
+                self._announcements[host].append(announcer)
 
-        every = [(host, number) for number in range(self._instances) for host in range(self.count)]
-        await asyncio.gather(*(announce_one(*one) for one in every))
+        pairs = [(host, number) for number in range(self._instances) for host in range(self.count)]
+        await asyncio.gather(*(announce_one(*pair) for pair in pairs))
 
     async def renew(self):
-        """Goes on until it is cancelled. A host renews its instances together, as kvctl does."""
-        turns = max(1, round(self._ttl_s / 3 / RENEWAL_TICK_S))
+        """Renews the instances until it is canceled. A host renews its instances together, as kvctl does."""
+        ticks = max(1, round(self._ttl_s / 3 / RENEWAL_TICK_S))
         clock = asyncio.get_running_loop().time
-        due, turn = clock(), 0
+        due, tick = clock(), 0
         while True:
-            for host in self._announcements[turn % turns :: turns]:
-                for one in host:
-                    one.keep_alive()
+            for host in self._announcements[tick % ticks :: ticks]:
+                for announcer in host:
+                    announcer.keep_alive()
                 self.renewals += len(host)
-            turn, due = turn + 1, due + RENEWAL_TICK_S
+            tick, due = tick + 1, due + RENEWAL_TICK_S
             await asyncio.sleep(max(0.0, due - clock()))
 
     async def watch(self, endpoint):
-        """Each host watches all services, on a connection of its own."""
+        """Each host watches all services, on a separate connection."""
         start = ROOT.encode()
         create = WatchCreateRequest(key=start, range_end=start[:-1] + b"0")
         request = WatchRequest(create_request=create).SerializeToString()
@@ -135,7 +135,7 @@ class Hosts:
     def _receive(self, message):
         response = WatchResponse.FromString(message)
         self._created += response.created
-        self.heard += len(response.events)
+        self.event_count += len(response.events)
 
 
 async def measure(count, instances, ttl_s, window_s, changes):
@@ -146,19 +146,21 @@ async def measure(count, instances, ttl_s, window_s, changes):
             member = Server(cluster.members[0].pid, cluster.endpoints[0])
             relay = await start_relay(program_path("kvstore"), programs, member.endpoint)
             servers = (member, relay)
-            idle = [await rate_of(server, window_s / 2) for server in servers]
+            idle = [await cpu_fraction(server, window_s / 2) for server in servers]
             clock = asyncio.get_running_loop().time
             memory = memory_of(member.pid).anonymous
 
             async def cpu_of_changes(watchers):
-                """Of the member and of the relay for one change, in µs."""
+                """Returns the CPU time per change of the member and of the relay, in µs."""
                 started, before = clock(), [server.cpu_s() for server in servers]
-                await change(member.endpoint, changes, lambda: hosts.heard, watchers)
+                await change(member.endpoint, changes, lambda: hosts.event_count, watchers)
                 took_s = clock() - started
                 used = [server.cpu_s() - cpu_s for server, cpu_s in zip(servers, before, strict=True)]
-                return [1e6 * (each - rate * took_s) / changes for each, rate in zip(used, idle, strict=True)]
+                return [
+                    1e6 * (used_s - rate * took_s) / changes for used_s, rate in zip(used, idle, strict=True)
+                ]
 
-            await cpu_of_changes(0)  # the first ones are slower
+            await cpu_of_changes(0)  # warm-up
             change_us, _ = await cpu_of_changes(0)
             connections = await hosts.watch(member.endpoint)
             watch_kib = 1024 * (memory_of(member.pid).anonymous - memory) / count
@@ -218,45 +220,45 @@ async def start_relay(program, programs, member):
             await asyncio.sleep(0.05)
 
 
-async def rate_of(server, seconds):
-    """The share of a core that the server uses now."""
+async def cpu_fraction(server, seconds):
+    """Returns the fraction of a core that the server uses during the next `seconds`."""
     clock = asyncio.get_running_loop().time
     started, cpu_s = clock(), server.cpu_s()
     await asyncio.sleep(seconds)
     return (server.cpu_s() - cpu_s) / (clock() - started)
 
 
-async def change(endpoint, changes, heard, hosts):
-    """Changes one instance after the other, and returns when all hosts have heard of all changes."""
+async def change(endpoint, changes, event_count, hosts):
+    """Changes an instance `changes` times, and returns when all hosts have received all events."""
     connection = await RawConnection.connect(endpoint)
-    expected = heard() + changes * hosts
+    expected = event_count() + changes * hosts
     for number in range(changes):
         changed = instance(0, 0, weight=1 + number % 200)
         await connection.ask(PUT, PutRequest(key=changed.key, value=encode(changed)).SerializeToString())
         await asyncio.sleep(CHANGE_PAUSE_S)
     async with asyncio.timeout(60):
-        while heard() < expected:  # noqa: ASYNC110 - a count, not an event
+        while event_count() < expected:  # noqa: ASYNC110 - a count, not an event
             await asyncio.sleep(0.005)
     connection.close()
 
 
 ROWS = (
-    ("a change that nobody watches: CPU of the member", lambda each: each.change_us, "µs"),
-    ("… and more for each host that watches", lambda each: each.direct_us, "µs"),
-    ("… and bytes to each of them", lambda each: each.change_bytes, "B"),
-    ("a change, all hosts behind a relay: CPU of the member", lambda each: each.behind_relay_us, "µs"),
-    ("… and CPU of the relay for each host", lambda each: each.relay_us, "µs"),
-    ("a host that watches: memory of the member", lambda each: each.watch_kib, "KiB"),
-    ("all instances arrive at once: until all are announced", lambda each: each.announced_s, "s"),
-    ("an announcement: CPU of the member", lambda each: each.announcement_us, "µs"),
-    ("an instance: memory of the member", lambda each: each.instance_kib, "KiB"),
-    ("a renewal: CPU of the member", lambda each: each.renewal_us, "µs"),
-    ("… and bytes, both ways", lambda each: each.renewal_bytes, "B"),
+    ("a change that nobody watches: CPU of the member", lambda result: result.change_us, "µs"),
+    ("… and more for each host that watches", lambda result: result.direct_us, "µs"),
+    ("… and bytes to each of them", lambda result: result.change_bytes, "B"),
+    ("a change, all hosts behind a relay: CPU of the member", lambda result: result.behind_relay_us, "µs"),
+    ("… and CPU of the relay for each host", lambda result: result.relay_us, "µs"),
+    ("a host that watches: memory of the member", lambda result: result.watch_kib, "KiB"),
+    ("all instances arrive at once: until all are announced", lambda result: result.announced_s, "s"),
+    ("an announcement: CPU of the member", lambda result: result.announcement_us, "µs"),
+    ("an instance: memory of the member", lambda result: result.instance_kib, "KiB"),
+    ("a renewal: CPU of the member", lambda result: result.renewal_us, "µs"),
+    ("… and bytes, both ways", lambda result: result.renewal_bytes, "B"),
 )
 
 
 def show(costs, console):
-    table = Table("", *(f"{each.hosts:,} hosts" for each in costs))
+    table = Table("", *(f"{result.hosts:,} hosts" for result in costs))
     for name, value, unit in ROWS:
-        table.add_row(name, *(f"{value(each):,.3g} {unit}" for each in costs))
+        table.add_row(name, *(f"{value(result):,.3g} {unit}" for result in costs))
     console.print(table)

@@ -1,10 +1,10 @@
-"""Thousands of hosts that watch a service through relays, on kvstore and on etcd.
+"""Measures thousands of hosts that watch a service through relays, on kvstore and on etcd.
 
-One member, and two relays in front of it: `kvstore grpc-proxy`, or `etcd grpc-proxy`. Every host has one instance, and
-a connection of its own to one of the relays. An instance of the watched service changes, and every host must hear of
-it. The other instances belong to another service, because etcd's relay has the member count the keys of the watched
-range for every new watch. The hosts are played by two processes (watching_hosts.py), which share the cores with the
-servers.
+One member has two relays in front of it: `kvstore grpc-proxy` or `etcd grpc-proxy`. Every host has one instance, and a
+separate connection to one of the relays. An instance of the watched service changes, and every host must receive the
+event. The hosts' instances belong to another service, because etcd's relay makes the member count the keys of the
+watched range for every new watch. Two processes (watching_hosts.py) simulate the hosts, and share the CPU cores with
+the servers.
 """
 
 import asyncio
@@ -19,7 +19,7 @@ from statistics import median
 
 from rich.table import Table
 
-from benchmarks.cases.hosts.costs import Server, rate_of, start_relay
+from benchmarks.cases.hosts.costs import Server, cpu_fraction, start_relay
 from benchmarks.cases.hosts.instances import instance
 from benchmarks.cases.memory import memory_of
 from benchmarks.cases.routed.testbed import LineProcess
@@ -33,13 +33,13 @@ from tools.launcher.process import Programs
 RELAYS = 2
 TTL_S = 3600  # so that few renewals fall into the measurements
 PAUSE_S = 0.1  # between two changes
-RENEWALS_S = 3.0  # to measure what renewals cost the member meanwhile
+RENEWALS_S = 3.0  # how long the member's CPU usage for renewals is sampled, in order to subtract it
 START_S = 120.0
 
 
 @dataclass(frozen=True, slots=True)
-class Watched:
-    """CPU times and memory are of the servers named."""
+class WatchResult:
+    """The results for one server and one number of hosts."""
 
     server: str
     hosts: int
@@ -49,12 +49,12 @@ class Watched:
     relays_us: float  # CPU of the relays for a change, for each host
     relays_kib: float  # memory of the relays for each host
     opened_s: float  # until all hosts watch
-    last_ms: float  # from the put until the last host hears of it; the median change
-    worst_ms: float  # the slowest change
+    last_ms: float  # from the put until the last host receives the event; the median of all changes
+    worst_ms: float  # the same time for the slowest change
 
 
 async def measure(server, program, hosts, changes):
-    """server: kvstore or etcd. program: its path."""
+    """Returns a WatchResult. `server` is "kvstore" or "etcd", and `program` is the path of its executable."""
     async with contextlib.AsyncExitStack() as stack:
         folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="kvstore-watchers-"))
         programs = await stack.enter_async_context(Programs())
@@ -81,22 +81,22 @@ async def measure(server, program, hosts, changes):
             )
             for relay in relays
         ]
-        for each in watching:
-            await each.read_line(START_S)
+        for worker in watching:
+            await worker.read_line(START_S)
         opened_s = time.monotonic() - opening_at
         relays_memory = sum(memory_of(relay.pid).anonymous for relay in relays)
 
         writer = await RawConnection.connect(member.endpoint)
-        await _change(writer, watching, 0)  # the first one is slower
-        renewing = await rate_of(member, RENEWALS_S)
+        await _change(writer, watching, 0)  # warm-up
+        renewal_cores = await cpu_fraction(member, RENEWALS_S)
         cpu_s, relays_cpu_s = member.cpu_s(), sum(relay.cpu_s() for relay in relays)
         times, changing_at = [], time.monotonic()
         for number in range(1, changes + 1):
             await asyncio.sleep(PAUSE_S)
             times.append(await _change(writer, watching, number))
         relays_cpu_s = sum(relay.cpu_s() for relay in relays) - relays_cpu_s
-        cpu_s = member.cpu_s() - cpu_s - renewing * (time.monotonic() - changing_at)
-    return Watched(
+        cpu_s = member.cpu_s() - cpu_s - renewal_cores * (time.monotonic() - changing_at)
+    return WatchResult(
         server=server,
         hosts=hosts,
         instance_us=instance_us,
@@ -111,14 +111,14 @@ async def measure(server, program, hosts, changes):
 
 
 async def _change(writer, watching, number):
-    """Changes an instance. Returns the seconds until the last host has heard of it."""
+    """Changes an instance. Returns the seconds until the last host has received the event."""
     text = f"change-{number:06}"
-    for each in watching:
-        each.send(text)
+    for worker in watching:
+        worker.send(text)
     changed = instance(0, 0, tags=(text,))
     started = time.monotonic()
     await writer.ask(PUT, PutRequest(key=changed.key, value=encode(changed)).SerializeToString())
-    return max([float(await each.read_line(START_S)) for each in watching]) - started
+    return max([float(await worker.read_line(START_S)) for worker in watching]) - started
 
 
 async def _start_worker(stack, module, options):
@@ -128,19 +128,19 @@ async def _start_worker(stack, module, options):
 
 
 ROWS = (
-    ("from a change until the last host hears of it", lambda each: f"{each.last_ms:,.0f} ms"),
-    ("… the slowest change", lambda each: f"{each.worst_ms:,.0f} ms"),
-    ("a change: CPU of the relays, for each host", lambda each: f"{each.relays_us:.0f} µs"),
-    ("… and CPU of the member", lambda each: f"{each.member_ms:.1f} ms"),
-    ("until all hosts watch", lambda each: f"{each.opened_s:.1f} s"),
-    ("memory of the relays, for each host", lambda each: f"{each.relays_kib:.0f} KiB"),
-    ("an instance: memory of the member", lambda each: f"{each.instance_kib:.1f} KiB"),
-    ("… and CPU to announce it", lambda each: f"{each.instance_us:,.0f} µs"),
+    ("from a change until the last host hears of it", lambda result: f"{result.last_ms:,.0f} ms"),
+    ("… the slowest change", lambda result: f"{result.worst_ms:,.0f} ms"),
+    ("a change: CPU of the relays, for each host", lambda result: f"{result.relays_us:.0f} µs"),
+    ("… and CPU of the member", lambda result: f"{result.member_ms:.1f} ms"),
+    ("until all hosts watch", lambda result: f"{result.opened_s:.1f} s"),
+    ("memory of the relays, for each host", lambda result: f"{result.relays_kib:.0f} KiB"),
+    ("an instance: memory of the member", lambda result: f"{result.instance_kib:.1f} KiB"),
+    ("… and CPU to announce it", lambda result: f"{result.instance_us:,.0f} µs"),
 )
 
 
-def show(found, console):
-    table = Table("", *(f"{each.hosts:,} hosts, {each.server}" for each in found))
+def show(results, console):
+    table = Table("", *(f"{result.hosts:,} hosts, {result.server}" for result in results))
     for name, text in ROWS:
-        table.add_row(name, *(text(each) for each in found))
+        table.add_row(name, *(text(result) for result in results))
     console.print(table)

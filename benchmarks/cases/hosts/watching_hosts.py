@@ -1,10 +1,10 @@
-"""Hosts that watch a service, each on a connection of its own: a process that plays thousands of them.
+"""A process that simulates thousands of hosts, each of which watches a service on a separate connection.
 
     python -m benchmarks.cases.hosts.watching_hosts '{"endpoint": "127.0.0.1:23790", "count": 10000}'
 
 It uses plain sockets, because an event loop's objects would cost more than the server that is measured. It prints a
-line when all watches are created. For each line on stdin, a text in the value of a coming event, it answers with the
-time at which the last host had received that event, in monotonic seconds.
+line when all watches are created. Each line on stdin is a text that the value of an upcoming event will contain. The
+process responds with the monotonic time, in seconds, at which the last host received that event.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from kvstore.pb.etcdserverpb_pb2 import WatchCreateRequest, WatchRequest
 from kvstore.shared.instance import prefix
 
 SERVICE = instance(0, 0).service
-AT_ONCE = 200  # connections that wait for their watch: below what servers keep in their backlog
+BATCH_SIZE = 200  # connections that are opened together; fewer than a server's listen backlog
 READ_BYTES = 1 << 16
 LIMIT_S = 100.0
 
@@ -41,62 +41,62 @@ class Hosts:
         """Opens `count` more watches, and returns when they are created."""
         waiting = set()
         for _ in range(count):
-            one = socket.create_connection(self._address)
-            one.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            one.sendall(self._opening)
-            self._sockets[one.fileno()] = one
-            self._poll.register(one.fileno(), select.EPOLLIN)
-            waiting.add(one.fileno())
+            sock = socket.create_connection(self._address)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            sock.sendall(self._opening)
+            self._sockets[sock.fileno()] = sock
+            self._poll.register(sock.fileno(), select.EPOLLIN)
+            waiting.add(sock.fileno())
         received = dict.fromkeys(waiting, b"")
         while waiting:
-            for number in self._readable():
-                received[number] += self._read(number)
-                if _has_message(received[number]):
-                    waiting.discard(number)
+            for descriptor in self._readable():
+                received[descriptor] += self._read(descriptor)
+                if _has_message(received[descriptor]):
+                    waiting.discard(descriptor)
 
-    def hear(self, text):
+    def wait_for_text(self, text):
         """Waits until every host has received the text. Returns the time."""
-        waiting, ends = set(self._sockets), dict[int, bytes]()
+        waiting, tails = set(self._sockets), dict[int, bytes]()
         while waiting:
-            for number in self._readable():
-                data = ends.pop(number, b"") + self._read(number)
+            for descriptor in self._readable():
+                data = tails.pop(descriptor, b"") + self._read(descriptor)
                 if text in data:
-                    waiting.discard(number)
+                    waiting.discard(descriptor)
                 else:
-                    ends[number] = data[-len(text) :]
+                    tails[descriptor] = data[-len(text) :]
         return time.monotonic()
 
     def _readable(self):
-        found = self._poll.poll(LIMIT_S, 1024)
-        if not found:
+        events = self._poll.poll(LIMIT_S, 1024)
+        if not events:
             raise TimeoutError(f"nothing comes for {LIMIT_S:g} s")
-        return [number for number, _ in found]
+        return [descriptor for descriptor, _ in events]
 
-    def _read(self, number):
-        data = self._sockets[number].recv(READ_BYTES)
+    def _read(self, descriptor):
+        data = self._sockets[descriptor].recv(READ_BYTES)
         if not data:
             raise ConnectionError("the server has closed a connection")
         return data
 
 
 def _has_message(data):
-    """Whether there is a DATA frame in what a server has sent from the start."""
-    at = 0
-    while len(data) - at >= 9:
-        size, kind = int.from_bytes(data[at : at + 3], "big"), data[at + 3]
-        if kind == 0 and size:
-            return len(data) >= at + 9 + size
-        at += 9 + size
+    """Returns whether `data`, all that a server has sent so far, contains a complete DATA frame."""
+    offset = 0
+    while len(data) - offset >= 9:
+        size, kind = int.from_bytes(data[offset : offset + 3], "big"), data[offset + 3]
+        if kind == 0 and size:  # 0 is DATA, and a frame header has 9 bytes
+            return len(data) >= offset + 9 + size
+        offset += 9 + size
     return False
 
 
 def main(options):
     hosts = Hosts(options["endpoint"])
-    for done in range(0, options["count"], AT_ONCE):
-        hosts.add(min(AT_ONCE, options["count"] - done))
+    for done in range(0, options["count"], BATCH_SIZE):
+        hosts.add(min(BATCH_SIZE, options["count"] - done))
     print("watching", flush=True)
     for line in sys.stdin:
-        print(hosts.hear(line.strip().encode()), flush=True)
+        print(hosts.wait_for_text(line.strip().encode()), flush=True)
 
 
 if __name__ == "__main__":

@@ -27,12 +27,12 @@ WITHDRAW = AnnounceRequest(withdraw=Withdraw()).SerializeToString()
 
 
 class StreamAnnouncer:
-    """Announces an instance on a stream of its own. announce() and withdraw() return when they are acknowledged, and
-    may be called in turn."""
+    """Announces an instance on a dedicated stream. announce() and withdraw() return when they are acknowledged, and
+    may be called alternately."""
 
     def __init__(self, connection: RawConnection, instance: Instance, ttl_s: int) -> None:
         self._connection = connection
-        self._answer: asyncio.Future[None] | None = None
+        self._response: asyncio.Future[None] | None = None
         self._is_announced = False
         self._stream = connection.open(ANNOUNCE.path, self._receive, self._ended)
         announcement = Announcement(
@@ -59,24 +59,24 @@ class StreamAnnouncer:
         self._connection.reset(self._stream)
 
     async def _ask(self, message: bytes) -> None:
-        self._answer = asyncio.get_running_loop().create_future()
+        self._response = asyncio.get_running_loop().create_future()
         self._connection.send(self._stream, message)
-        await self._answer
+        await self._response
 
     def _receive(self, message: bytes) -> None:
-        if self._answer is None or self._answer.done():
+        if self._response is None or self._response.done():
             return
-        # RENEWED: the answer to an earlier keep-alive.
+        # RENEWED is the response to an earlier keep-alive, not to the pending request.
         if AnnounceResponse.FromString(message).kind != AnnounceResponse.RENEWED:
-            self._answer.set_result(None)
+            self._response.set_result(None)
 
     def _ended(self, status: str) -> None:
-        if self._answer is not None and not self._answer.done():
-            self._answer.set_exception(ConnectionError(status))
+        if self._response is not None and not self._response.done():
+            self._response.set_exception(ConnectionError(status))
 
 
 class LeaseAnnouncer:
-    """The same for a key with a lease. All leases of a connection are kept alive on one stream."""
+    """Announces an instance as a key with a lease. All leases of a connection are kept alive on one stream."""
 
     _streams: dict[RawConnection, int] = {}  # noqa: RUF012 - shared by all instances
 
@@ -106,7 +106,7 @@ class LeaseAnnouncer:
         self._connection.send(stream, LeaseKeepAliveRequest(ID=self._lease_id).SerializeToString())
 
     def close(self) -> None:
-        """Nothing is open."""
+        """Does nothing, because this announcer has no dedicated stream."""
 
 
 Announcer = StreamAnnouncer | LeaseAnnouncer

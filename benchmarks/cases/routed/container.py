@@ -135,7 +135,9 @@ def proportional_sizes(pid: int) -> list[int]:
     """Returns the proportional set size in bytes of a process and of each of its descendants."""
     process = Path(f"/proc/{pid}")
     own = int((process / "smaps_rollup").read_text().split("\nPss:")[1].split()[0]) * 1024
-    children = [int(each) for path in process.glob("task/*/children") for each in path.read_text().split()]
+    children = [
+        int(child_pid) for path in process.glob("task/*/children") for child_pid in path.read_text().split()
+    ]
     return [own, *(size for child in children for size in proportional_sizes(child))]
 
 
@@ -170,7 +172,7 @@ def run_product(name: str, engine: str, pebble: Pebble, folder: Path, containers
         memory = sum(proportional_sizes(product.pid)) / 2**20
     finally:
         product.stop()
-    print(f"{name}: {', '.join(f'{each:.0f}' for each in latencies_ms)} ms", file=sys.stderr)
+    print(f"{name}: {', '.join(f'{latency:.0f}' for latency in latencies_ms)} ms", file=sys.stderr)
     return [served_at - started_at, median(latencies_ms), memory]
 
 

@@ -42,26 +42,26 @@ class Announcers:
             self._connections.append(await RawConnection.connect(endpoint))
         self._renewing = asyncio.ensure_future(self._renew())
         for first in range(0, self._count, CONCURRENT_ANNOUNCEMENTS):
-            some = range(min(CONCURRENT_ANNOUNCEMENTS, self._count - first))
-            self._announcers += await asyncio.gather(*(self._announce() for _ in some))
+            batch = range(min(CONCURRENT_ANNOUNCEMENTS, self._count - first))
+            self._announcers += await asyncio.gather(*(self._announce() for _ in batch))
 
     async def _announce(self) -> Announcer:
         connection = self._connections[self._name_count % len(self._connections)]
         name = f"{self._number}-{self._name_count}"
         self._name_count += 1
         instance = Instance(service=SERVICE, id=name, address=f"10.{self._number}.0.1:8080")
-        one = announcer(self._server, connection, instance, self._ttl_s)
-        await one.announce()
-        return one
+        instance_announcer = announcer(self._server, connection, instance, self._ttl_s)
+        await instance_announcer.announce()
+        return instance_announcer
 
     async def _renew(self) -> None:
         """Renews each instance every third of its TTL, evenly spread over that time."""
-        turns = max(1, round(self._ttl_s / 3 / RENEWAL_TICK_S))
-        turn = 0
+        ticks = max(1, round(self._ttl_s / 3 / RENEWAL_TICK_S))
+        tick = 0
         while True:
-            for one in self._announcers[turn::turns]:
-                one.keep_alive()
-            turn = (turn + 1) % turns
+            for instance_announcer in self._announcers[tick::ticks]:
+                instance_announcer.keep_alive()
+            tick = (tick + 1) % ticks
             await asyncio.sleep(RENEWAL_TICK_S)
 
 

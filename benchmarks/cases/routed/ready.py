@@ -52,9 +52,8 @@ class Site:
 
     async def first_response_ms(self):
         """Runs one round. The instance is not ready before and after it."""
-        await asyncio.sleep(
-            random.uniform(0, self.settle_s)
-        )  # Rounds must not keep step with a proxy's timers.
+        # The random delay keeps the rounds from synchronizing with a proxy's timers.
+        await asyncio.sleep(random.uniform(0, self.settle_s))
         self.client.send("served")
         await asyncio.sleep(random.uniform(0.002, 0.004))
         ready_ns = int(await self.web_server.request("ready"))
@@ -128,7 +127,7 @@ async def measure_proxy(bench, name):
 async def measure(bench):
     """Raises ProgramFailed and MissingRequirement."""
     figures = []
-    async with bench.anew() as fresh:
+    async with bench.with_new_clusters() as fresh:
         for name in filter(re.compile(bench.rows).search, PROXIES):
             bench.say(name)
             figures += await measure_proxy(fresh, name)

@@ -56,10 +56,10 @@ async def rate(folder: Path, url: str, connection: str, seconds: int) -> float:
     command = on_core(0, "env", f"OPENSSL_CONF={os.devnull}", "wrk", *flags, url)
     wrk = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)
     output = (await wrk.communicate())[0].decode()
-    found = re.search(r"Requests/sec:\s+([\d.]+)", output)
-    if not found or not float(found[1]) or "Non-2xx" in output or "Socket errors" in output:
+    match = re.search(r"Requests/sec:\s+([\d.]+)", output)
+    if not match or not float(match[1]) or "Non-2xx" in output or "Socket errors" in output:
         raise ProgramFailed(f"requests to {url} failed:\n{output}")
-    return float(found[1])
+    return float(match[1])
 
 
 async def start(programs: Programs, folder: Path) -> dict[tuple[str, str], tuple[int, int]]:

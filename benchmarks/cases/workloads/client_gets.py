@@ -15,12 +15,12 @@ async def connect(stack, library, endpoint):
     if library == "kvstore":
         from kvstore.client import Client
 
-        return await stack.enter_async_context(Client(endpoint)), lambda found: found.kvs[0].value
+        return await stack.enter_async_context(Client(endpoint)), lambda result: result.kvs[0].value
     if library == "aetcd":
         from aetcd import Client
 
         host, port = endpoint.split(":")
-        return await stack.enter_async_context(Client(host, int(port))), lambda found: found.value
+        return await stack.enter_async_context(Client(host, int(port))), lambda result: result.value
     from etcd_client import Client
 
     return await stack.enter_async_context(Client([f"http://{endpoint}"]).connect()), bytes

@@ -23,15 +23,17 @@ TXN_BYTES = 25_600
 
 async def measure(bench: Bench) -> list[Figure]:
     small, large = bench.size(100_000, 5_000), bench.size(1_000, 50)
-    async with bench.anew() as own:
+    async with bench.with_new_clusters() as fresh:
         return [
-            await _measure(own, f"{small:,} keys that were just deleted", small, 256, deletes=True),
-            await _measure(own, f"{small:,} small values", small, 256),
-            await _measure(own, f"{large:,} values of 100 kB", large, 100_000),
+            await _measure(fresh, f"{small:,} keys that were just deleted", small, 256, deletes=True),
+            await _measure(fresh, f"{small:,} small values", small, 256),
+            await _measure(fresh, f"{large:,} values of 100 kB", large, 100_000),
         ]
 
 
-async def _measure(bench: Bench, what: str, keys: int, value_bytes: int, *, deletes: bool = False) -> Figure:
+async def _measure(
+    bench: Bench, description: str, keys: int, value_bytes: int, *, deletes: bool = False
+) -> Figure:
     """Each run overwrites all keys and compacts their previous versions, or creates, deletes and compacts them."""
     compacted = {}
     for server, leader in bench.leaders.items():
@@ -45,12 +47,14 @@ async def _measure(bench: Bench, what: str, keys: int, value_bytes: int, *, dele
         await asyncio.gather(*(wait_until_idle(member.pid) for member in members if member is not leader))
         if deletes:
             await _delete_all(leader.endpoint)
-        async with put_continuously(leader.endpoint) as took:
+        async with put_continuously(leader.endpoint) as latencies_s:
             compacted[server] = await compact(leader.endpoint)
             await asyncio.sleep(AFTERMATH_S)
-        waits[server].append(1e3 * max(took))
-        bench.say(f"{server}, {what}: the slowest of {len(took):,} puts took {waits[server][-1]:.1f} ms")
-    name = f"slowest put during a compaction of {what}"
+        waits[server].append(1e3 * max(latencies_s))
+        bench.say(
+            f"{server}, {description}: the slowest of {len(latencies_s):,} puts took {waits[server][-1]:.1f} ms"
+        )
+    name = f"slowest put during a compaction of {description}"
     return Figure(MAINTENANCE, name, "ms", dict(waits), at_least=2.0 if deletes else 1.5)
 
 

@@ -31,18 +31,18 @@ async def measure(bench: Bench) -> list[Figure]:
             await wait_until_idle(member.pid)
             before_mib = database_mib(member)
             with contextlib.closing(await RawConnection.connect(member.endpoint)) as connection:
-                async with put_continuously(member.endpoint) as took:
+                async with put_continuously(member.endpoint) as latencies_s:
                     await connection.ask(DEFRAGMENT, b"")
             await wait_until_idle(member.pid)
             sizes[server].append(database_mib(member))
-            waits[server].append(1e3 * max(took))
+            waits[server].append(1e3 * max(latencies_s))
             await verify(member.endpoint, KEYS, versions)
         bench.say(
-            f"{server}: from {before_mib:.0f} to {sizes[server][-1]:.0f} MiB, during {len(took):,} puts"
+            f"{server}: from {before_mib:.0f} to {sizes[server][-1]:.0f} MiB, during {len(latencies_s):,} puts"
         )
-    to_data = {KVSTORE: sizes[KVSTORE], DATA: [data_mib] * len(sizes[KVSTORE])}
+    file_and_data = {KVSTORE: sizes[KVSTORE], DATA: [data_mib] * len(sizes[KVSTORE])}
     return [
         Figure(MAINTENANCE, "database file after compaction and defrag", "MiB", dict(sizes)),
-        Figure(MAINTENANCE, "the same file, relative to its data", "MiB", to_data, at_least=1.5),
+        Figure(MAINTENANCE, "the same file, relative to its data", "MiB", file_and_data, at_least=1.5),
         Figure(MAINTENANCE, "slowest put during defrag", "ms", dict(waits)),
     ]

@@ -32,8 +32,8 @@ class Verb(Enum):
 
 
 class Kind(NamedTuple):
-    """A kind of object. puts: the recorded number of puts. creates: an estimate of how many of them created the key.
-    sizes: the median, the 90th percentile and the maximum of the value size, in bytes."""
+    """A kind of object. `puts` is the recorded number of puts, and `creates` estimates how many of them created a key.
+    `sizes` has the median, the 90th percentile and the maximum of the value size, in bytes."""
 
     puts: int
     creates: int
@@ -150,11 +150,11 @@ class _Objects:
         if verb is Verb.CREATE or not keys:
             keys.append(self._new_key(kind))
             return Request(Verb.CREATE, kind, keys[-1], self._size(kind))
-        at = self._random.randrange(len(keys))
+        index = self._random.randrange(len(keys))
         if verb is Verb.DELETE:
-            return Request(verb, kind, keys.pop(at))
+            return Request(verb, kind, keys.pop(index))
         return Request(
-            verb, kind, keys[at], self._size(kind) if verb in (Verb.UPDATE, Verb.STALE_UPDATE) else 0
+            verb, kind, keys[index], self._size(kind) if verb in (Verb.UPDATE, Verb.STALE_UPDATE) else 0
         )
 
     def _new_key(self, kind: str) -> bytes:

@@ -49,9 +49,9 @@ def _version(kv: KeyValue) -> Version:
     return Version(kv.mod_revision, hash(kv.value), kv.lease)
 
 
-def _expect(what: object, found: object, expected: object) -> None:
-    if found != expected:
-        raise LoadFailed(f"wrong result of {what}: got {found!s:.300}, expected {expected!s:.300}")
+def _expect(operation: object, actual: object, expected: object) -> None:
+    if actual != expected:
+        raise LoadFailed(f"wrong result of {operation}: got {actual!s:.300}, expected {expected!s:.300}")
 
 
 def _range_of(kind: str) -> dict[str, bytes]:
@@ -111,8 +111,8 @@ class Replay:
         )
         for kind in WATCHED:
             _expect(f"counting the events of {kind}", len(self._watched[kind]), len(self._written[kind]))
-            for found, expected in zip(self._watched[kind], sorted(self._written[kind])):
-                _expect(f"the watch of {kind}", found, expected)
+            for actual, expected in zip(self._watched[kind], sorted(self._written[kind])):
+                _expect(f"the watch of {kind}", actual, expected)
 
     async def commit(self) -> None:
         """Makes the server commit all writes to its database, with a physical compaction of one more revision."""
@@ -145,8 +145,8 @@ class Replay:
         kind = request.kind
         match request.verb:
             case Verb.GET | Verb.GET_MISSING:
-                found = await self._ask(kind, "KV/Range", pb.RangeRequest(key=request.key, limit=1))
-                self._check_get(request, pb.RangeResponse.FromString(found))
+                response = await self._ask(kind, "KV/Range", pb.RangeRequest(key=request.key, limit=1))
+                self._check_get(request, pb.RangeResponse.FromString(response))
             case Verb.LIST:
                 await self._list(request)
             case Verb.PROGRESS:

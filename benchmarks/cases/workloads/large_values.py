@@ -77,9 +77,9 @@ async def measure_txns(bench: Bench) -> list[Figure]:
         (f"database file with {count:,} values of 4 kB", "MiB", sizes, 1.3),
     )
     return [
-        Figure(MAINTENANCE, name, unit, dict(found), at_least=limit)
-        for name, unit, found, limit in rows
-        if found
+        Figure(MAINTENANCE, name, unit, dict(values), at_least=limit)
+        for name, unit, values, limit in rows
+        if values
     ]
 
 
@@ -100,7 +100,7 @@ async def verify(endpoint: str, count: int, versions: int) -> None:
     """Raises LoadFailed unless the store has exactly the keys and values of pods(count), in the given version."""
     request = RangeRequest(key=PREFIX, range_end=PREFIX[:-1] + b"0")
     with contextlib.closing(await RawConnection.connect(endpoint)) as connection:
-        found = RangeResponse.FromString(await connection.ask(RANGE, request.SerializeToString())).kvs
+        kvs = RangeResponse.FromString(await connection.ask(RANGE, request.SerializeToString())).kvs
     expected = sorted((put.key, put.value, versions) for put in pods(count))
-    if [(kv.key, kv.value, kv.version) for kv in found] != expected:
-        raise LoadFailed(f"the {len(found):,} keys at {endpoint} differ from the {count:,} that were written")
+    if [(kv.key, kv.value, kv.version) for kv in kvs] != expected:
+        raise LoadFailed(f"the {len(kvs):,} keys at {endpoint} differ from the {count:,} that were written")

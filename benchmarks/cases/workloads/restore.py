@@ -48,7 +48,7 @@ async def measure(bench: Bench) -> list[Figure]:
     for kind in bench.alternate(servers=tuple(commands)):
         server = bench.program(ETCD if kind == ETCD else KVSTORE)
         member = new_member("restored", bench.folder, [QUOTA], server=server)
-        os.sync()  # else the run would pay for the files that the previous run wrote or deleted
+        os.sync()  # otherwise this run would pay for the files that the previous run wrote or deleted
         async with Programs() as programs, Client(member.client_url, timeout_s=LIMIT_S) as client:
             began = time.perf_counter()
             restore(commands[kind], member)
@@ -57,8 +57,8 @@ async def measure(bench: Bench) -> list[Figure]:
             await member.until_ready(LIMIT_S)
             value = await client.value(last.key)
             seconds[kind].append(time.perf_counter() - began)
-            found = await client.get(b"services/", prefix=True, count_only=True)
-            if (value, found.count) != (last.value, keys):
+            counted = await client.get(b"services/", prefix=True, count_only=True)
+            if (value, counted.count) != (last.value, keys):
                 raise LoadFailed(f"{kind}: the restored keys differ from the backup")
             member.kill()
         shutil.rmtree(member.data_dir)
@@ -86,9 +86,9 @@ def restore(command: Sequence[str], member: Member) -> None:
     """Runs a restore command for a member. Raises LoadFailed."""
     names = ("name", "data-dir", "initial-cluster", "initial-advertise-peer-urls")
     flags = [f"--{name}={member.flag(name)}" for name in names]
-    done = subprocess.run([*command, *flags], capture_output=True, text=True, check=False)
-    if done.returncode:
-        raise LoadFailed(f"the restore failed: {done.stderr}")
+    result = subprocess.run([*command, *flags], capture_output=True, text=True, check=False)
+    if result.returncode:
+        raise LoadFailed(f"the restore failed: {result.stderr}")
 
 
 async def write_archive(bench: Bench, snapshot: Path, archive: Path) -> None:

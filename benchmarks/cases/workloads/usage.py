@@ -24,7 +24,7 @@ SECTOR_BYTES = 512
 @contextlib.asynccontextmanager
 async def single_member(bench: Bench, server: str) -> AsyncIterator[Member]:
     """Starts a cluster of one member. Afterwards, it stops the member and deletes its data."""
-    async with bench.apart(server, 1, [QUOTA]) as cluster:
+    async with bench.separate_cluster(server, 1, [QUOTA]) as cluster:
         yield cluster.members[0]
     shutil.rmtree(cluster.members[0].data_dir)
 
@@ -48,8 +48,8 @@ async def wait_until_idle(pid: int) -> None:
 
 def database_mib(member: Member) -> float:
     """Returns the disk space of the database file, as `du` reports it. etcd's file has an unallocated tail."""
-    ours = member.data_dir / "member/db/state.mdb"
-    path = ours if ours.exists() else member.data_dir / "member/snap/db"
+    kvstore_file = member.data_dir / "member/db/state.mdb"
+    path = kvstore_file if kvstore_file.exists() else member.data_dir / "member/snap/db"
     return path.stat().st_blocks * SECTOR_BYTES / MIB
 
 

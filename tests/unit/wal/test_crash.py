@@ -1,4 +1,5 @@
-"""After a power cut or a disk error at any step of a run, the log recovers with all acknowledged data."""
+"""After a power cut or a disk error at any step of a run, the log recovers with all acknowledged data, and with
+nothing that was not written."""
 
 import errno
 import random
