@@ -45,7 +45,13 @@ _BY_FILE = {
         "renewal_by_a_former_leader": "renewals_of_a_busy_client_share_read_indexes",
     },
     "replication/test_recovery.py": {"log_kept_where_state_is_ahead": "a_state_ahead_of_the_log_replaces_it"},
-    "state/test_lessor.py": {"renewal_with_its_mark_in_the_log": "next_leader_continues_at_the_checkpoint"},
+    "state/apply/test_apply.py": {
+        "stale_expiry_obeyed": "an_expiry_applies_only_in_the_term_that_proposed_it"
+    },
+    "state/test_lessor.py": {
+        "expired_lease_revived": "expired_lease_cannot_be_renewed",
+        "renewal_with_its_mark_in_the_log": "next_leader_continues_at_the_checkpoint",
+    },
     "wal/test_writer.py": {
         "small_frame_reported_before_it_is_written": "small_frame_is_written_directly_if_nothing_is_queued"
     },

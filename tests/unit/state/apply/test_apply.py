@@ -143,6 +143,15 @@ def test_malformed_command_stops_the_machine_and_stores_nothing(replica):
     assert (replica.machine.revision, replica.machine.applied_index) == (1, 0)
 
 
+def test_an_expiry_applies_only_in_the_term_that_proposed_it(replica):
+    """A later leader may have renewed the lease."""
+    replica.grant(1, 60)
+    replica.do(Kind.LEASE_EXPIRE, LeaseExpire(leader=1, term=replica.term - 1, IDs=[1]))
+    assert replica.machine.lessor.exists(1)
+    replica.do(Kind.LEASE_EXPIRE, LeaseExpire(leader=1, term=replica.term, IDs=[1]))
+    assert not replica.machine.lessor.exists(1)
+
+
 def test_lease_checkpoints_apply_to_their_term_and_grant_only(replica):
     replica.grant(1, 60)
     replica.do(Kind.ANNOUNCE, Announce(lease_id=2, ttl_ms=60_000, session=9, key=b"k"))
