@@ -54,7 +54,7 @@ SOURCE_ONLY = {
         "unit/replication/test_member_changes.py",
         "unit/replication/test_proposals.py",
         "unit/server/test_corruption_check.py",
-        "unit/server/test_space_alarm.py",
+        "unit/api/test_space_alarm.py",
     ),
     "it patches or copies compiled code": (
         "integration/cluster/test_tracing.py",

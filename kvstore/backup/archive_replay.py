@@ -93,7 +93,7 @@ class Replay:
                 tables = open_tables(env, create=True, is_whole=True)
                 # In format 2, the archiver has checked every record of the bytes that the SHA-256 covers.
                 if history.is_format_1 or not _has_all_sums(env, tables):
-                    check_database(env, tables, lambda what, percent: None)
+                    check_database(env, tables)
         except DAMAGE as error:
             raise BadFile(history.id, base, Corrupt(str(error))) from None
         self._directory = directory

@@ -6,11 +6,11 @@ the simulator tests the code that runs in production.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from random import Random
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from kvstore import log as logging
 from kvstore.member.api.context import Context
@@ -22,15 +22,17 @@ from kvstore.member.api.services.client_usage import ClientUsageService
 from kvstore.member.api.services.cluster import ClusterService
 from kvstore.member.api.services.election import ElectionService
 from kvstore.member.api.services.health import HealthService
+from kvstore.member.api.services.hints import DelayedProposals, Hints
 from kvstore.member.api.services.kv import KvService
 from kvstore.member.api.services.lease import LeaseService
 from kvstore.member.api.services.lock_queue import LockService
 from kvstore.member.api.services.maintenance import Defragment, MaintenanceService
 from kvstore.member.api.services.quota import QuotaService
-from kvstore.member.api.services.readiness import ReadinessService
+from kvstore.member.api.services.readiness import InstanceExpiry, ReadinessService
 from kvstore.member.api.services.reflection import ReflectionService
 from kvstore.member.api.services.snapshot import SnapshotService
 from kvstore.member.api.services.watch import WatchService
+from kvstore.member.api.space_alarm import SpaceAlarm
 from kvstore.member.api.tokens import Tokens
 from kvstore.member.commands import REQUIRED_VERSIONS, Kind
 from kvstore.member.peers.messages import NoticeHandler, PeerMessage, RequestHandler
@@ -38,6 +40,7 @@ from kvstore.member.peers.transport import PeerTransport
 from kvstore.member.replication.driver import Driver, DriverOptions
 from kvstore.member.replication.large_deletions import LargeDeletions
 from kvstore.member.replication.lease_clock import LeaseClock
+from kvstore.member.replication.lease_expiry import LeaseExpiry
 from kvstore.member.replication.lease_manager import LeaseManager
 from kvstore.member.replication.member_changes import MemberChanges
 from kvstore.member.replication.member_delays import MemberDelays
@@ -51,6 +54,9 @@ from kvstore.rpc import Methods
 from kvstore.transport.wire.call_metrics import CallMetrics
 from raft import Config as RaftConfig
 from raft import InstallSnapshot, RawNode, SnapshotMeta
+
+if TYPE_CHECKING:
+    from kvstore.transport.tls.expiry import Expiry
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +74,7 @@ class Clock:
 class Snapshots(Protocol):
     """Sends snapshots to members that are far behind, and installs received snapshots."""
 
-    def send(self, message: InstallSnapshot) -> None: ...
+    def send(self, message: InstallSnapshot, done: Callable[[bool], None]) -> None: ...
 
     def install(self, meta: SnapshotMeta, done: Callable[[], None]) -> None: ...
 
@@ -117,7 +123,6 @@ class Member:
     def begin(self) -> None:
         """Starts Raft. A single voter elects itself immediately. Other members start two ticks short of the election
         timeout, as in etcd. Pre-vote keeps an early election from disrupting an existing leader."""
-        self.driver.outbox.all_know_authors = self._all_know_authors
         node = self.driver.node
         if node.conf.voters == (self.driver.member_id,):
             node.campaign()
@@ -138,13 +143,6 @@ class Member:
         self.slow_leader.tick(self.context.now(), late_s)
         self.comparison.tick()
 
-    def _all_know_authors(self) -> bool:
-        """Returns whether all members support Kind.AUTHORS. An initial member that has never started might not."""
-        machine, node, own = self.context.machine, self.driver.node, {self.driver.member_id}
-        started = {member_id for member_id, record in machine.cluster.members.items() if record.data_id}
-        older = set(machine.cluster.members_older_than(REQUIRED_VERSIONS[Kind.AUTHORS]))
-        return started | own >= set(node.conf.voters) and older <= own
-
     def notified(self, from_id: int, kind: int, payload: bytes) -> None:
         """Handles a one-way message from another member. An unknown type is ignored."""
         if kind in self.notice_handlers:
@@ -164,6 +162,13 @@ class Member:
         self.context.machine.database.report_suspicion()
 
 
+def all_know_authors(machine: StateMachine, node: RawNode, member_id: int) -> bool:
+    """Returns whether all members support Kind.AUTHORS. An initial member that has never started might not."""
+    started = {each for each, record in machine.cluster.members.items() if record.data_id}
+    older = set(machine.cluster.members_older_than(REQUIRED_VERSIONS[Kind.AUTHORS]))
+    return started | {member_id} >= set(node.conf.voters) and older <= {member_id}
+
+
 def assemble(
     config: Config,
     options: DriverOptions,
@@ -179,6 +184,7 @@ def assemble(
     defragment: Defragment,
     background: Run,
     tokens: Tokens | None,
+    expiries: Callable[[], Sequence[Expiry]],
     report: Callable[[Exception], None],
     fail: Callable[[Exception], None],
     on_different: Callable[[list[int]], None],
@@ -186,8 +192,8 @@ def assemble(
     """Creates the components of a member and connects them.
 
     `start` is the state recovered from the write-ahead log. `background` runs slow work outside the event loop.
-    `tokens` is None for simple tokens. Driver describes `report` and `fail`, and StateComparison describes
-    `on_different`."""
+    `tokens` is None for simple tokens. Context describes `expiries`, Driver describes `report` and `fail`, and
+    StateComparison describes `on_different`."""
     own, timeout_s = start.metadata, options.request_timeout_s
     node = RawNode(
         RaftConfig(
@@ -216,6 +222,7 @@ def assemble(
         now=clock.now,
         wall_s=clock.wall_s,
         call_soon=clock.call_soon,
+        all_know_authors=partial(all_know_authors, machine, node, own.member_id),
         send_snapshot=snapshots.send,
         install_snapshot=snapshots.install,
         first_read_context=start.incarnation << 40,
@@ -224,11 +231,25 @@ def assemble(
         log_sizes=start.sizes,
     )
     lease_clock = LeaseClock(driver, peers, now=clock.now, interval_s=config.heartbeat_interval_ms / 1000)
-    lease_manager = LeaseManager(
-        driver, machine, peers, lease_clock, now=clock.now, call_later=clock.call_later, timeout_s=timeout_s
-    )
     large_deletions = LargeDeletions(driver, peers, now=clock.now, call_later=clock.call_later)
-    lease_manager.expiry.prepare_deletions = large_deletions.prepare
+    hints, delayed_proposals = Hints(machine), DelayedProposals(driver, clock.call_later)
+    expiry = LeaseExpiry(
+        driver,
+        machine,
+        now=lease_clock.now,
+        prepare_deletions=large_deletions.prepare,
+        end_instance=InstanceExpiry(machine, hints, delayed_proposals).propose,
+    )
+    lease_manager = LeaseManager(
+        driver,
+        machine,
+        peers,
+        lease_clock,
+        expiry,
+        now=clock.now,
+        call_later=clock.call_later,
+        timeout_s=timeout_s,
+    )
     member_changes = MemberChanges(
         driver,
         machine,
@@ -254,6 +275,8 @@ def assemble(
         tokens=tokens,
         certificates=config.client_tls.client_cert_auth,
         prepare_deletions=large_deletions.prepare,
+        space_alarm=SpaceAlarm(driver, machine, auto_disarm=config.auto_disarm),
+        expiries=expiries,
         unsent_bytes=lambda: call_metrics.queued_bytes,
         usages=call_metrics.usages,
     )
@@ -272,7 +295,7 @@ def assemble(
         **leases.methods(),
         **LockService(context, leases.new_id).methods(),
         **ElectionService(context, leases.new_id).methods(),
-        **ReadinessService(context, lease_manager, random).methods(),
+        **ReadinessService(context, lease_manager, hints, delayed_proposals, random).methods(),
         **QuotaService(context).methods(),
         **ChangesService(context).methods(),
         **ClusterService(context, member_changes).methods(),

@@ -21,6 +21,7 @@ from kvstore.member.api.guard import Guard, M, decoded, read
 from kvstore.member.api.header import HeaderEncoder
 from kvstore.member.api.long_calls import LongCalls
 from kvstore.member.api.rates import RateLimits
+from kvstore.member.api.space_alarm import SpaceAlarm
 from kvstore.member.api.tokens import SimpleTokens, Tokens
 from kvstore.member.api.writes import PrepareDeletions, WritePipeline
 from kvstore.member.replication.driver import Driver
@@ -57,14 +58,15 @@ class Context:
     prepare_deletions: PrepareDeletions  # LargeDeletions.prepare()
     unsent_bytes: Callable[[], int]
     """Returns the size of the finished responses that the transport still holds."""
+    space_alarm: SpaceAlarm
+    expiries: Callable[[], Sequence[Expiry]]
+    """Returns the expiry dates of the TLS certificates in use."""
     tokens: Tokens | None = None  # None: simple tokens
     certificates: bool = False  # --client-cert-auth: the client certificate identifies the user
     health: HealthMeter = field(default_factory=HealthMeter)
     announced: dict[bytes, float] = field(default_factory=dict)
     """The time of the last announcement on this member, by service prefix (the key without the instance name). Metrics
     need these times because a service may appear and disappear between two scrapes."""
-    expiries: Callable[[], Sequence[Expiry]] = tuple
-    """Returns the expiry dates of the TLS certificates in use."""
     is_stopping: bool = False
     """Whether the member is shutting down. A stream that ends now says nothing about the health of its client."""
     auth: AuthStore = field(init=False)
@@ -88,6 +90,7 @@ class Context:
             self.rates,
             self.long_calls,
             self.prepare_deletions,
+            self.space_alarm,
             self.config.max_request_bytes,
         )
         self.headers = HeaderEncoder(self.cluster_id, self.member_id, self.driver.node)

@@ -14,6 +14,7 @@ from kvstore import errors
 from kvstore.member.api.guard import Call, Guard
 from kvstore.member.api.long_calls import LongCalls
 from kvstore.member.api.rates import RateLimits
+from kvstore.member.api.space_alarm import SpaceAlarm
 from kvstore.member.commands import Kind
 from kvstore.member.replication.driver import Driver
 from kvstore.member.replication.proposals import Done
@@ -51,16 +52,16 @@ class WritePipeline:
         rates: RateLimits,
         long_calls: LongCalls,
         prepare_deletions: PrepareDeletions,
+        space_alarm: SpaceAlarm,
         request_bytes_max: int,
     ) -> None:
-        self.raise_space_alarm: Callable[[Callable[[], None]], None] = lambda raised: raised()
-        """Raises the NOSPACE alarm if it is due, and then calls back."""
         self._driver = driver
         self._machine = machine
         self._guard = guard
         self._rates = rates
         self._long_calls = long_calls
         self._prepare_deletions = prepare_deletions
+        self._space_alarm = space_alarm
         self._request_bytes_max = request_bytes_max
         self._waiting: OrderedDict[Hashable, deque[_LargeWrite]] = OrderedDict()
         """The large writes that wait for the window, by client."""
@@ -128,7 +129,7 @@ class WritePipeline:
     ) -> None:
         if cost and not self._machine.space.admit(cost):
             # The alarm that explains the error comes first, because clients list the alarms next.
-            self.raise_space_alarm(partial(done, errors.NoSpace()))
+            self._space_alarm.raise_if_full(partial(done, errors.NoSpace()))
         elif weight < LARGE_WEIGHT:
             self._propose(call, kind, payload, done, identity, enqueue)
         elif self._waiting_bytes_left < 0:

@@ -74,7 +74,7 @@ def copy_database(task: Task, path: str) -> tuple[int, int, int, int]:
         # Checking the copy covers exactly the bytes that will be archived.
         with closing(open_database(path)) as env:
             stores = open_tables(env, create=False)
-            check_database(env, stores, lambda what, percent: None)
+            check_database(env, stores)
             with closing(Reader(env, stores)) as reader:
                 return index, term, revision, tables.load_key_count(reader)
     except (*DAMAGE, snapshot.BadSnapshot) as error:

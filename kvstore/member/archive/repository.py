@@ -70,7 +70,7 @@ class Repository:
         self.store = store
         self.keys = keys
         self.key_id = files.key_id(keys[0]) if keys else ""
-        self.on_read: Callable[[int], object] = lambda size: None
+        self.on_read: Callable[[int], object] | None = None
         """Called with the number of bytes that each read of a segment or base snapshot returns."""
         self._disagreements: dict[tuple[str, str], bool] = {}
         """Whether the segments with these two paths hold different entries at the same index."""
@@ -160,7 +160,8 @@ class Repository:
 
             def read(size: int) -> bytes:
                 data = opened.read(size)
-                self.on_read(len(data))
+                if self.on_read is not None:
+                    self.on_read(len(data))
                 return data
 
             if history.is_format_1:
@@ -171,21 +172,23 @@ class Repository:
             yield from blocks
 
     def entries(
-        self, history: History, segment: Segment, on_header: Callable[[Header], object] = lambda header: None
+        self, history: History, segment: Segment, on_header: Callable[[Header], object] | None = None
     ) -> Iterator[Stamped]:
         """Yields the entries of a segment, after verifying its checksum. Raises BadFile."""
         path = f"{history.id}/{segment.name}"
         with _as_bad_file(history, segment):
             with self.store.open(path) as opened:
                 data = opened.read()
-            self.on_read(len(data))
+            if self.on_read is not None:
+                self.on_read(len(data))
             files.check_digest(data)
             if history.is_format_1:
                 _, blocks = files.decode_format_1(io.BytesIO(data).read, self.keys)
                 entries = decode_format_1_blocks(blocks, json.loads(next(blocks))["marks"])
             else:
                 header, blocks = files.decode(io.BytesIO(data).read, path, self.keys)
-                on_header(header)
+                if on_header is not None:
+                    on_header(header)
                 entries = decode_blocks(blocks)
             expected = segment.first
             for stamped in entries:

@@ -54,7 +54,7 @@ class _RequestFailed(StoreFailed):
 class Bucket:
     """A Bucket is a Store under a prefix of an S3 bucket. See open_store for the arguments."""
 
-    def __init__(self, url: str, retry_s: float, on_retry: Callable[[str], None]) -> None:
+    def __init__(self, url: str, retry_s: float, on_retry: Callable[[str], None] | None) -> None:
         self._settings = read_settings(url, os.environ)
         self._retry_s = retry_s
         self._on_retry = on_retry
@@ -283,7 +283,8 @@ class Bucket:
                 if not error.failure.is_transient or now >= deadline:
                     raise
                 reason = str(error)
-            self._on_retry(reason)
+            if self._on_retry is not None:
+                self._on_retry(reason)
             time.sleep(min(backoff.next_s(), deadline - now))
 
     @contextlib.contextmanager

@@ -65,9 +65,7 @@ class Store(Protocol):
         """Deletes the temporary files that interrupted kvstore processes left in `directory`."""
 
 
-def open_store(
-    url: str, *, retry_s: float = 300.0, on_retry: Callable[[str], None] = lambda reason: None
-) -> Store:
+def open_store(url: str, *, retry_s: float = 300.0, on_retry: Callable[[str], None] | None = None) -> Store:
     """Returns the Store for an archive URL. A bucket retries transient failures until it has made no progress for
     `retry_s` seconds, and calls `on_retry` with the reason before each wait.
 

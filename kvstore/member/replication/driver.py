@@ -106,7 +106,8 @@ class Driver:
         now: Callable[[], float],
         wall_s: Callable[[], float],
         call_soon: Callable[[Callable[[], None]], object],
-        send_snapshot: Callable[[InstallSnapshot], None],
+        all_know_authors: Callable[[], bool],
+        send_snapshot: Callable[[InstallSnapshot, Callable[[bool], None]], None],
         install_snapshot: Callable[[SnapshotMeta, Callable[[], None]], None],
         first_read_context: int,
         report: Callable[[Exception], None],
@@ -116,10 +117,11 @@ class Driver:
         """Creates the driver for a recovered node.
 
         `install_snapshot` replaces the machine's state in the background, and calls its second argument once the new
-        state is durable. `send_snapshot` sends a snapshot in the background and later calls report_snapshot(). `report`
-        receives exceptions that waiters' callbacks raise. An exception in the driver itself must stop the member: it
-        propagates to the caller, or goes to `fail` if the caller is the event loop. `log_sizes` holds samples of
-        (index, log bytes up to that index) for the entries applied before this start."""
+        state is durable. `send_snapshot` sends a snapshot in the background, and tells its second argument whether the
+        snapshot arrived. Outbox describes `all_know_authors`. `report` receives exceptions that waiters' callbacks
+        raise. An exception in the driver itself must stop the member: it propagates to the caller, or goes to `fail` if
+        the caller is the event loop. `log_sizes` holds samples of (index, log bytes up to that index) for the entries
+        applied before this start."""
         self.node = node
         self.machine = machine
         self.member_id = member_id
@@ -144,6 +146,7 @@ class Driver:
             bytes_max=options.budget.pending_writes,
             now=now,
             wall_s=wall_s,
+            all_know_authors=all_know_authors,
             report=report,
         )
         self.outbox = self.proposals.outbox
@@ -491,7 +494,7 @@ class Driver:
             messages = [m for m in messages if type(m) is not InstallSnapshot]
             for message in snapshots:
                 if self.trimmer.snapshot_begins(message.to):
-                    self._send_snapshot(message)
+                    self._send_snapshot(message, partial(self.report_snapshot, message.to))
         self._transport.send(messages)
 
     def _send_held_notices(self) -> None:

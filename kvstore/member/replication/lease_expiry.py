@@ -30,8 +30,16 @@ class LeaseExpiry:
         machine: StateMachine,
         *,
         now: Callable[[], float],
+        prepare_deletions: Callable[[list[Selection], Callable[[], None]], None],
+        end_instance: Callable[[int, bytes, Done], None],
     ) -> None:
-        """`now` returns the time of the lease clock."""
+        """`now` returns the time of the lease clock, and `prepare_deletions` is LargeDeletions.prepare().
+
+        `end_instance` proposes the removal of a single instance, given (lease ID, command, callback), and notifies
+        routers before the entry is committed. It is not used when several instances expire together, because routers
+        may keep routing to such instances (services/routing/view.py)."""
+        self._prepare_deletions = prepare_deletions
+        self._end_instance = end_instance
         self._driver = driver
         self._machine = machine
         self._now = now
@@ -45,14 +53,6 @@ class LeaseExpiry:
         """All other expired leases, with session 0."""
         self._under_way_until = 0.0
         """The time after which the entry in flight is considered lost, or 0 if no entry is in flight."""
-        self.end_instance: Callable[[int, bytes, Done], None] = lambda lease_id, command, done: (
-            driver.enqueue(Kind.LEASE_EXPIRE, command, done, expired((lease_id,)))
-        )
-        """Proposes the removal of a single instance, given (lease ID, command, callback). api/services/readiness.py
-        replaces this hook in order to notify routers before the entry is committed. The hook is not used when several
-        instances expire together, because routers may keep routing to such instances (services/routing/view.py)."""
-        self.prepare_deletions: Callable[[list[Selection], Callable[[], None]], None] = lambda _, then: then()
-        """The hook for LargeDeletions.prepare(). The default continues without preparation."""
 
     def expire(self, lease_ids: Iterable[int], term: int) -> None:
         """Queues leases whose deadline has passed, and proposes the next entry if none is in flight. `term` is this
@@ -68,7 +68,7 @@ class LeaseExpiry:
             session = lease.session if lease is not None else 0
             keys = Selection(lease=lease_id)
             if not session and self._machine.deletions.is_large(keys):
-                self.prepare_deletions([keys], partial(self._prepared, lease_id))
+                self._prepare_deletions([keys], partial(self._prepared, lease_id))
             else:
                 (self._instances if session else self._leases)[lease_id] = session
         self._propose_next()
@@ -106,7 +106,7 @@ class LeaseExpiry:
             self._continue()
 
         if count == 1 and expire.sessions:
-            self.end_instance(expire.IDs[0], command, done)
+            self._end_instance(expire.IDs[0], command, done)
         else:
             self._driver.enqueue(Kind.LEASE_EXPIRE, command, done, expired(expire.IDs))
 

@@ -83,6 +83,7 @@ class LeaseManager:
         machine: StateMachine,
         requests: PeerTransport,
         clock: LeaseClock,
+        expiry: LeaseExpiry,
         *,
         now: Callable[[], float],
         call_later: Callable[[float, Callable[[], None]], object],
@@ -97,7 +98,7 @@ class LeaseManager:
         self._timeout_s = timeout_s
         driver.on_role.append(self._role_changed)
         machine.on_leases.append(self._start_deadlines)
-        self.expiry = LeaseExpiry(driver, machine, now=clock.now)
+        self.expiry = expiry
         self.renewed = 0
         self._leading = False
         self._leader_id = 0

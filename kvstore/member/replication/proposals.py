@@ -66,16 +66,18 @@ class Proposals:
         bytes_max: int = 256 << 20,
         now: Callable[[], float],
         wall_s: Callable[[], float],
+        all_know_authors: Callable[[], bool],
         report: Callable[[Exception], None],
     ) -> None:
-        """`bytes_max` limits the size of pending writes. `wall_s` returns Unix time. `report` receives exceptions that
-        clients' callbacks raise."""
+        """`bytes_max` limits the size of pending writes. Outbox describes `wall_s` and `all_know_authors`. `report`
+        receives exceptions that clients' callbacks raise."""
         self.outbox = Outbox(
             origin=member_id,
             incarnation=incarnation,
             timeout_s=request_timeout_s,
             bytes_max=bytes_max,
             wall_s=wall_s,
+            all_know_authors=all_know_authors,
         )
         self.forwarded: list[bytes] = []
         """Batches of other members that this member, as leader, proposes in the next turn."""
@@ -228,14 +230,6 @@ class Pending:
         self.sent_at = 0.0
 
 
-def _no_wall_clock() -> float:
-    return 0.0
-
-
-def _not_yet() -> bool:
-    return False
-
-
 class Outbox:
     """Collects commands into numbered batches, and keeps each batch until it is applied or times out."""
 
@@ -246,11 +240,12 @@ class Outbox:
         incarnation: int,
         timeout_s: float,
         bytes_max: int = 256 << 20,
-        wall_s: Callable[[], float] = _no_wall_clock,
+        wall_s: Callable[[], float],
+        all_know_authors: Callable[[], bool],
     ) -> None:
-        """`wall_s` returns Unix time."""
-        self.all_know_authors: Callable[[], bool] = _not_yet
-        """Returns whether all members support Kind.AUTHORS. Polled while `names_authors` is False."""
+        """`wall_s` returns Unix time. `all_know_authors` returns whether all members support Kind.AUTHORS, and is
+        called for each batch while `names_authors` is False."""
+        self._all_know_authors = all_know_authors
         self.names_authors = False
         """Whether batches record the authors of their commands."""
         self._named: list[bytes] = []
@@ -307,7 +302,7 @@ class Outbox:
         self, commands: list[tuple[int, bytes]], waiters: list[Done], authors: list[bytes], now: float
     ) -> Pending:
         if not self.names_authors:
-            self.names_authors = self.all_know_authors()
+            self.names_authors = self._all_know_authors()
         command = b""
         if self.names_authors:
             if now > self._named_until or authors != self._named:

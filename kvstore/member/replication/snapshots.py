@@ -54,17 +54,14 @@ class SnapshotExchange:
         self._installed: Callable[[], None] | None = None
         self._tasks: set[asyncio.Task[object]] = set()
         self._sending: set[asyncio.Task[object]] = set()
-        self.driver: Driver | None = None
 
-    def send(self, message: InstallSnapshot) -> None:
-        """Makes and sends a snapshot in the background, then reports to the driver whether it arrived."""
-        self._sending.add(self._start(self._send(message)))
+    def send(self, message: InstallSnapshot, done: Callable[[bool], None]) -> None:
+        """Makes and sends a snapshot in the background, then tells `done` whether it arrived."""
+        self._sending.add(self._start(self._send(message, done)))
 
-    def copy(self, to: int, connection: asyncio.Future[Connection]) -> None:
+    def copy(self, driver: Driver, to: int, connection: asyncio.Future[Connection]) -> None:
         """Sends a snapshot over `connection` to the member `to`, which has lost its state."""
         log.warn("a member requested a copy of the state because its own is corrupt", peer=f"{to:x}")
-        driver = self.driver
-        assert driver is not None, "members connect after this one is built"
         message = InstallSnapshot(driver.member_id, to, driver.term, SnapshotMeta(0, 0, EMPTY_CONF))
 
         async def connect(hello: PeerHello) -> Connection:
@@ -83,10 +80,8 @@ class SnapshotExchange:
         task.add_done_callback(self._sending.discard)
         return task
 
-    async def _send(self, message: InstallSnapshot) -> None:
-        sent = await self._deliver(message, self._peers.connect)
-        if self.driver is not None:
-            self.driver.report_snapshot(message.to, sent)
+    async def _send(self, message: InstallSnapshot, done: Callable[[bool], None]) -> None:
+        done(await self._deliver(message, self._peers.connect))
 
     async def _deliver(self, message: InstallSnapshot, connect: Connect) -> bool:
         """Sends a snapshot of the current state instead of the one in `message`. Returns whether it arrived."""
@@ -117,12 +112,11 @@ class SnapshotExchange:
         conf = decode_conf(read_conf(path))
         return SnapshotMeta(index, term, conf), read_feature_version(path)
 
-    def received(self, message: InstallSnapshot, path: str) -> None:
+    def received(self, driver: Driver, message: InstallSnapshot, path: str) -> None:
         """Checks a fully received snapshot, and installs it in the background if Raft needs it."""
         log.info("received a snapshot", peer=f"{message.sender:x}", index=message.meta.index)
-        assert self.driver is not None, "snapshots arrive after the member is built"
-        self.driver.snapshots_in_check += 1
-        self._start(self._receive(message, path))
+        driver.snapshots_in_check += 1
+        self._start(self._receive(driver, message, path))
 
     async def _checked(self, message: InstallSnapshot, received: str) -> str:
         """Returns the new path of a received snapshot, or "" after deleting one that cannot be used."""
@@ -141,20 +135,19 @@ class SnapshotExchange:
         await loop.run_in_executor(None, discard, path)
         return ""
 
-    async def _receive(self, message: InstallSnapshot, path: str) -> None:
-        assert self.driver is not None, "snapshots arrive after the member is built"
+    async def _receive(self, driver: Driver, message: InstallSnapshot, path: str) -> None:
         loop, machine = asyncio.get_running_loop(), self._machine
         try:
             path = await self._checked(message, path)
         finally:
-            self.driver.snapshots_in_check -= 1
+            driver.snapshots_in_check -= 1
         if not path:
             return
         try:
             async with self.replacing:
                 self._installed = None
                 # This calls install() if Raft needs the snapshot. An election takes about a second.
-                while not self.driver.received_snapshot(message.meta):  # noqa: ASYNC110
+                while not driver.received_snapshot(message.meta):  # noqa: ASYNC110
                     await asyncio.sleep(LEADER_POLL_S)
                 if self._installed is None:
                     await loop.run_in_executor(None, discard, path)

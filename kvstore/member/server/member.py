@@ -34,13 +34,13 @@ import uvloop
 from kvstore import log
 from kvstore.member.commands import FromNewerMember, Kind, own_command
 from kvstore.member.console.console import Console, console_routes
-from kvstore.member.http.peer_port import open_peer_pages
 from kvstore.member.http.server import HttpServer
 from kvstore.member.peers.messages import PeerMessage
 from kvstore.member.replication import recovery, repair
 from kvstore.member.replication.recovery import Start, StateBehindLog
 from kvstore.member.server import fatal
 from kvstore.member.server.auto_compaction import AutoCompaction
+from kvstore.member.server.certificate_check import CertificateCheck
 from kvstore.member.server.certificate_service import CertificateService
 from kvstore.member.server.cutover import Cutover
 from kvstore.member.server.fatal import MemberFailed
@@ -229,8 +229,7 @@ class MemberServer:
         if not self.machine.cluster.conf and not start.entries and predecessor is None:
             # This member is joining and has no data yet. It needs the other members' addresses to respond to them.
             seeds = list((await bootstrap.ask_cluster(config, self._peer_dialing))[0].members)
-        self._build_replica(wal, start, seeds, directory)
-        self._replica.bad_sources = bad_sources
+        self._build_replica(wal, start, seeds, directory, bad_sources)
         self._archiving = self._open_archive(directory, start)
         if trace := os.environ.get("KVSTORE_TRACE"):
             self._start_tracing(trace)
@@ -351,10 +350,13 @@ class MemberServer:
             ),
         )
 
-    def _build_replica(self, wal: Wal, start: Start, seeds: Sequence[Member], directory: DataDir) -> None:
+    def _build_replica(
+        self, wal: Wal, start: Start, seeds: Sequence[Member], directory: DataDir, bad_sources: set[int]
+    ) -> None:
         self._tokens = open_tokens(self._token_options, self.config, self.machine, self._loop.time)
         self._publisher = MemberPublisher(self.config, self.machine, start.metadata)
         self._peer_address = PeerAddress(self.config, self.machine, start.metadata.member_id, self._loop.time)
+        self._certificate_check = CertificateCheck(self._acceptors())
         self._replica = Replica(
             self.config,
             self.machine,
@@ -362,10 +364,12 @@ class MemberServer:
             start,
             seeds=seeds,
             directory=directory,
+            bad_sources=bad_sources,
             publisher=self._publisher,
             on_removed=self._removed,
             entropy=self._random,
             tokens=self._tokens,
+            certificate_check=self._certificate_check,
             tls_acceptor=self._peer_acceptor,
             tls_dialing=self._peer_dialing,
         )
@@ -447,7 +451,6 @@ class MemberServer:
         self._http = HttpServer(context, methods)
         if console is not None:
             self._http.routes += console_routes(context)
-        self._peer_http = replica.http = open_peer_pages(context)
         self._monitoring = Monitoring(
             member,
             methods=methods,
@@ -456,7 +459,7 @@ class MemberServer:
             log_writer=replica.log_writer,
             console=console,
             archive_behind_s=None if self._archiving is None else self._archiving.behind_s,
-            tls_acceptors=self._acceptors(),
+            certificate_check=self._certificate_check,
         )
         add_tls = self._client_acceptor.add_tls if self._client_acceptor is not None else None
         tls_per_socket = [add_tls if url.is_secure else None for url in config.listen_metrics_urls]
@@ -566,7 +569,7 @@ class MemberServer:
         if self._archiving is not None:
             await self._archiving.close()
         await self._http.close()
-        await self._peer_http.close()
+        await replica.http.close()
         await self._monitoring.close()
         await replica.snapshots.close()
         await replica.transfers.close()

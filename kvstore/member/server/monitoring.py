@@ -18,7 +18,6 @@ from kvstore.member.metrics.sources import LateHeartbeats, Sources
 from kvstore.member.peers.messages import PeerMessage
 from kvstore.member.server.certificate_check import CertificateCheck
 from kvstore.member.server.corruption_check import CorruptionCheck
-from kvstore.member.server.space_alarm import SpaceAlarm
 from kvstore.shared.meters import ROUTED_SECONDS, Histogram
 from kvstore.transport.wire.call_metrics import NEVER_S, CallMetrics
 from kvstore.transport.wire.server import AddTls
@@ -31,7 +30,6 @@ if TYPE_CHECKING:
     from kvstore.member.settings.config import Config
     from kvstore.member.wal.writer import WalWriter
     from kvstore.rpc import Methods
-    from kvstore.transport.tls.acceptor import TlsAcceptor
 
 
 def open_call_metrics(config: Config) -> CallMetrics:
@@ -55,7 +53,7 @@ class Monitoring:
         log_writer: WalWriter,
         console: Console | None,
         archive_behind_s: Callable[[], float] | None,
-        tls_acceptors: Sequence[TlsAcceptor],
+        certificate_check: CertificateCheck,
     ) -> None:
         """`archive_behind_s` returns the archive's lag in seconds. It is None if archiving is disabled."""
         self._context = context = member.context
@@ -64,16 +62,13 @@ class Monitoring:
         self._call_metrics = call_metrics
         self._loop = asyncio.get_running_loop()
         self._late_heartbeats = LateHeartbeats(config.heartbeat_interval_ms / 1000)
-        self._space_alarm = SpaceAlarm(context.driver, context.machine, auto_disarm=config.auto_disarm)
-        context.writes.raise_space_alarm = self._space_alarm.raise_if_full
         self._corruption_check = CorruptionCheck(
             context.driver,
             context.machine,
             transport,
             interval_s=config.corrupt_check_s,
         )
-        self._certificate_check = CertificateCheck(tls_acceptors)
-        context.expiries = self._certificate_check.expiries
+        self._certificate_check = certificate_check
         member.request_handlers[PeerMessage.HASH_KV] = self._corruption_check.serve
         if console is not None:
             member.request_handlers[PeerMessage.OVERVIEW] = console.serve_peer
@@ -103,7 +98,7 @@ class Monitoring:
         now = self._loop.time()
         self._call_metrics.now = now
         self._late_heartbeats.tick(now, self._context.driver.is_leader)
-        self._space_alarm.tick(now)
+        self._context.space_alarm.tick(now)
         self._corruption_check.tick(now)
         self._certificate_check.tick(now)
         if self._console is not None:

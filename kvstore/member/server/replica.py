@@ -15,7 +15,7 @@ from kvstore import log
 from kvstore.member.api.passwords import PasswordThread
 from kvstore.member.api.tokens import Tokens
 from kvstore.member.assembly import Clock, assemble
-from kvstore.member.http.server import HttpServer
+from kvstore.member.http.peer_port import open_peer_pages
 from kvstore.member.peers.messages import PeerMessage
 from kvstore.member.peers.snapshot_transfer import SnapshotTransfers
 from kvstore.member.peers.transport import PeerCallbacks, PeerTransport
@@ -24,6 +24,7 @@ from kvstore.member.replication.leaderless import LeaderlessWarning
 from kvstore.member.replication.recovery import OlderDataDirectory, Start
 from kvstore.member.replication.snapshots import SnapshotExchange
 from kvstore.member.server import fatal
+from kvstore.member.server.certificate_check import CertificateCheck
 from kvstore.member.server.corruption_check import collect_hashes
 from kvstore.member.server.defragmenter import Defragmenter
 from kvstore.member.server.fatal import bootstrapped_text, fail_on_error, fail_with
@@ -73,10 +74,12 @@ class Replica:
         *,
         seeds: Sequence[Member],
         directory: DataDir,
+        bad_sources: set[int],
         publisher: MemberPublisher,
         on_removed: Callable[[], None],
         entropy: random.Random,
         tokens: Tokens,
+        certificate_check: CertificateCheck,
         tls_acceptor: TlsAcceptor | None,
         tls_dialing: Dialing | None,
     ) -> None:
@@ -90,7 +93,7 @@ class Replica:
         self._members_file = directory.members_file
         self._saved_members: list[Member] = []
         self._saving: asyncio.Future[None] | None = None
-        self.bad_sources = set[int]()
+        self._bad_sources = bad_sources
         """The members that sent a corrupt copy during this member's repair, and have not been told yet."""
         self._handshake = PeerHandshake(machine, on_restart=publisher.publish_again)
         self._flag_peer_urls = flag_peer_urls(config)
@@ -98,7 +101,6 @@ class Replica:
         self._removed_at: dict[int, float] = {}  # when this member noticed the removal of another
         self._removals: set[asyncio.Task[None]] = set()
         self.member_id = start.metadata.member_id
-        self.http: HttpServer | None = None  # set later; serves plain HTTP requests on the peer port
         self.log_writer = WalWriter(
             wal,
             post=loop.call_soon_threadsafe,
@@ -110,7 +112,7 @@ class Replica:
             self_id=self.member_id,
             directory=directory.snap,
             disk=RealDisk(),
-            on_snapshot=lambda from_id, message, path: self.snapshots.received(message, path),
+            on_snapshot=lambda from_id, message, path: self.snapshots.received(self.driver, message, path),
             bytes_per_s=config.snapshot_send_bytes_per_s,
             meter=lambda node_id: self.transport.meter(node_id),
         )
@@ -156,11 +158,14 @@ class Replica:
             defragment=self.defragmenter.request,
             background=self.password_thread.run,
             tokens=tokens,
+            expiries=certificate_check.expiries,
             report=log.unexpected,
             fail=fail_with,
             on_different=self._take_a_copy,
         )
-        self.driver = self.snapshots.driver = self.member.driver
+        self.driver = self.member.driver
+        self.http = open_peer_pages(self.member.context)
+        """Serves plain HTTP requests on the peer port."""
         self.member.notice_handlers[PeerMessage.REMOVED] = lambda from_id, payload: on_removed()
         self.driver.on_role.append(self._role_changed)
         self.leaderless = LeaderlessWarning(self.driver, self.transport, loop.time)
@@ -176,12 +181,12 @@ class Replica:
             on_refused=self._refused,
             check_hello=self._check_hello,
             data_id=lambda node_id: self._machine.cluster.members.get(node_id, MemberRecord()).data_id,
-            http=lambda: self.http.protocol() if self.http is not None else None,
+            http=lambda: self.http.protocol(),
             members=self._members,
             feature_version=lambda: self._machine.feature_version,
             snapshot_channel=self.transfers.channel,
             on_bad_copy=lambda node_id: self.member.notified(node_id, PeerMessage.BAD_COPY, b""),
-            on_copy=lambda node_id, connection: self.snapshots.copy(node_id, connection),
+            on_copy=lambda node_id, connection: self.snapshots.copy(self.driver, node_id, connection),
         )
 
     def _members(self) -> list[Member]:
@@ -268,10 +273,10 @@ class Replica:
         ) != self._saved_members:
             self._saved_members = members
             self._saving = self._loop.run_in_executor(None, save_members, self._members_file, members)
-        if self.bad_sources and self._publisher.is_ready:
-            self.bad_sources = {
+        if self._bad_sources and self._publisher.is_ready:
+            self._bad_sources = {
                 source_id
-                for source_id in self.bad_sources
+                for source_id in self._bad_sources
                 if not self.transport.notify(source_id, PeerMessage.BAD_COPY, b"")
             }
         for member_id, record in machine.cluster.members.items():

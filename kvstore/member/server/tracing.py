@@ -206,19 +206,22 @@ def install(path: str, driver: Driver, log: WalWriter) -> Tracer:
     return tracer
 
 
-def _nothing(*_: object) -> None: ...
-
-
 def _wrap(
-    owner: object, name: str, *, before: Callable[..., None] = _nothing, after: Callable[..., None] = _nothing
+    owner: object,
+    name: str,
+    *,
+    before: Callable[..., None] | None = None,
+    after: Callable[..., None] | None = None,
 ) -> None:
     """Wraps the method `name` of `owner`. `before` gets the arguments, and `after` the result and the arguments."""
     original = getattr(owner, name)
 
     def call(*arguments: Any) -> Any:
-        before(*arguments)
+        if before is not None:
+            before(*arguments)
         result = original(*arguments)
-        after(result, *arguments)
+        if after is not None:
+            after(result, *arguments)
         return result
 
     setattr(owner, name, call)

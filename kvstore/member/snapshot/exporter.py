@@ -100,7 +100,7 @@ class Exporter:
     database_dir: str  # with the member's LMDB files
     directory: str  # for temporary files
     map_bytes: int
-    on_unreadable: Callable[[], None] = lambda: None  # called when the child process finds corruption
+    on_unreadable: Callable[[], None]  # called when the child process finds corruption
 
     def snapshot(self) -> Snapshot:
         """Returns a new Snapshot, whose make() starts the export. Raises ExportFailed."""

@@ -222,6 +222,7 @@ class SimulatedMember:
             defragment=lambda done: done(None),  # the simulation never rewrites the file
             background=lambda work, done: process.schedule(HASH_S, lambda: done(work())),
             tokens=None,
+            expiries=lambda: (),
             report=self._fail_test,
             fail=raise_,
             on_different=self._on_different,
@@ -315,10 +316,10 @@ class SimulatedMember:
 
     # Snapshots, in place of kvstore/member/replication/snapshots.py
 
-    def send(self, message):
-        self.process.schedule(self.random.uniform(0.001, 0.05), lambda: self._make_snapshot(message))
+    def send(self, message, done):
+        self.process.schedule(self.random.uniform(0.001, 0.05), lambda: self._make_snapshot(message, done))
 
-    def _make_snapshot(self, message):
+    def _make_snapshot(self, message, done):
         process, to = self.process, message.to
         path = os.path.join(self._snapshot_directory, f"out-{self.simulator.next_order()}.db")
         index, term, _ = self.machine.database.snapshot_to(path)
@@ -333,7 +334,7 @@ class SimulatedMember:
             if ok:
                 self.network.peers[to]._receive_snapshot(snapshot, path)
             os.unlink(path)
-            process.schedule(0.001, lambda: self.driver.report_snapshot(to, ok))
+            process.schedule(0.001, lambda: done(ok))
 
         duration = os.path.getsize(path) / self.options.snapshot_bytes_per_s
         process.schedule(duration + self.random.uniform(0.01, 0.1), arrive)

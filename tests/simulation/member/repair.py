@@ -76,7 +76,7 @@ def find_corruption(path):
     """Checks a database file. Returns a description of its corruption, or "" if it is intact."""
     try:
         with closing(open_environment(path, map_bytes=MAP_BYTES, sync=False)) as env:
-            check_database(env, open_tables(env, create=False), lambda what, percent: None)
+            check_database(env, open_tables(env, create=False))
     except DAMAGE as problem:
         return str(problem)
     finally:

@@ -6,8 +6,9 @@ from typing import Literal
 
 from kvstore.member.api.access import RULES
 from kvstore.member.api.context import Context, simple_tokens
+from kvstore.member.api.services.hints import DelayedProposals, Hints
 from kvstore.member.api.services.lease import LeaseService
-from kvstore.member.api.services.readiness import ReadinessService
+from kvstore.member.api.services.readiness import InstanceExpiry, ReadinessService
 from kvstore.member.api.services.watch import WatchService
 from kvstore.member.commands import Kind, encode_batch
 from kvstore.member.replication.lease_clock import LeaseClock
@@ -78,7 +79,13 @@ class Serving:
         driver = SimpleNamespace(node=node, leader_id=1, read=self._read, enqueue=self._propose)
         ids = {"cluster_id": 0x8CC6_E2B9_1A77_0A4F, "member_id": 1}
         later = {"now": lambda: self.now, "call_later": self._call_later}
-        options = {"prepare_deletions": lambda _, propose: propose(), "unsent_bytes": lambda: 0, **options}
+        options = {
+            "prepare_deletions": lambda _, propose: propose(),
+            "unsent_bytes": lambda: 0,
+            "space_alarm": SimpleNamespace(raise_if_full=lambda done: done()),
+            "expiries": lambda: (),
+            **options,
+        }
         self.context = Context(load(flags, {}), driver, replica.machine, **ids, **later, **options)
 
     def _call_later(self, delay_s, call):
@@ -126,7 +133,6 @@ class ApiHarness(Serving):
             renew=lambda lease_id, done: done(1000, None),
             renew_all=renewing(1000),
             grace_since=lambda *what: self.graces.append(what),
-            expiry=SimpleNamespace(),
             clock=LeaseClock(self.context.driver, None, now=lambda: self.now, interval_s=0.1),
         )
         self.lease_manager = lease_manager
@@ -140,7 +146,9 @@ class ApiHarness(Serving):
             for path in (*RULES, "/etcdserverpb.KV/Forgotten")
         }
         services.update(self.watches.methods())
-        self.readiness = ReadinessService(self.context, lease_manager, random)
+        routers = Hints(machine), DelayedProposals(self.context.driver, self.context.call_later)
+        self.instance_expiry = InstanceExpiry(machine, *routers)
+        self.readiness = ReadinessService(self.context, lease_manager, *routers, random)
         # The real one sends nothing until there is an announcement.
         hints = services["/kvstore.v1.Readiness/Hints"]
         services.update({**self.readiness.methods(), "/kvstore.v1.Readiness/Hints": hints})

@@ -26,7 +26,7 @@ class Bench:
         )
         guard = SimpleNamespace(client_of=lambda call: call.client)
         self.writes = WritePipeline(
-            SimpleNamespace(enqueue=self._enqueue), machine, guard, None, None, None, 1 << 30
+            SimpleNamespace(enqueue=self._enqueue), machine, guard, None, None, None, None, 1 << 30
         )
 
     def _enqueue(self, kind, payload, done, author):

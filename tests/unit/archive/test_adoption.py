@@ -39,7 +39,7 @@ def contents(directory):
     assert file_checksum.is_unchanged(path)
     with closing(process.open_environment(path, map_bytes=MAP_BYTES, sync=False)) as env:
         tables, commits = process.open_tables(env, create=False), env.info()["last_txnid"]
-        check_database(env, tables, lambda *_: None)
+        check_database(env, tables)
         assert env.info()["last_txnid"] == commits, "the check has repaired the database"
         with closing(Reader(env, tables)) as reader:
             rows = [dict(reader.table(number)) for number in range(records.META, records.CHANGES + 1)]

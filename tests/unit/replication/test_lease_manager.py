@@ -8,6 +8,7 @@ import pytest
 from kvstore import errors
 from kvstore.member.commands import Kind
 from kvstore.member.replication.lease_clock import LeaseClock
+from kvstore.member.replication.lease_expiry import LeaseExpiry
 from kvstore.member.replication.lease_manager import WAITING, LeaseManager, Renewals
 from kvstore.member.state.apply import deletions
 from kvstore.member.state.lessor import CHECKPOINTS_BESIDE_RENEWALS, CHECKPOINTS_MAX, HAS_CHECKPOINT, NO_LEASE
@@ -38,16 +39,32 @@ class LeaderHarness:
             enqueue=lambda kind, payload, done, author=b"": self.proposed.append((kind, payload, done)),
             read=lambda done: done(None),
         )
+        self.preparing = []  # large deletions: (selections, callback)
+        self.ended_alone = []  # the leases that were passed to `end_instance`
+        clock = LeaseClock(self.driver, None, now=lambda: self.now, interval_s=0.1)
+        expiry = LeaseExpiry(
+            self.driver,
+            self.replica.machine,
+            now=clock.now,
+            prepare_deletions=lambda *arguments: self.preparing.append(arguments),
+            end_instance=self._end_instance,
+        )
         self.lease_manager = LeaseManager(
             self.driver,
             self.replica.machine,
             SimpleNamespace(request=lambda *request: self.requests.append(request)),
-            LeaseClock(self.driver, None, now=lambda: self.now, interval_s=0.1),
+            clock,
+            expiry,
             now=lambda: self.now,
             call_later=lambda delay, call: (self.later if delay else self.next_turn).append(call),
             timeout_s=7.0,
         )
         self.lead()
+
+    def _end_instance(self, lease_id, command, done):
+        assert not self.proposed
+        self.ended_alone.append(lease_id)
+        self.driver.enqueue(Kind.LEASE_EXPIRE, command, done)
 
     def follow(self, leader_id):
         self.driver.is_leader, self.driver.leader_id = False, leader_id
@@ -129,8 +146,7 @@ def harness(tmp_path):
 def test_leases_with_many_keys_expire_apart_from_others(harness):
     """Lease 1 is large, and expires when it is prepared. Of the others an entry has only some keys."""
     harness.budget.bulk_items = 3
-    replica, preparing = harness.replica, []
-    harness.lease_manager.expiry.prepare_deletions = lambda *arguments: preparing.append(arguments)
+    replica, preparing = harness.replica, harness.preparing
     harness.grant((1, 2, 3, 4))
     for number, lease in enumerate((1, 1, 1, 1, 2, 2, 3, 3, 4, 4)):
         replica.put(b"%d" % number, lease=lease)
@@ -221,22 +237,13 @@ def test_instances_expire_first_and_in_one_entry(harness):
 
 @pytest.mark.parametrize("count, alone", [(1, [1_000]), (2, [])])
 def test_end_instance_is_called_for_a_single_instance_only(harness, count, alone):
-    ended = []
-    propose = harness.lease_manager.expiry.end_instance
-
-    def end_instance(lease_id, command, done):
-        assert not harness.proposed
-        ended.append(lease_id)
-        propose(lease_id, command, done)
-
-    harness.lease_manager.expiry.end_instance = end_instance
     harness.replica.grant(1, 3)  # which is no instance, and nobody's news
     harness.announce(range(1_000, 1_000 + count))
     harness.tick(100.0, 103.0)
     harness.apply()
     harness.run_timers()
     harness.apply()
-    assert ended == alone and not harness.replica.machine.lessor.leases()
+    assert harness.ended_alone == alone and not harness.replica.machine.lessor.leases()
 
 
 def test_lease_granted_again_while_queued_does_not_expire(harness):

@@ -17,7 +17,12 @@ from raft import Entry, EntryKind
 
 
 def make(**options):
-    return Outbox(origin=7, incarnation=2, timeout_s=5.0, **options)
+    return Outbox(
+        origin=7,
+        incarnation=2,
+        timeout_s=5.0,
+        **{"wall_s": lambda: 0.0, "all_know_authors": lambda: False, **options},
+    )
 
 
 def test_writes_of_one_turn_are_one_batch():
@@ -171,6 +176,7 @@ def test_an_exception_in_one_callback_is_answered_and_keeps_no_other_waiting():
         resend_after_s=1.0,
         now=lambda: 0.0,
         wall_s=lambda: 0.0,
+        all_know_authors=lambda: False,
         report=reported.append,
     )
 

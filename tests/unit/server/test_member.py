@@ -48,9 +48,11 @@ def received(tmp_path, content, *, open_snapshot=None):
     (tmp_path / "snap").mkdir()
     (tmp_path / "snap" / "file").write_bytes(content)
     exchange = SnapshotExchange(machine, None, peers, str(tmp_path / "snap"), problems.append)
-    exchange.driver = SimpleNamespace(received_snapshot=received_snapshot, snapshots_in_check=0)
+    driver = SimpleNamespace(received_snapshot=received_snapshot, snapshots_in_check=0)
     exchange.received(
-        InstallSnapshot(2, 1, 1, SnapshotMeta(7, 1, ConfState((1, 2)))), str(tmp_path / "snap" / "file")
+        driver,
+        InstallSnapshot(2, 1, 1, SnapshotMeta(7, 1, ConfState((1, 2)))),
+        str(tmp_path / "snap" / "file"),
     )
     return exchange, problems, sent
 
@@ -87,13 +89,13 @@ async def test_a_database_that_cannot_be_copied_stops_the_member():
     def snapshot_to(path):
         raise damage
 
-    problems, peers = [], SimpleNamespace(connect=None)
+    problems, arrived, peers = [], [], SimpleNamespace(connect=None)
     exchange = SnapshotExchange(
         SimpleNamespace(database=SimpleNamespace(snapshot_to=snapshot_to)), None, peers, "", problems.append
     )
-    exchange.send(InstallSnapshot(1, 2, 1, SnapshotMeta(7, 1, ConfState((1, 2)))))
+    exchange.send(InstallSnapshot(1, 2, 1, SnapshotMeta(7, 1, ConfState((1, 2)))), arrived.append)
     await asyncio.gather(*exchange._tasks)
-    assert problems == [damage]
+    assert (problems, arrived) == ([damage], [False])
 
 
 def test_handshake():

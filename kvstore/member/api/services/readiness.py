@@ -32,6 +32,7 @@ from kvstore.member.replication.lease_manager import LeaseManager
 from kvstore.member.replication.proposals import Done
 from kvstore.member.state.apply.applier import Outcome
 from kvstore.member.state.auth.store import Identity
+from kvstore.member.state.machine import StateMachine
 from kvstore.member.state.mvcc.ranges import value_of
 from kvstore.member.state.storage.space import LEASE_COST_BYTES, PUT_COST_BYTES
 from kvstore.pb.internal_pb2 import Announce, AnnounceEnd
@@ -71,15 +72,45 @@ FORGOTTEN_IN_S: Final = 10.0
 """The time constant, in seconds, with which a measured latency decays. After this time about a third remains."""
 
 
+class InstanceExpiry:
+    """Proposes the removal of a single instance whose lease has expired, after a hint to routers."""
+
+    def __init__(self, machine: StateMachine, hints: Hints, delayed_proposals: DelayedProposals) -> None:
+        self._machine = machine
+        self._hints = hints
+        self._delayed_proposals = delayed_proposals
+
+    def propose(self, lease_id: int, command: bytes, done: Done) -> None:
+        """Deregisters an instance whose grace period has ended."""
+        decided = self._hints.ending(lease_id)
+
+        def finished(outcome: Outcome) -> None:
+            if decided is not None:
+                decided()
+            done(outcome)
+
+        lease = self._machine.lessor.get(lease_id)
+        author = by_itself("its stream broke") if lease and lease.grace_ms else expired((lease_id,))
+        self._delayed_proposals.enqueue(
+            Kind.LEASE_EXPIRE, command, finished, author, notified=decided is not None
+        )
+
+
 class ReadinessService:
     """Opens Announce and Hints streams, and holds the state that they share."""
 
-    def __init__(self, context: Context, lease_manager: LeaseManager, random: Random) -> None:
+    def __init__(
+        self,
+        context: Context,
+        lease_manager: LeaseManager,
+        hints: Hints,
+        delayed_proposals: DelayedProposals,
+        random: Random,
+    ) -> None:
         self.context = context
         self.lease_manager = lease_manager
-        self.hints = Hints(context.machine)
-        lease_manager.expiry.end_instance = self._end_instance
-        self.delayed_proposals = DelayedProposals(context.driver, context.call_later)
+        self.hints = hints
+        self.delayed_proposals = delayed_proposals
         self._random = random
         self.load = AnnouncementLoad()
 
@@ -93,21 +124,6 @@ class ReadinessService:
             "/kvstore.v1.Readiness/Announce": StreamMethod(self.announce),
             "/kvstore.v1.Readiness/Hints": StreamMethod(self.hints.open),
         }
-
-    def _end_instance(self, lease_id: int, command: bytes, done: Done) -> None:
-        """Deregisters an instance whose grace period has ended."""
-        decided = self.hints.ending(lease_id)
-
-        def finished(outcome: Outcome) -> None:
-            if decided is not None:
-                decided()
-            done(outcome)
-
-        lease = self.context.machine.lessor.get(lease_id)
-        author = by_itself("its stream broke") if lease and lease.grace_ms else expired((lease_id,))
-        self.delayed_proposals.enqueue(
-            Kind.LEASE_EXPIRE, command, finished, author, notified=decided is not None
-        )
 
     def announce(self, call: StreamCall) -> AnnounceStream:
         return AnnounceStream(self, call, self._random.getrandbits(63) | 1)

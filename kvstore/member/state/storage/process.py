@@ -150,7 +150,7 @@ def _environment(path: str, map_bytes: int, sync: bool, read_only: bool) -> Any:
 
 
 def open_tables(
-    env: Any, *, create: bool, is_whole: bool = False, progress: Progress = lambda what, percent: None
+    env: Any, *, create: bool, is_whole: bool = False, progress: Progress | None = None
 ) -> list[Any]:
     """Returns the tables in the order of their numbers. With `create`, it creates missing tables and checks all stored
     data, which takes a few seconds per GiB. `is_whole` skips the check for a database that is known to be intact.

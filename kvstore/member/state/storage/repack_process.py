@@ -45,7 +45,7 @@ def repack(database: str, target: str) -> None:
                 )
         with copy.begin(write=True) as txn:
             store_sums(txn, tables, [*load_sums(txn, tables)[:BODIES], body_bytes])
-        check_database(copy, tables, lambda what, percent: None)
+        check_database(copy, tables)
     os.unlink(target + "-lock")
 
 

@@ -54,7 +54,7 @@ _COMMIT_BYTES_MAX = 8 << 20
 PROGRESS_EVERY_S = 1.0
 
 
-def check_database(env: Any, tables: list[Any], progress: Progress) -> None:
+def check_database(env: Any, tables: list[Any], progress: Progress | None = None) -> None:
     """Reads the entire database and compares it with the stored sums. Adds the checks that are missing because an older
     version wrote the records. Raises Damaged."""
     # No sum covers LMDB's free list, and the only way to read that list is to copy the database.
@@ -119,7 +119,7 @@ def _different(computed: list[int], expected: list[int]) -> list[int]:
 
 
 def _sums_of_all(
-    txn: Any, tables: list[Any], last_page: int, progress: Progress
+    txn: Any, tables: list[Any], last_page: int, progress: Progress | None
 ) -> tuple[list[int], int, bool]:
     """Computes the sums of all tables. Also looks up each entry by its key, because a corrupt branch page may misdirect
     lookups. Returns the sums, the number of records without a check, and whether the table `checks` is complete."""
@@ -157,13 +157,14 @@ def _sums_of_all(
                 raise Damaged("entries cannot be found by their keys")
             if monotonic() > due:
                 due = monotonic() + PROGRESS_EVERY_S
-                progress("checking the database", 100 * done // total_entries)
+                if progress is not None:
+                    progress("checking the database", 100 * done // total_entries)
         if remaining:
             raise Damaged(f"{remaining} entries are missing")
     return sums, unchecked, has_all and next(checks, None) is None
 
 
-def _list_checks(env: Any, tables: list[Any], progress: Progress) -> None:
+def _list_checks(env: Any, tables: list[Any], progress: Progress | None) -> None:
     """Rebuilds the table `checks`, in small transactions to limit memory use."""
     with env.begin(write=True) as txn:
         txn.drop(tables[CHECKS], delete=False)
@@ -179,10 +180,15 @@ def _list_checks(env: Any, tables: list[Any], progress: Progress) -> None:
                     checks.putmulti(zip(positions, checks_of(batch)), append=True)
                     next_position = positions[-1] + b"\0"
                     done += len(batch)
-            progress("adding checksums to the database", 100 * done // txn.stat(tables[HISTORY])["entries"])
+            if progress is not None:
+                progress(
+                    "adding checksums to the database", 100 * done // txn.stat(tables[HISTORY])["entries"]
+                )
 
 
-def _add_checks(env: Any, tables: list[Any], sums: list[int], progress: Progress, *, some_have: bool) -> None:
+def _add_checks(
+    env: Any, tables: list[Any], sums: list[int], progress: Progress | None, *, some_have: bool
+) -> None:
     """Adds the missing checks to the table `keys`, in small transactions to limit memory use. If the process is killed,
     the work resumes at the next start. `some_have` means that some records may already have a check, because a version
     without checks has written to a database with checks, or an earlier call was interrupted."""
@@ -217,4 +223,7 @@ def _add_checks(env: Any, tables: list[Any], sums: list[int], progress: Progress
             done += len(batch)
             if monotonic() > due:
                 due = monotonic() + PROGRESS_EVERY_S
-                progress("adding checksums to the database", 100 * done // txn.stat(tables[KEYS])["entries"])
+                if progress is not None:
+                    progress(
+                        "adding checksums to the database", 100 * done // txn.stat(tables[KEYS])["entries"]
+                    )

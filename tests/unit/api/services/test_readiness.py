@@ -111,7 +111,7 @@ def test_expired_instance_is_withdrawn_unless_it_has_returned(api, is_back):
     applied(api)
     call, _ = listening(api, b"s/", b"s0")
     outcomes = []
-    api.lease_manager.expiry.end_instance(9, b"its end", outcomes.append)
+    api.instance_expiry.propose(9, b"its end", outcomes.append)
     assert heard(call) == [("WITHDRAWING", b"s/one", b"")] and len(api.proposed) == 1
     passed(api)
     assert api.proposed[1:] == [(Kind.LEASE_EXPIRE, b"its end")]
@@ -147,7 +147,7 @@ def test_cases_without_a_hint(api):
 def test_expiry_is_proposed_immediately_without_listeners(api):
     announce(api, b"s/one")
     applied(api)
-    api.lease_manager.expiry.end_instance(9, b"its end", lambda outcome: None)
+    api.instance_expiry.propose(9, b"its end", lambda outcome: None)
     assert api.proposed[1:] == [(Kind.LEASE_EXPIRE, b"its end")]
 
 

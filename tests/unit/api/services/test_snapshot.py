@@ -57,7 +57,7 @@ class Exports(Exporter):
     """Exports a given content from this process, or fails, once it is allowed to."""
 
     def __init__(self, folder, content=b"", problem=""):
-        super().__init__(str(folder), str(folder), MAP_BYTES)
+        super().__init__(str(folder), str(folder), MAP_BYTES, on_unreadable=pytest.fail)
         self.content = content
         self.problem = problem
         self.allowed = asyncio.Event()
@@ -184,7 +184,7 @@ async def test_one_export_at_a_time_and_limited_clients(tmp_path):
 async def test_full_disk_of_the_member(tmp_path):
     replica = Replica(str(tmp_path))
     replica.machine.flush()
-    exporter = Exporter(str(tmp_path), "/data/member/snap", MAP_BYTES)
+    exporter = Exporter(str(tmp_path), "/data/member/snap", MAP_BYTES, pytest.fail)
     where = "No space left on device on the member's machine, in /data/member/snap"
     with open("/dev/full", "wb") as spool, pytest.raises(ExportFailed, match=where):  # noqa: ASYNC230
         async with exporter.process("snapshot", stdin=spool.fileno()) as output:
@@ -225,7 +225,7 @@ async def test_export(tmp_path, monkeypatch):
     for number in range(100):
         replica.put(b"k%d" % number, bytes(30_000))
     replica.machine.flush()
-    exporter = Exporter(str(database), str(spools), MAP_BYTES)
+    exporter = Exporter(str(database), str(spools), MAP_BYTES, pytest.fail)
     made, machine = service(exporter)
     call, unary = begin(made), Call()
     await call.over.wait()

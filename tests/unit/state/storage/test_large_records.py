@@ -160,7 +160,7 @@ def test_database_without_the_table_of_bodies_can_be_read_without_writing(new_re
         open_environment(replica.machine.database.path, map_bytes=MAP_BYTES, sync=False, read_only=True)
     ) as env:
         tables = open_tables(env, create=False)
-        check_database(env, tables, lambda *_: None)
+        check_database(env, tables)
         with closing(Reader(env, tables)) as reader:
             assert reader.latest(b"k").endswith(VALUE) and reader.sizes().used > len(VALUE)
     assert not salvage(replica.machine.database.path, replica.machine.database.path + ".new", may_lose=False)

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 import pytest
 
 from kvstore.errors import NoLeader
+from kvstore.member.api.space_alarm import SpaceAlarm
 from kvstore.member.commands import Kind
-from kvstore.member.server.space_alarm import SpaceAlarm
 from kvstore.member.state.storage.space import Space
 from kvstore.pb.etcdserverpb_pb2 import AlarmMember, AlarmRequest, AlarmType
 from kvstore.pb.internal_pb2 import AuthorizedCommand
