@@ -41,9 +41,7 @@ class HttpCall:
 
     common_name = ""  # the user that the client's certificate identifies, if any; set by the gateway
     path = ""  # the method path, such as "/etcdserverpb.KV/Put"; set by the gateway
-    certificate = (
-        ""  # the common name of the client's certificate, for the change log only; set by the gateway
-    )
+    certificate = ""  # the certificate's common name, for the change log only; set by the gateway
     usage = NOBODY  # set by the gateway
 
     def __init__(self, metadata: Mapping[str, str], deadline: float | None, client: Hashable = None) -> None:
@@ -64,13 +62,13 @@ class UnaryHttpCall(HttpCall):
         self._on_cancelled: Callable[[], None] | None = None
         self._answer: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
 
-    def when_cancelled(self, tell: Callable[[], None]) -> None:
-        self._on_cancelled = tell
+    def when_cancelled(self, callback: Callable[[], None]) -> None:
+        self._on_cancelled = callback
 
     congested = False  # one request at a time, with one reply each
 
-    def when_room(self, go_on: Callable[[], None]) -> None:
-        go_on()
+    def when_room(self, callback: Callable[[], None]) -> None:
+        callback()
 
     def reply(self, message: bytes) -> None:
         self._end(Answer(Status.OK, "", [message]))

@@ -39,10 +39,12 @@ COMPUTED_PER_HALF_OPEN = 8
 HANDSHAKE_BYTES_MAX = 256 << 10
 """The input limit during a handshake. OpenSSL accepts 100 KiB of certificates, and the first request may follow."""
 NAMES_TIMEOUT_S = 5.0
+"""The time limit in seconds for the DNS lookups that compare a peer's address with the names in its certificate."""
 _HANDSHAKE_RECORD = b"\x16"  # RFC 8446, 5.1; neither HTTP/2 nor HTTP/1.1 begins with it
 REFUSALS_LOGGED_PER_S, REFUSALS_LOGGED_BURST = 1.0, 20.0
 
 Inner = Callable[[str], asyncio.Protocol]
+"""Creates the protocol that runs inside TLS, given the common name of the client's certificate."""
 
 
 class Refused(Exception):
@@ -79,7 +81,8 @@ class TlsAcceptor:
 
     def revoke(self, revocations: Mapping[str, int]) -> None:
         """Rejects the certificates that are revoked from now on, and aborts their open connections. `revocations`
-        replaces the previous ones, and has the latest revoked start of validity by holder."""
+        replaces the previous ones. It maps each holder to a Unix time: the holder's certificates whose validity begins
+        at or before that time are revoked."""
         self.reloader.revocations = revocations
         closed = [
             (stream, issued.holder)
@@ -94,7 +97,7 @@ class TlsAcceptor:
 
     def add(self, handshake: Handshake) -> None:
         if len(self.half_open) >= self.half_open_max:
-            oldest = next((each for each in self.half_open if not each.is_computing), None)
+            oldest = next((other for other in self.half_open if not other.is_computing), None)
             if oldest is None and len(self.half_open) >= self.half_open_max * COMPUTED_PER_HALF_OPEN:
                 oldest = next(iter(self.half_open))
             if oldest is not None:
@@ -128,7 +131,7 @@ class Handshake(asyncio.Protocol):
 
     def __init__(self, acceptor: TlsAcceptor, inner: Inner, *, is_optional: bool = False) -> None:
         self._acceptor = acceptor
-        self._inner = inner
+        self._make_protocol = inner
         self._is_optional = is_optional
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
@@ -147,18 +150,18 @@ class Handshake(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = stream = cast(asyncio.Transport, transport)  # uvloop's transport is compatible
-        name = stream.get_extra_info("peername")
-        self._address = name[0] if isinstance(name, tuple) else ""
-        raw = stream.get_extra_info("socket")
-        if raw is not None and raw.family in (socket.AF_INET, socket.AF_INET6):
+        peer = stream.get_extra_info("peername")
+        self._address = peer[0] if isinstance(peer, tuple) else ""
+        sock = stream.get_extra_info("socket")
+        if sock is not None and sock.family in (socket.AF_INET, socket.AF_INET6):
             with contextlib.suppress(OSError):  # macOS fails if the client has already reset the connection
-                raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._timer = self._loop.call_later(self._acceptor.handshake_timeout_s, self._time_out)
         self._acceptor.add(self)
 
     def data_received(self, data: bytes) -> None:
         if self._is_optional and not self._received_bytes and not data.startswith(_HANDSHAKE_RECORD):
-            self._go_on_without(data)
+            self._continue_without_tls(data)
             return
         self._received.append(data)
         self._received_bytes += len(data)
@@ -171,10 +174,10 @@ class Handshake(asyncio.Protocol):
         if not (self.is_computing or self._is_done):
             self._step()
 
-    def _go_on_without(self, data: bytes) -> None:
+    def _continue_without_tls(self, data: bytes) -> None:
         assert self._transport is not None, "data without a connection"
         self._end()
-        protocol = self._inner("")
+        protocol = self._make_protocol("")
         self._transport.set_protocol(protocol)
         protocol.connection_made(self._transport)
         protocol.data_received(data)
@@ -195,7 +198,7 @@ class Handshake(asyncio.Protocol):
         self.is_computing = True
         data, self._received = b"".join(self._received), []
         step = self._loop.run_in_executor(self._acceptor.pool, self._advance, data)
-        step.add_done_callback(self._advanced)
+        step.add_done_callback(self._on_step_done)
 
     def _advance(self, data: bytes) -> bool:
         """Runs on the thread. Returns whether the handshake is complete. Leaves data to send in _outgoing."""
@@ -221,7 +224,7 @@ class Handshake(asyncio.Protocol):
         if reason := refusal(self._acceptor.reloader.settings, self._ssl, self._revoked):
             raise Refused(reason)
 
-    def _advanced(self, step: asyncio.Future[bool]) -> None:
+    def _on_step_done(self, step: asyncio.Future[bool]) -> None:
         self.is_computing = False
         if self._transport is None or self._transport.is_closing() or step.cancelled():
             if not step.cancelled():
@@ -254,9 +257,9 @@ class Handshake(asyncio.Protocol):
         reason = certificates.address_refusal(certificate, self._address)
         if reason:
             self.refuse(reason)
-        elif reason is not None:
+        elif reason is not None:  # "" means that the address is allowed
             self._accept()
-        else:
+        else:  # None means that DNS lookups must decide
             self._transport.pause_reading()
             task = self._loop.create_task(self._check_names(certificate))
             self._acceptor.tasks.add(task)
@@ -296,7 +299,7 @@ class Handshake(asyncio.Protocol):
             self._acceptor.log_refusal(self._address, reason)
         elif issued.holder:
             self._acceptor.accepted[stream] = issued
-        stream.attach(Rejection(reason) if reason else self._inner(name))
+        stream.attach(Rejection(reason) if reason else self._make_protocol(name))
 
     def refuse(self, reason: str) -> None:
         """Closes the connection after sending pending data. `reason` is logged unless it is empty."""
@@ -336,16 +339,16 @@ _REASONS = {
 }
 
 
-def explain(problem: BaseException) -> str:
+def explain(error: BaseException) -> str:
     """Returns a line for the log. Go's wording is used where it exists, because operators search for it."""
-    if isinstance(problem, ssl.SSLCertVerificationError):
-        return f"tls: failed to verify certificate: {problem.verify_message}"
-    if isinstance(problem, ssl.SSLError) and problem.reason:
-        reason = str(problem.reason)
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return f"tls: failed to verify certificate: {error.verify_message}"
+    if isinstance(error, ssl.SSLError) and error.reason:
+        reason = str(error.reason)
         if "_ALERT_" in reason:
             return "remote error: tls: " + reason.partition("_ALERT_")[2].replace("_", " ").lower()
         return _REASONS.get(reason, "tls: " + reason.replace("_", " ").lower())
-    return str(problem) or type(problem).__name__
+    return str(error) or type(error).__name__
 
 
 async def _names_of(address: str) -> list[str]:
@@ -360,11 +363,11 @@ def _ptr_records(address: str) -> list[str]:
     from dns import exception, resolver
 
     try:
-        return [str(each.target) for each in resolver.resolve_address(address, lifetime=NAMES_TIMEOUT_S)]
+        return [str(record.target) for record in resolver.resolve_address(address, lifetime=NAMES_TIMEOUT_S)]
     except exception.DNSException:
         return []
 
 
 async def _addresses_of(name: str) -> list[str]:
     infos = await asyncio.get_running_loop().getaddrinfo(name, None, type=socket.SOCK_STREAM)
-    return [str(info[4][0]) for info in infos]
+    return [str(socket_address[0]) for *_, socket_address in infos]

@@ -41,8 +41,8 @@ def load(settings: TlsSettings) -> Material:
     if settings.side == "peer":
         client = _client(settings)
     revoked = _revoked(settings.crl_file) if settings.crl_file else frozenset()
-    own, trusted = read_der(settings.cert_file), read_der(settings.trusted_ca_file)
-    return Material(server, client, revoked, read_expiries(settings), own, trusted)
+    chain, trusted = read_der(settings.cert_file), read_der(settings.trusted_ca_file)
+    return Material(server, client, revoked, read_expiries(settings), chain, trusted)
 
 
 def _server(settings: TlsSettings) -> ssl.SSLContext:
@@ -113,7 +113,9 @@ def load_pair(context: ssl.SSLContext, cert_file: str, key_file: str) -> None:
         if "KEY_VALUES_MISMATCH" in str(error):
             raise TlsError(f"tls: private key {key_file} does not match public key {cert_file}") from None
         text = error.reason or "no PEM data that can be used"
-        raise TlsError(f"cannot load certificate {cert_file} with key {key_file}: {_plain(text)}") from None
+        raise TlsError(
+            f"cannot load certificate {cert_file} with key {key_file}: {_readable_reason(text)}"
+        ) from None
 
 
 def _trust(context: ssl.SSLContext, ca_file: str, purpose: ssl.Purpose) -> None:
@@ -127,7 +129,7 @@ def _trust(context: ssl.SSLContext, ca_file: str, purpose: ssl.Purpose) -> None:
         context.load_verify_locations(ca_file)
     except ssl.SSLError as error:
         text = error.reason or "no PEM data that can be used"
-        raise TlsError(f"cannot load CA {ca_file}: {_plain(text)}") from None
+        raise TlsError(f"cannot load CA {ca_file}: {_readable_reason(text)}") from None
 
 
 def _check_readable(path: str) -> None:
@@ -139,7 +141,7 @@ def _check_readable(path: str) -> None:
         raise TlsError(f"open {path}: {(error.strerror or str(error)).lower()}") from None
 
 
-def _plain(reason: str) -> str:
+def _readable_reason(reason: str) -> str:
     return reason.replace("_", " ").lower()
 
 
@@ -152,16 +154,16 @@ def _revoked(path: str) -> frozenset[int]:
         data = file.read()
     try:
         if b"-----BEGIN" not in data:
-            lists = [x509.load_der_x509_crl(data)]
+            crls = [x509.load_der_x509_crl(data)]
         else:
             marker = b"-----BEGIN X509 CRL-----"
-            lists = [x509.load_pem_x509_crl(marker + part) for part in data.split(marker)[1:]]
-            if not lists:
+            crls = [x509.load_pem_x509_crl(marker + part) for part in data.split(marker)[1:]]
+            if not crls:
                 raise ValueError("no X509 CRL in it")
-        return frozenset(entry.serial_number for each in lists for entry in each)
+        return frozenset(entry.serial_number for crl in crls for entry in crl)
     except ValueError as error:
-        first = str(error).partition("\n")[0]
-        raise TlsError(f"cannot read revocation list {path}: {first}") from None
+        first_line = str(error).partition("\n")[0]
+        raise TlsError(f"cannot read revocation list {path}: {first_line}") from None
 
 
 def refusal(settings: TlsSettings, ssl_object: ssl.SSLObject, revoked: frozenset[int]) -> str:
@@ -177,9 +179,12 @@ def serials(ssl_object: ssl.SSLObject) -> Iterator[int]:
     """Yields the serial numbers of the verified chain: the certificate and its CAs."""
     from cryptography import x509
 
-    below_313 = getattr(ssl_object, "_sslobj", None)
-    chain = getattr(ssl_object, "get_verified_chain", None) or getattr(below_313, "get_verified_chain", None)
-    verified = chain() if chain is not None else None
+    # Before Python 3.13, only the internal object has get_verified_chain().
+    internal_object = getattr(ssl_object, "_sslobj", None)
+    get_chain = getattr(ssl_object, "get_verified_chain", None) or getattr(
+        internal_object, "get_verified_chain", None
+    )
+    verified = get_chain() if get_chain is not None else None
     if not verified:
         der = ssl_object.getpeercert(binary_form=True)
         verified = [der] if der else []

@@ -17,7 +17,7 @@ _PEM: Final = re.compile(rb"-----BEGIN (?:X509 |TRUSTED )?CERTIFICATE-----([^-]*
 _VERSION_TAG: Final = 0xA0
 _UTC_TIME_TAG: Final = 0x17
 _BMP_STRING_TAG: Final = 0x1E
-_COMMON_NAME: Final = b"\x55\x04\x03"
+_COMMON_NAME_OID: Final = b"\x55\x04\x03"  # 2.5.4.3
 
 
 def read_der(path: str) -> tuple[bytes, ...]:
@@ -47,14 +47,14 @@ def _read_certificate(der: bytes) -> tuple[float, str]:
     )
     _, (tag, digits) = _elements(validity)
     text = digits.decode()
-    if tag == _UTC_TIME_TAG:
+    if tag == _UTC_TIME_TAG:  # UTCTime has a two-digit year, from 1950 to 2049.
         text = ("19" if text >= "50" else "20") + text
     not_after = datetime.fromisoformat(f"{text[:8]}T{text[8:]}")
     common_name = ""
     for _, names in _elements(subject):
         for _, attribute in _elements(names):
             (_, identifier), (tag, value) = _elements(attribute)
-            if identifier == _COMMON_NAME:
+            if identifier == _COMMON_NAME_OID:
                 common_name = value.decode("utf-16-be" if tag == _BMP_STRING_TAG else "utf-8", "replace")
     return not_after.timestamp(), common_name
 
@@ -67,13 +67,13 @@ def _first(der: bytes) -> bytes:
 
 def _elements(der: bytes) -> Iterator[tuple[int, bytes]]:
     """Yields the tag and the content of consecutive DER elements."""
-    at = 0
-    while at < len(der):
-        tag, size = der[at], der[at + 1]
-        at += 2
-        if size & 0x80:
+    offset = 0
+    while offset < len(der):
+        tag, size = der[offset], der[offset + 1]
+        offset += 2
+        if size & 0x80:  # In the long form, the low bits give the number of length bytes that follow.
             width = size & 0x7F
-            size = int.from_bytes(der[at : at + width])
-            at += width
-        yield tag, der[at : at + size]
-        at += size
+            size = int.from_bytes(der[offset : offset + width])
+            offset += width
+        yield tag, der[offset : offset + size]
+        offset += size

@@ -34,7 +34,7 @@ def read_expiries(settings: TlsSettings) -> tuple[Expiry, ...]:
         ("certificate", settings.client_cert_file),
         ("ca", settings.trusted_ca_file),
     ]
-    found = []
+    expiries = []
     for kind, path in dict.fromkeys(files):
         if not os.path.isfile(path):  # unset, or a pipe, which can be read only once
             continue
@@ -45,8 +45,8 @@ def read_expiries(settings: TlsSettings) -> tuple[Expiry, ...]:
             log.warn("cannot read the expiry date of a TLS certificate", file=path, error=str(error))
         else:
             name = os.fsencode(path).decode(errors="backslashreplace")  # metrics and protobuf need UTF-8
-            found.append(Expiry(settings.side, kind, name, common_name, not_after_s))
-    return tuple(found)
+            expiries.append(Expiry(settings.side, kind, name, common_name, not_after_s))
+    return tuple(expiries)
 
 
 class ExpiryLog:
@@ -54,11 +54,13 @@ class ExpiryLog:
 
     def __init__(self, *, is_self_signed: bool) -> None:
         self._is_self_signed = is_self_signed
-        self._logged_at: dict[tuple[Expiry, bool], float] = {}
+        self._logged_at: dict[tuple[Expiry, bool], float] = {}  # by (certificate, has expired)
 
     def check(self, expiries: Iterable[Expiry], now: float) -> None:
         """Logs what is due. `now` is the Unix time."""
-        self._logged_at = {key: at for key, at in self._logged_at.items() if 0 <= now - at < DAY_S}
+        self._logged_at = {
+            key: logged_at for key, logged_at in self._logged_at.items() if 0 <= now - logged_at < DAY_S
+        }
         for expiry in expiries:
             left_s = expiry.not_after_s - now
             if left_s < WARNING_S and (key := (expiry, left_s < 0)) not in self._logged_at:
@@ -67,14 +69,14 @@ class ExpiryLog:
 
     def _log(self, expiry: Expiry, left_s: float) -> None:
         if expiry.kind == "ca":
-            what, remedy = (
+            description, remedy = (
                 "trusted CA certificate",
                 "rotate the CA, or remove it from the file if it is unused",
             )
         elif self._is_self_signed:
-            what, remedy = "self-signed TLS certificate", "delete the file and restart the member"
+            description, remedy = "self-signed TLS certificate", "delete the file and restart the member"
         else:
-            what, remedy = "TLS certificate", "renew it; the new file is loaded without a restart"
+            description, remedy = "TLS certificate", "renew it; the new file is loaded without a restart"
         fields = {
             "side": expiry.side,
             "file": expiry.file,
@@ -83,6 +85,6 @@ class ExpiryLog:
             "remedy": remedy,
         }
         if left_s < 0:
-            log.error(f"{what} has expired", **fields)
+            log.error(f"{description} has expired", **fields)
         else:
-            log.warn(f"{what} expires soon", days_left=int(left_s // DAY_S), **fields)
+            log.warn(f"{description} expires soon", days_left=int(left_s // DAY_S), **fields)

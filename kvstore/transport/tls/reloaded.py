@@ -24,8 +24,8 @@ class Reloaded(Generic[T]):
         """`failure` is the exception type that `load` raises. `tell(changed_files, error)` is called after a reload,
         with "" as `error` if the reload succeeded. The same error is reported only once."""
         self._load = load
-        self._failure = failure
-        self._tell = tell
+        self._error_type = failure
+        self._on_reload = tell
         self.problem = ""  # why the changed files are not in use
         self._stamps = {path: _stamp(path) for path in paths}  # before loading, to catch a concurrent change
         self.last = load()
@@ -39,13 +39,13 @@ class Reloaded(Generic[T]):
             return self.last
         try:
             self.last = self._load()
-        except self._failure as error:
+        except self._error_type as error:
             if str(error) != self.problem:
                 self.problem = str(error)
-                self._tell(changed, self.problem)
+                self._on_reload(changed, self.problem)
         else:
             self._stamps, self.problem = stamps, ""
-            self._tell(changed, "")
+            self._on_reload(changed, "")
         return self.last
 
 

@@ -61,7 +61,7 @@ class CertificateReloader:
         self.settings = settings
         self.revocations: Mapping[str, int] = {}  # from the cluster; see TlsAcceptor.revoke()
         self._lock = threading.Lock()
-        self._files = Reloaded(settings.files, lambda: load(settings), TlsError, self._tell)
+        self._files = Reloaded(settings.files, lambda: load(settings), TlsError, self._log_reload)
         self._expiry_log = ExpiryLog(is_self_signed=settings.self_signed)
 
     def current(self) -> Material:
@@ -89,7 +89,7 @@ class CertificateReloader:
         """The revoked serial numbers, as of the last check."""
         return self._files.last.revoked
 
-    def _tell(self, changed: list[str], problem: str) -> None:
+    def _log_reload(self, changed: list[str], problem: str) -> None:
         if problem:
             text = "cannot use the changed TLS files; keeping the previous certificates"
             log.error(text, side=self.settings.side, changed=changed, error=problem)

@@ -33,7 +33,7 @@ def with_certificate(settings: TlsSettings, data_dir: str, hosts: Sequence[str])
     try:
         if not _is_valid(cert_file, key_file):
             os.makedirs(directory, mode=0o700, exist_ok=True)
-            _make(cert_file, key_file, hosts, settings.validity_years)
+            _create_certificate(cert_file, key_file, hosts, settings.validity_years)
     except OSError as error:
         raise TlsError(f"cannot make a certificate in {directory}: {error.strerror}") from None
     updated = replace(settings, cert_file=cert_file, key_file=key_file, self_signed=True)
@@ -55,38 +55,51 @@ def _is_valid(cert_file: str, key_file: str) -> bool:
     with open(cert_file, "rb") as file:
         data = file.read()
     try:
-        ends = x509.load_pem_x509_certificate(data).not_valid_after_utc
+        not_after = x509.load_pem_x509_certificate(data).not_valid_after_utc
     except ValueError:
         raise TlsError(
             f"{cert_file} is not a valid certificate: delete it, and a new one is created at the next start"
         ) from None
-    if ends > datetime.datetime.now(datetime.UTC):
+    if not_after > datetime.datetime.now(datetime.UTC):
         return True
-    log.warn("the self-signed certificate has expired; replacing it", path=cert_file, not_after=str(ends))
+    log.warn(
+        "the self-signed certificate has expired; replacing it", path=cert_file, not_after=str(not_after)
+    )
     return False
 
 
-def _make(cert_file: str, key_file: str, hosts: Sequence[str], years: int) -> None:
+def _create_certificate(cert_file: str, key_file: str, hosts: Sequence[str], years: int) -> None:
     from cryptography import x509
     from cryptography.hazmat.primitives import hashes, serialization
     from cryptography.hazmat.primitives.asymmetric import ec
 
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(x509.NameOID.ORGANIZATION_NAME, "kvstore")])
-    begins = datetime.datetime.now(datetime.UTC)
-    ends = begins + datetime.timedelta(days=365 * years)
-    log.warn("automatically generate certificates", certificate_validity_bound_not_after=str(ends))
-    usage = x509.KeyUsage(True, False, True, False, False, False, False, False, False)
+    not_before = datetime.datetime.now(datetime.UTC)
+    not_after = not_before + datetime.timedelta(days=365 * years)
+    log.warn("automatically generate certificates", certificate_validity_bound_not_after=str(not_after))
+    usage = x509.KeyUsage(
+        digital_signature=True,
+        content_commitment=False,
+        key_encipherment=True,
+        data_encipherment=False,
+        key_agreement=False,
+        key_cert_sign=False,
+        crl_sign=False,
+        encipher_only=False,
+        decipher_only=False,
+    )
     certificate = (
         x509.CertificateBuilder()
         .subject_name(name)
         .issuer_name(name)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
-        .not_valid_before(begins)
-        .not_valid_after(ends)
+        .not_valid_before(not_before)
+        .not_valid_after(not_after)
         .add_extension(
-            x509.SubjectAlternativeName([_name(host) for host in _distinct(hosts)]), critical=False
+            x509.SubjectAlternativeName([_alternative_name(host) for host in _certificate_hosts(hosts)]),
+            critical=False,
         )
         .add_extension(usage, critical=True)
         .add_extension(x509.ExtendedKeyUsage([x509.oid.ExtendedKeyUsageOID.SERVER_AUTH]), critical=False)
@@ -102,7 +115,7 @@ def _make(cert_file: str, key_file: str, hosts: Sequence[str], years: int) -> No
     log.info("created key file", path=key_file)
 
 
-def _distinct(hosts: Sequence[str]) -> list[str]:
+def _certificate_hosts(hosts: Sequence[str]) -> list[str]:
     """Returns the distinct hosts without wildcard addresses. If the result is empty or contains localhost or 127.0.0.1,
     then localhost and both loopback addresses are added."""
     distinct = dict.fromkeys(host for host in hosts if host not in ("", "0.0.0.0", "::"))
@@ -111,7 +124,7 @@ def _distinct(hosts: Sequence[str]) -> list[str]:
     return list(distinct)
 
 
-def _name(host: str):  # type: ignore[no-untyped-def]  # the return type is in a lazily imported library
+def _alternative_name(host: str):  # type: ignore[no-untyped-def]  # the return type is in a lazily imported library
     from cryptography import x509
 
     with contextlib.suppress(ValueError):

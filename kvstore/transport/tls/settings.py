@@ -27,7 +27,7 @@ class TlsSettings:
     allowed_cns: tuple[str, ...] = ()
     allowed_hostnames: tuple[str, ...] = ()
     checks_address: bool = False  # a member's address must be in the SAN of its certificate
-    auto: bool = False
+    auto: bool = False  # --auto-tls or --peer-auto-tls
     self_signed: bool = False  # dialed members' certificates are not verified
     validity_years: int = 1
     cipher_suites: tuple[str, ...] = ()
@@ -97,15 +97,19 @@ def _side(side: Side, prefix: str, values: Mapping[str, Any], common: Mapping[st
 
 
 def _check_versions(values: Mapping[str, Any]) -> None:
-    low, high, names = values["tls-min-version"], values["tls-max-version"], values["cipher-suites"]
-    for version in (low, high):
+    min_version, max_version, suites = (
+        values["tls-min-version"],
+        values["tls-max-version"],
+        values["cipher-suites"],
+    )
+    for version in (min_version, max_version):
         if version and version not in VERSIONS:
             raise ValueError(f'unexpected TLS version "{version}" (must be one of: {", ".join(VERSIONS)})')
-    if low and high and low > high:
-        raise ValueError(f"min version ({low}) is greater than max version ({high})")
-    if low == "TLS1.3" and names:
+    if min_version and max_version and min_version > max_version:
+        raise ValueError(f"min version ({min_version}) is greater than max version ({max_version})")
+    if min_version == "TLS1.3" and suites:
         raise ValueError("cipher suites cannot be configured when only TLS1.3 is enabled")
-    ciphers.check(names)
+    ciphers.check(suites)
     if values["self-signed-cert-validity"] == 0 and (values["auto-tls"] or values["peer-auto-tls"]):
         raise ValueError("selfSignedCertValidity is invalid,it should be greater than 0")
 

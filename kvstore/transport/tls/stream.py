@@ -22,29 +22,29 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
 
     def __init__(
         self,
-        under: asyncio.Transport,
+        socket_transport: asyncio.Transport,
         ssl_object: ssl.SSLObject,
         incoming: ssl.MemoryBIO,
         outgoing: ssl.MemoryBIO,
     ) -> None:
         super().__init__()
-        self._under = under
+        self._socket_transport = socket_transport
         self._ssl = ssl_object
         self._incoming = incoming
         self._outgoing = outgoing
         self._protocol: asyncio.Protocol | None = None
         self._paused = False
-        self._ended = False  # the other side has closed its half
+        self._has_received_eof = False  # the other side has closed its half
         self._closing = False
         self._lost = False
 
     def attach(self, protocol: asyncio.Protocol) -> None:
         """Takes over the socket, connects the protocol and passes on the data received so far."""
         self._protocol = protocol
-        self._under.set_protocol(self)
+        self._socket_transport.set_protocol(self)
         protocol.connection_made(self)
         self._deliver()
-        self._under.resume_reading()
+        self._socket_transport.resume_reading()
 
     # From the socket
 
@@ -56,7 +56,7 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
 
     def _deliver(self) -> None:
         """Passes decrypted data on, unless the protocol has paused reading."""
-        while self._incoming.pending and not (self._paused or self._closing or self._ended):
+        while self._incoming.pending and not (self._paused or self._closing or self._has_received_eof):
             try:
                 data = self._ssl.read(_RECORD_BYTES)
             except ssl.SSLWantReadError:
@@ -68,23 +68,23 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
                 self.abort()
                 return
             if data:
-                assert self._protocol is not None, "data before anybody reads"
+                assert self._protocol is not None, "data arrived before attach()"
                 self._protocol.data_received(data)
             else:
-                self._end()
+                self._handle_eof()
         self._flush()  # reading can produce output, such as a key update
 
-    def _end(self) -> None:
-        if self._ended or self._protocol is None:
+    def _handle_eof(self) -> None:
+        if self._has_received_eof or self._protocol is None:
             return
-        self._ended = True
+        self._has_received_eof = True
         if not self._protocol.eof_received():
             self.close()
 
     def eof_received(self) -> bool:
         """The socket closed without a TLS close_notify. HTTP and gRPC detect truncated data themselves."""
         if not self._closing:
-            self._end()
+            self._handle_eof()
         return not self._closing
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -111,8 +111,8 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
             self._encrypt(data)
             return
         view = memoryview(data).cast("B")
-        for at in range(0, len(view), _WRITE_BYTES):
-            self._encrypt(view[at : at + _WRITE_BYTES])
+        for offset in range(0, len(view), _WRITE_BYTES):
+            self._encrypt(view[offset : offset + _WRITE_BYTES])
 
     def _encrypt(self, data: bytes | bytearray | memoryview) -> None:
         try:
@@ -120,15 +120,15 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         except ssl.SSLError:
             self.abort()
             return
-        assert written == len(data), f"{written} of {len(data)} bytes, where memory takes all"
-        self._under.write(self._outgoing.read())
+        assert written == len(data), f"a memory BIO accepted only {written} of {len(data)} bytes"
+        self._socket_transport.write(self._outgoing.read())
 
     def writelines(self, list_of_data: Iterable[Any]) -> None:
         self.write(b"".join(list_of_data))
 
     def _flush(self) -> None:
         if self._outgoing.pending:
-            self._under.write(self._outgoing.read())
+            self._socket_transport.write(self._outgoing.read())
 
     # Both directions
 
@@ -140,18 +140,18 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         with contextlib.suppress(ssl.SSLError):  # expected if the other side has not sent close_notify yet
             self._ssl.unwrap()
         self._flush()
-        self._under.close()
+        self._socket_transport.close()
 
     def abort(self) -> None:
         self._closing = True
-        self._under.abort()
+        self._socket_transport.abort()
 
     def is_closing(self) -> bool:
-        return self._closing or self._under.is_closing()
+        return self._closing or self._socket_transport.is_closing()
 
     def pause_reading(self) -> None:
         self._paused = True
-        self._under.pause_reading()
+        self._socket_transport.pause_reading()
 
     def resume_reading(self) -> None:
         if not self._paused:
@@ -164,13 +164,13 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
             return
         self._deliver()
         if not self._paused and not self._closing:
-            self._under.resume_reading()
+            self._socket_transport.resume_reading()
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        self._under.set_write_buffer_limits(high, low)
+        self._socket_transport.set_write_buffer_limits(high, low)
 
     def get_write_buffer_size(self) -> int:
-        return self._under.get_write_buffer_size()
+        return self._socket_transport.get_write_buffer_size()
 
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
         self._protocol = cast(asyncio.Protocol, protocol)
@@ -184,4 +184,4 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
             return self._ssl.getpeercert()
         if name == "cipher":
             return self._ssl.cipher()
-        return self._under.get_extra_info(name, default)
+        return self._socket_transport.get_extra_info(name, default)

@@ -33,9 +33,9 @@ _USAGE = {ssl.PROTOCOL_TLS_SERVER: 0x2, ssl.PROTOCOL_TLS_CLIENT: 0x1}
 XKU_SSL_SERVER for a client."""
 
 _pointer, _int = ctypes.c_void_p, ctypes.c_int
-_StoreMade = ctypes.CFUNCTYPE(None, _pointer, _pointer, _pointer, _int, ctypes.c_long, _pointer)
-_CheckIssued = ctypes.CFUNCTYPE(_int, _pointer, _pointer, _pointer)
-_Verified = ctypes.CFUNCTYPE(_int, _int, _pointer)
+_StoreCreatedCallback = ctypes.CFUNCTYPE(None, _pointer, _pointer, _pointer, _int, ctypes.c_long, _pointer)
+_CheckIssuedCallback = ctypes.CFUNCTYPE(_int, _pointer, _pointer, _pointer)
+_VerifyCallback = ctypes.CFUNCTYPE(_int, _int, _pointer)
 
 
 class _OpenSsl:
@@ -56,19 +56,32 @@ class _OpenSsl:
         self._leaf = self._function("X509_STORE_CTX_get0_cert", _pointer, _pointer)
         self._subject = self._function("X509_get_subject_name", _pointer, _pointer)
         self._name_text = self._function("X509_NAME_get_text_by_NID", _int, _pointer, _int, _pointer, _int)
-        self._set_check_issued = self._function("X509_STORE_set_check_issued", None, _pointer, _CheckIssued)
-        self._set_verified = self._function("X509_STORE_set_verify_cb", None, _pointer, _Verified)
+        self._set_check_issued = self._function(
+            "X509_STORE_set_check_issued", None, _pointer, _CheckIssuedCallback
+        )
+        self._set_verify_callback = self._function(
+            "X509_STORE_set_verify_cb", None, _pointer, _VerifyCallback
+        )
         self._mark_errors = self._function("ERR_set_mark", _int)
         self._drop_errors = self._function("ERR_pop_to_mark", _int)
-        self._check_issued = _CheckIssued(self._has_issued)
-        self._verified = {protocol: _Verified(self._verifier(wanted)) for protocol, wanted in _USAGE.items()}
+        self._check_issued = _CheckIssuedCallback(self._has_issued)
+        self._verify_callbacks = {
+            protocol: _VerifyCallback(self._verifier(usage)) for protocol, usage in _USAGE.items()
+        }
         self._thread_local = threading.local()
-        self._store_made = _StoreMade(self._note_store)
+        self._store_created_callback = _StoreCreatedCallback(self._record_store)
+        # The ssl module does not expose a context's certificate store. Registering an ex_data index makes OpenSSL call
+        # back with the address of every store that it creates.
         register = self._function(
-            "CRYPTO_get_ex_new_index", *(_int, _int, ctypes.c_long, _pointer, _StoreMade, _pointer, _pointer)
+            "CRYPTO_get_ex_new_index",
+            *(_int, _int, ctypes.c_long, _pointer, _StoreCreatedCallback, _pointer, _pointer),
         )
-        forget = self._function("CRYPTO_free_ex_index", _int, _int, _int)
-        atexit.register(forget, _STORE_CLASS, register(_STORE_CLASS, 0, None, self._store_made, None, None))
+        unregister = self._function("CRYPTO_free_ex_index", _int, _int, _int)
+        atexit.register(
+            unregister,
+            _STORE_CLASS,
+            register(_STORE_CLASS, 0, None, self._store_created_callback, None, None),
+        )
 
     def _function(self, name: str, result: object, *arguments: object) -> Callable[..., int]:
         function = self._library[name]
@@ -76,15 +89,15 @@ class _OpenSsl:
         return function
 
     def context(self, protocol: ssl._SSLMethod) -> ssl.SSLContext:
-        with self._stores_made() as stores:
+        with self._collect_new_stores() as stores:
             context = ssl.SSLContext(protocol)
         assert len(stores) == 1, f"{len(stores)} certificate stores in a new context"
         self._set_check_issued(stores[0], self._check_issued)
-        self._set_verified(stores[0], self._verified[protocol])
+        self._set_verify_callback(stores[0], self._verify_callbacks[protocol])
         return context
 
     @contextlib.contextmanager
-    def _stores_made(self) -> Iterator[list[int]]:
+    def _collect_new_stores(self) -> Iterator[list[int]]:
         """Collects the addresses of the certificate stores that this thread creates inside the `with` block."""
         self._thread_local.stores = stores = list[int]()
         try:
@@ -92,7 +105,7 @@ class _OpenSsl:
         finally:
             self._thread_local.stores = None
 
-    def _note_store(self, store: int, *_: object) -> None:
+    def _record_store(self, store: int, *_: object) -> None:
         stores = getattr(self._thread_local, "stores", None)
         if stores is not None:
             stores.append(store)
@@ -133,7 +146,7 @@ def _openssl() -> _OpenSsl | None:
         return None
 
 
-_loading = threading.Lock()
+_load_lock = threading.Lock()
 _rejected = threading.local()
 
 
@@ -145,7 +158,7 @@ def take_rejected_name() -> str:
 
 def new_context(protocol: ssl._SSLMethod) -> ssl.SSLContext:
     """Returns an ssl.SSLContext for PROTOCOL_TLS_SERVER or PROTOCOL_TLS_CLIENT. This function is thread-safe."""
-    with _loading:  # a second _OpenSsl instance would be freed while OpenSSL still calls its callbacks
+    with _load_lock:  # a second _OpenSsl instance would be freed while OpenSSL still calls its callbacks
         openssl = _openssl()
     context = ssl.SSLContext(protocol) if openssl is None else openssl.context(protocol)
     context.hostname_checks_common_name = False

@@ -26,6 +26,7 @@ class AddressPenalties:
         self._faults: dict[str, TokenBucket] = {}  # by address, least recent violation first
 
     def flooded(self, address: str, now: float) -> None:
+        """Starts a penalty for `address`, and removes the penalties that have expired or exceed ADDRESSES_MAX."""
         self._until.pop(address, None)
         self._until[address] = now + self._wait_s
         for other, until in list(self._until.items()):

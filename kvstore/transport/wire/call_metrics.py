@@ -17,12 +17,13 @@ from kvstore.shared.meters import REQUEST_SECONDS, Histogram, Usages
 if TYPE_CHECKING:
     from kvstore.transport.wire.sender import Stream
 
-CODES: Final = 17
+CODES: Final = 17  # the number of gRPC status codes
 TIMED: Final = float("-inf")
 """The value of Stream.opened_at for an RPC whose latency is measured. It precedes any clock reading, so the RPC always
 takes the code path for slow requests."""
-NEVER_S: Final = 1e100  # finite, so that TIMED is still below now - NEVER_S
-SAMPLED: Final = 15  # a mask: one call in sixteen
+NEVER_S: Final = 1e100
+"""The threshold that turns off the logging of slow RPCs. It is finite, so that TIMED is still below now - NEVER_S."""
+SAMPLED: Final = 15  # the bit mask that selects one RPC in sixteen
 COARSE_CLOCK_S: Final = 0.1
 """The time in seconds by which CallMetrics.now may lag: one tick. With a lower threshold for slow calls, every call is
 timed."""
@@ -78,8 +79,8 @@ class CallMetrics:
         self.sent_bytes = 0
         self._counts: dict[tuple[str, str], CallCounts] = {}
         self._versions: set[str] = set()
-        self._logging_since = 0.0
-        self._logged = 0
+        self._slow_count_since = 0.0
+        self._slow_count = 0
 
     def counts(self, path: str, version: str) -> CallCounts:
         """Returns the counters for a method and the version that the client reports. Versions beyond the first
@@ -123,12 +124,12 @@ class CallMetrics:
 
     def _log_slow(self, stream: Stream, seconds: float, status: int, response_bytes: int) -> None:
         """Logs a slow RPC, up to SLOW_LINES_PER_S lines per second, because slow RPCs tend to come in large numbers."""
-        if self.now - self._logging_since >= 1:
-            if self._logged > SLOW_LINES_PER_S:
-                log.warn("more requests took too long", count=self._logged - SLOW_LINES_PER_S)
-            self._logging_since, self._logged = self.now, 0
-        self._logged += 1
-        if self._logged > SLOW_LINES_PER_S:
+        if self.now - self._slow_count_since >= 1:
+            if self._slow_count > SLOW_LINES_PER_S:
+                log.warn("more requests took too long", count=self._slow_count - SLOW_LINES_PER_S)
+            self._slow_count_since, self._slow_count = self.now, 0
+        self._slow_count += 1
+        if self._slow_count > SLOW_LINES_PER_S:
             return
         fields = {
             "time spent": f"{seconds * 1000:.{3 if seconds < 0.01 else 0}f}ms",

@@ -35,10 +35,10 @@ from kvstore.transport.wire.messages import (
 )
 from kvstore.transport.wire.sender import Sender, Stream
 
-_WINDOW_UPDATE_AT: Final = 1 << 20
+_WINDOW_UPDATE_AFTER_BYTES: Final = 1 << 20
 _FIELDS_PER_CONTROL: Final = 8  # decoding this many fields beyond FIELDS_FREE counts as one control frame
 # receive() yields after a budget of work, so that other clients are served. The unit of work is one small DATA frame.
-_BYTES_PER_COST_LOG: Final = 10
+_BYTES_PER_COST_LOG2: Final = 10
 """1 KiB of data costs as much as a small frame: checking a transaction with a hundred puts takes half a millisecond."""
 _CALL_COST: Final = 6
 _UNCACHED_CALL_COST: Final = 40  # added to _CALL_COST for an RPC with uncached headers or a streaming RPC
@@ -65,6 +65,9 @@ _unpack_heads: Final[Callable[[bytes, int], tuple[int, int, int, int, int, int, 
 )
 _unpack_prefix: Final[Callable[[bytes], tuple[int, int]]] = PREFIX.unpack_from
 _HEADS_BYTES: Final = MESSAGE_HEADS.size
+
+_STREAM_NUMBER_MASK: Final = 0x7FFF_FFFF  # clears the reserved bit
+_PRIORITY_BYTES: Final = 5  # the priority fields at the start of a HEADERS frame
 
 TakeMessages = Callable[[list[bytes]], None]
 
@@ -107,11 +110,11 @@ class Connection:
         self.next_deadline: float | None = None
         self._waiting: dict[int, Callable[[], None]] = {}  # RPCs that wait for has_room, by stream
         # The BatchHandler.messages method of each open stream whose handler has one, by stream number.
-        self._batched: dict[int, TakeMessages] = {}
+        self._batch_handlers: dict[int, TakeMessages] = {}
         self.unacknowledged_bytes = 0  # received since the last window update for the connection
         self._partial_bytes = 0  # size of messages that are incomplete, or not handed to the service yet
-        self._block: bytearray | None = None  # a header block waiting for its CONTINUATION frames
-        self._block_stream = self._block_flags = 0
+        self._header_block: bytearray | None = None  # a header block waiting for its CONTINUATION frames
+        self._header_block_stream = self._header_block_flags = 0
         self.now = now
         """Event-loop time of the last input or timer."""
         self._control_frames = ControlFrames(limits, now)
@@ -159,7 +162,7 @@ class Connection:
             self.sender.is_corked = False
 
     def _receive(self, data: bytes) -> None:
-        at, end = 0, len(data)
+        offset, end = 0, len(data)
         if not self.has_received_preface:
             if end < len(h2.PREFACE):
                 if not h2.PREFACE.startswith(data):
@@ -168,32 +171,36 @@ class Connection:
                 return
             if not data.startswith(h2.PREFACE):
                 raise ConnectionFault(h2.PROTOCOL_ERROR, "this is not HTTP/2")
-            self.has_received_preface, at = True, len(h2.PREFACE)
+            self.has_received_preface, offset = True, len(h2.PREFACE)
         if not self.has_more:
             self.is_throttled = False
-        budget, seen, last = self._limits.slice_frames, self.heads.seen, self.last_stream
-        while end - at >= FRAME_BYTES and budget > 0:
-            high, low, kind, flags, number = _unpack_frame(data, at)
-            size = high << 8 | low
+        budget, cached_heads, previous_last_stream = (
+            self._limits.slice_frames,
+            self.heads.seen,
+            self.last_stream,
+        )
+        while end - offset >= FRAME_BYTES and budget > 0:
+            size_high, size_low, kind, flags, number = _unpack_frame(data, offset)
+            size = size_high << 8 | size_low
             if size > h2.MAX_FRAME_BYTES:
                 raise ConnectionFault(h2.FRAME_SIZE_ERROR, f"a frame of {size} bytes")
-            start = at + FRAME_BYTES
+            start = offset + FRAME_BYTES
             stop = start + size
             if stop > end:
                 break
-            at = stop
-            number &= 0x7FFF_FFFF
-            if self._block is not None and kind != h2.CONTINUATION:
+            offset = stop
+            number &= _STREAM_NUMBER_MASK
+            if self._header_block is not None and kind != h2.CONTINUATION:
                 raise ConnectionFault(h2.PROTOCOL_ERROR, "a header block was interrupted")
             if kind == h2.DATA:
-                budget -= 1 + (size >> _BYTES_PER_COST_LOG)
-                if number in self._batched and not flags:
-                    count, after = self._batch(
+                budget -= 1 + (size >> _BYTES_PER_COST_LOG2)
+                if number in self._batch_handlers and not flags:
+                    count, next_offset = self._deliver_batch(
                         number, data, start - FRAME_BYTES, (budget + 1) * _MESSAGES_PER_COST
                     )
                     if count:
                         budget -= count // _MESSAGES_PER_COST
-                        at = after
+                        offset = next_offset
                         continue
                 if not flags:
                     budget -= _MESSAGE_COST
@@ -201,13 +208,13 @@ class Connection:
                 continue
             if kind == h2.HEADERS:
                 budget -= _CALL_COST
-                head = seen.get(data[start:stop]) if flags == h2.END_HEADERS else None
+                head = cached_heads.get(data[start:stop]) if flags == h2.END_HEADERS else None
                 if head is None or head.fast_handler is None:
                     budget -= _UNCACHED_CALL_COST
                 else:
-                    after = self._fast_call(head, head.fast_handler, number, data, stop)
-                    if after:
-                        at = after
+                    next_offset = self._fast_call(head, head.fast_handler, number, data, stop)
+                    if next_offset:
+                        offset = next_offset
                         budget -= 1
                         continue
                 self._headers(number, flags, data[start:stop])
@@ -223,36 +230,37 @@ class Connection:
             if self.heads.decoded_bytes:
                 budget -= self.heads.decoded_bytes // _DECODED_BYTES_PER_COST
                 self.heads.decoded_bytes = 0
-        self.has_more = budget <= 0 and end - at >= FRAME_BYTES
-        self.unparsed = data[at:]
+        self.has_more = budget <= 0 and end - offset >= FRAME_BYTES
+        self.unparsed = data[offset:]
         if self._partial_bytes > _THROTTLE_ABOVE_BYTES or (
-            self.last_stream > last and len(self.streams) > _THROTTLE_ABOVE_STREAMS
+            self.last_stream > previous_last_stream and len(self.streams) > _THROTTLE_ABOVE_STREAMS
         ):
             self.is_throttled = True
-        if self.unacknowledged_bytes >= _WINDOW_UPDATE_AT:
+        if self.unacknowledged_bytes >= _WINDOW_UPDATE_AFTER_BYTES:
             self.sender.output.append(frame(h2.WINDOW_UPDATE, 0, 0, h2.U32.pack(self.unacknowledged_bytes)))
             self.unacknowledged_bytes = 0
 
-    def _fast_call(self, head: Head, handler: UnaryHandler, number: int, data: bytes, at: int) -> int:
-        """Handles the common case of a unary RPC whose headers are cached and whose whole request is the frame at `at`.
+    def _fast_call(self, head: Head, handler: UnaryHandler, number: int, data: bytes, offset: int) -> int:
+        """Handles the common case of a unary RPC whose headers are cached and whose whole request is one frame.
 
-        Returns the offset after that frame. If anything is unusual, it does nothing and returns 0, and the general path
-        takes over. This saves a tenth of a put's CPU time on the leader."""
+        That frame starts at `offset`. Returns the offset after the frame. If anything is unusual, it does nothing and
+        returns 0, and the general path takes over. This saves a tenth of a put's CPU time on the leader."""
         if (
-            len(data) - at < _HEADS_BYTES
-            or data[at + 3] != h2.DATA  # the frame's type; some clients send the headers of all RPCs first
+            len(data) - offset < _HEADS_BYTES
+            or data[offset + 3]
+            != h2.DATA  # the frame's type; some clients send the headers of all RPCs first
             or number <= self.last_stream
             or not number & 1
             or self.is_closing
             or len(self.streams) >= self._limits.max_concurrent_streams
         ):
             return 0
-        high, low, _, flags, data_stream, compressed, length = _unpack_heads(data, at)
-        size = high << 8 | low
-        stop = at + FRAME_BYTES + size
+        size_high, size_low, _, flags, data_stream, compressed, length = _unpack_heads(data, offset)
+        size = size_high << 8 | size_low
+        stop = offset + FRAME_BYTES + size
         if (
             flags != h2.END_STREAM
-            or data_stream & 0x7FFF_FFFF != number
+            or data_stream & _STREAM_NUMBER_MASK != number
             or compressed
             or length != size - PREFIX_BYTES
             or stop > len(data)
@@ -269,57 +277,63 @@ class Connection:
         counts.started += 1
         if not counts.started & self._call_metrics.time_mask:
             self._call_metrics.start_timing(stream)
-        handler(stream, data[at + _HEADS_BYTES : stop])
+        handler(stream, data[offset + _HEADS_BYTES : stop])
         return stop
 
-    def _batch(self, number: int, data: bytes, at: int, count_max: int) -> tuple[int, int]:
+    def _deliver_batch(self, number: int, data: bytes, offset: int, count_max: int) -> tuple[int, int]:
         """Delivers the messages of consecutive DATA frames in one batch. Returns their count and the offset after the
-        last frame, or (0, at) if the general path has to handle the frame."""
+        last frame, or (0, offset) if the general path has to handle the frame."""
         stream = self.streams[number]
         if stream.remote_closed or stream.reader is None or stream.reader.partial_bytes:
-            return 0, at
-        messages, after = whole_messages(data, at, number, count_max, self._limits.max_message_bytes)
+            return 0, offset
+        messages, next_offset = whole_messages(
+            data, offset, number, count_max, self._limits.max_message_bytes
+        )
         count = len(messages)
-        size = after - at - count * FRAME_BYTES
+        size = next_offset - offset - count * FRAME_BYTES
         if (
             not count
             or self.unacknowledged_bytes + size > self._limits.connection_window_bytes
             or stream.unacknowledged_bytes + size > self._limits.stream_window_bytes
         ):
-            return 0, at
+            return 0, offset
         self.unacknowledged_bytes += size
         stream.unacknowledged_bytes += size
         stream.head.counts.received += count
-        self._batched[number](messages)
+        self._batch_handlers[number](messages)
         if not stream.cancelled:
             self.reopen_window(stream)
-        return count, after
+        return count, next_offset
 
     def _headers(self, number: int, flags: int, payload: bytes) -> None:
         if flags & (h2.PADDED | h2.PRIORITY_FLAG):
             payload = h2.unpadded(payload, flags)
             if flags & h2.PRIORITY_FLAG:
-                if len(payload) < 5:
+                if len(payload) < _PRIORITY_BYTES:
                     raise ConnectionFault(h2.FRAME_SIZE_ERROR, "HEADERS too short for its priority")
-                payload = payload[5:]
+                payload = payload[_PRIORITY_BYTES:]
         if flags & h2.END_HEADERS:
             self._open(number, flags, payload)
             return
         if len(payload) > self._limits.header_block_bytes:
             raise ConnectionFault(h2.ENHANCE_YOUR_CALM, "header block too large")
-        self._block, self._block_stream, self._block_flags = bytearray(payload), number, flags
+        self._header_block, self._header_block_stream, self._header_block_flags = (
+            bytearray(payload),
+            number,
+            flags,
+        )
 
     def _continuation(self, number: int, flags: int, payload: bytes) -> None:
-        if self._block is None or number != self._block_stream:
+        if self._header_block is None or number != self._header_block_stream:
             raise ConnectionFault(h2.PROTOCOL_ERROR, "CONTINUATION without HEADERS")
         if not payload:
             self._control_frames.count(self.now)
-        self._block += payload
-        if len(self._block) > self._limits.header_block_bytes:
+        self._header_block += payload
+        if len(self._header_block) > self._limits.header_block_bytes:
             raise ConnectionFault(h2.ENHANCE_YOUR_CALM, "header block too large")
         if flags & h2.END_HEADERS:
-            block, self._block = bytes(self._block), None
-            self._open(number, self._block_flags, block)
+            block, self._header_block = bytes(self._header_block), None
+            self._open(number, self._header_block_flags, block)
 
     def _open(self, number: int, flags: int, block: bytes) -> None:
         head = self.heads.read(block)
@@ -359,14 +373,14 @@ class Connection:
         if isinstance(method, StreamMethod):
             stream.reader = MessageReader(self._limits.max_message_bytes, head.encoding)
             stream.handler = method.opener(stream)
-            take: TakeMessages | None = getattr(stream.handler, "messages", None)
-            if take is not None and not stream.cancelled:
-                self._batched[number] = take
+            take_messages: TakeMessages | None = getattr(stream.handler, "messages", None)
+            if take_messages is not None and not stream.cancelled:
+                self._batch_handlers[number] = take_messages
         if flags & h2.END_STREAM:
             self._end_of_requests(stream)
 
     def _refuse(self, stream: Stream, flags: int) -> None:
-        assert stream.head.refusal is not None, "a head without a method has its refusal"
+        assert stream.head.refusal is not None, "a head without a method must have a refusal"
         end_flags = h2.END_HEADERS | h2.END_STREAM
         self.sender.emit(frame(h2.HEADERS, end_flags, stream.number, stream.head.refusal))
         if not flags & h2.END_STREAM:
@@ -417,7 +431,7 @@ class Connection:
                     method.handler(stream, payload[PREFIX_BYTES:])
                     return
             stream.reader = MessageReader(self._limits.max_message_bytes, stream.head.encoding)
-        for message in self._messages_in(stream, payload):
+        for message in self._read_messages(stream, payload):
             if stream.message is not None:
                 self.sender.finish(stream, Status.INTERNAL, "too many messages for a unary call")
                 return
@@ -426,14 +440,14 @@ class Connection:
         if self._is_crowded_out(stream):
             self.sender.finish(stream, Status.RESOURCE_EXHAUSTED, TOO_MANY_REQUESTS)
         elif not stream.cancelled:
-            self._data_taken(stream, flags)
+            self._after_data(stream, flags)
 
     def _is_crowded_out(self, stream: Stream) -> bool:
         """Whether to reject a large, incomplete request because other requests have used up the memory. Each rejection
         frees memory, so the remaining requests can finish."""
-        held = stream.reader.partial_bytes if stream.reader is not None else 0
-        others = self._call_metrics.partial_bytes - held
-        return held > _SMALL_REQUEST_BYTES and others > self._limits.partial_bytes_of_all
+        own_bytes = stream.reader.partial_bytes if stream.reader is not None else 0
+        other_bytes = self._call_metrics.partial_bytes - own_bytes
+        return own_bytes > _SMALL_REQUEST_BYTES and other_bytes > self._limits.partial_bytes_of_all
 
     def _stream_data(self, stream: Stream, flags: int, payload: bytes) -> None:
         handler = stream.handler
@@ -442,17 +456,17 @@ class Connection:
             if payload:
                 handler.message(payload)
             if not stream.cancelled:
-                self._data_taken(stream, flags)
+                self._after_data(stream, flags)
             return
-        for message in self._messages_in(stream, payload):
+        for message in self._read_messages(stream, payload):
             if stream.cancelled:
                 return
             stream.head.counts.received += 1
             handler.message(message)
         if not stream.cancelled:
-            self._data_taken(stream, flags)
+            self._after_data(stream, flags)
 
-    def _data_taken(self, stream: Stream, flags: int) -> None:
+    def _after_data(self, stream: Stream, flags: int) -> None:
         """Ends the request or reopens the window. Even a unary message may be larger than the stream's window."""
         if flags & h2.END_STREAM:
             self._end_of_requests(stream)
@@ -482,9 +496,9 @@ class Connection:
             raise ConnectionFault(h2.PROTOCOL_ERROR, f"WINDOW_UPDATE on idle stream {number}")
         self.sender.send_blocked()
 
-    def _messages_in(self, stream: Stream, payload: bytes) -> list[bytes]:
+    def _read_messages(self, stream: Stream, payload: bytes) -> list[bytes]:
         reader = stream.reader
-        assert reader is not None, "the caller made one"
+        assert reader is not None, "the caller must create the stream's reader"
         before = reader.partial_bytes
         try:
             messages = reader.feed(payload)
@@ -534,9 +548,9 @@ class Connection:
         """Whether resume() has something to do in the next event-loop iteration."""
         return self.sender.is_turn_budget_spent or (bool(self._waiting) and self.has_room)
 
-    def when_room(self, stream: Stream, go_on: Callable[[], None]) -> None:
-        """Calls `go_on` once another large reply may be produced."""
-        self._waiting[stream.number] = go_on
+    def when_room(self, stream: Stream, callback: Callable[[], None]) -> None:
+        """Calls `callback` once another large reply may be produced."""
+        self._waiting[stream.number] = callback
 
     def resume(self) -> None:
         """Resumes the waiting large replies, in order. Call this once per iteration while `needs_resume` is true."""
@@ -547,12 +561,13 @@ class Connection:
     # Ending
 
     def forget(self, stream: Stream) -> None:
+        """Removes a closed stream, and releases its buffered input."""
         stream.cancelled = True
         self.streams.pop(stream.number, None)
         if self._waiting:
             self._waiting.pop(stream.number, None)
-        if self._batched:
-            self._batched.pop(stream.number, None)
+        if self._batch_handlers:
+            self._batch_handlers.pop(stream.number, None)
         if stream.reader is not None:
             self._release_partial(stream.reader.partial_bytes)
             stream.reader = None
@@ -617,6 +632,7 @@ class Connection:
         return not self.is_idle
 
     def abandon(self, calls_max: int | None = None) -> None:
+        """Refuses new streams, and cancels up to `calls_max` open RPCs, or all of them by default."""
         self.is_closing = True
         for stream in list(islice(self.streams.values(), calls_max)):
             if not stream.cancelled:  # the end of another call may have cancelled it

@@ -17,7 +17,7 @@ from kvstore.transport.wire.limits import Limits
 if TYPE_CHECKING:
     from kvstore.transport.wire.connection import Connection
 
-_PING_STRIKES_MAX: Final = 2
+_PING_STRIKES_MAX: Final = 2  # the number of too early pings that are tolerated
 _THROTTLE_ABOVE_RESETS: Final = 10  # resets in one burst, or in excess of the allowed rate
 _STREAMS_PER_CONTROL: Final = 100
 """A change of the initial window size counts as one control frame per _STREAMS_PER_CONTROL open streams."""
@@ -86,7 +86,7 @@ class ControlFrames:
     def _settings(self, connection: Connection, flags: int, number: int, payload: bytes) -> None:
         if number:
             raise ConnectionFault(h2.PROTOCOL_ERROR, "SETTINGS on a stream")
-        if len(payload) % 6 or (flags & h2.ACK and payload):
+        if len(payload) % h2.SETTING.size or (flags & h2.ACK and payload):
             raise ConnectionFault(h2.FRAME_SIZE_ERROR, "malformed SETTINGS")
         if flags & h2.ACK:
             return

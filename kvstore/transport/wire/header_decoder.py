@@ -28,34 +28,34 @@ class HeaderDecoder:
 
     def __init__(self, list_bytes_max: int) -> None:
         """`list_bytes_max` limits the decoded size of a block, as SETTINGS_MAX_HEADER_LIST_SIZE defines it."""
-        self.has_table_changed = False  # by the last block
+        self.has_table_changed = False  # whether the last block changed the dynamic table
         self._list_bytes_max = list_bytes_max
         self._table: list[Field] = []  # the dynamic table, oldest entry first
         self._table_bytes = 0
         self._table_bytes_max = TABLE_BYTES_MAX
-        self._at = 0  # the offset in the block that is being decoded
+        self._offset = 0  # the offset in the block that is being decoded
 
     def decode(self, block: bytes) -> list[Field]:
         """Returns the names and values in a block. Raises ConnectionFault, after which the decoder is unusable."""
         fields: list[Field] = []
-        list_bytes = self._at = 0
+        list_bytes = self._offset = 0
         self.has_table_changed = False
-        while self._at < len(block):
-            first = block[self._at]
-            if first & 0x80:
+        while self._offset < len(block):
+            first = block[self._offset]
+            if first & 0x80:  # an indexed field (section 6.1)
                 field = self._entry(self._integer(block, 0x7F))
-            elif first & 0x40:
+            elif first & 0x40:  # a literal that is added to the table (section 6.2.1)
                 field = self._literal(block, 0x3F)
                 self._table.append(field)
                 self._table_bytes += _size(field)
                 self._evict()
-            elif first & 0x20:
+            elif first & 0x20:  # a table size update (section 6.3)
                 self._table_bytes_max = self._integer(block, 0x1F)
                 if fields or self._table_bytes_max > TABLE_BYTES_MAX:
                     raise _malformed("a table size update is too large, or follows a field")
                 self._evict()
                 continue
-            else:
+            else:  # a literal that is not added to the table (sections 6.2.2 and 6.2.3)
                 field = self._literal(block, 0x0F)
             fields.append(field)
             list_bytes += _size(field)
@@ -82,15 +82,16 @@ class HeaderDecoder:
         return name, self._string(block)
 
     def _string(self, block: bytes) -> bytes:
-        first = self._at
+        """Reads a string. The top bit of its length says whether it is Huffman-coded (section 5.2)."""
+        length_offset = self._offset
         size = self._integer(block, 0x7F)
-        start = self._at
-        self._at = start + size
-        if self._at > len(block):
+        start = self._offset
+        self._offset = start + size
+        if self._offset > len(block):
             raise _malformed("it ends within a string")
-        text = block[start : self._at]
+        text = block[start : self._offset]
         try:
-            return decode_huffman(text) if block[first] & 0x80 else text
+            return decode_huffman(text) if block[length_offset] & 0x80 else text
         except HPACKError as error:
             raise _malformed(str(error)) from None
 
@@ -107,10 +108,10 @@ class HeaderDecoder:
         raise _malformed("an integer is too long")
 
     def _byte(self, block: bytes) -> int:
-        if self._at >= len(block):
+        if self._offset >= len(block):
             raise _malformed("it ends within a field")
-        self._at += 1
-        return block[self._at - 1]
+        self._offset += 1
+        return block[self._offset - 1]
 
 
 def _size(field: Field) -> int:

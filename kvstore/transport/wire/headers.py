@@ -28,15 +28,16 @@ _UNITS: Final = {b"H": 3600.0, b"M": 60.0, b"S": 1.0, b"m": 1e-3, b"u": 1e-6, b"
 REPLY_HEADERS: Final = b"\x88\x0f\x10\x10application/grpc"
 """The encoded fields `:status: 200` and `content-type: application/grpc`. Neither is added to the dynamic table."""
 OK_TRAILERS: Final = b"\x00\x0bgrpc-status\x010"
+"""The encoded field `grpc-status: 0`."""
 _PRINTABLE: Final = "".join(map(chr, range(0x20, 0x7F))).replace("%", "")
 _MESSAGE_BYTES_MAX: Final = 4096
 _VERSION_LENGTH_MAX: Final = 32
 INVALID_VERSION: Final = "etcdserver: invalid client api version"
 """The error for a version that is not valid UTF-8 and so cannot be a metric label, as in etcd 3.6 and later."""
 FIELDS_FREE: Final = 64  # normal header blocks have fewer fields; extra fields count as control frames
-_UNCOUNTED: Final = CallCounts("", "")
+_UNCOUNTED: Final = CallCounts("", "")  # the placeholder for heads without a method
 # Larger blocks are not cached. The blocks that clients repeat are small, and a thousand large ones would waste memory.
-_REMEMBERED_BYTES_MAX: Final = 4096
+_CACHED_BLOCK_BYTES_MAX: Final = 4096
 Fields = list[tuple[bytes, bytes]]
 
 
@@ -105,7 +106,7 @@ class HeadReader:
         head = _interpret(self._decoder.decode(block), self._methods, self._call_metrics)
         if self._decoder.has_table_changed:
             self.seen.clear()
-        elif len(self.seen) < self._entries_max and len(block) <= _REMEMBERED_BYTES_MAX:
+        elif len(self.seen) < self._entries_max and len(block) <= _CACHED_BLOCK_BYTES_MAX:
             self.seen[block] = head
         return head
 
@@ -183,8 +184,8 @@ def _escaped(message: str) -> str:
     character can expand to twelve bytes, and the header block must fit in one frame and in the 8 KiB of headers that
     grpc-core accepts."""
     escaped = quote(message[:_MESSAGE_BYTES_MAX], safe=_PRINTABLE)[:_MESSAGE_BYTES_MAX]
-    at = escaped.rfind("%", -2)
-    return escaped[:at] if at >= 0 else escaped
+    partial_escape = escaped.rfind("%", -2)
+    return escaped[:partial_escape] if partial_escape >= 0 else escaped
 
 
 def refusal(status: int, message: str) -> bytes:

@@ -20,12 +20,10 @@ class Limits:
     header_list_bytes: int = 64 << 10  # HPACK bomb
     partial_bytes: int = 40 << 20  # unfinished messages on all streams of the connection
     partial_bytes_of_all: int = 1 << 62  # the same for all connections; above it large RPCs are rejected
-    turn_bytes: int = (
-        512 << 10
-    )  # replies produced per iteration (about 0.5 ms); guards against many large RPCs
-    sent_bytes: int = (
-        1 << 20
-    )  # data sent per iteration; guards against sending a large reply into a large window
+    turn_bytes: int = 512 << 10
+    """The replies produced per event-loop iteration, which take about 0.5 ms. Guards against many large RPCs."""
+    sent_bytes: int = 1 << 20
+    """The data sent per event-loop iteration. Guards against sending a large reply into a large window."""
     queued_bytes: int = 256 << 20  # replies held back because the client does not read or open its window
     congested_bytes: int = 8 << 20  # unsent replies; above this size, further range requests wait
     congested_bytes_of_all: int = 32 << 20  # the same for all connections; affects only slow clients

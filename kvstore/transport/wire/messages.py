@@ -11,7 +11,7 @@ from kvstore.transport.wire.frames import DATA, FRAME_BYTES, MAX_FRAME_BYTES
 
 PREFIX: Final = struct.Struct(">BI")
 PREFIX_BYTES: Final = PREFIX.size
-_PIECE_BYTES_MIN: Final = 1024
+_CHUNK_BYTES_MIN: Final = 1024
 MESSAGE_HEADS: Final = struct.Struct(">HBBBIBI")
 """A frame header followed by the prefix of the gRPC message in that frame."""
 
@@ -33,71 +33,79 @@ class MessageReader:
     memory than the data.
     """
 
-    __slots__ = ("_compressed", "_encoding", "_held", "_max_bytes", "_pieces", "_size", "_small")
+    __slots__ = (
+        "_buffered_bytes",
+        "_chunks",
+        "_compressed",
+        "_encoding",
+        "_max_bytes",
+        "_size",
+        "_small_chunks",
+    )
 
     def __init__(self, max_bytes: int, encoding: bytes) -> None:
         self._size = -1  # size of the current message, or -1 if its prefix has not been read
         self._compressed = 0
-        self._pieces: list[bytes] = []
-        self._small = bytearray()  # received after _pieces
-        self._held = 0  # bytes in _pieces and _small
+        self._chunks: list[bytes] = []
+        self._small_chunks = bytearray()  # received after _chunks
+        self._buffered_bytes = 0  # bytes in _chunks and _small_chunks
         self._max_bytes = max_bytes
         self._encoding = encoding
 
     @property
     def partial_bytes(self) -> int:
-        return self._held if self._size < 0 else self._held + PREFIX_BYTES
+        return self._buffered_bytes if self._size < 0 else self._buffered_bytes + PREFIX_BYTES
 
     def feed(self, data: bytes) -> list[bytes]:
         """Returns the messages that `data` completes. Raises MessageFault."""
         messages: list[bytes] = []
-        if self._held:
-            self._keep(data)
-            if self._held < (PREFIX_BYTES if self._size < 0 else self._size):
+        if self._buffered_bytes:
+            self._buffer(data)
+            if self._buffered_bytes < (PREFIX_BYTES if self._size < 0 else self._size):
                 return messages
-            data = self._take()
-        at, end = 0, len(data)
+            data = self._take_buffered()
+        offset, end = 0, len(data)
         while True:
             if self._size < 0:
-                if end - at < PREFIX_BYTES:
+                if end - offset < PREFIX_BYTES:
                     break
-                self._compressed, size = PREFIX.unpack_from(data, at)
+                self._compressed, size = PREFIX.unpack_from(data, offset)
                 if size > self._max_bytes:
                     raise _too_large(size, self._max_bytes)
                 self._size = size
-                at += PREFIX_BYTES
-            if end - at < self._size:
+                offset += PREFIX_BYTES
+            if end - offset < self._size:
                 break
-            message = data[at : at + self._size]  # no copy if it is all of data
-            at += self._size
+            message = data[offset : offset + self._size]  # no copy if it is all of data
+            offset += self._size
             self._size = -1
             messages.append(self._decompressed(message) if self._compressed else message)
-        if at < end:
-            self._keep(data[at:])
+        if offset < end:
+            self._buffer(data[offset:])
         return messages
 
-    def _keep(self, data: bytes) -> None:
-        self._held += len(data)
-        if len(data) < _PIECE_BYTES_MIN:
-            self._small += data
+    def _buffer(self, data: bytes) -> None:
+        self._buffered_bytes += len(data)
+        if len(data) < _CHUNK_BYTES_MIN:
+            self._small_chunks += data
             return
-        if self._small:
-            self._pieces.append(bytes(self._small))
-            self._small.clear()
-        self._pieces.append(data)
+        if self._small_chunks:
+            self._chunks.append(bytes(self._small_chunks))
+            self._small_chunks.clear()
+        self._chunks.append(data)
 
-    def _take(self) -> bytes:
-        data = b"".join((*self._pieces, self._small))
-        self._pieces.clear()
-        self._small.clear()
-        self._held = 0
+    def _take_buffered(self) -> bytes:
+        data = b"".join((*self._chunks, self._small_chunks))
+        self._chunks.clear()
+        self._small_chunks.clear()
+        self._buffered_bytes = 0
         return data
 
     def _decompressed(self, message: bytes) -> bytes:
         """Decompresses a message. Stops one byte past the limit, because a small gzip message can expand enormously."""
         if self._encoding != b"gzip":
             raise MessageFault(Status.INTERNAL, "grpc: compressed flag set with identity or empty encoding")
-        unpacker = zlib.decompressobj(wbits=31)
+        unpacker = zlib.decompressobj(wbits=31)  # 31 selects the gzip format
         try:
             plain = unpacker.decompress(message, self._max_bytes + 1)
         except zlib.error as error:
@@ -110,17 +118,17 @@ class MessageReader:
 
 
 def whole_messages(
-    data: bytes, at: int, stream: int, count_max: int, max_bytes: int
+    data: bytes, offset: int, stream: int, count_max: int, max_bytes: int
 ) -> tuple[list[bytes], int]:
-    """Returns the messages in a stream's consecutive DATA frames from offset `at`, and the offset after those frames.
+    """Returns the messages in a stream's consecutive DATA frames from `offset`, and the offset after those frames.
 
     Reading continues as long as each frame holds exactly one message and has no flags, which is typical of small
     messages."""
     messages: list[bytes] = []
     end = len(data)
-    while end - at >= MESSAGE_HEADS.size and len(messages) < count_max:
-        high, low, kind, flags, number, compressed, length = MESSAGE_HEADS.unpack_from(data, at)
-        size: int = high << 8 | low
+    while end - offset >= MESSAGE_HEADS.size and len(messages) < count_max:
+        size_high, size_low, kind, flags, number, compressed, length = MESSAGE_HEADS.unpack_from(data, offset)
+        size: int = size_high << 8 | size_low
         if (
             kind != DATA
             or flags
@@ -131,15 +139,15 @@ def whole_messages(
             or length > max_bytes
         ):
             break
-        heads = data[at : at + MESSAGE_HEADS.size]
-        step = FRAME_BYTES + size
+        headers = data[offset : offset + MESSAGE_HEADS.size]
+        frame_bytes = FRAME_BYTES + size
         # Following messages of the same length have identical headers, which need not be decoded again.
-        while at + step <= end and len(messages) < count_max and data.startswith(heads, at):
-            messages.append(data[at + MESSAGE_HEADS.size : at + step])
-            at += step
-        if at + step > end:
+        while offset + frame_bytes <= end and len(messages) < count_max and data.startswith(headers, offset):
+            messages.append(data[offset + MESSAGE_HEADS.size : offset + frame_bytes])
+            offset += frame_bytes
+        if offset + frame_bytes > end:
             break
-    return messages, at
+    return messages, offset
 
 
 def _too_large(size: int, limit: int) -> MessageFault:

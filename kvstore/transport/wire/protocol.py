@@ -78,14 +78,14 @@ class WireProtocol(asyncio.Protocol):
         self._loop = asyncio.get_running_loop()
         self._call_metrics, self._read_queue = shared.call_metrics, shared.read_queue
         self._host = self._address = ""  # the client's address, without and with its port
-        self._late = b""  # input that was deferred because the time slice was used up
+        self._deferred_input = b""  # input that was deferred because the time slice was used up
         self._transport: asyncio.Transport | None = None
         self._connection: Connection | None = None
-        self._early = b""  # received before it was clear which protocol the client uses, or during a penalty
+        self._initial_input = b""  # received before the protocol was detected, or during a penalty
         self._is_penalized = False
         self._flush_scheduled = False
-        self._resuming: asyncio.Handle | None = None
-        self._resumes_late = False
+        self._resume_timer: asyncio.Handle | None = None
+        self._is_resume_delayed = False
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = 0.0
         self._last_received = 0.0
@@ -103,10 +103,10 @@ class WireProtocol(asyncio.Protocol):
         if isinstance(peer, tuple):
             self._host, self._address = str(peer[0]), f"{peer[0]}:{peer[1]}"
         self._shared.connections.add(self)
-        raw = transport.get_extra_info("socket")
-        if raw is not None and raw.family in (socket.AF_INET, socket.AF_INET6):
+        sock = transport.get_extra_info("socket")
+        if sock is not None and sock.family in (socket.AF_INET, socket.AF_INET6):
             with contextlib.suppress(OSError):  # macOS fails if the client has already reset the connection
-                raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         stream.set_write_buffer_limits(high=4 << 20)
         self._keepalive = self._loop.call_later(self._shared.limits.preface_timeout_s, self._check_preface)
         wait_s = self._shared.penalties.wait_s(self._host, self._loop.time())
@@ -125,16 +125,16 @@ class WireProtocol(asyncio.Protocol):
         self._is_penalized = False
         if self._transport is not None and not self._transport.is_closing():
             self._transport.resume_reading()
-            data, self._early = self._early, b""
+            data, self._initial_input = self._initial_input, b""
             if data:
                 self.data_received(data)
 
     def data_received(self, data: bytes) -> None:
         connection = self._connection
         if connection is None:
-            data = self._early + data
+            data = self._initial_input + data
             if self._is_penalized:
-                self._early = data
+                self._initial_input = data
                 if len(data) > PENALTY_BUFFER_BYTES_MAX:
                     self._end()
                 return
@@ -142,17 +142,17 @@ class WireProtocol(asyncio.Protocol):
             if connection is None:
                 return
         self._call_metrics.received_bytes += len(data)
-        if self._late or self._read_queue.time.left <= 0:
-            if not self._late:
-                self._read_queue.add(self._receive_late, is_new=True)
-            self._late += data
-            if len(self._late) >= READ_YIELD_BYTES and self._transport is not None:
+        if self._deferred_input or self._read_queue.time.left <= 0:
+            if not self._deferred_input:
+                self._read_queue.add(self._receive_deferred, is_new=True)
+            self._deferred_input += data
+            if len(self._deferred_input) >= READ_YIELD_BYTES and self._transport is not None:
                 self._transport.pause_reading()
             return
         self._receive(connection, data)
 
-    def _receive_late(self) -> None:
-        data, self._late = self._late, b""
+    def _receive_deferred(self) -> None:
+        data, self._deferred_input = self._deferred_input, b""
         if self._connection is None or self._transport is None or self._transport.is_closing():
             return
         self._transport.resume_reading()
@@ -166,12 +166,12 @@ class WireProtocol(asyncio.Protocol):
         self._last_received = now = self._loop.time()
         self._call_metrics.now = now
         self._read_queue.begin(id(self), now)
-        last = connection.last_stream
+        previous_last_stream = connection.last_stream
         try:
             connection.receive(data, now)
             usage = connection.usage
             usage.seconds += self._read_queue.time.spend()
-            usage.calls += connection.last_stream - last >> 1
+            usage.calls += (connection.last_stream - previous_last_stream) >> 1  # Stream numbers rise by 2.
             usage.received_bytes += len(data)
         except ConnectionFault as fault:
             count_fault = self._shared.penalties.flooded if fault.is_flood else self._shared.penalties.faulted
@@ -221,9 +221,9 @@ class WireProtocol(asyncio.Protocol):
         needed, or if the connection was passed to the HTTP/1.1 server or closed."""
         if data[: len(PREFACE)] == PREFACE[: len(data)]:
             if len(data) < len(PREFACE) and data[:4] != b"PRI ":
-                self._early = data
+                self._initial_input = data
                 return None
-            self._early = b""
+            self._initial_input = b""
             return self._open_connection()
         is_http1 = any(verb.startswith(data[: len(verb)]) for verb in _HTTP1_VERBS)
         if is_http1 and self._shared.http1_factory is not None:
@@ -337,16 +337,16 @@ class WireProtocol(asyncio.Protocol):
     def _schedule_resume(self) -> None:
         """Resumes large replies in the next event-loop iteration, or after THROTTLE_DELAY_S if the client has not read
         the earlier ones yet."""
-        late = self._connection is not None and self._connection.sender.is_behind
-        if self._resuming is not None:
-            if late or not self._resumes_late:
+        should_delay = self._connection is not None and self._connection.sender.is_behind
+        if self._resume_timer is not None:
+            if should_delay or not self._is_resume_delayed:
                 return
-            self._resuming.cancel()
-        self._resumes_late = late
-        self._resuming = self._loop.call_later(THROTTLE_DELAY_S if late else 0.0, self._resume)
+            self._resume_timer.cancel()
+        self._is_resume_delayed = should_delay
+        self._resume_timer = self._loop.call_later(THROTTLE_DELAY_S if should_delay else 0.0, self._resume)
 
     def _resume(self) -> None:
-        self._resuming = None
+        self._resume_timer = None
         if self._connection is not None and self._transport is not None:
             self._connection.resume()
 
@@ -380,12 +380,12 @@ class WireProtocol(asyncio.Protocol):
 
     def _check_alive(self) -> None:
         """Pings a client that was silent for the keepalive interval, and drops it if it stays silent."""
-        connection, silent = self._connection, self._loop.time() - self._last_received
+        connection, silent_s = self._connection, self._loop.time() - self._last_received
         if connection is None:
             return
-        if silent < self._shared.limits.keepalive_interval_s:
-            wait = self._shared.limits.keepalive_interval_s - silent
-            self._keepalive = self._loop.call_later(wait, self._check_alive)
+        if silent_s < self._shared.limits.keepalive_interval_s:
+            wait_s = self._shared.limits.keepalive_interval_s - silent_s
+            self._keepalive = self._loop.call_later(wait_s, self._check_alive)
             return
         pinged_at = self._loop.time()
         connection.sender.emit(frame(PING, 0, 0, b"kvstore\0"))
@@ -440,7 +440,7 @@ class ReadQueue:
         self._is_behind = is_behind
         self.time = time or Scheduler(loop.call_soon).time_slice()
         self._new: deque[Callable[[], None]] = deque()
-        self._old: deque[Callable[[], None]] = deque()
+        self._continuing: deque[Callable[[], None]] = deque()
         self._is_scheduled = False
         self._iterations = 0
         self._last_reader = 0
@@ -452,9 +452,9 @@ class ReadQueue:
             self._last_reader, self.switched_at = reader, now
         self.time.start()
 
-    def add(self, go_on: Callable[[], None], *, is_new: bool = False) -> None:
-        """Calls `go_on` in one of the next iterations."""
-        (self._new if is_new else self._old).append(go_on)
+    def add(self, callback: Callable[[], None], *, is_new: bool = False) -> None:
+        """Calls `callback` in one of the next iterations."""
+        (self._new if is_new else self._continuing).append(callback)
         self._schedule()
 
     def _schedule(self) -> None:
@@ -469,11 +469,11 @@ class ReadQueue:
         self._iterations += 1
         is_skipped = self._iterations % BEHIND_ITERATIONS and self._is_behind()
         # Connections that are queued again during this loop wait for a later iteration.
-        for number in range(0 if is_skipped else len(self._old)):
-            if number and (self.time.left <= 0 or self._is_behind()):
+        for position in range(0 if is_skipped else len(self._continuing)):
+            if position and (self.time.left <= 0 or self._is_behind()):
                 break
-            self._call(self._old.popleft())
-        if self._new or self._old:
+            self._call(self._continuing.popleft())
+        if self._new or self._continuing:
             self._schedule()
 
     def _call(self, callback: Callable[[], None]) -> None:

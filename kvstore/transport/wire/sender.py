@@ -29,9 +29,10 @@ from kvstore.transport.wire.messages import MESSAGE_HEADS, PREFIX, PREFIX_BYTES,
 if TYPE_CHECKING:
     from kvstore.transport.wire.connection import Connection
 
-# A small reply is packed in two steps. Before the message: HEADERS, DATA's header and the gRPC prefix …
+# Packs the bytes before the message of a small reply. They are the HEADERS frame (start, stream, block), the header of
+# the DATA frame (length and type, no flags, stream), and the gRPC prefix (not compressed, length).
 _pack_head: Final = Struct(f">5sI{len(REPLY_HEADERS)}sIxIxI").pack
-# … and after it: the trailers.
+# Packs the HEADERS frame with the trailers (start, stream, block), which follows the message.
 _pack_tail: Final = Struct(f">5sI{len(OK_TRAILERS)}s").pack
 # The length, type and flags of the two HEADERS frames.
 _HEADERS_START: Final = frame(h2.HEADERS, h2.END_HEADERS, 0, REPLY_HEADERS)[:5]
@@ -41,7 +42,7 @@ _COPIED_BYTES_MAX: Final = 64 << 10
 
 
 NO_TRAILERS: Final = b""
-"""A plain HTTP reply ends with its data."""
+"""The value of Stream.trailers for a plain HTTP reply, which ends with its data."""
 CONGESTED: Final = 1 << 62  # above any limit that a handler compares buffered_bytes with
 
 
@@ -210,10 +211,10 @@ class Sender:
     def send_head(self, stream: Stream, block: bytes) -> None:
         """Sends the reply headers of a plain HTTP request."""
         flags = h2.END_HEADERS
-        for at in range(0, len(block), h2.MAX_FRAME_BYTES):
-            fragment = block[at : at + h2.MAX_FRAME_BYTES]
-            kind = h2.CONTINUATION if at else h2.HEADERS
-            is_last = at + h2.MAX_FRAME_BYTES >= len(block)
+        for offset in range(0, len(block), h2.MAX_FRAME_BYTES):
+            fragment = block[offset : offset + h2.MAX_FRAME_BYTES]
+            kind = h2.CONTINUATION if offset else h2.HEADERS
+            is_last = offset + h2.MAX_FRAME_BYTES >= len(block)
             self.emit(frame(kind, flags if is_last else 0, stream.number, fragment))
 
     def end_data(self, stream: Stream) -> None:
@@ -239,7 +240,7 @@ class Sender:
         self._on_output()
 
     def _send_trailers(self, stream: Stream) -> None:
-        assert stream.trailers is not None, "finish() has set them"
+        assert stream.trailers is not None, "finish() or end_data() must set the trailers first"
         stream.handler = None  # breaks a reference cycle, so that the garbage collector is not needed
         if stream.trailers == NO_TRAILERS:
             self.emit(frame(h2.DATA, h2.END_STREAM, stream.number))
@@ -252,6 +253,7 @@ class Sender:
         stream.connection.forget(stream)
 
     def drop(self, stream: Stream) -> None:
+        """Discards the queued data of a stream."""
         if stream.pending:
             self._queued_bytes -= stream.pending_bytes
             self._call_metrics.queued_bytes -= stream.pending_bytes
@@ -261,17 +263,17 @@ class Sender:
 
     # Flow control
 
-    def add_window(self, stream: Stream, more: int) -> None:
-        """Enlarges a stream's send window; `more` may be negative (RFC 9113 6.9.2)."""
-        stream.window += more
+    def add_window(self, stream: Stream, increment: int) -> None:
+        """Enlarges a stream's send window; `increment` may be negative (RFC 9113 6.9.2)."""
+        stream.window += increment
         if stream.window > h2.WINDOW_MAX:
             raise ConnectionFault(h2.FLOW_CONTROL_ERROR, "window update out of range")
         if stream.pending and stream.window > 0:
             self._blocked[stream.number] = stream
 
-    def add_connection_window(self, more: int) -> None:
+    def add_connection_window(self, increment: int) -> None:
         """Enlarges the connection's send window."""
-        self.window += more
+        self.window += increment
         if self.window > h2.WINDOW_MAX:
             raise ConnectionFault(h2.FLOW_CONTROL_ERROR, "window update out of range")
 
@@ -336,13 +338,16 @@ class Sender:
     def _emit_data(self, number: int, data: bytes | memoryview) -> None:
         """Splits `data` into frames. The frames are memoryviews, because the protocol copies all output anyway when it
         joins the output for writing."""
-        size, step = len(data), self.frame_bytes
-        if size > step:
+        size, frame_bytes = len(data), self.frame_bytes
+        if size > frame_bytes:
             view = memoryview(data)
-            head = FRAME.pack(step >> 8, step & 0xFF, h2.DATA, 0, number)
-            full_bytes = (size - 1) // step * step  # without the last frame
-            frames: list[bytes | memoryview] = [head] * (2 * (full_bytes // step))
-            frames[1::2] = [view[at : at + step] for at in range(0, full_bytes, step)]
+            frame_header = FRAME.pack(frame_bytes >> 8, frame_bytes & 0xFF, h2.DATA, 0, number)
+            full_bytes = (size - 1) // frame_bytes * frame_bytes  # without the last frame
+            # All full frames have the same header. The list alternates between that header and a payload.
+            frames: list[bytes | memoryview] = [frame_header] * (2 * (full_bytes // frame_bytes))
+            frames[1::2] = [
+                view[offset : offset + frame_bytes] for offset in range(0, full_bytes, frame_bytes)
+            ]
             if not self.output and not self.is_corked:
                 self._on_output()
             self.output += frames
@@ -372,11 +377,11 @@ class Sender:
         return produced <= self._limits.turn_bytes and not self.is_turn_budget_spent and not self.is_congested
 
 
-class _Waiting:
+class _CancellationListener:
     """The stream handler of a unary RPC whose service wants to be notified of its cancellation."""
 
-    def __init__(self, tell: Callable[[], None]) -> None:
-        self.cancelled = tell
+    def __init__(self, on_cancel: Callable[[], None]) -> None:
+        self.cancelled = on_cancel
 
     def message(self, data: bytes) -> None:
         raise AssertionError("a unary call has one message")
@@ -482,15 +487,15 @@ class Stream:
 
     # UnaryCall
 
-    def when_cancelled(self, tell: Callable[[], None]) -> None:
-        self.handler = _Waiting(tell)
+    def when_cancelled(self, callback: Callable[[], None]) -> None:
+        self.handler = _CancellationListener(callback)
 
     @property
     def congested(self) -> bool:
         return not self.connection.has_room
 
-    def when_room(self, go_on: Callable[[], None]) -> None:
-        self.connection.when_room(self, go_on)
+    def when_room(self, callback: Callable[[], None]) -> None:
+        self.connection.when_room(self, callback)
 
     def reply(self, message: bytes) -> None:
         if not self.cancelled:

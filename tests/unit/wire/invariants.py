@@ -30,7 +30,7 @@ def check(connection):
         assert not sender._blocked, "a stream is blocked although the window and the socket have room"
     assert len(streams) <= limits.max_concurrent_streams
     assert len(connection.unparsed) < h2.MAX_FRAME_BYTES + h2.FRAME_BYTES
-    assert len(connection._block or b"") <= limits.header_block_bytes
+    assert len(connection._header_block or b"") <= limits.header_block_bytes
     assert partial <= limits.partial_bytes
     assert queued <= limits.queued_bytes
     assert sender._output_bytes <= limits.queued_bytes

@@ -63,7 +63,7 @@ def test_input_of_many_connections_is_handled_late_and_in_order(sides):
         half = len(requests) // 2
         side.receive(b"".join(requests[:half]))
         side.receive(b"".join(requests[half:]))
-    late = [side for side in connections if side.protocol._late]
+    late = [side for side in connections if side.protocol._deferred_input]
     assert late and not late[-1].service.held, "some connections must be deferred"
     new = sides(after=first)
     new.receive(START + new.request(1, HOLD, b"new"))
