@@ -122,7 +122,8 @@ def _learn_commit(raft: Raft, index: int) -> None:
     acknowledged, so a shorter log means that the node has lost entries. Raises EntriesLost."""
     if index > raft.log.last_index:
         raise EntriesLost(index, raft.log.last_index)
-    # Only then is this log known to match the leader's. Otherwise the commit index arrives with the next entries.
+    # This log is known to match the leader's only if its last entry is from the leader's term. Otherwise the commit
+    # index arrives with the next entries.
     if raft.log.last_term == raft.term:
         commit(raft, index)
 
@@ -174,36 +175,36 @@ class LeaderSilence:
 
     def __init__(self, election_ticks: int, heartbeat_ticks: int) -> None:
         self._election_ticks = election_ticks
-        self._least = max(election_ticks // 2, 4 * heartbeat_ticks)
+        self._limit_min = max(election_ticks // 2, 4 * heartbeat_ticks)
         self._window_ticks = WINDOW_HEARTBEATS * heartbeat_ticks
         self._ticks_min = HEARTBEATS_MIN * heartbeat_ticks
-        self._longest = self._longest_before = 0  # longest gaps in the current and previous window
+        self._longest_gap = self._previous_longest_gap = 0  # in the current and previous window
         self._window_elapsed = 0
-        self._followed = 0  # ticks since this node began to follow the leader
+        self._followed_ticks = 0  # ticks since this node began to follow the leader
 
     def __repr__(self) -> str:
         return f"<LeaderSilence limit={self.limit}>"
 
     def follow_another(self) -> None:
         """Starts observing a new leader. Earlier gaps are kept, because this node may have caused them."""
-        self._followed = 0
+        self._followed_ticks = 0
 
     def heard(self, gap: int) -> None:
         """Records a message from the leader. `gap` is the number of ticks since the previous one."""
-        if gap > self._longest:
-            self._longest = gap
+        if gap > self._longest_gap:
+            self._longest_gap = gap
 
     def tick(self) -> None:
-        self._followed += 1
+        self._followed_ticks += 1
         self._window_elapsed += 1
         if self._window_elapsed >= self._window_ticks:
             self._window_elapsed = 0
-            self._longest_before, self._longest = self._longest, 0
+            self._previous_longest_gap, self._longest_gap = self._longest_gap, 0
 
     @property
     def limit(self) -> int:
         """The ticks of silence after which the leader is presumed dead, or 0 if only the election timeout applies."""
-        if self._followed < self._ticks_min:
+        if self._followed_ticks < self._ticks_min:
             return 0
-        limit = max(self._least, 2 * max(self._longest, self._longest_before) + 1)
+        limit = max(self._limit_min, 2 * max(self._longest_gap, self._previous_longest_gap) + 1)
         return limit if limit < self._election_ticks else 0

@@ -75,10 +75,12 @@ def check_state(raft: Raft) -> None:
     if raft.role == Role.LEADER:
         if raft.leader_id != raft.id:
             raise InvariantViolated(f"I4 {_name(raft)}: a leader that follows n{raft.leader_id}")
-        *others, known = log.possible_confs()
+        *uncommitted, committed_conf = log.possible_confs()
         # A configuration from an earlier term was checked on the leader that appended it, which knew of more commits.
-        is_own = log.term(log.conf_index) == raft.term
-        if is_own and not (len(others) < 2 or (len(others) == 2 and others[0].voters == known.voters)):
+        is_from_this_term = log.term(log.conf_index) == raft.term
+        if is_from_this_term and not (
+            len(uncommitted) < 2 or (len(uncommitted) == 2 and uncommitted[0].voters == committed_conf.voters)
+        ):
             raise InvariantViolated(
                 f"I8 {_name(raft)}: configurations at {[index for index, _ in log.configs]}, committed {log.committed}"
             )
@@ -111,21 +113,24 @@ class ClusterHistory:
     """Every entry that any node has committed, and the leader of each term."""
 
     leaders: dict[Term, NodeID] = field(default_factory=dict)
-    committed: dict[Index, tuple[Term, bytes]] = field(default_factory=dict)
-    committed_in: dict[Index, Term] = field(default_factory=dict)
-    highest: Index = 0
-    _checked: dict[NodeID, Index] = field(default_factory=dict)
+    committed: dict[Index, tuple[Term, bytes]] = field(default_factory=dict)  # each entry's term and data
+    committed_in: dict[Index, Term] = field(default_factory=dict)  # the term of the first commit
+    highest: Index = 0  # the highest commit index of any node
+    _checked: dict[NodeID, Index] = field(default_factory=dict)  # the last index checked on each node
 
     def check(self, raft: Raft) -> None:
         """Checks I4 and I5 after a step of one node."""
         if raft.role == Role.LEADER:
-            first = self.leaders.setdefault(raft.term, raft.id)
-            if first != raft.id:
-                raise InvariantViolated(f"I4 term {raft.term} has two leaders: n{first} and n{raft.id}")
+            first_leader = self.leaders.setdefault(raft.term, raft.id)
+            if first_leader != raft.id:
+                raise InvariantViolated(
+                    f"I4 term {raft.term} has two leaders: n{first_leader} and n{raft.id}"
+                )
         self._check_committed(raft)
 
     def became_leader(self, raft: Raft) -> None:
-        """Checks I6 when a node becomes leader. Compacted entries are not checked: the state machine holds them."""
+        """Checks I6 when a node becomes leader, back to 200 entries before the highest commit index. Compacted entries
+        are not checked: the state machine holds them."""
         log = raft.log
         for index in range(max(log.first_index, self.highest - 200), self.highest + 1):
             term = log.term(index)

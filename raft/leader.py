@@ -38,9 +38,9 @@ def start_leading(raft: Raft) -> None:
     own = raft.progress.get(raft.id)
     if own is not None:
         own.match = raft.log.durable
-    tail = raft.log.committed + 1
-    if tail <= raft.log.last_index:
-        inherited = raft.log.slice(tail, raft.log.last_index, bytes_max=1 << 62)
+    first_uncommitted = raft.log.committed + 1
+    if first_uncommitted <= raft.log.last_index:
+        inherited = raft.log.slice(first_uncommitted, raft.log.last_index, bytes_max=1 << 62)
         raft.uncommitted_bytes = sum(len(entry.data) for entry in inherited)
     append(raft, [b""])
 
@@ -101,7 +101,7 @@ def _config_committed(raft: Raft) -> None:
 
 def append(raft: Raft, batch: Sequence[bytes], kind: EntryKind = EntryKind.NORMAL) -> EntryID:
     index, term = raft.log.last_index, raft.term
-    raft.log.append([Entry(index + at, term, data, kind) for at, data in enumerate(batch, 1)])
+    raft.log.append([Entry(index + offset, term, data, kind) for offset, data in enumerate(batch, 1)])
     raft.uncommitted_bytes += sum(map(len, batch))
     return raft.log.last_id()
 

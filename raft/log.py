@@ -145,9 +145,9 @@ class RaftLog:
 
     def conf_at(self, index: Index) -> ConfState:
         """Returns the configuration as of `index`, which must not precede the first known configuration."""
-        found = next((conf for at, conf in reversed(self.configs) if at <= index), None)
-        assert found is not None, f"no configuration as of {index}: they begin at {self.configs[0][0]}"
-        return found
+        in_force = next((conf for conf_index, conf in reversed(self.configs) if conf_index <= index), None)
+        assert in_force is not None, f"no configuration as of {index}: they begin at {self.configs[0][0]}"
+        return in_force
 
     def possible_confs(self) -> Iterator[ConfState]:
         """Yields the configurations that may turn out to be the committed configuration. They run from the newest back
@@ -252,9 +252,9 @@ class RaftLog:
         if index < self.base:
             return index, 0
         while index > self.stored:
-            here = self._entries[index - self.stored - 1].term
-            if here <= term:
-                return index, here
+            entry_term = self._entries[index - self.stored - 1].term
+            if entry_term <= term:
+                return index, entry_term
             index -= 1
         index = min(index, self._terms.last_up_to(term))
         return (index, self._terms.at(index)) if index > self.base else (self.base, self.base_term)
@@ -386,7 +386,9 @@ class Terms:
 
     def last_up_to(self, term: Term) -> Index:
         """Returns the last index whose term is at most `term`, or 0 if there is none."""
-        return max((last for last, at in zip(self._lasts, self._terms) if at <= term), default=0)
+        return max(
+            (last for last, entry_term in zip(self._lasts, self._terms) if entry_term <= term), default=0
+        )
 
     def remove_to(self, index: Index) -> None:
         """Removes the entries up to and including index."""

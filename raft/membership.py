@@ -27,6 +27,8 @@ EMPTY_CONF: Final = ConfState(())
 campaigns."""
 
 _HEAD: Final = struct.Struct(">BHHHH")
+"""The header of a CONFIG entry: flags, and the sizes of voters, voters_outgoing, learners and learners_next. The 8-byte
+node IDs of these four groups follow, and then the context."""
 _AUTO_LEAVE: Final = 1
 
 
@@ -115,9 +117,9 @@ def peers(conf: ConfState, node: NodeID) -> tuple[NodeID, ...]:
 
 def encode(conf: ConfState, context: bytes = b"") -> bytes:
     """The data of a CONFIG entry."""
-    rows = (conf.voters, conf.voters_outgoing, conf.learners, conf.learners_next)
-    head = _HEAD.pack(_AUTO_LEAVE if conf.auto_leave else 0, *map(len, rows))
-    ids = [node for row in rows for node in row]
+    groups = (conf.voters, conf.voters_outgoing, conf.learners, conf.learners_next)
+    head = _HEAD.pack(_AUTO_LEAVE if conf.auto_leave else 0, *map(len, groups))
+    ids = [node for group in groups for node in group]
     return head + struct.pack(f">{len(ids)}Q", *ids) + context
 
 
@@ -128,15 +130,15 @@ def decode(data: bytes) -> tuple[ConfState, bytes]:
         ids = struct.unpack_from(f">{sum(counts)}Q", data, _HEAD.size)
     except struct.error as error:
         raise MalformedConfig(str(error)) from None
-    rows: list[tuple[NodeID, ...]] = []
-    at = 0
+    groups: list[tuple[NodeID, ...]] = []
+    offset = 0
     for count in counts:
-        row = ids[at : at + count]
-        if list(row) != sorted(set(row)) or (row and row[0] <= 0):
-            raise MalformedConfig(f"node ids must be positive and ascending: {row}")
-        rows.append(row)
-        at += count
-    conf = ConfState(rows[0], rows[1], rows[2], rows[3], bool(flags & _AUTO_LEAVE))
+        group = ids[offset : offset + count]
+        if list(group) != sorted(set(group)) or (group and group[0] <= 0):
+            raise MalformedConfig(f"node ids must be positive and ascending: {group}")
+        groups.append(group)
+        offset += count
+    conf = ConfState(groups[0], groups[1], groups[2], groups[3], bool(flags & _AUTO_LEAVE))
     return conf, data[_HEAD.size + 8 * len(ids) :]
 
 

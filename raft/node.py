@@ -313,7 +313,7 @@ class RawNode(Raft):
             first_index=log.first_index,
             last_index=log.last_index,
             progress={
-                node: ProgressStatus(p.match, p.next, p.state, p.recent_active)
-                for node, p in sorted(self.progress.items())
+                node: ProgressStatus(progress.match, progress.next, progress.state, progress.recent_active)
+                for node, progress in sorted(self.progress.items())
             },
         )

@@ -140,6 +140,7 @@ class Raft:
         self.messages_after_persist.append(message)
 
     def emit(self, text: str) -> None:
+        """Passes a line to `trace`, if tracing is on."""
         if self.trace is not None:
             self.trace(f"n{self.id}@{self.term} {text}")
 
@@ -251,7 +252,7 @@ class Raft:
         others = [voter for voter in membership.voters_of(self.conf) if voter != gone]
         if self.id not in others:
             return
-        turn = others.index(self.id)
+        turn = others.index(self.id)  # this node's position in the order in which the voters campaign
         if turn + wait_ticks == 0:
             self.campaign()
         else:

@@ -32,9 +32,7 @@ class ConfState:
     voters: tuple[NodeID, ...]
     voters_outgoing: tuple[NodeID, ...] = ()  # the old voters
     learners: tuple[NodeID, ...] = ()
-    learners_next: tuple[
-        NodeID, ...
-    ] = ()  # old voters that become learners when the joint configuration ends
+    learners_next: tuple[NodeID, ...] = ()  # old voters that become learners after the joint configuration
     auto_leave: bool = False  # the leader leaves the joint configuration once it is committed
 
 
