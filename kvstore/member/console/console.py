@@ -78,8 +78,8 @@ def console_routes(context: Context) -> list[Route]:
 def policy(members: list[str]) -> str:
     """Returns the Content-Security-Policy, which forbids content from other hosts and inline scripts and styles.
     `members` are the origins to which the page may fail over if the member that served it goes down."""
-    reachable = [origin for origin in members if _ORIGIN.fullmatch(origin)]
-    connections = ["'self'", *reachable, *(origin.replace("http", "ws", 1) for origin in reachable)]
+    valid_origins = [origin for origin in members if _ORIGIN.fullmatch(origin)]
+    connections = ["'self'", *valid_origins, *(origin.replace("http", "ws", 1) for origin in valid_origins)]
     rules = {
         "default-src": "'none'",
         "script-src": "'self'",

@@ -15,8 +15,8 @@ from kvstore.shared.meters import REQUEST_SECONDS, Histogram
 from kvstore.transport.wire.call_metrics import CallMetrics
 
 INTERVAL_S: Final = 5.0
-KEPT: Final = int(3600 / INTERVAL_S)
-TRIMMED_AT: Final = KEPT + 60
+KEPT: Final = int(3600 / INTERVAL_S)  # the number of samples in an hour
+TRIMMED_AT: Final = KEPT + 60  # above this many samples, the oldest are removed in one batch
 NOT_MEASURED: Final = -1.0
 
 
@@ -25,8 +25,8 @@ class Counts(NamedTuple):
 
     revision: int
     reads: int
-    calls: tuple[float, Sequence[int]]  # sum in seconds, and the count of each bucket
-    syncs: tuple[float, Sequence[int]]
+    calls: tuple[float, Sequence[int]]  # RPC latencies: their sum in seconds, and the count of each bucket
+    syncs: tuple[float, Sequence[int]]  # the same for syncs of the write-ahead log
 
 
 class History:
@@ -78,9 +78,11 @@ class Sampler:
             return
         self._due = now + INTERVAL_S
         syncs, calls = self.log_writer.sync_seconds, self.calls.all()
-        timed = total([histogram for counts in calls for histogram in counts.requests if histogram.sum])
+        call_latencies = total(
+            [histogram for counts in calls for histogram in counts.requests if histogram.sum]
+        )
         counts = Counts(
-            self.machine.revision, self.machine.meter.ranges, timed, (syncs.sum, tuple(syncs.counts))
+            self.machine.revision, self.machine.meter.ranges, call_latencies, (syncs.sum, tuple(syncs.counts))
         )
         before, self._before = self._before, counts
         seconds, self._taken_at = now - self._taken_at, now
@@ -89,11 +91,11 @@ class Sampler:
         # A snapshot from another member may have a lower revision than this member had already applied.
         writes = max(0, counts.revision - before.revision) / seconds
         reads = (counts.reads - before.reads) / seconds
-        times = (
+        latencies_ms = (
             *latency(before.calls, counts.calls, REQUEST_SECONDS),
             *latency(before.syncs, counts.syncs, syncs.bounds),
         )
-        self.history.add(int(self.wall_s()), counts.revision, (writes, reads, *times))
+        self.history.add(int(self.wall_s()), counts.revision, (writes, reads, *latencies_ms))
 
 
 def total(histograms: Sequence[Histogram]) -> tuple[float, Sequence[int]]:
@@ -107,12 +109,14 @@ def latency(
 ) -> tuple[float, float]:
     """Returns the mean and the 99th percentile, in milliseconds, of the observations between two states of a histogram.
     The percentile is interpolated within its bucket. Both are NOT_MEASURED if there were no observations."""
-    earlier = before[1] or [0] * len(after[1])
-    counts = [new - old for new, old in zip(after[1], earlier, strict=True)]
+    sum_before, counts_before = before
+    sum_after, counts_after = after
+    earlier = counts_before or [0] * len(counts_after)
+    counts = [new - old for new, old in zip(counts_after, earlier, strict=True)]
     count = sum(counts)
     if not count:
         return NOT_MEASURED, NOT_MEASURED
-    mean = 1000 * (after[0] - before[0]) / count
+    mean = 1000 * (sum_after - sum_before) / count
     rank, below = 0.99 * count, 0
     for index, in_bucket in enumerate(counts):
         if below + in_bucket >= rank:

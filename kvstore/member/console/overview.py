@@ -37,9 +37,9 @@ FIRST_ANSWERS_S: Final = 0.1  # delay before the first console receives the othe
 TIMEOUT_S: Final = 5.0
 SILENT_S: Final = 3 * INTERVAL_S  # a member that has not responded for this long is shown as unreachable
 UNREAD_BYTES_MAX: Final = 256 << 10
-ROUTED_MAX: Final = 100
-KEY_BYTES_MAX: Final = 512
-_SINCE: Final = struct.Struct(">I")
+ROUTED_MAX: Final = 100  # the number of instances for which the routers' reports are kept
+KEY_BYTES_MAX: Final = 512  # a report with a longer key is ignored
+_SINCE: Final = struct.Struct(">I")  # a peer request: the Unix time of the last sample that the sender has
 
 
 class Other:
@@ -53,6 +53,7 @@ class Other:
         self.answered_at = float("-inf")
 
     def answered(self, figures: pb.MemberOverview, now: float) -> None:
+        """Stores the member's response, and moves its samples into `samples` and `news`."""
         last_at = self.samples.at[-1] if self.samples.at else 0
         if figures.samples.at and figures.samples.at[0] > last_at:
             self.samples.MergeFrom(figures.samples)
@@ -73,11 +74,11 @@ class Overview:
         self._now = context.now
         self._started_at = context.now()
         # Captured when the other members are queried, so that the members' progress is comparable.
-        self._own = pb.MemberOverview()
-        self._watching: dict[WatchStream, None] = {}
+        self._own_figures = pb.MemberOverview()
+        self._streams: dict[WatchStream, None] = {}
         self._others: dict[int, Other] = {}
         self._pings: dict[int, tuple[int, float, float]] = {}  # peer -> (pings, total seconds, last mean)
-        self._sent_to = 0  # time of this member's last sample that was sent
+        self._last_sent_at = 0  # time of this member's last sample that was sent
         self._due = 0.0
         self._routed: dict[tuple[bytes, int], pb.RoutedInstance] = {}  # reported to this member by routers
         self._sent_routed: list[pb.RoutedInstance] = []
@@ -92,43 +93,44 @@ class Overview:
     # Open consoles
 
     def join(self, stream: WatchStream) -> None:
-        if not self._watching:
+        if not self._streams:
             self._ask_others()
-            self._sent_to = self._history.last_at
+            self._last_sent_at = self._history.last_at
             self._due = self._now() + FIRST_ANSWERS_S
-        self._watching[stream] = None
-        stream.send(self._everything())
+        self._streams[stream] = None
+        stream.send(self._full_response())
 
     def leave(self, stream: WatchStream) -> None:
-        self._watching.pop(stream, None)
-        if not self._watching:
+        self._streams.pop(stream, None)
+        if not self._streams:
             self._others.clear()
 
     def tick(self, now: float) -> None:
-        if not self._watching or now < self._due:
+        if not self._streams or now < self._due:
             return
         self._due = now + INTERVAL_S
-        news = self._response(
-            self._history.since(self._sent_to), {key: peer.news for key, peer in self._others.items()}
+        update = self._response(
+            self._history.since(self._last_sent_at),
+            {member_id: peer.news for member_id, peer in self._others.items()},
         )
         routed = self._all_routed()
         if routed != self._sent_routed:
-            news.routed.extend(routed)
+            update.routed.extend(routed)
             self._sent_routed = routed
-        self._sent_to = self._history.last_at
+        self._last_sent_at = self._history.last_at
         for other in self._others.values():
             other.news = pb.Samples()
-        message = news.SerializeToString()
-        for stream in list(self._watching):
+        message = update.SerializeToString()
+        for stream in list(self._streams):
             if stream.is_behind:
-                stream.send(self._everything())
+                stream.send(self._full_response())
             else:
-                stream.send(news, message)
+                stream.send(update, message)
         self._ask_others()
 
-    def _everything(self) -> pb.OverviewResponse:
+    def _full_response(self) -> pb.OverviewResponse:
         response = self._response(
-            self._history.since(0), {key: other.samples for key, other in self._others.items()}
+            self._history.since(0), {member_id: other.samples for member_id, other in self._others.items()}
         )
         response.routed.extend(self._all_routed())
         return response
@@ -141,7 +143,7 @@ class Overview:
         for member in listed_members(context.machine):
             entry = response.members.add()
             if member.ID == context.member_id:
-                entry.CopyFrom(self._own)
+                entry.CopyFrom(self._own_figures)
                 entry.samples.CopyFrom(own)
             elif member.ID in self._others:
                 other = self._others[member.ID]
@@ -187,17 +189,17 @@ class Overview:
     # The other members
 
     def _ask_others(self) -> None:
-        self._own = self.own_figures()
+        self._own_figures = self.own_figures()
         members = self._context.machine.cluster.members
         for peer in self._peers.peer_ids:
             if peer in members:
                 self._ask(peer)
-        for gone in self._others.keys() - members.keys():
-            del self._others[gone]
+        for removed_id in self._others.keys() - members.keys():
+            del self._others[removed_id]
 
     def _ask(self, peer: int) -> None:
         def answered(payload: bytes | None, error: Exception | None) -> None:
-            if error is not None or not payload or not payload.startswith(MARK) or not self._watching:
+            if error is not None or not payload or not payload.startswith(MARK) or not self._streams:
                 return
             try:
                 response = pb.OverviewResponse.FromString(payload[len(MARK) :])
@@ -208,9 +210,13 @@ class Overview:
                 other.answered(figures, self._now())
                 other.routed = list(response.routed)
 
-        known = self._others[peer].samples.at if peer in self._others else ()
+        sample_times = self._others[peer].samples.at if peer in self._others else ()
         self._peers.request(
-            peer, PeerMessage.OVERVIEW, _SINCE.pack(known[-1] if known else 0), TIMEOUT_S, answered
+            peer,
+            PeerMessage.OVERVIEW,
+            _SINCE.pack(sample_times[-1] if sample_times else 0),
+            TIMEOUT_S,
+            answered,
         )
 
     def serve_peer(self, payload: bytes, reply: Callable[[bytes | None], None]) -> None:
@@ -241,17 +247,17 @@ class Overview:
         merged: dict[tuple[bytes, int], pb.RoutedInstance] = {}
         for report in (
             *self._routed.values(),
-            *(each for other in self._others.values() for each in other.routed),
+            *(peer_report for other in self._others.values() for peer_report in other.routed),
         ):
             _add(merged, report, report.routers)
-        return sorted(merged.values(), key=lambda one: (one.since_ms, one.key))
+        return sorted(merged.values(), key=lambda entry: (entry.since_ms, entry.key))
 
 
 def _add(merged: dict[tuple[bytes, int], pb.RoutedInstance], report: pb.RoutedInstance, routers: int) -> None:
-    name = report.key, report.since_ms
-    entry = merged.get(name)
+    identity = report.key, report.since_ms
+    entry = merged.get(identity)
     if entry is None:
-        entry = merged[name] = pb.RoutedInstance(key=report.key, since_ms=report.since_ms)
+        entry = merged[identity] = pb.RoutedInstance(key=report.key, since_ms=report.since_ms)
     entry.routers += routers
     entry.after_ms = max(entry.after_ms, report.after_ms)
 
@@ -274,9 +280,9 @@ class WatchStream(ServerStream[pb.OverviewRequest]):
         if self.is_behind:
             return
         if response.routed and self._context.auth.enabled:
-            readable = [one for one in response.routed if self._may_read(one.key)]
-            response, everything = pb.OverviewResponse(), response
-            response.CopyFrom(everything)
+            readable = [report for report in response.routed if self._may_read(report.key)]
+            response, unfiltered = pb.OverviewResponse(), response
+            response.CopyFrom(unfiltered)
             del response.routed[:]
             response.routed.extend(readable)
             encoded = b""

@@ -62,15 +62,15 @@ class AccessControl:
         origin = headers.get("Origin")
         if origin is None:
             return headers.get("Sec-Fetch-Site", "none") in ("same-origin", "none")
-        own = f"https://{headers.get('Host', '').lower()}"
-        return origin == own or (origin.startswith("https://") and origin in self._members())
+        own_origin = f"https://{headers.get('Host', '').lower()}"
+        return origin == own_origin or (origin.startswith("https://") and origin in self._members())
 
     def _is_own_name(self, name: str) -> bool:
         """Returns whether a host name is safe from DNS rebinding."""
         return (
             "." not in name
             or _is_address(name)
-            or name in {urlsplit(each).hostname for each in self._members()}
+            or name in {urlsplit(origin).hostname for origin in self._members()}
         )
 
     def cors_headers(self, origin: str) -> Mapping[str, str]:

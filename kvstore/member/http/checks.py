@@ -53,16 +53,16 @@ class Checks:
     async def health(self, query: Query) -> Page:
         """Reports healthy if no alarm is active, there is a leader, and a linearizable read succeeds.
         ?serializable=true checks only this member."""
-        excluded, local = query.get("exclude", ()), query.get("serializable", [""])[0] == "true"
+        excluded, is_serializable = query.get("exclude", ()), query.get("serializable", [""])[0] == "true"
         reason = ""
         alarms = [AlarmType.Name(alarm.alarm) for alarm in self._context.machine.alarms]
         alarm = next((name for name in alarms if name not in excluded), "")
         if alarm:
             reason = f"ALARM {alarm}"
-        elif not local and not self._context.driver.leader_id:
+        elif not is_serializable and not self._context.driver.leader_id:
             reason = "RAFT NO LEADER"
         else:
-            problem = await (self.serializable_read() if local else self.linearizable_read())
+            problem = await (self.serializable_read() if is_serializable else self.linearizable_read())
             reason = f"RANGE ERROR:{problem}" if problem else ""
         self._meter.record_health(not reason)
         return json_page({"health": "false" if reason else "true", "reason": reason}, 503 if reason else 200)
@@ -153,7 +153,7 @@ def probe_routes(root: str, checks: Mapping[str, Check], meter: HealthMeter | No
                 meter.record_check(root.lstrip("/"), name, not reason)
         return _result_page(chosen, reasons, query)
 
-    async def whole(query: Query) -> Page:
+    async def run_probe(query: Query) -> Page:
         allowed, excluded = _names(query, "allowlist"), _names(query, "exclude")
         if allowed and excluded:
             return Page("only one of allowlist and exclude can be given\n", 400)
@@ -163,8 +163,10 @@ def probe_routes(root: str, checks: Mapping[str, Check], meter: HealthMeter | No
         chosen = [name for name in checks if (name in allowed if allowed else name not in excluded)]
         return await run({name: checks[name] for name in chosen}, query)
 
-    alone = [Route(f"{root}/{name}", partial(run, {name: check})) for name, check in checks.items()]
-    return [Route(root, whole), *alone]
+    single_check_routes = [
+        Route(f"{root}/{name}", partial(run, {name: check})) for name, check in checks.items()
+    ]
+    return [Route(root, run_probe), *single_check_routes]
 
 
 def _result_page(checks: Mapping[str, Check], reasons: Sequence[str], query: Query) -> Page:

@@ -29,15 +29,16 @@ WHOLE_BYTES_MAX = 8 << 10
 PIECE_BYTES = 4 << 10
 """A message above WHOLE_BYTES_MAX is converted in chunks of this many bytes, which take up to a millisecond each."""
 BASE64_BYTES = 48 << 10  # a multiple of 3, so that only the last chunk is padded
-_DIVISIBLE = (FieldDescriptor.TYPE_MESSAGE, FieldDescriptor.TYPE_BYTES)
+_SPLITTABLE_TYPES = (FieldDescriptor.TYPE_MESSAGE, FieldDescriptor.TYPE_BYTES)
 _HEAD_BYTES_MAX = 20  # the size of a field's tag and length
+_FIXED64, _LENGTH_DELIMITED, _FIXED32 = 1, 2, 5  # protobuf's wire types
 DEPTH_MAX = 90  # the nesting depth of messages; protobuf's limit is 100
 
 _DIGITS = re.compile(r"-?[0-9]{1,20}")
 _NUMBER = re.compile(r"-?[0-9]{1,20}(\.[0-9]{1,20})?([eE][+-]?[0-9]{1,2})?")
-_STANDARD = str.maketrans("-_", "+/", "\r\n")  # also removes line ends, which Go's decoder ignores
+_TO_STANDARD_BASE64 = str.maketrans("-_", "+/", "\r\n")  # also removes line ends, as Go does
 _INTEGERS = {getattr(FieldDescriptor, f"CPPTYPE_{name}") for name in ("INT32", "INT64", "UINT32", "UINT64")}
-_NAMES: dict[str, dict[str, FieldDescriptor]] = {}  # message name -> all accepted field names
+_FIELDS_BY_NAME: dict[str, dict[str, FieldDescriptor]] = {}  # message name -> all accepted field names
 
 
 class BadRequest(ValueError):
@@ -75,10 +76,10 @@ def to_message(value: object, kind: type[M]) -> M:
 def reply_json(kind: type[Message], parts: list[bytes]) -> Iterator[bytes]:
     """Converts an encoded response, given as consecutive parts, to JSON. Each yielded part takes about a millisecond.
     The list is emptied along the way, because freeing all parts at the end would stall the event loop."""
-    return _object(kind, _Encoded(parts), sum(map(len, parts)))
+    return _object(kind, _PartsReader(parts), sum(map(len, parts)))
 
 
-class _Encoded:
+class _PartsReader:
     """Reads across the parts of a message."""
 
     def __init__(self, parts: list[bytes]) -> None:
@@ -95,85 +96,90 @@ class _Encoded:
         return self._data[self.at : self.at + size]
 
 
-def _object(kind: type[Message], encoded: _Encoded, size: int) -> Iterator[bytes]:
+def _object(kind: type[Message], encoded: _PartsReader, size: int) -> Iterator[bytes]:
     """Yields the JSON of the message in the next `size` bytes."""
-    opening, open_list = "{", ""  # the repeated field to which the last part belongs
+    separator = "{"  # what precedes the next field's name
+    open_list = ""  # the repeated field to which the last part belongs
     for name, is_list, value in _fields(kind, encoded, size):
-        start = "," if name == open_list else f'{"]" if open_list else ""}{opening}"{name}":{"[" * is_list}'
-        opening, open_list = ",", name if is_list else ""
+        if name == open_list:  # more elements of the same list
+            start = ","
+        else:
+            close_list = "]" if open_list else ""
+            start = f'{close_list}{separator}"{name}":{"[" * is_list}'
+        separator, open_list = ",", name if is_list else ""
         if isinstance(value, str):
             yield (start + value).encode()
         else:
             yield start.encode()
             yield from value
-    yield b"]}" if open_list else b"}" if opening == "," else b"{}"
+    yield b"]}" if open_list else b"}" if separator == "," else b"{}"
 
 
 def _fields(
-    kind: type[Message], encoded: _Encoded, size: int
+    kind: type[Message], encoded: _PartsReader, size: int
 ) -> Iterator[tuple[str, bool, str | Iterator[bytes]]]:
     """Yields the name of each field, whether it is repeated, and the JSON of its value. A repeated field may be
     yielded several times, each time with the next batch of its elements."""
     while size > 0:
         if size > WHOLE_BYTES_MAX:
             window = encoded.peek(min(size, max(PIECE_BYTES, _HEAD_BYTES_MAX)))
-            at = end_of_field(window, 0) or size  # protobuf will reject malformed data
-            number, content_at = head_of_field(window)
+            chunk_bytes = end_of_field(window, 0) or size  # protobuf will reject malformed data
+            number, content_offset = head_of_field(window)
             field = kind.DESCRIPTOR.fields_by_number.get(number)
-            if at > WHOLE_BYTES_MAX and field is not None and field.type in _DIVISIBLE:
-                encoded.at, size = encoded.at + content_at, size - at
+            if chunk_bytes > WHOLE_BYTES_MAX and field is not None and field.type in _SPLITTABLE_TYPES:
+                encoded.at, size = encoded.at + content_offset, size - chunk_bytes
                 if field.message_type is None:
-                    yield field.name, field.is_repeated, _base64(encoded, at - content_at)
+                    yield field.name, field.is_repeated, _base64(encoded, chunk_bytes - content_offset)
                 else:
                     inner = message_factory.GetMessageClass(cast(Descriptor, field.message_type))
-                    yield field.name, field.is_repeated, _object(inner, encoded, at - content_at)
+                    yield field.name, field.is_repeated, _object(inner, encoded, chunk_bytes - content_offset)
                 continue
-            while at < (end := end_of_field(window, at)) <= PIECE_BYTES:
-                at = end
+            while chunk_bytes < (end := end_of_field(window, chunk_bytes)) <= PIECE_BYTES:
+                chunk_bytes = end
         else:
-            at = size
-        message = kind.FromString(encoded.peek(at))
-        encoded.at, size = encoded.at + at, size - at
+            chunk_bytes = size
+        message = kind.FromString(encoded.peek(chunk_bytes))
+        encoded.at, size = encoded.at + chunk_bytes, size - chunk_bytes
         for name, value in json_format.MessageToDict(message, preserving_proto_field_name=True).items():
             text, is_list = _encoder.encode(value), isinstance(value, list)
             yield name, is_list, text[1:-1] if is_list else text
 
 
-def _base64(encoded: _Encoded, size: int) -> Iterator[bytes]:
+def _base64(encoded: _PartsReader, size: int) -> Iterator[bytes]:
     yield b'"'
-    for left in range(size, 0, -BASE64_BYTES):
-        piece = encoded.peek(min(left, BASE64_BYTES))
-        encoded.at += len(piece)
-        yield base64.b64encode(piece)
+    for bytes_left in range(size, 0, -BASE64_BYTES):
+        chunk = encoded.peek(min(bytes_left, BASE64_BYTES))
+        encoded.at += len(chunk)
+        yield base64.b64encode(chunk)
     yield b'"'
 
 
 _encoder = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False)
 
 
-def _no_constant(name: str) -> object:
+def _reject_constant(name: str) -> object:
     raise BadRequest(f"invalid JSON: {name} is not a JSON value")
 
 
-_decoder = json.JSONDecoder(parse_constant=_no_constant)
+_decoder = json.JSONDecoder(parse_constant=_reject_constant)
 
 
 def _message(value: object, kind: Descriptor, path: str, depth: int) -> dict[str, Any]:
     if not isinstance(value, dict):
-        raise _wrong(path, "a JSON object", value)
+        raise _type_error(path, "a JSON object", value)
     if depth > DEPTH_MAX:
         raise BadRequest("invalid request: nested too deeply")
-    fields_by_name = _NAMES.get(kind.full_name)
+    fields_by_name = _FIELDS_BY_NAME.get(kind.full_name)
     if fields_by_name is None:
         fields_by_name = {name: field for field in kind.fields for name in (field.name, field.json_name)}
-        _NAMES[kind.full_name] = fields_by_name
+        _FIELDS_BY_NAME[kind.full_name] = fields_by_name
     checked: dict[str, Any] = {}
     chosen: dict[str, str] = {}  # oneof -> the first field given for it
     for name, field_value in value.items():
         field = fields_by_name.get(name)
         if field is None or field_value is None:
             continue
-        inner = f"{path}.{name}" if path else name
+        field_path = f"{path}.{name}" if path else name
         if field.containing_oneof is not None:
             other = chosen.setdefault(field.containing_oneof.name, field.name)
             if other != field.name:
@@ -181,17 +187,18 @@ def _message(value: object, kind: Descriptor, path: str, depth: int) -> dict[str
                     f"invalid request: {_subject(path)}can have only one of {other} and {field.name}"
                 )
         if not field.is_repeated:
-            checked[name] = _single(field_value, field, inner, depth)
+            checked[name] = _check_value(field_value, field, field_path, depth)
         elif isinstance(field_value, list):
             checked[name] = [
-                _single(each, field, f"{inner}[{i}]", depth) for i, each in enumerate(field_value)
+                _check_value(element, field, f"{field_path}[{i}]", depth)
+                for i, element in enumerate(field_value)
             ]
         else:
-            raise _wrong(inner, "a JSON array", field_value)
+            raise _type_error(field_path, "a JSON array", field_value)
     return checked
 
 
-def _single(value: object, field: FieldDescriptor, path: str, depth: int) -> object:
+def _check_value(value: object, field: FieldDescriptor, path: str, depth: int) -> object:
     kind = field.cpp_type
     if field.message_type is not None:
         return _message(value, field.message_type, path, depth + 1)
@@ -201,19 +208,19 @@ def _single(value: object, field: FieldDescriptor, path: str, depth: int) -> obj
         return _integer(value, path)
     if field.enum_type is not None:
         return _enum(value, field.enum_type, path)
-    wanted: type = bool if kind == FieldDescriptor.CPPTYPE_BOOL else str
+    expected_type: type = bool if kind == FieldDescriptor.CPPTYPE_BOOL else str
     if kind in (FieldDescriptor.CPPTYPE_BOOL, FieldDescriptor.CPPTYPE_STRING) and not isinstance(
-        value, wanted
+        value, expected_type
     ):
-        raise _wrong(path, "true or false" if wanted is bool else "a string", value)
+        raise _type_error(path, "true or false" if expected_type is bool else "a string", value)
     return value
 
 
 def _bytes(value: object, path: str) -> str:
     """The value as standard base64 with padding, which json_format decodes correctly."""
     if not isinstance(value, str):
-        raise _wrong(path, "a base64 string", value)
-    padded = value.translate(_STANDARD)
+        raise _type_error(path, "a base64 string", value)
+    padded = value.translate(_TO_STANDARD_BASE64)
     standard = padded.rstrip("=")
     if len(padded) - len(standard) not in (0, -len(standard) % 4):
         raise BadRequest(f"invalid request: {_subject(path)}must be base64")
@@ -252,10 +259,10 @@ def _enum(value: object, kind: EnumDescriptor, path: str) -> object:
         return value
     if isinstance(value, float) and value.is_integer():
         return int(value)
-    raise _wrong(path, "a name or a number", value)
+    raise _type_error(path, "a name or a number", value)
 
 
-def _wrong(path: str, wanted: str, value: object) -> BadRequest:
+def _type_error(path: str, wanted: str, value: object) -> BadRequest:
     return BadRequest(f"invalid request: {_subject(path)}must be {wanted}, not {_type_name(value)}")
 
 
@@ -270,23 +277,25 @@ def _type_name(value: object) -> str:
 
 def end_of_field(data: bytes, at: int) -> int:
     """Returns the end offset of the field that starts at `at`, or `at` if its tag or length is incomplete."""
-    tag, value_at = _number(data, at)
-    kind = tag & 7
-    if value_at == at or kind in (1, 5):
-        return at if value_at == at else value_at + (8 if kind == 1 else 4)
-    number, end = _number(data, value_at)
+    tag, value_at = _read_varint(data, at)
+    wire_type = tag & 7
+    if value_at == at:
+        return at
+    if wire_type in (_FIXED64, _FIXED32):
+        return value_at + (8 if wire_type == _FIXED64 else 4)
+    number, end = _read_varint(data, value_at)
     if end == value_at:
         return at
-    return end + number if kind == 2 else end
+    return end + number if wire_type == _LENGTH_DELIMITED else end
 
 
 def head_of_field(data: bytes) -> tuple[int, int]:
     """Returns the number of the first field and, if it is length-delimited, the offset of its content."""
-    tag, length_at = _number(data, 0)
-    return tag >> 3, _number(data, length_at)[1]
+    tag, length_at = _read_varint(data, 0)
+    return tag >> 3, _read_varint(data, length_at)[1]
 
 
-def _number(data: bytes, at: int) -> tuple[int, int]:
+def _read_varint(data: bytes, at: int) -> tuple[int, int]:
     """Returns the varint at `at` and its end offset. The offset is `at` if the varint is incomplete."""
     number = 0
     for index in range(at, min(at + 10, len(data))):

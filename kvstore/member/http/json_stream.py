@@ -10,9 +10,9 @@ import re
 
 from kvstore.member.http.json_mapping import BadRequest
 
-_BLANK = b" \t\r\n"
-_OUTSIDE = re.compile(rb'["{}\[\]]')
-_INSIDE = re.compile(rb'["\\]')
+_WHITESPACE = b" \t\r\n"
+_QUOTE_OR_BRACKET = re.compile(rb'["{}\[\]]')
+_QUOTE_OR_BACKSLASH = re.compile(rb'["\\]')
 
 
 class TooLarge(ValueError):
@@ -55,7 +55,7 @@ class JsonObjects:
             self._start_object()
             return bool(self._depth)
         if self._in_string:
-            match = _INSIDE.search(buffer, self._position)
+            match = _QUOTE_OR_BACKSLASH.search(buffer, self._position)
             if match is None:
                 self._position = len(buffer)
                 return False
@@ -68,7 +68,7 @@ class JsonObjects:
                 self._position = match.start()
                 return False
             return True
-        match = _OUTSIDE.search(buffer, self._position)
+        match = _QUOTE_OR_BRACKET.search(buffer, self._position)
         if match is None:
             self._position = len(buffer)
             return False
@@ -88,7 +88,7 @@ class JsonObjects:
     def _start_object(self) -> None:
         """Skips white space, and starts the next object."""
         buffer, start = self._buffer, 0
-        while start < len(buffer) and buffer[start] in _BLANK:
+        while start < len(buffer) and buffer[start] in _WHITESPACE:
             start += 1
         del buffer[:start]
         if not buffer:

@@ -147,20 +147,20 @@ def _pages() -> dict[str, Any]:
         "/version": _get("versions", {"200": {"description": "OK", "content": _json(version)}}),
         "/health": _get(
             "checks the health of the cluster, by etcd's criteria",
-            {number: {"description": "", "content": _json(health)} for number in ("200", "503")},
+            {status: {"description": "", "content": _json(health)} for status in ("200", "503")},
             {"serializable": {"enum": ["true", "false"]}, "exclude": {"enum": ["NOSPACE", "CORRUPT"]}},
         ),
     }
     for path, summary in _CHECKS.items():
-        answers = {number: {"description": "", **text} for number in ("200", "400", "503")}
+        responses = {status: {"description": "", **text} for status in ("200", "400", "503")}
         names = ("verbose", "exclude", "allowlist")
-        pages[path] = _get(summary, answers, {name: {"type": "string"} for name in names})
+        pages[path] = _get(summary, responses, {name: {"type": "string"} for name in names})
     return pages
 
 
-def _get(summary: str, answers: dict[str, Any], query: dict[str, Any] | None = None) -> dict[str, Any]:
+def _get(summary: str, responses: dict[str, Any], query: dict[str, Any] | None = None) -> dict[str, Any]:
     parameters = [{"name": name, "in": "query", "schema": schema} for name, schema in (query or {}).items()]
-    return {"get": {"summary": summary, "parameters": parameters, "responses": answers}}
+    return {"get": {"summary": summary, "parameters": parameters, "responses": responses}}
 
 
 def _json(schema: dict[str, Any]) -> dict[str, Any]:

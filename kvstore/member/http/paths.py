@@ -25,7 +25,7 @@ _FILES: tuple[FileDescriptor, ...] = (
     etcdserverpb_pb2.DESCRIPTOR,
     v3lockpb_pb2.DESCRIPTOR,
     v3electionpb_pb2.DESCRIPTOR,
-    quota_pb2.DESCRIPTOR,  # our own
+    quota_pb2.DESCRIPTOR,  # This file and the following ones are kvstore's extensions.
     overview_pb2.DESCRIPTOR,
     changes_pb2.DESCRIPTOR,
 )

@@ -112,15 +112,14 @@ class HttpServer(LazyHttp):
             if not users_by_certificate() or not access.certificate_applies(request.headers):
                 return ""
             name = common_name(request.get_extra_info("peercert") or {})
-            return (
-                name if name in context.auth.users else ""
-            )  # without such a user, the console asks for a password
+            # If there is no such user, the console asks for a password.
+            return name if name in context.auth.users else ""
 
         gateway = None
         if config.enable_grpc_gateway and self._methods is not None:
             gateway = Gateway(
                 self._methods,
-                message_bytes_max=config.max_request_bytes + (512 << 10),
+                message_bytes_max=config.max_request_bytes + (512 << 10),  # etcd's allowance for overhead
                 usages=self._context.usages,
                 scheduler=self._context.machine.scheduler,
                 certificate_user=certificate_user,

@@ -79,20 +79,20 @@ def _families(reading: Reading, scrapes: Sequence[int]) -> Iterator[Lines]:
     for name, row in ROWS.items():
         if row.text.startswith("Always 0") and not row.labels:
             yield _family(name, [((), 0)])
-    refused = [([reason], count) for reason, count in sorted(reading.failed_promotions.items())]
-    yield _family("etcd_server_learner_promote_failures", refused)
+    failed_promotions = [([reason], count) for reason, count in sorted(reading.failed_promotions.items())]
+    yield _family("etcd_server_learner_promote_failures", failed_promotions)
     yield from _identity(reading)
     yield from _histograms(reading)
     yield from _peers(reading)
     yield from _calls(reading)
     checks = sorted(reading.checks.items())
-    yield _family("etcd_server_healthcheck", [(place, passing) for place, (passing, _, _) in checks])
-    ended = [
-        ((*place, word), count)
-        for place, (_, *counts) in checks
-        for word, count in zip(("success", "error"), counts)
+    yield _family("etcd_server_healthcheck", [(labels, passing) for labels, (passing, _, _) in checks])
+    check_results = [
+        ((*labels, status), count)
+        for labels, (_, *counts) in checks
+        for status, count in zip(("success", "error"), counts)
     ]
-    yield _family("etcd_server_healthchecks_total", ended)
+    yield _family("etcd_server_healthchecks_total", check_results)
     yield _family("etcd_server_feature_enabled", reading.features.items())
     alarms = sorted(reading.alarms.items())
     raised = [((f"{node:x}", AlarmType.Name(kind)), is_raised) for (node, kind), is_raised in alarms]
@@ -101,14 +101,14 @@ def _families(reading: Reading, scrapes: Sequence[int]) -> Iterator[Lines]:
     # A running member of an earlier release may load this module after an upgrade, and its context lacks the attribute.
     context = reading.sources.context
     expiries = context.expiries() if hasattr(context, "expiries") else ()
-    dates = [((each.side, each.kind, each.file), each.not_after_s) for each in expiries]
+    dates = [((expiry.side, expiry.kind, expiry.file), expiry.not_after_s) for expiry in expiries]
     yield _family("kvstore_certificate_expiration_timestamp_seconds", dates)
     yield _family("etcd_debugging_store_reads_total", [(["getRecursive"], 0)])
     yield _family("etcd_debugging_store_writes_total", [(["create"], 0), (["set"], 0)])
     yield _family("etcd_network_server_stream_failures_total")
     yield _family("promhttp_metric_handler_requests_in_flight", [((), 1)])
-    answered = [([code], count) for code, count in zip(("200", "500", "503"), (*scrapes, 0))]
-    yield _family("promhttp_metric_handler_requests_total", answered)
+    scrape_counts = [([code], count) for code, count in zip(("200", "500", "503"), (*scrapes, 0))]
+    yield _family("promhttp_metric_handler_requests_total", scrape_counts)
 
 
 def _head(name: str) -> str:
@@ -163,33 +163,32 @@ def _histograms(reading: Reading) -> Iterator[Lines]:
 
 
 def _operation(kind: int) -> str:
-    named = OPERATIONS.get(Kind(kind))
-    if named is not None:
-        return named
+    etcd_name = OPERATIONS.get(Kind(kind))
+    if etcd_name is not None:
+        return etcd_name
     words = Kind(kind).name.title().replace("_", "")
     return f"Auth{words}" if words.startswith(("User", "Role")) else words
 
 
 def _peers(reading: Reading) -> Iterator[Lines]:
-    own, peers = (
-        f"{reading.sources.context.member_id:x}",
-        [(f"{node:x}", meter) for node, meter in reading.peers],
-    )
-    connected = [((own, f"{node:x}"), is_connected) for node, is_connected in reading.active_peers]
+    own_id = f"{reading.sources.context.member_id:x}"
+    peers = [(f"{node:x}", meter) for node, meter in reading.peers]
+    connected = [((own_id, f"{node:x}"), is_connected) for node, is_connected in reading.active_peers]
     yield _family("etcd_network_active_peers", connected)
-    yield _family("etcd_network_known_peers", [(place, 1) for place, _ in connected])
+    yield _family("etcd_network_known_peers", [(labels, 1) for labels, _ in connected])
     yield _family(
-        "etcd_network_disconnected_peers_total", [((own, node), meter.disconnects) for node, meter in peers]
+        "etcd_network_disconnected_peers_total",
+        [((own_id, node), meter.disconnects) for node, meter in peers],
     )
-    for counted in ("sent_bytes", "sent_failures", "received_bytes", "received_failures"):
-        numbers = [([node], getattr(meter, counted)) for node, meter in peers]
-        yield _family(f"etcd_network_peer_{counted}_total", numbers)
+    for counter_name in ("sent_bytes", "sent_failures", "received_bytes", "received_failures"):
+        samples = [([node], getattr(meter, counter_name)) for node, meter in peers]
+        yield _family(f"etcd_network_peer_{counter_name}_total", samples)
     times = [([node], meter.round_trip) for node, meter in peers]
     yield _histogram("etcd_network_peer_round_trip_time_seconds", times)
     sent = [(node, meter.snapshots_sent) for node, meter in peers]
     received = [(node, meter.snapshots_received) for node, meter in peers]
-    for way, meters in (("send", sent), ("receive", received)):
-        name = f"etcd_network_snapshot_{way}"
+    for direction, meters in (("send", sent), ("receive", received)):
+        name = f"etcd_network_snapshot_{direction}"
         yield _family(f"{name}_success", [([node], meter.successes) for node, meter in meters])
         yield _family(f"{name}_failures", [([node], meter.failures) for node, meter in meters])
         yield _family(f"{name}_inflights_total", [([node], meter.in_flight) for node, meter in meters])
@@ -200,14 +199,14 @@ def _peers(reading: Reading) -> Iterator[Lines]:
 
 def _quotas(reading: Reading) -> Iterator[Lines]:
     """Yields the quota metrics, which etcd does not have. A limit that is not set has no sample."""
-    limits, used, refused = [], [], []
+    limits, usage, refused = [], [], []
     for prefix, record, refusals in reading.quotas:
-        allowed = {"bytes": record.bytes_max, "keys": record.keys_max, "qps": record.qps_max}
-        limits += [((prefix, name), most) for name, most in allowed.items() if most]
-        refused += [((prefix, name), refusals[name]) for name in allowed]
-        used += [((prefix, "bytes"), record.used_bytes), ((prefix, "keys"), record.used_keys)]
+        limit_by_name = {"bytes": record.bytes_max, "keys": record.keys_max, "qps": record.qps_max}
+        limits += [((prefix, name), limit) for name, limit in limit_by_name.items() if limit]
+        refused += [((prefix, name), refusals[name]) for name in limit_by_name]
+        usage += [((prefix, "bytes"), record.used_bytes), ((prefix, "keys"), record.used_keys)]
     yield _family("kvstore_quota_limit", limits)
-    yield _family("kvstore_quota_used", used)
+    yield _family("kvstore_quota_used", usage)
     yield _family("kvstore_quota_refusals_total", refused)
 
 
@@ -215,8 +214,8 @@ def _instances(numbers: Mapping[tuple[str, str], int]) -> Lines:
     """Returns the instance counts, which etcd does not have. Every state has a sample, so that a service without ready
     instances reports 0 instead of no data."""
     services = sorted({service for service, _ in numbers})
-    places = [(service, state.value) for service in services for state in State]
-    return _family("kvstore_service_instances", [(place, numbers.get(place, 0)) for place in places])
+    label_pairs = [(service, state.value) for service in services for state in State]
+    return _family("kvstore_service_instances", [(labels, numbers.get(labels, 0)) for labels in label_pairs])
 
 
 class _Method:
@@ -227,14 +226,16 @@ class _Method:
         self.kind = _kind_of(service, method) if is_stream else "unary"
         self.labels = [service, method, self.kind]
         self.path = path
-        self.started = sum(each.started for each in counts)
-        self.codes = list(map(sum, zip([0] * len(CODES), *(each.codes for each in counts))))
-        self.codes[0] += sum(each.ok for each in counts)
+        self.started = sum(version_counts.started for version_counts in counts)
+        self.codes = list(
+            map(sum, zip([0] * len(CODES), *(version_counts.codes for version_counts in counts)))
+        )
+        self.codes[0] += sum(version_counts.ok for version_counts in counts)  # Code 0 is OK.
         if self.kind == "unary":
             self.received, self.sent = self.started, self.codes[0]
         else:
-            self.received = sum(each.received for each in counts)
-            self.sent = sum(each.sent for each in counts)
+            self.received = sum(version_counts.received for version_counts in counts)
+            self.sent = sum(version_counts.sent for version_counts in counts)
         self.counts = counts
 
 
@@ -252,34 +253,37 @@ def _kind_of(service: str, method: str) -> str:
 def _calls(reading: Reading) -> Iterator[Lines]:
     all_counts = reading.sources.call_metrics.all()
     methods = [
-        _Method(path, is_stream, [each for each in all_counts if each.path == path])
+        _Method(path, is_stream, [counts for counts in all_counts if counts.path == path])
         for path, is_stream in reading.paths.items()
     ]
     yield _family("grpc_server_started_total", [(method.labels, method.started) for method in methods])
-    ended = (([*each.labels, code], count) for each in methods for code, count in zip(CODES, each.codes))
-    yield _family("grpc_server_handled_total", ended)
+    handled = (
+        ([*method.labels, code], count) for method in methods for code, count in zip(CODES, method.codes)
+    )
+    yield _family("grpc_server_handled_total", handled)
     yield _family("grpc_server_msg_received_total", [(method.labels, method.received) for method in methods])
     yield _family("grpc_server_msg_sent_total", [(method.labels, method.sent) for method in methods])
     unary = [method for method in methods if method.kind == "unary"]
     if reading.sources.call_metrics.exact:
         times = [
-            (each.labels, merged([one.handling for one in each.counts], HANDLING_SECONDS)) for each in unary
+            (method.labels, merged([counts.handling for counts in method.counts], HANDLING_SECONDS))
+            for method in unary
         ]
         yield _histogram("grpc_server_handling_seconds", times)
     requests = [
         (
-            (REQUEST_TYPES[method.path], word),
-            merged([each.requests[ok] for each in method.counts], REQUEST_SECONDS),
+            (REQUEST_TYPES[method.path], success),
+            merged([version_counts.requests[ok] for version_counts in method.counts], REQUEST_SECONDS),
         )
         for method in methods
         if method.path in REQUEST_TYPES
-        for ok, word in enumerate(("false", "true"))
+        for ok, success in enumerate(("false", "true"))
     ]
     yield _histogram("etcd_server_request_duration_seconds", requests)
     by_version: Counter[tuple[str, str]] = Counter()
     kinds = {method.path: "unary" if method.kind == "unary" else "stream" for method in methods}
-    for each in all_counts:
-        by_version[kinds[each.path], each.version] += each.started
+    for version_counts in all_counts:
+        by_version[kinds[version_counts.path], version_counts.version] += version_counts.started
     yield _family("etcd_server_client_requests_total", sorted(by_version.items()))
 
 

@@ -33,17 +33,19 @@ class InstanceCounts:
         """Returns the instance counts by (service, state). `stored` holds the encoded KeyValues under instance.ROOT by
         key, and `announced` is Context.announced."""
         with self._lock:
-            gone = self._stored.keys() - stored.keys()
-            changed = [key for key, pair in stored.items() if self._stored.get(key) != pair]
-            self._table.apply(Item(key, None) for key in gone)
+            deleted = self._stored.keys() - stored.keys()
+            changed = [key for key, encoded in stored.items() if self._stored.get(key) != encoded]
+            self._table.apply(Item(key, None) for key in deleted)
             self._table.apply(Item(key, KeyValue.FromString(stored[key]).value) for key in changed)
             self._stored = stored
             counts = Counter((instance.service, instance.state.value) for _, instance in self._table)
-            for key, at in announced.items():
+            for key, seen_at in announced.items():
                 if key.startswith(ROOT.encode()):
                     service = key.decode(errors="replace").removeprefix(ROOT)
-                    self._seen_at[service] = max(at, self._seen_at.get(service, at))
+                    self._seen_at[service] = max(seen_at, self._seen_at.get(service, seen_at))
             self._seen_at |= {service: now for service, _ in counts}
-            self._seen_at = {service: at for service, at in self._seen_at.items() if now - at < REMEMBERED_S}
+            self._seen_at = {
+                service: seen_at for service, seen_at in self._seen_at.items() if now - seen_at < REMEMBERED_S
+            }
             counts.update({(service, State.READY.value): 0 for service in self._seen_at})
             return counts

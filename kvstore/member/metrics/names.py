@@ -177,7 +177,7 @@ counter promhttp_metric_handler_requests_total{code} Scrapes by status.
 class Row(NamedTuple):
     kind: str
     labels: list[str]
-    attribute: str  # "": none
+    attribute: str  # the dotted path to the value, or "" if the row has none
     text: str
 
 

@@ -34,7 +34,7 @@ class MetricsPage:
     def __init__(self, sources: Sources) -> None:
         self._sources = sources
         self._instances: InstanceCounts | None = None
-        self._answered = 0
+        self._succeeded = 0
         self._failed = 0
 
     async def __call__(self, query: Query) -> Page:
@@ -49,7 +49,7 @@ class MetricsPage:
         except Exception:
             self._failed += 1
             raise
-        self._answered += 1
+        self._succeeded += 1
         return Page(text, content_type=CONTENT_TYPE)
 
     async def _text(self, count: Callable[[], Counter[tuple[str, str]]]) -> str:
@@ -61,10 +61,8 @@ class MetricsPage:
         scheduler = self._sources.context.machine.scheduler
 
         def render() -> Job[str]:
-            parts, lines = (
-                [process],
-                families.lines(self._sources.read(), instances, (self._answered, self._failed)),
-            )
+            parts = [process]
+            lines = families.lines(self._sources.read(), instances, (self._succeeded, self._failed))
             for batch in scheduler.budget.batches(lines):
                 parts += batch
                 yield
@@ -83,7 +81,7 @@ def _load() -> InstanceCounts:
 class MetricsServer:
     """--listen-metrics-urls: separate listeners for /metrics and the probes, without the API.
 
-    Serves /metrics and the probes. aiohttp is imported at the first request, as for the client port."""
+    aiohttp is imported at the first request, as for the client port."""
 
     def __init__(self, context: Context, page: PageHandler) -> None:
         self._http = HttpServer(context, None)

@@ -57,10 +57,10 @@ class Reading:
     sources: Sources
     values: dict[str, float]
     histograms: dict[str, Histogram]
-    active_peers: list[tuple[int, bool]]
+    active_peers: list[tuple[int, bool]]  # (member id, whether it is connected)
     peers: list[tuple[int, PeerMeter]]
     failed_promotions: dict[str, int]
-    checks: dict[tuple[str, str], list[int]]
+    checks: dict[tuple[str, str], list[int]]  # (probe, check) -> [last result, times passed, times failed]
     paths: dict[str, bool]  # method -> whether it is streaming
     features: dict[tuple[str, str], bool]  # (name, stage) of each feature gate of etcd
     alarms: dict[tuple[int, AlarmType], bool]  # (member id, alarm) -> whether it is raised

@@ -131,7 +131,7 @@ class Connection(asyncio.Protocol):
             self.meter.received_failures += 1
         address = self.transport.get_extra_info("peername") if self.transport else None
         host = address[0] if isinstance(address, tuple) else ""
-        if _is_logged_now(f"{host} {error}", asyncio.get_running_loop().time()):
+        if _should_log(f"{host} {error}", asyncio.get_running_loop().time()):
             log.warn("dropped a peer connection", remote_addr=str(address), error=str(error))
 
     def close(self) -> None:
@@ -243,8 +243,8 @@ async def _connect(host: str, port: int) -> socket.socket:
     that the peer's process has exited."""
     loop = asyncio.get_running_loop()
     # Host names are passed as bytes here and below, because a str makes uvloop load the IDNA codec.
-    name = host.encode() if host.isascii() else host
-    addresses = await loop.getaddrinfo(name, port, type=socket.SOCK_STREAM)
+    encoded_host = host.encode() if host.isascii() else host
+    addresses = await loop.getaddrinfo(encoded_host, port, type=socket.SOCK_STREAM)
     errors: list[OSError] = []
     for family, kind, proto, _, address in addresses:
         sock = socket.socket(family, kind, proto)
@@ -260,6 +260,7 @@ async def _connect(host: str, port: int) -> socket.socket:
         except BaseException:
             sock.close()
             raise
+    # Refusals sort last, so a refusal is raised only if there is no other error.
     errors.sort(key=lambda problem: isinstance(problem, ConnectionRefusedError))
     raise errors[0] if errors else OSError(f"{host} has no address")
 
@@ -302,14 +303,14 @@ def unacknowledged(transport: asyncio.Transport) -> int:
     return transport.get_write_buffer_size() + int(queued)
 
 
-_logged: Final[dict[str, float]] = {}
+_logged_at: Final[dict[str, float]] = {}  # the event-loop time at which each line was last logged
 
 
-def _is_logged_now(text: str, now: float) -> bool:
+def _should_log(text: str, now: float) -> bool:
     """Returns whether to log this line now. A misconfigured peer retries every second but is logged once per minute."""
-    if _logged.get(text, float("-inf")) > now - LOG_AGAIN_S:
+    if _logged_at.get(text, float("-inf")) > now - LOG_AGAIN_S:
         return False
-    if len(_logged) >= 100:
-        _logged.clear()
-    _logged[text] = now
+    if len(_logged_at) >= 100:
+        _logged_at.clear()
+    _logged_at[text] = now
     return True

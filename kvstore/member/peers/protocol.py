@@ -48,17 +48,26 @@ SNAPSHOT_END: Final = 9
 SNAPSHOT_RESULT: Final = 10
 SNAPSHOT_RESUME: Final = 11
 
-HEAD: Final = struct.Struct(">IB")
-_NOTIFY: Final = struct.Struct(">IBH")
-_REQUEST: Final = struct.Struct(">IBQH")
-_RESPONSE: Final = struct.Struct(">IBQB")
-_SNAPSHOT_BEGIN: Final = struct.Struct(">QQ")
+HEAD: Final = struct.Struct(">IB")  # length, frame kind
+_NOTIFY: Final = struct.Struct(">IBH")  # HEAD, message kind
+_REQUEST: Final = struct.Struct(">IBQH")  # HEAD, request number, message kind
+_RESPONSE: Final = struct.Struct(">IBQB")  # HEAD, request number, whether there is a payload
+_SNAPSHOT_BEGIN: Final = struct.Struct(">QQ")  # snapshot size, file number
+
+# The sizes of the fields above.
+_LENGTH_BYTES: Final = 4
+_FRAME_KIND_BYTES: Final = 1
+_HEAD_BYTES: Final = 5
+_MESSAGE_KIND_BYTES: Final = 2
+_NUMBER_BYTES: Final = 8
+_FLAG_BYTES: Final = 1
 
 COPY: Final = "copy"
 BAD_COPY_CHANNEL: Final = "bad-copy"
 CHANNELS: Final = ("raft", "snapshot", "fetch", COPY, BAD_COPY_CHANNEL, "probe", "members")
 
 OWN_KINDS: Final = 0xFF00
+"""Message kinds from this number on belong to the transport itself, such as PeerMessage.INVITE and BARRIER."""
 
 
 class Frame:
@@ -83,49 +92,51 @@ class FrameParser:
 
     def __init__(self, limit: int = HELLO_BYTES_MAX) -> None:
         self.limit = limit
-        self._pieces: list[bytes] = []
-        self._have = 0
-        self._need = HEAD.size
+        self._chunks: list[bytes] = []
+        self._buffered_bytes = 0
+        self._needed_bytes = HEAD.size
 
     def feed(self, data: bytes) -> list[Frame]:
         """Returns the frames that are complete now. Raises PeerProtocolError for a length out of bounds."""
-        if self._have:
-            self._pieces.append(data)
-            self._have += len(data)
-            if self._have < self._need:
+        if self._buffered_bytes:
+            self._chunks.append(data)
+            self._buffered_bytes += len(data)
+            if self._buffered_bytes < self._needed_bytes:
                 return []
-            data = b"".join(self._pieces)
+            data = b"".join(self._chunks)
         frames: list[Frame] = []
-        at, size, head = 0, len(data), HEAD.unpack_from
-        self._need = HEAD.size
-        while size - at >= 5:
-            length, kind = head(data, at)
+        offset, size, unpack_head = 0, len(data), HEAD.unpack_from
+        self._needed_bytes = HEAD.size
+        while size - offset >= _HEAD_BYTES:
+            length, kind = unpack_head(data, offset)
             if not 0 < length <= self.limit:
-                if data[at] in (0x15, 0x16) and data[at + 1] == 3:  # a TLS record: an alert or a handshake
+                if (
+                    data[offset] in (0x15, 0x16) and data[offset + 1] == 3
+                ):  # a TLS record: an alert or a handshake
                     raise PeerProtocolError(
                         "received TLS instead of plain frames: only one of the two peer URLs is https"
                     )
-                if data.startswith(b"HTTP", at):
+                if data.startswith(b"HTTP", offset):
                     raise PeerProtocolError("the peer is an HTTP server, not a kvstore member")
                 raise PeerProtocolError(f"a frame of {length} bytes; 1 to {self.limit} are allowed")
-            end = at + 4 + length
+            end = offset + _LENGTH_BYTES + length
             if end > size:
-                self._need = 4 + length
+                self._needed_bytes = _LENGTH_BYTES + length
                 break
-            frames.append(Frame(kind, data, at + 5, end))
-            at = end
-        remainder = data[at:] if at else data
-        self._pieces = [remainder] if remainder else []
-        self._have = len(remainder)
+            frames.append(Frame(kind, data, offset + _HEAD_BYTES, end))
+            offset = end
+        remainder = data[offset:] if offset else data
+        self._chunks = [remainder] if remainder else []
+        self._buffered_bytes = len(remainder)
         return frames
 
     def unread(self, data: bytes) -> bytes:
         """Returns the bytes after the last complete frame. Call this after feed(data) has raised an error."""
-        return b"".join(self._pieces) if self._have else data
+        return b"".join(self._chunks) if self._buffered_bytes else data
 
 
 def encode_frame(kind: int, body: bytes) -> bytes:
-    return HEAD.pack(1 + len(body), kind) + body
+    return HEAD.pack(_FRAME_KIND_BYTES + len(body), kind) + body
 
 
 def encode_hello(hello: PeerHello) -> bytes:
@@ -186,44 +197,47 @@ def refused(welcome: PeerWelcome) -> bool:
 
 def add_message(message: Message, parts: list[bytes]) -> int:
     """Appends the frame of one Raft message to `parts`, and returns its size in bytes."""
-    at = len(parts)
+    head_index = len(parts)
     parts.append(b"")
     size = encode_message(message, parts)
-    parts[at] = HEAD.pack(1 + size, RAFT)
+    parts[head_index] = HEAD.pack(_FRAME_KIND_BYTES + size, RAFT)
     return HEAD.size + size
 
 
 def encode_notify(kind: int, payload: bytes) -> tuple[bytes, bytes]:
-    return _NOTIFY.pack(3 + len(payload), NOTIFY, kind), payload
+    return _NOTIFY.pack(_FRAME_KIND_BYTES + _MESSAGE_KIND_BYTES + len(payload), NOTIFY, kind), payload
 
 
 def encode_request(number: int, kind: int, payload: bytes) -> tuple[bytes, bytes]:
-    return _REQUEST.pack(11 + len(payload), REQUEST, number, kind), payload
+    length = _FRAME_KIND_BYTES + _NUMBER_BYTES + _MESSAGE_KIND_BYTES + len(payload)
+    return _REQUEST.pack(length, REQUEST, number, kind), payload
 
 
 def encode_response(number: int, payload: bytes | None) -> tuple[bytes, bytes]:
     """Returns the header and body of a response. A `payload` of None declines the request."""
     body = payload or b""
-    return _RESPONSE.pack(10 + len(body), RESPONSE, number, payload is not None), body
+    length = _FRAME_KIND_BYTES + _NUMBER_BYTES + _FLAG_BYTES + len(body)
+    return _RESPONSE.pack(length, RESPONSE, number, payload is not None), body
 
 
 def decode_notify(frame: Frame) -> tuple[int, bytes]:
     """Returns (kind, payload)."""
-    return _int(frame, 2), frame.data[frame.start + 2 : frame.end]
+    return _int(frame, _MESSAGE_KIND_BYTES), frame.data[frame.start + _MESSAGE_KIND_BYTES : frame.end]
 
 
 def decode_request(frame: Frame) -> tuple[int, int, bytes]:
     """Returns (request number, kind, payload)."""
-    number = _int(frame, 8)
-    return number, _int(frame, 2, at=8), frame.data[frame.start + 10 : frame.end]
+    number = _int(frame, _NUMBER_BYTES)
+    kind = _int(frame, _MESSAGE_KIND_BYTES, at=_NUMBER_BYTES)
+    return number, kind, frame.data[frame.start + _NUMBER_BYTES + _MESSAGE_KIND_BYTES : frame.end]
 
 
 def decode_response(frame: Frame) -> tuple[int, bytes | None]:
     """Returns (request number, payload). The payload is None if the request was declined."""
-    number, answered = _int(frame, 8), _int(frame, 1, at=8)
+    number, answered = _int(frame, _NUMBER_BYTES), _int(frame, _FLAG_BYTES, at=_NUMBER_BYTES)
     if answered > 1:
         raise PeerProtocolError(f"a response's flag is {answered}, not 0 or 1")
-    return number, frame.data[frame.start + 9 : frame.end] if answered else None
+    return number, frame.data[frame.start + _NUMBER_BYTES + _FLAG_BYTES : frame.end] if answered else None
 
 
 def _int(frame: Frame, size: int, at: int = 0) -> int:
@@ -245,8 +259,8 @@ def decode_snapshot_begin(frame: Frame, *, sender: int, to: int) -> tuple[Instal
     if frame.end - frame.start < _SNAPSHOT_BEGIN.size:
         raise PeerProtocolError("the first frame of a snapshot is truncated")
     size, number = _SNAPSHOT_BEGIN.unpack_from(frame.data, frame.start)
-    at = frame.start + _SNAPSHOT_BEGIN.size
-    message = decode_message(frame.data, at, frame.end, sender=sender, to=to)
+    message_start = frame.start + _SNAPSHOT_BEGIN.size
+    message = decode_message(frame.data, message_start, frame.end, sender=sender, to=to)
     if not isinstance(message, InstallSnapshot):
         raise PeerProtocolError(f"a snapshot begins with {type(message).__name__}")
     return message, size, number

@@ -92,12 +92,12 @@ class SnapshotTransfers:
         self.bytes_per_s = bytes_per_s
         self.meter = meter
         self._sending: set[int] = set()
-        self._kept: dict[int, tuple[_File, asyncio.TimerHandle]] = {}
+        self._partial_files: dict[int, tuple[_File, asyncio.TimerHandle]] = {}
         """The partial files of interrupted transfers and their expiry timers, by sender."""
         self._next_number = SystemRandom().getrandbits(62)
         self.receiving: dict[int, _Receiver] = {}
         self.tasks: set[asyncio.Future[None]] = set()
-        self.count = 0
+        self.count = 0  # the number of received files, which makes their temporary names unique
 
     def channel(self, hello: PeerHello, transport: asyncio.Transport) -> Channel:
         """Returns the receiving channel for a new connection (PeerCallbacks.snapshot_channel)."""
@@ -111,7 +111,7 @@ class SnapshotTransfers:
         """Aborts the incoming transfers. Outgoing transfers end with the tasks that called send()."""
         for receiver in list(self.receiving.values()):
             receiver.fail("the member is stopping")
-        for from_id in list(self._kept):
+        for from_id in list(self._partial_files):
             self._drop(from_id)
         if self.tasks:
             await asyncio.wait(self.tasks)
@@ -151,11 +151,11 @@ class SnapshotTransfers:
     def begin(self, from_id: int, message: InstallSnapshot, size: int, number: int) -> _File:
         """Returns the kept partial file if it matches `number` and `size`. Otherwise discards that file and returns a
         new one."""
-        if from_id in self._kept:
-            file, timer = self._kept[from_id]
+        if from_id in self._partial_files:
+            file, timer = self._partial_files[from_id]
             if (file.number, file.size) == (number, size):
                 timer.cancel()
-                del self._kept[from_id]
+                del self._partial_files[from_id]
                 return file
             self._drop(from_id)
         self.count += 1
@@ -166,11 +166,11 @@ class SnapshotTransfers:
         """Keeps a partial file for PARTIAL_KEPT_S, so that a retry can resume it."""
         self._drop(from_id)
         timer = asyncio.get_running_loop().call_later(PARTIAL_KEPT_S, self._drop, from_id)
-        self._kept[from_id] = file, timer
+        self._partial_files[from_id] = file, timer
 
     def _drop(self, from_id: int) -> None:
-        if from_id in self._kept:
-            file, timer = self._kept.pop(from_id)
+        if from_id in self._partial_files:
+            file, timer = self._partial_files.pop(from_id)
             timer.cancel()
             self.discard(file)
 
@@ -226,7 +226,7 @@ class _Sender:
         for future in (self._resume, self._result):
             if not future.done():
                 future.set_exception(ConnectionResetError("closed before the result"))
-                future.exception()
+                future.exception()  # marks it as retrieved, because run() may not await this future
 
     async def run(self) -> None:
         self._connection.open(self)
@@ -275,12 +275,12 @@ class _Sender:
 
 def _crc_of(file: int, size: int) -> int:
     """Returns the CRC-32 of the first `size` bytes of a file."""
-    crc = at = 0
-    while at < size:
-        chunk = os.pread(file, min(1 << 22, size - at), at)
+    crc = offset = 0
+    while offset < size:
+        chunk = os.pread(file, min(1 << 22, size - offset), offset)
         if not chunk:
-            raise OSError(f"the file ends at byte {at} of {size}")
-        crc, at = zlib.crc32(chunk, crc), at + len(chunk)
+            raise OSError(f"the file ends at byte {offset} of {size}")
+        crc, offset = zlib.crc32(chunk, crc), offset + len(chunk)
     return crc
 
 
@@ -345,11 +345,15 @@ class _Receiver:
         if size > SNAPSHOT_BYTES_MAX:
             raise PeerProtocolError(f"a snapshot of {size} bytes is too large")
         self._file = transfers.begin(from_id, message, size, number)
-        self._received = at = self._file.written
-        self._transport.write(protocol.encode_snapshot_resume(at))
+        self._received = resume_at = self._file.written
+        self._transport.write(protocol.encode_snapshot_resume(resume_at))
         index = message.meta.index
         log.info(
-            "receiving a snapshot", remote_peer_id=f"{from_id:x}", index=index, bytes=size, resumed_at=at
+            "receiving a snapshot",
+            remote_peer_id=f"{from_id:x}",
+            index=index,
+            bytes=size,
+            resumed_at=resume_at,
         )
 
     def fail(self, reason: str) -> None:

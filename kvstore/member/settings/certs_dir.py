@@ -14,12 +14,12 @@ from kvstore.member.settings.values import ConfigError
 from kvstore.shared.certs_layout import CA_CERT, CA_KEY, MEMBER_CERT, MEMBER_KEY, MEMBER_MARKER
 
 _FILES = {"cert-file": MEMBER_CERT, "key-file": MEMBER_KEY, "trusted-ca-file": CA_CERT}
-_REPLACED = (
+_REPLACED_FLAGS = (
     *(prefix + name for prefix in ("", "peer-") for name in (*_FILES, "auto-tls")),
     *("peer-client-cert-file", "peer-client-key-file"),
 )
-_REQUIRED = ("client-cert-auth", "peer-client-cert-auth")
-_URLS = (
+_REQUIRED_FLAGS = ("client-cert-auth", "peer-client-cert-auth")
+_URL_FLAGS = (
     *("listen-client-urls", "listen-client-http-urls", "advertise-client-urls"),
     *("listen-peer-urls", "initial-advertise-peer-urls"),
 )
@@ -32,9 +32,9 @@ def expand(values: dict[str, Any], given: Mapping[str, Given]) -> list[Notice]:
     if not directory:
         return []
     where = given["certs-dir"].where
-    explicit = {name: each.where for name, each in given.items() if not each.is_default}
-    conflicts = [name for name in _REPLACED if values[name]] + [
-        name for name in _REQUIRED if not values[name]
+    explicit = {name: setting.where for name, setting in given.items() if not setting.is_default}
+    conflicts = [name for name in _REPLACED_FLAGS if values[name]] + [
+        name for name in _REQUIRED_FLAGS if not values[name]
     ]
     if conflict := next((name for name in conflicts if name in explicit), None):
         raise ConfigError(
@@ -75,14 +75,14 @@ def refuse_unused_certificate(environment: Mapping[str, str]) -> None:
 
 def _use_https(values: dict[str, Any], explicit: Mapping[str, str], where: str) -> None:
     """Changes the default URLs to https, and rejects http URLs that were set explicitly."""
-    for name in (*_URLS, "initial-cluster"):
+    for name in (*_URL_FLAGS, "initial-cluster"):
         urls = [values[name]] if name == "initial-cluster" else values[name]
-        plain = re.search(r"\bhttp://[^,]*", ",".join(map(str, urls)))
-        if plain and name in explicit:
+        http_url = re.search(r"\bhttp://[^,]*", ",".join(map(str, urls)))
+        if http_url and name in explicit:
             raise ConfigError(
-                f"{explicit[name]} has the URL {plain[0]}, but {where} requires TLS: use https:// instead"
+                f"{explicit[name]} has the URL {http_url[0]}, but {where} requires TLS: use https:// instead"
             )
-    for name in _URLS:
+    for name in _URL_FLAGS:
         values[name] = tuple(
             replace(url, scheme="https") if url.scheme == "http" else url for url in values[name]
         )
@@ -115,6 +115,7 @@ def _has_marker(pem: bytes) -> bool:
     """Returns whether the first certificate names MEMBER_MARKER. Searching the DER encoding saves every member the
     memory of an X.509 library."""
     body = pem.partition(b"-----BEGIN CERTIFICATE-----")[2].partition(b"-----")[0]
+    # In DER, a DNS name among the subject alternative names is the tag 0x82, the length and the name.
     dns_name = bytes([0x82, len(MEMBER_MARKER)]) + MEMBER_MARKER.encode()
     try:
         return dns_name in binascii.a2b_base64(body)

@@ -132,15 +132,15 @@ def load(arguments: Sequence[str], environment: Mapping[str, str]) -> Config:
         if name in given and given[name].text not in ("", *refused.accepted_values):
             raise ConfigError(f"{given[name].where}: {refused.reason}")
     notices += [
-        Notice("setting has no effect here", given[name].where, without.reason)
-        for name, without in WITHOUT_EFFECT.items()
-        if name in given and _as_written(name, given[name].text) not in ("", *without.accepted_values)
+        Notice("setting has no effect here", given[name].where, etcd_flag.reason)
+        for name, etcd_flag in WITHOUT_EFFECT.items()
+        if name in given and _normalized_text(name, given[name].text) not in ("", *etcd_flag.accepted_values)
     ]
     values = {name: _value(name, given.get(name)) for name in FLAGS}
     return _build_config(values, given, notices)
 
 
-def _as_written(name: str, text: str) -> str:
+def _normalized_text(name: str, text: str) -> str:
     """Returns the text of a value, with any spelling of a boolean flag normalized to "true" or "false"."""
     try:
         return str(switch(text)).lower() if is_switch(name) else text
@@ -173,40 +173,42 @@ def _retention(mode: str, text: str) -> tuple[str, float]:
     return ("periodic", int(text) * 3600.0 if text.isdigit() else parse_duration(text))
 
 
-def _corrected(values: dict[str, Any], given: Mapping[str, Given]) -> list[Notice]:
+def _correct_invalid_values(values: dict[str, Any], given: Mapping[str, Given]) -> list[Notice]:
     """Replaces invalid values by the default in the cases where etcd does so too."""
-    corrected = []
+    notices = []
     for name, is_wrong in (
         ("snapshot-count", values["snapshot-count"] == 0),
         ("auth-token-ttl", values["auth-token-ttl"] == 0),
         ("bcrypt-cost", not 4 <= values["bcrypt-cost"] <= 31),
     ):
         if is_wrong:
-            corrected.append(Notice("default in force", given[name].where, f"{FLAGS[name].default} is used"))
+            notices.append(Notice("default in force", given[name].where, f"{FLAGS[name].default} is used"))
             values[name] = FLAGS[name].parse(FLAGS[name].default)
     if values["auth-token"].startswith("simple,"):
         reason = "a simple token has no options; --auth-token-ttl says how long it lasts"
-        corrected.append(Notice("setting has no effect here", given["auth-token"].where, reason))
+        notices.append(Notice("setting has no effect here", given["auth-token"].where, reason))
         values["auth-token"] = "simple"
-    return corrected
+    return notices
 
 
 def _advertised(values: dict[str, Any], given: Mapping[str, Given]) -> tuple[Url, ...]:
     """Returns --advertise-client-urls or, if it is not set, the addresses that this member listens on."""
-    listened: tuple[Url, ...] = values["listen-client-urls"]
+    listen_urls: tuple[Url, ...] = values["listen-client-urls"]
     flag = given.get("advertise-client-urls")
     advertised: tuple[Url, ...] = values["advertise-client-urls"]
     if flag is not None and not flag.is_default and flag.text:
         return advertised
-    is_wildcard = [url.scheme not in SOCKET_FILES and url.host in _ANY_HOST for url in listened]
+    is_wildcard = [url.scheme not in SOCKET_FILES and url.host in _ANY_HOST for url in listen_urls]
     if any(is_wildcard) and advertised:
-        return tuple(replace(advertised[0], scheme=url.scheme, port=url.port) for url in listened if url.port)
+        return tuple(
+            replace(advertised[0], scheme=url.scheme, port=url.port) for url in listen_urls if url.port
+        )
     if any(is_wildcard):
         raise ConfigError(
             "--advertise-client-urls is required when --listen-client-urls is set explicitly to every address: "
             "set it to the URL at which clients reach this member, such as http://10.0.0.1:2379"
         )
-    return listened
+    return listen_urls
 
 
 def _cluster_text(values: Mapping[str, Any]) -> str:
@@ -242,7 +244,7 @@ def _flag_of(field: str) -> str:
 def _build_config(values: dict[str, Any], given: Mapping[str, Given], notices: list[Notice]) -> Config:
     """Checks values against each other, and fills in those that depend on others."""
     name = values["name"]
-    notices += _corrected(values, given)
+    notices += _correct_invalid_values(values, given)
     notices += certs_dir.expand(values, given)
     gates: dict[str, bool] = {**dict.fromkeys(FEATURE_GATES, False), **values["feature-gates"]}
     notices += [
@@ -267,19 +269,20 @@ def _build_config(values: dict[str, Any], given: Mapping[str, Given], notices: l
     try:
         client_tls, peer_tls = tls.from_flags(values)
         tls.check_listeners(peer_tls, values["listen-peer-urls"])
-        clients = ("listen-client-urls", "listen-client-http-urls", "listen-metrics-urls")
-        tls.check_listeners(client_tls, [url for name in clients for url in values[name]])
+        client_url_flags = ("listen-client-urls", "listen-client-http-urls", "listen-metrics-urls")
+        tls.check_listeners(client_tls, [url for name in client_url_flags for url in values[name]])
     except ValueError as error:
         raise ConfigError(str(error)) from None
-    service = discovery.from_flags(values)
+    discovery_service = discovery.from_flags(values)
+    # Most fields come directly from the flag of the same name. The derived values override them.
     direct = {field.name: values[flag] for field in fields(Config) if (flag := _flag_of(field.name)) in FLAGS}
     derived: dict[str, Any] = {
         "data_dir": values["data-dir"] or f"{name}.etcd",
         "advertise_client_urls": _advertised(values, given),
         "initial_cluster_text": _cluster_text(values),
-        "discovery": service,
-        "initial_cluster_token": (service.url or service.token)
-        if service
+        "discovery": discovery_service,
+        "initial_cluster_token": (discovery_service.url or discovery_service.token)
+        if discovery_service
         else values["initial-cluster-token"],
         "quota_backend_bytes": values["quota-backend-bytes"] or DEFAULT_QUOTA_BYTES,
         "log_level": "debug" if values["debug"] else values["log-level"],

@@ -181,8 +181,10 @@ def link_log(directory: DataDir, wal_dir: str) -> None:
     link, requested = directory.wal, os.path.abspath(wal_dir) if wal_dir else ""
     if os.path.islink(link):
         if not os.path.isdir(link):
-            gone = os.path.realpath(link)
-            raise DataDirError(f"the write-ahead log's directory {gone} does not exist: is its disk mounted?")
+            target = os.path.realpath(link)
+            raise DataDirError(
+                f"the write-ahead log's directory {target} does not exist: is its disk mounted?"
+            )
     if os.path.lexists(link):
         if requested and os.path.realpath(link) != os.path.realpath(requested):
             log.warn(

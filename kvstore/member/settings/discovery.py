@@ -43,14 +43,14 @@ def from_flags(values: Mapping[str, Any]) -> DiscoverySettings | None:
         raise ConfigError(
             _V3_NEEDS_BOTH.format("--discovery-token" if endpoints else "--discovery-endpoints")
         )
-    for other in ("initial-cluster", "discovery-srv"):
-        if values[other]:
-            raise ConfigError(f"--{other} and a discovery service both specify the members: choose one")
+    for flag in ("initial-cluster", "discovery-srv"):
+        if values[flag]:
+            raise ConfigError(f"--{flag} and a discovery service both specify the members: choose one")
     user, _, password = values["discovery-user"].partition(":")
-    others = {"url": url.rstrip("/"), "user": user, "password": values["discovery-password"] or password}
-    plain = {
+    derived = {"url": url.rstrip("/"), "user": user, "password": values["discovery-password"] or password}
+    direct = {
         field.name: values[f"discovery-{field.name.removesuffix('_s').replace('_', '-')}"]
         for field in fields(DiscoverySettings)
-        if field.name not in others
+        if field.name not in derived
     }
-    return DiscoverySettings(**plain, **others)
+    return DiscoverySettings(**direct, **derived)

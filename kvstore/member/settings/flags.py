@@ -382,6 +382,7 @@ SECTIONS: dict[str, dict[str, Flag]] = {
 }
 FLAGS: dict[str, Flag] = {name: flag for section in SECTIONS.values() for name, flag in section.items()}
 
+# Reasons that several flags without effect share.
 _LOG = "the log is trimmed by --snapshot-count"
 _BBOLT = "data is stored in LMDB, not in bbolt"
 _V2 = "the v2 API is not served; clients must use v3"

@@ -34,8 +34,8 @@ def parse(text: str) -> dict[str, tuple[str, ...]]:
         except ValueError as error:
             raise ConfigError(f"error setting up initial cluster: {error}") from None
         cluster.setdefault(name, []).append(str(parsed))
-    flat = [url for urls in cluster.values() for url in urls]
-    if len(set(flat)) != len(flat):
+    all_urls = [url for urls in cluster.values() for url in urls]
+    if len(set(all_urls)) != len(all_urls):
         raise ConfigError("error setting up initial cluster: duplicate urls in the initial cluster")
     return {name: tuple(urls) for name, urls in cluster.items()}
 
@@ -50,11 +50,11 @@ def check(
             f'couldn\'t find local name "{name}" in the initial cluster configuration: --name must be one of '
             f"{', '.join(cluster) or 'those in --initial-cluster'}"
         )
-    own = [str(url) for url in advertised]
-    if not same_addresses(cluster[name], own):
+    advertised_urls = [str(url) for url in advertised]
+    if not same_addresses(cluster[name], advertised_urls):
         raise ConfigError(
             f"--initial-cluster has {name}={','.join(sorted(cluster[name]))} but missing from "
-            f"--initial-advertise-peer-urls={','.join(sorted(own))}"
+            f"--initial-advertise-peer-urls={','.join(sorted(advertised_urls))}"
         )
     if is_new and len(cluster) > FOUNDERS_MAX:
         raise ConfigError(
@@ -66,7 +66,7 @@ def addresses(host: str) -> frozenset[str]:
     """Returns the addresses of a host name, or an empty set if it cannot be resolved."""
     try:
         return frozenset(
-            str(found[4][0]) for found in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+            str(address[0]) for *_, address in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
         )
     except (OSError, UnicodeError):
         return frozenset()
@@ -81,9 +81,8 @@ def same_addresses(some: Iterable[str], others: Iterable[str], resolve: Resolve 
     unmatched = [parse_url(url) for url in right]
     for one in map(parse_url, left):
         for other in unmatched:
-            if (one.scheme, one.port) == (other.scheme, other.port) and resolve(one.host) & resolve(
-                other.host
-            ):
+            has_same_scheme_and_port = (one.scheme, one.port) == (other.scheme, other.port)
+            if has_same_scheme_and_port and resolve(one.host) & resolve(other.host):
                 unmatched.remove(other)
                 break
         else:
@@ -97,7 +96,7 @@ def member_id(peer_urls: Sequence[str], token: str) -> int:
 
 
 def cluster_id(member_ids: Iterable[int]) -> int:
-    packed = b"".join(struct.pack(">Q", each) for each in sorted(member_ids))
+    packed = b"".join(struct.pack(">Q", node_id) for node_id in sorted(member_ids))
     return int.from_bytes(sha1(packed).digest()[:8], "big")
 
 

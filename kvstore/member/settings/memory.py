@@ -11,14 +11,15 @@ _OWN = "/proc/self/cgroup"
 
 
 def available_bytes(groups: str = GROUPS, own: str = _OWN) -> int:
-    """Returns the memory limit in bytes. Tests override the paths `groups` and `own`."""
-    machine = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    """Returns the memory limit in bytes. `groups` is the mount point of the cgroups, and `own` is the file that
+    lists this process's cgroups. Tests override both paths."""
+    host_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     files = [
         *group_files("", "memory.max", groups, own),
         *group_files("memory", "memory.limit_in_bytes", groups, own),
     ]
     limits = [read_text(path).strip() for path in files]
-    return min([machine, *(int(limit) for limit in limits if limit.isdecimal())])
+    return min([host_bytes, *(int(limit) for limit in limits if limit.isdecimal())])
 
 
 def group_files(controller: str, name: str, groups: str = GROUPS, own: str = _OWN) -> Iterator[str]:

@@ -25,7 +25,7 @@ _OTHER_VARIABLES = re.compile(
     r"KVSTORE_(TRACE|COMPILE|HEALTH_URL)|ETCD_VERSION|[A-Z]+_(SERVICE_(HOST|PORT)(_\w+)?|PORT(_\d+_(TCP|UDP)(_\w+)?)?)"
 )
 # For each block: its keys, and the flags that they stand for.
-_SHARED = (
+_SHARED_TLS_KEYS = (
     "cert-file",
     "key-file",
     "client-cert-file",
@@ -35,13 +35,16 @@ _SHARED = (
 )
 BLOCKS = {
     "client-transport-security": {
-        **{key: key for key in (*_SHARED, "auto-tls")},
+        **{key: key for key in (*_SHARED_TLS_KEYS, "auto-tls")},
         "crl-file": "client-crl-file",
         "allowed-cn": "client-cert-allowed-cn",
         "allowed-hostname": "client-cert-allowed-hostname",
     },
     "peer-transport-security": {
-        **{key: f"peer-{key}" for key in (*_SHARED, "auto-tls", "crl-file", "skip-client-san-verification")},
+        **{
+            key: f"peer-{key}"
+            for key in (*_SHARED_TLS_KEYS, "auto-tls", "crl-file", "skip-client-san-verification")
+        },
         "allowed-cn": "peer-cert-allowed-cn",
         "allowed-hostname": "peer-cert-allowed-hostname",
     },
@@ -74,15 +77,18 @@ def read(arguments: Sequence[str], environment: Mapping[str, str]) -> tuple[dict
     if file is None or not file.text:
         return {**variables, **flags}, notices
     settings, unknown = read_file(file.text)
-    others = [
+    ignored = [
         setting
         for setting in (*flags.values(), *variables.values())
         if setting != file and not setting.is_default
     ]
     notices = [
-        Notice("ignored because a configuration file is used", setting.where, file.text) for setting in others
+        Notice("ignored because a configuration file is used", setting.where, file.text)
+        for setting in ignored
     ]
-    notices += [Notice("unknown setting", name, f"in {file.text}{_meant(name, _NAMES)}") for name in unknown]
+    notices += [
+        Notice("unknown setting", name, f"in {file.text}{_suggestion(name, _NAMES)}") for name in unknown
+    ]
     return {name: Given(text, f"{name} in {file.text}") for name, text in settings.items()}, notices
 
 
@@ -91,26 +97,28 @@ def read_arguments(arguments: Sequence[str]) -> dict[str, Given]:
     given: dict[str, Given] = {}
     rest = list(arguments)
     while rest:
-        word = rest.pop(0)
-        if word == "--" or not word.startswith("-") or word == "-":
-            text = word if word != "--" else " ".join(rest)
+        argument = rest.pop(0)
+        if argument == "--" or not argument.startswith("-") or argument == "-":
+            text = argument if argument != "--" else " ".join(rest)
             if text:
                 raise FlagError(f"'{redacted_argument(text)}' is not a valid flag")
             break
-        written, equals, value = word.lstrip("-").partition("=")
-        if word.startswith("---") or not written:
-            raise FlagError(f"bad flag syntax: {redacted_argument(word)}")
-        name = ALIASES.get(written, written)
+        given_name, equals, value = argument.lstrip("-").partition("=")
+        if argument.startswith("---") or not given_name:
+            raise FlagError(f"bad flag syntax: {redacted_argument(argument)}")
+        name = ALIASES.get(given_name, given_name)
         if name not in _NAMES:
-            raise FlagError(f"flag provided but not defined: -{written}{_meant(written, _NAMES, '--')}")
+            raise FlagError(
+                f"flag provided but not defined: -{given_name}{_suggestion(given_name, _NAMES, '--')}"
+            )
         if not equals:
             if is_switch(name):
                 value = "true"
             elif rest:
                 value = rest.pop(0)
             else:
-                raise FlagError(f"flag needs an argument: -{written}")
-        given[name] = Given(value, f"--{written}")
+                raise FlagError(f"flag needs an argument: -{given_name}")
+        given[name] = Given(value, f"--{given_name}")
     return given
 
 
@@ -124,19 +132,23 @@ def read_environment(environment: Mapping[str, str]) -> tuple[dict[str, Given], 
                 given[name] = Given(text, prefix + variable, prefix == DEFAULTS)
     notices = []
     for variable in sorted(environment):
-        prefix = next((each for each in (DEFAULTS, *PREFIXES) if variable.startswith(each)), "")
+        prefix = next(
+            (candidate for candidate in (DEFAULTS, *PREFIXES) if variable.startswith(candidate)), ""
+        )
         if not prefix or variable.removeprefix(prefix) in _VARIABLES or _OTHER_VARIABLES.fullmatch(variable):
             continue
-        near = _meant(variable.removeprefix(prefix), _VARIABLES, prefix)
-        notices.append(Notice("unknown environment variable", variable, f"there is no such setting{near}"))
+        suggestion = _suggestion(variable.removeprefix(prefix), _VARIABLES, prefix)
+        notices.append(
+            Notice("unknown environment variable", variable, f"there is no such setting{suggestion}")
+        )
     return given, notices
 
 
-def _meant(word: str, known: Iterable[str], prefix: str = "") -> str:
+def _suggestion(word: str, known: Iterable[str], prefix: str = "") -> str:
     from difflib import get_close_matches  # imported late: only needed for an unknown name
 
-    near = get_close_matches(word, known, n=1, cutoff=0.8)
-    return f"; did you mean {prefix}{near[0]}?" if near else ""
+    matches = get_close_matches(word, known, n=1, cutoff=0.8)
+    return f"; did you mean {prefix}{matches[0]}?" if matches else ""
 
 
 def read_file(path: str) -> tuple[dict[str, str], list[str]]:
@@ -150,7 +162,11 @@ def read_file(path: str) -> tuple[dict[str, str], list[str]]:
         """Leaves numbers and dates as strings, because each flag has its own parser."""
 
         yaml_implicit_resolvers: ClassVar[dict[str, Any]] = {
-            first: [each for each in resolvers if each[0].rpartition(":")[2] in ("bool", "null", "merge")]
+            first: [
+                (tag, pattern)
+                for tag, pattern in resolvers
+                if tag.rpartition(":")[2] in ("bool", "null", "merge")
+            ]
             for first, resolvers in yaml.SafeLoader.yaml_implicit_resolvers.items()
         }
 
@@ -181,11 +197,13 @@ def read_file(path: str) -> tuple[dict[str, str], list[str]]:
         if key in BLOCKS:
             if not isinstance(value, dict | None):
                 raise ValueError(f"{key} in {path} must have settings, such as `cert-file: FILE`")
-            for inner, text in (value or {}).items():
-                if inner in BLOCKS[key]:
-                    settings[BLOCKS[key][inner]] = _text(f"{key}.{inner}", BLOCKS[key][inner], text, path)
+            for block_key, text in (value or {}).items():
+                if block_key in BLOCKS[key]:
+                    settings[BLOCKS[key][block_key]] = _text(
+                        f"{key}.{block_key}", BLOCKS[key][block_key], text, path
+                    )
                 else:
-                    unknown.append(f"{key}.{inner}")
+                    unknown.append(f"{key}.{block_key}")
             continue
         name = ALIASES.get(key, key)
         if name != "config-file" and (name in FLAGS or name in WITHOUT_EFFECT or name in REFUSED):

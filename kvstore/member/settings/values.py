@@ -109,21 +109,22 @@ def redacted(url: str) -> str:
     """Returns an archive URL without its secrets, for logs and messages. The URL may be invalid. The values of unknown
     options are hidden too, because such an option may be a misspelled credential."""
     start, *options = re.split(r"([?&#])", url)
-    if not start.startswith("file:/"):
+    # `options` alternates between separators and options, so the options have the odd indexes.
+    if not start.startswith("file:/"):  # Hide the credentials before the last @.
         start = re.sub(r"(?s)^(\w+://|(?!\w+://))(?:[^/]*:.*|[^/]*)@", r"\1xxxxx@", start)
-    for at in range(1, len(options), 2):
-        name, equals, value = options[at].partition("=")
+    for index in range(1, len(options), 2):
+        name, equals, value = options[index].partition("=")
         if _PUBLIC_OPTION.fullmatch(name):
             shown = redacted(unquote(value))
-            options[at] = name + equals + (value if shown == unquote(value) else shown)
-        elif options[at]:
-            options[at] = f"{name}=xxxxx" if value.strip("=") and options[at - 1] != "#" else "xxxxx"
+            options[index] = name + equals + (value if shown == unquote(value) else shown)
+        elif options[index]:
+            options[index] = f"{name}=xxxxx" if value.strip("=") and options[index - 1] != "#" else "xxxxx"
     return start + "".join(options)
 
 
 def redacted_argument(word: str) -> str:
     """Returns a command-line argument without the secrets of any bucket URL in it."""
-    return re.sub(r"(?is)s3://.*", lambda found: redacted(found[0]), word)
+    return re.sub(r"(?is)s3://.*", lambda match: redacted(match[0]), word)
 
 
 _INTEGER = re.compile(r"[+-]?(0[xX](_?[0-9a-fA-F])+|0[bB](_?[01])+|0[oO]?(_?[0-7])+|0|[1-9](_?[0-9])*)")
