@@ -41,11 +41,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
     from kvstore.member.settings import config
     from kvstore.member.settings.values import ConfigError, FlagError
 
-    if any(word in ("-h", "-help", "--help") for word in argv):
+    if any(argument in ("-h", "-help", "--help") for argument in argv):
         from kvstore.member.settings.help import usage
 
         return _print(usage())
-    if any(word in ("-version", "--version") for word in argv):
+    if any(argument in ("-version", "--version") for argument in argv):
         return _print(version_lines())
     try:
         settings = config.load(argv, os.environ)
@@ -55,13 +55,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return 2
     except (ConfigError, OSError) as error:
         log.configure("info")
-        log.fatal("failed to start", error=_words(error))
+        log.fatal("failed to start", error=_startup_error_text(error))
         log.close()
         return 1
     return _serve(settings)
 
 
-def _words(error: Exception) -> str:
+def _startup_error_text(error: Exception) -> str:
     if isinstance(error, OSError):
         return f"cannot write the log to {error.filename}: {error.strerror}"
     return str(error)
@@ -99,7 +99,9 @@ def _serve(settings: Config) -> int:
         log.close()
         os.execv(sys.executable, sys.orig_argv)
     log.close()
-    if stop_signal and os.getpid() != 1:
+    if (
+        stop_signal and os.getpid() != 1
+    ):  # The kernel ignores a signal without a handler that is sent to PID 1.
         signal.signal(stop_signal, signal.SIG_DFL)
         os.kill(os.getpid(), stop_signal)
     return 0

@@ -34,8 +34,15 @@ LEVELS = {
     "fatal": logging.CRITICAL,
     "dpanic": logging.CRITICAL,
 }
-_NAMES = {10: "debug", 20: "info", 30: "warn", 40: "error", 50: "fatal"}
+_LEVEL_NAMES = {
+    logging.DEBUG: "debug",
+    logging.INFO: "info",
+    logging.WARNING: "warn",
+    logging.ERROR: "error",
+    logging.CRITICAL: "fatal",
+}
 
+_YELLOW, _RED, _RESET = "\x1b[33m", "\x1b[31m", "\x1b[0m"
 _logger = logging.getLogger("kvstore")
 _writer: _Writer | None = None
 
@@ -43,7 +50,7 @@ _writer: _Writer | None = None
 class _Json(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         line = {
-            "level": _NAMES.get(record.levelno, "info"),
+            "level": _LEVEL_NAMES.get(record.levelno, "info"),
             "ts": _timestamp(record.created),
             "caller": _caller(record),
             "msg": record.getMessage(),
@@ -56,7 +63,7 @@ class _Console(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         fields = getattr(record, "fields", {})
         text = json.dumps(fields, ensure_ascii=False, default=str) if fields else ""
-        level = _NAMES.get(record.levelno, "info")
+        level = _LEVEL_NAMES.get(record.levelno, "info")
         return f"{_timestamp(record.created)}\t{level}\t{_caller(record)}\t{record.getMessage()}\t{text}".rstrip()
 
 
@@ -65,18 +72,22 @@ class _Terminal(logging.Formatter):
 
     def __init__(self, colored: bool) -> None:
         super().__init__()
-        self._colors = {30: "\x1b[33m", 40: "\x1b[31m", 50: "\x1b[31m"} if colored else {}
+        self._colors = (
+            {logging.WARNING: _YELLOW, logging.ERROR: _RED, logging.CRITICAL: _RED} if colored else {}
+        )
 
     def format(self, record: logging.LogRecord) -> str:
-        if _is(record, "for_terminals"):
+        if _has_kind(record, "for_terminals"):
             return record.getMessage()
         fields = dict(getattr(record, "fields", {}))
         traceback = fields.pop("traceback", ())
         causes = [str(fields.pop(name)) for name in ("reason", "error") if name in fields]
-        text = record.getMessage() + "".join(f"  {name}={_short(value)}" for name, value in fields.items())
-        level = f"{_NAMES.get(record.levelno, 'info'):5}"
+        text = record.getMessage() + "".join(
+            f"  {name}={_terminal_value(value)}" for name, value in fields.items()
+        )
+        level = f"{_LEVEL_NAMES.get(record.levelno, 'info'):5}"
         if record.levelno in self._colors:
-            level = f"{self._colors[record.levelno]}{level}\x1b[0m"
+            level = f"{self._colors[record.levelno]}{level}{_RESET}"
         clock = time.strftime("%H:%M:%S", time.localtime(record.created))
         return "\n".join([f"{clock} {level} {': '.join([text, *causes])}", *map(str.rstrip, traceback)])
 
@@ -107,16 +118,16 @@ class _Writer(logging.Handler):
         self._records.put(None)
         self._thread.join()
         for handler in self._handlers:
-            with contextlib.suppress(OSError):  # a full disk: _refused() has printed the lines
+            with contextlib.suppress(OSError):  # On a full disk, the lines have already gone to stderr.
                 handler.close()
 
 
-def _refused(handler: logging.Handler, output: str) -> Callable[[logging.LogRecord], None]:
+def _write_error_handler(handler: logging.Handler, output: str) -> Callable[[logging.LogRecord], None]:
     """Returns an error handler for lines that cannot be written to an output, as on a full disk. It prints them on
     stderr, preceded by the reason whenever the reason changes."""
     last_reason: list[str] = []
 
-    def refused(record: logging.LogRecord) -> None:
+    def handle_error(record: logging.LogRecord) -> None:
         reason = f"cannot write the log to {output}: {getattr(sys.exception(), 'strerror', None) or sys.exception()}"
         with contextlib.suppress(OSError):
             print(
@@ -128,23 +139,27 @@ def _refused(handler: logging.Handler, output: str) -> Callable[[logging.LogReco
             )
         last_reason[:] = [reason]
 
-    return refused
+    return handle_error
 
 
-def _short(value: Any) -> str:
+def _terminal_value(value: Any) -> str:
     if isinstance(value, list | tuple):
         return ",".join(map(str, value)) or "none"
     text = str(value)
-    return text if text and not any(each.isspace() or each == '"' for each in text) else json.dumps(text)
+    return (
+        text
+        if text and not any(character.isspace() or character == '"' for character in text)
+        else json.dumps(text)
+    )
 
 
-def _is(record: logging.LogRecord, kind: str) -> bool:
+def _has_kind(record: logging.LogRecord, kind: str) -> bool:
     return getattr(record, "kind", "") == kind
 
 
 def _timestamp(seconds: float) -> str:
-    whole = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(seconds))
-    return f"{whole}.{int(seconds % 1 * 1000):03d}Z"
+    whole_seconds = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(seconds))
+    return f"{whole_seconds}.{int(seconds % 1 * 1000):03d}Z"
 
 
 def _caller(record: logging.LogRecord) -> str:
@@ -180,14 +195,14 @@ def _handler(output: str, log_format: str, rotation: Rotation | None) -> logging
         handler = RotatingFile(output, rotation)
     else:
         handler = logging.FileHandler(output, encoding="utf-8")
-    handler.handleError = _refused(handler, output)  # type: ignore[assignment, method-assign]
+    handler.handleError = _write_error_handler(handler, output)  # type: ignore[assignment, method-assign]
     if is_terminal:
         colored = "NO_COLOR" not in os.environ and os.environ.get("TERM", "dumb") != "dumb"
         handler.setFormatter(_Terminal(colored))
-        handler.addFilter(lambda record: not _is(record, "routine") or _logger.level <= logging.DEBUG)
+        handler.addFilter(lambda record: not _has_kind(record, "routine") or _logger.level <= logging.DEBUG)
     else:
         handler.setFormatter(_Console() if log_format == "console" else _Json())
-        handler.addFilter(lambda record: not _is(record, "for_terminals"))
+        handler.addFilter(lambda record: not _has_kind(record, "for_terminals"))
     return handler
 
 

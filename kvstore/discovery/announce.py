@@ -87,11 +87,11 @@ class announce(Background):
         if not port and not address:
             raise TypeError("give a port, or an address with a port")
         super().__init__(endpoints, wait_s)
-        where = address or f":{port}"
+        given_address = address or f":{port}"
         instance = Instance(
             service=service,
-            id=id or default_id(where),
-            address=where,
+            id=id or default_id(given_address),
+            address=given_address,
             weight=weight,
             zone=zone,
             tags=tuple(tags),
@@ -106,8 +106,8 @@ class announce(Background):
             response_timeout_s=response_timeout_s,
             sticky=sticky,
         )
-        self._wanted = with_sticky_salt(instance)
-        self.instance = check(at_host(self._wanted))
+        self._configured = with_sticky_salt(instance)
+        self.instance = check(at_host(self._configured))
         self._when_listening = when_listening and sys.platform == "linux"
         self._registration: Registration | None = None
         self._ttl_ms = round(ttl_s * 1000)
@@ -144,10 +144,10 @@ class announce(Background):
     def drain(self) -> None:
         """Tells routers to send no new requests to this instance. Requests in progress can finish. This method is not a
         coroutine, even with asyncio. It has no effect in a forked process."""
-        drained = replace(self._wanted, state=State.DRAINING, since_ms=time.time_ns() // 1_000_000)
+        drained = replace(self._configured, state=State.DRAINING, since_ms=time.time_ns() // 1_000_000)
 
         def want_drained() -> None:
-            self._shown = drained
+            self._published = drained
             if self._registration is not None:
                 self._registration.want(drained)
 
@@ -156,7 +156,7 @@ class announce(Background):
 
     def _work(self, client: Client) -> Coroutine[Any, Any, None]:
         self._is_ending = asyncio.Event()
-        self._shown = self._wanted
+        self._published = self._configured  # drain() replaces this with a draining instance.
         return self._follow_server(client)
 
     async def _end_work(self) -> None:
@@ -179,7 +179,7 @@ class announce(Background):
                 "%s is not announced, because this process does not listen on its port", self.instance.id
             )
 
-    def _too_late(self) -> None:
+    def _on_wait_timeout(self) -> None:
         log.warning("%s is not announced yet; retrying in the background", self.instance.id)
 
     async def _follow_server(self, client: Client) -> None:
@@ -187,7 +187,7 @@ class announce(Background):
         listener = Listener(split_address(self.instance.address)[1])
         try:
             if self._when_listening:
-                self._begun.set()
+                self._started.set()
                 await race(self._until_ending(), listener.until_open(), self._warn_until_listening())
             while not self._is_ending.is_set():
                 await self._announce_while_open(client, listener)
@@ -199,11 +199,11 @@ class announce(Background):
 
     async def _announce_while_open(self, client: Client, listener: Listener) -> None:
         """Announces the instance until this process stops serving, and then withdraws it or hands it over."""
-        siblings = Siblings(repr((sorted(client.endpoints), self._wanted.key, self._wanted.address)))
+        siblings = Siblings(repr((sorted(client.endpoints), self._configured.key, self._configured.address)))
         registration = self._registration = Registration(
-            client, self._ttl_ms, on_lease=self._on_lease, on_shared=self._begun.set
+            client, self._ttl_ms, on_lease=self._on_lease, on_shared=self._started.set
         )
-        registration.want(self._shown)
+        registration.want(self._published)
         siblings.join()
         registering = spawn(registration.run(), "registration")
         try:
@@ -243,4 +243,4 @@ class announce(Background):
     def _on_lease(self, lease_id: int, instance: Instance | None) -> None:
         if instance is not None:
             self.instance = instance
-            self._begun.set()
+            self._started.set()

@@ -20,7 +20,7 @@ class Background(Resource):
     synchronous client's loop with a plain `with`.
 
     `endpoints` is the store's endpoints, or an existing client, which is left open. Entering the block waits until the
-    task calls self._begun.set(), but no longer than `wait_s`."""
+    task calls self._started.set(), but no longer than `wait_s`."""
 
     def __init__(self, endpoints: Endpoints, wait_s: float) -> None:
         self._endpoints = endpoints._of if isinstance(endpoints, SyncClient) else endpoints
@@ -30,8 +30,8 @@ class Background(Resource):
         """Returns the coroutine to run."""
         raise NotImplementedError
 
-    def _too_late(self) -> None:
-        """Called if `wait_s` elapses before the task has set `_begun`."""
+    def _on_wait_timeout(self) -> None:
+        """Called if `wait_s` elapses before the task has set `_started`."""
 
     async def _end_work(self) -> None:
         """Ends the task and waits for it."""
@@ -39,14 +39,14 @@ class Background(Resource):
 
     async def _open(self) -> None:
         endpoints = self._endpoints
-        self._begun = asyncio.Event()
+        self._started = asyncio.Event()
         self._client = endpoints if isinstance(endpoints, Client) else Client(endpoints)
         self._task = spawn(self._work(self._client), type(self).__name__)
         try:
             async with asyncio.timeout(self._wait_s):
-                await self._begun.wait()
+                await self._started.wait()
         except TimeoutError:
-            self._too_late()
+            self._on_wait_timeout()
         except BaseException:
             await finish(self._close())
             raise

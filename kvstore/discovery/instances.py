@@ -66,4 +66,4 @@ class Instances(Background, LocalCopy, Sequence[Instance]):
     def reconcile(self, instances: Sequence[Instance]) -> None:
         """Updates the list. The watcher calls this with all instances that are ready or draining."""
         self._ready = tuple(instance for instance in instances if instance.is_ready)
-        self._begun.set()
+        self._started.set()

@@ -27,7 +27,7 @@ class Termination:
             self._pid == os.getpid()
             or not _is_main_thread()
             or not callable(previous)
-            or _is_of_event_loop(previous)
+            or _is_event_loop_handler(previous)
         ):
             return
 
@@ -61,6 +61,6 @@ def _is_main_thread() -> bool:
     return threading.current_thread() is threading.main_thread()
 
 
-def _is_of_event_loop(handler: object) -> bool:
+def _is_event_loop_handler(handler: object) -> bool:
     owner = type(handler.__self__) if hasattr(handler, "__self__") else handler
     return getattr(owner, "__module__", "").startswith(("asyncio", "uvloop"))

@@ -73,6 +73,9 @@ SWITCHES = {  # flags without a value
 }
 
 
+_GRPC_OVERHEAD_BYTES = 512 << 10  # etcd allows a message to exceed the request limit by this much
+
+
 @click.group()
 def grpc_proxy() -> None:
     """Run a gRPC proxy between many clients and a cluster."""
@@ -147,7 +150,7 @@ def _serve(options: dict[str, Any], endpoints: list[str]) -> None:
     if any(options[name] for name in ("cert", "key", "cacert", "insecure_skip_tls_verify")):
         tls = Tls(options["cacert"], options["cert"], options["key"], options["insecure_skip_tls_verify"])
         tls.context()  # Fail at startup if a file is unusable.
-    for_clients = TlsSettings(
+    listener_tls = TlsSettings(
         side="client",
         cert_file=options["cert_file"],
         key_file=options["key_file"],
@@ -159,10 +162,10 @@ def _serve(options: dict[str, Any], endpoints: list[str]) -> None:
         min_version=options["tls_min_version"] or "TLS1.2",
         max_version=options["tls_max_version"],
     )
-    listen = _url(options["listen_addr"], "https" if for_clients.serves or for_clients.auto else "http")
-    if for_clients.auto:
+    listen = _url(options["listen_addr"], "https" if listener_tls.serves or listener_tls.auto else "http")
+    if listener_tls.auto:
         Path(options["data_dir"]).mkdir(parents=True, exist_ok=True)
-    reloader = open_side(for_clients, options["data_dir"], [listen])
+    reloader = open_side(listener_tls, options["data_dir"], [listen])
     metrics = options["metrics_addr"]
     settings = RelaySettings(
         listen=listen,
@@ -172,7 +175,7 @@ def _serve(options: dict[str, Any], endpoints: list[str]) -> None:
         resolver_ttl_s=options["resolver_ttl"],
         namespace=options["namespace"].encode(),
         limits=Limits(
-            max_message_bytes=options["max_send_bytes"] + (512 << 10),
+            max_message_bytes=options["max_send_bytes"] + _GRPC_OVERHEAD_BYTES,
             max_concurrent_streams=options["max_concurrent_streams"],
             keepalive_min_time_s=parse_duration(options["grpc_keepalive_min_time"]),
             keepalive_interval_s=parse_duration(options["grpc_keepalive_interval"]),
@@ -190,14 +193,14 @@ def _make_client(endpoints: list[str], tls: Tls | None, options: dict[str, Any],
         token=token or "",
         metadata=None if token is None else {GATEWAY: "application/grpc"},
         max_message_bytes=options["max_recv_bytes"],
-        max_request_bytes=options["max_send_bytes"] + (512 << 10),
+        max_request_bytes=options["max_send_bytes"] + _GRPC_OVERHEAD_BYTES,
         keepalive_s=parse_duration(options["dial_keepalive_time"]),
         keepalive_timeout_s=parse_duration(options["dial_keepalive_timeout"]),
     )
 
 
-def main(words: list[str]) -> None:
-    grpc_proxy.main(words, prog_name="kvstore grpc-proxy")
+def main(arguments: list[str]) -> None:
+    grpc_proxy.main(arguments, prog_name="kvstore grpc-proxy")
 
 
 if __name__ == "__main__":

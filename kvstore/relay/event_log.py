@@ -10,6 +10,7 @@ from typing import Final
 from kvstore.member.state.encoding.records import KV_AT, NO_REVISION, REVISION, TOMBSTONE, main_of
 
 BYTES_MAX: Final = 4 << 20  # size limit of one log
+_RECORD_ID_BYTES: Final = 12  # a record begins with its revision and its position within that revision
 
 
 class EventLog:
@@ -28,7 +29,7 @@ class EventLog:
         self.revision = revision
         self.compact_revision = revision + 1
         self._records: deque[bytes] = deque()
-        self._previous: dict[bytes, bytes] = {}  # encoded previous KeyValue, by the record's first 12 bytes
+        self._previous: dict[bytes, bytes] = {}  # encoded previous KeyValue, by record ID
         self._bytes = 0
 
     def append(self, revision: int, position: int, kv: bytes, prev: bytes | None, deleted: bool) -> None:
@@ -49,7 +50,7 @@ class EventLog:
             revision = main_of(self._records[0])
             while self._records and main_of(self._records[0]) == revision:
                 record = self._records.popleft()
-                self._bytes -= len(record) + len(self._previous.pop(record[:12], b""))
+                self._bytes -= len(record) + len(self._previous.pop(record[:_RECORD_ID_BYTES], b""))
             self.compact_revision = revision + 1
 
     def history(self, revision: int, sub: int = 0) -> Iterator[bytes]:
@@ -59,4 +60,4 @@ class EventLog:
 
     def before(self, record: bytes) -> bytes | None:
         """Returns the encoded KeyValue that the record replaced, or None."""
-        return self._previous.get(record[:12])
+        return self._previous.get(record[:_RECORD_ID_BYTES])

@@ -19,7 +19,7 @@ from kvstore.client.transport.tcp_gateway import Gateway, address_text
 from kvstore.shared import srv_records
 from kvstore.shared.durations import parse_duration
 
-LOOK_EVERY_S = 0.01  # interval between attempts to bind the address with --wait
+BIND_RETRY_S = 0.01  # interval between attempts to bind the address with --wait
 
 
 def _address(text: str) -> tuple[str, int]:
@@ -84,17 +84,19 @@ def start(
       kvstore gateway start --endpoints=10.0.0.1:2379,10.0.0.2:2379,10.0.0.3:2379
       kvctl --endpoints=127.0.0.1:23790 get greeting
     """
-    members = [_address(each) for each in endpoints.split(",") if each.strip()]
+    members = [_address(endpoint) for endpoint in endpoints.split(",") if endpoint.strip()]
     if discovery_srv:
-        members = [_address(each) for each in discover(discovery_srv, discovery_srv_name, insecure_discovery)]
+        members = [
+            _address(endpoint) for endpoint in discover(discovery_srv, discovery_srv_name, insecure_discovery)
+        ]
     if not members:
         raise click.UsageError("--endpoints is empty: expected at least one HOST:PORT")
     log.configure("info")
     try:
         asyncio.run(_run(members, _address(listen_addr), retry_delay, waits=wait))
     except OSError as error:
-        why = os.strerror(error.errno or 0).lower()
-        log.fatal("failed to start", error=f"cannot listen on {listen_addr}: {why}; see --listen-addr")
+        reason = os.strerror(error.errno or 0).lower()
+        log.fatal("failed to start", error=f"cannot listen on {listen_addr}: {reason}; see --listen-addr")
         raise SystemExit(1) from None
     finally:
         log.close()
@@ -115,11 +117,11 @@ async def _run(
     members: Sequence[tuple[str, int]], listen: tuple[str, int], retry_delay_s: float, *, waits: bool
 ) -> None:
     """Serves until SIGTERM or SIGINT. If `waits` is true, first waits for the address to be free. Raises OSError."""
-    ended = asyncio.Event()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        asyncio.get_running_loop().add_signal_handler(number, ended.set)
+    stop_requested = asyncio.Event()
+    for signal_number in (signal.SIGTERM, signal.SIGINT):
+        asyncio.get_running_loop().add_signal_handler(signal_number, stop_requested.set)
     has_logged, server = False, None
-    while server is None and not ended.is_set():
+    while server is None and not stop_requested.is_set():
         try:
             server = await asyncio.start_server(Gateway(members, retry_delay_s).serve, *listen)
         except OSError as error:
@@ -128,13 +130,13 @@ async def _run(
             if not has_logged:
                 log.info("waiting until no other program listens", address=address_text(listen))
                 has_logged = True
-            await asyncio.sleep(LOOK_EVERY_S)
+            await asyncio.sleep(BIND_RETRY_S)
     if server is None:
         return
     log.info(
         "ready to forward connections",
         address=address_text(listen),
-        endpoints=[address_text(each) for each in members],
+        endpoints=[address_text(member) for member in members],
     )
-    await ended.wait()
+    await stop_requested.wait()
     server.close()

@@ -99,8 +99,10 @@ class RelayHttp(LazyHttp):
             pass  # The cluster responded, and only requires authentication.
         except ClientError as error:
             disconnected_s = self._relay.watches.disconnected_s
-            old = f"; watches and serializable reads are {disconnected_s:.0f} s old" if disconnected_s else ""
-            return json_page({"health": "false", "reason": f"{error.message}{old}"}, 503)
+            staleness = (
+                f"; watches and serializable reads are {disconnected_s:.0f} s old" if disconnected_s else ""
+            )
+            return json_page({"health": "false", "reason": f"{error.message}{staleness}"}, 503)
         return json_page({"health": "true", "reason": ""})
 
     async def _version(self, query: Query) -> Page:

@@ -32,12 +32,12 @@ class SharedStream:
         self.clients: set[RenewalStream] = set()
         self.idle = IdleTimer()
         self._client = client
-        self._unanswered: dict[int, list[RenewalStream]] = {}  # the waiting clients, by lease ID
+        self._waiting_clients: dict[int, list[RenewalStream]] = {}  # the waiting clients, by lease ID
         self._stream: Stream[Any, Any] | None = None
         self._task = asyncio.get_running_loop().create_task(self._run())
 
     def renew(self, lease_id: int, client: RenewalStream) -> None:
-        waiting = self._unanswered.setdefault(lease_id, [])
+        waiting = self._waiting_clients.setdefault(lease_id, [])
         waiting.append(client)
         if len(waiting) == 1 and self._stream is not None:
             self._send(self._stream, lease_id)
@@ -52,7 +52,7 @@ class SharedStream:
         while True:
             try:
                 self._stream = await open_stream(self._client, LEASE_KEEP_ALIVE)
-                for lease_id in self._unanswered:
+                for lease_id in self._waiting_clients:
                     self._send(self._stream, lease_id)
                 while True:
                     self._answer(await self._stream.read(None))
@@ -66,12 +66,12 @@ class SharedStream:
 
     def _answer(self, response: LeaseKeepAliveResponse) -> None:
         encoded = response.SerializeToString()
-        for client in self._unanswered.pop(response.ID, ()):
+        for client in self._waiting_clients.pop(response.ID, ()):
             client.answer(encoded)
 
     def _fail(self, problem: ClientError) -> None:
-        unanswered, self._unanswered = self._unanswered, {}
-        for client in {client for waiting in unanswered.values() for client in waiting}:
+        waiting_clients, self._waiting_clients = self._waiting_clients, {}
+        for client in {client for waiting in waiting_clients.values() for client in waiting}:
             client.fail(problem)
 
     async def close(self) -> None:

@@ -38,13 +38,13 @@ class RelayList:
         return {MEMBER_LIST.path: UnaryMethod(self.list)} if self._advertised else {}
 
     def list(self, call: UnaryCall, data: bytes) -> None:
-        own = Member(name=socket.gethostname(), clientURLs=[self._advertised])
-        call.reply(MemberListResponse(members=self._relays or [own]).SerializeToString())
+        this_proxy = Member(name=socket.gethostname(), clientURLs=[self._advertised])
+        call.reply(MemberListResponse(members=self._relays or [this_proxy]).SerializeToString())
 
     async def run(self) -> None:
         """Keeps this proxy registered, and watches the registrations of the others."""
         if self._prefix:
-            await asyncio.gather(self._register(), self._follow())
+            await asyncio.gather(self._register(), self._watch_registrations())
 
     async def _register(self) -> None:
         key = f"{self._prefix}/{self._advertised}"
@@ -60,7 +60,7 @@ class RelayList:
                 log.warn("cannot register this proxy", key=key, error=as_client_error(error).message)
             await asyncio.sleep(RETRY_S)
 
-    async def _follow(self) -> None:
+    async def _watch_registrations(self) -> None:
         while True:
             try:
                 async with self._client.view(self._prefix + "/") as view:

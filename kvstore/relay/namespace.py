@@ -23,9 +23,12 @@ METHODS: Final[dict[str, MethodDescriptor]] = {
     for method in service.methods
 }
 """The methods that the proxy serves, by path."""
-WHOLE: Final = ("/etcdserverpb.Auth/", "/kvstore.v1.Quota/")
+_UNPREFIXED_SERVICES: Final = ("/etcdserverpb.Auth/", "/kvstore.v1.Quota/")
 """Services whose keys are not rewritten. Permissions and quotas are cluster-wide, so administrators see full keys."""
-_KEYS: Final = ("key", "name")  # bytes fields that hold keys; the name of a lock or election is a key prefix
+_KEY_FIELDS: Final = (
+    "key",
+    "name",
+)  # bytes fields that hold keys; the name of a lock or election is a key prefix
 
 
 class Namespace:
@@ -49,7 +52,7 @@ class Namespace:
     def request(self, path: str, data: bytes) -> bytes:
         """Adds the prefix to the keys in a request of the gRPC method `path`. A missing key stays missing, so that the
         cluster rejects the request. Raises DecodeError."""
-        if not self.prefix or path.startswith(WHOLE):
+        if not self.prefix or path.startswith(_UNPREFIXED_SERVICES):
             return data
         request = GetMessageClass(METHODS[path].input_type).FromString(data)
         for message, name in _keys(request):
@@ -60,7 +63,7 @@ class Namespace:
         return request.SerializeToString()
 
     def response(self, path: str, data: bytes) -> bytes:
-        if not self.prefix or path.startswith(WHOLE):
+        if not self.prefix or path.startswith(_UNPREFIXED_SERVICES):
             return data
         response: Any = GetMessageClass(METHODS[path].output_type).FromString(data)
         for message, name in _keys(response):
@@ -76,5 +79,5 @@ def _keys(message: Message) -> Iterator[tuple[Any, str]]:
         if field.message_type is not None:
             for inner in (value,) if isinstance(value, Message) else value:
                 yield from _keys(inner)
-        elif field.name in _KEYS and field.type == field.TYPE_BYTES:
+        elif field.name in _KEY_FIELDS and field.type == field.TYPE_BYTES:
             yield message, field.name

@@ -94,24 +94,24 @@ class RangeCache:
 
     def answer(self, request: RangeRequest) -> bytes:
         """Returns the encoded RangeResponse for the request."""
-        first = bisect.bisect_left(self._keys, request.key)
+        start = bisect.bisect_left(self._keys, request.key)
         if not request.range_end:
-            last = first + (request.key in self._values)
+            stop = start + (request.key in self._values)
         elif request.range_end == b"\0":
-            last = len(self._keys)
+            stop = len(self._keys)
         else:
-            last = bisect.bisect_left(self._keys, request.range_end)
-        count = max(0, last - first)
+            stop = bisect.bisect_left(self._keys, request.range_end)
+        count = max(0, stop - start)
         parts = [self._source.encoded_header(self.revision)]
         if not request.count_only:
-            limited = count if not request.limit else min(count, request.limit)
-            for key in self._keys[first : first + limited]:
+            returned_count = count if not request.limit else min(count, request.limit)
+            for key in self._keys[start : start + returned_count]:
                 kv = self._values[key]
                 if request.keys_only:
                     kv = KeyValue(key, b"", kv.create_revision, kv.mod_revision, kv.version, kv.lease)
                 encoded = encode(kv)
                 parts += (_KVS, varint(len(encoded)), encoded)
-            if limited < count:
+            if returned_count < count:
                 parts.append(_MORE)
         if count:
             parts += (_COUNT, varint(count))
@@ -138,7 +138,7 @@ class RangeReads:
     def __init__(self, forwarder: Forwarder, watches: WatchRelay) -> None:
         self._forward = forwarder.unary(RANGE.path).handler
         self._watches = watches
-        self._reads: dict[Range, tuple[int, float]] = {}  # (count, start of the window)
+        self._read_counts: dict[Range, tuple[int, float]] = {}  # (count, start of the window)
         self._retry_at: dict[Range, float] = {}  # for ranges that were too large to cache
         self._loading: set[asyncio.Task[None]] = set()
         self.hits = 0  # reads answered from a cache
@@ -183,12 +183,12 @@ class RangeReads:
     def _is_frequent(self, range_: Range) -> bool:
         """Counts a read. Returns whether the range is read often."""
         now = asyncio.get_running_loop().time()
-        count, since = self._reads.get(range_, (0, now))
+        count, since = self._read_counts.get(range_, (0, now))
         if now - since > COUNT_WINDOW_S:
             count, since = 0, now
-        if len(self._reads) >= COUNTED_RANGES_MAX:
-            self._reads.clear()
-        self._reads[range_] = count + 1, since
+        if len(self._read_counts) >= COUNTED_RANGES_MAX:
+            self._read_counts.clear()
+        self._read_counts[range_] = count + 1, since
         return count + 1 >= CACHED_AFTER
 
     def _start_caching(self, token: str, request: RangeRequest) -> None:
@@ -212,7 +212,7 @@ class RangeReads:
         except (ClientError, TimeoutError):
             pass  # The waiting reads are forwarded below.
         except Exception as error:
-            as_client_error(error)
+            as_client_error(error)  # logs the unexpected exception
         finally:
             source.users -= 1
             if not cache.is_complete:

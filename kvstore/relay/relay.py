@@ -78,9 +78,9 @@ async def run(
     settings: RelaySettings, make_client: Callable[[str | None], Client], tls: TlsAcceptor | None
 ) -> None:
     """Serves until SIGTERM or SIGINT. Raises OSError if an address cannot be listened on."""
-    loop, ended = asyncio.get_running_loop(), asyncio.Event()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, ended.set)
+    loop, stop_requested = asyncio.get_running_loop(), asyncio.Event()
+    for signal_number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(signal_number, stop_requested.set)
     raise_limit()
     sockets = [bind(url) for url in (settings.listen, settings.metrics) if url is not None]
     relay = Relay(settings, make_client)
@@ -100,7 +100,7 @@ async def run(
     )
     notify(READY)
     running = loop.create_task(relay.run())
-    await ended.wait()
+    await stop_requested.wait()
     running.cancel()
     for server in servers:
         await server.close()

@@ -56,15 +56,15 @@ async def open_stream(
 ) -> Stream[Request, Response]:
     """Opens a bidirectional stream to the first member that accepts it. Raises ClientError."""
     caller = client.caller
-    waiting = caller.order()
+    untried = caller.order()
     while True:
-        endpoint = await caller.take(waiting)
+        endpoint = await caller.take(untried)
         try:
             await caller.connect(endpoint, caller.settings.dial_timeout_s)
             return caller.open_stream(endpoint, method, metadata, require_leader=require_leader)
         except ClientError as error:
             caller.note(endpoint, error)
-            if not waiting:
+            if not untried:
                 raise
 
 
@@ -76,7 +76,7 @@ async def repeat(interval_s: float, work: Callable[[float], Awaitable[None]]) ->
         try:
             await work(clock())
         except Exception as error:
-            as_client_error(error)
+            as_client_error(error)  # logs the exception unless it is a ClientError
 
 
 class Upstream:
@@ -94,7 +94,7 @@ class Upstream:
         self.own = make_client(None)
         self.default = make_client("")
         self._clients: dict[str, Client] = {}
-        self._users: Counter[str] = Counter()  # acquire() calls without their release(), by token
+        self._reference_counts: Counter[str] = Counter()  # acquire() calls without their release(), by token
 
     def acquire(self, token: str) -> Client:
         """Returns the client for this token. It stays open until each acquire() has been matched by a release()."""
@@ -102,15 +102,15 @@ class Upstream:
             return self.default
         if token not in self._clients:
             self._clients[token] = self._make_client(token)
-        self._users[token] += 1
+        self._reference_counts[token] += 1
         return self._clients[token]
 
     async def release(self, token: str) -> None:
         if not token:
             return
-        self._users[token] -= 1
-        if not self._users[token]:
-            del self._users[token]
+        self._reference_counts[token] -= 1
+        if not self._reference_counts[token]:
+            del self._reference_counts[token]
             await self._clients.pop(token).close()
 
     async def close(self) -> None:

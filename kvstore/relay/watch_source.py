@@ -25,7 +25,7 @@ from kvstore.relay.upstream import IdleTimer, as_client_error
 
 PROGRESS_TIMEOUT_S: Final = 1.0
 PROGRESS_RETRY_S: Final = 0.2  # a member does not answer the request while the watch is catching up
-_HEADER: Final = b"\x0a"  # the protobuf tag of a response's header field
+_HEADER_TAG: Final = b"\x0a"  # the protobuf tag of a response's header field
 
 
 class Observer(Protocol):
@@ -77,7 +77,7 @@ class WatchSource:
         self._observer = observer
         self._progress: asyncio.Task[None] | None = None  # the latest progress request
         self._progress_answered: asyncio.Event | None = None
-        self._encoded_header: tuple[int, bytes] = (-1, b"")
+        self._encoded_header: tuple[int, bytes] = (-1, b"")  # (revision, encoded field)
         loop = asyncio.get_running_loop()
         self._ready: asyncio.Future[None] = loop.create_future()
         self._task = loop.create_task(self._run())
@@ -120,10 +120,10 @@ class WatchSource:
         """Requests the progress of this watch from the cluster. The result is at least the revision of every write that
         completed before this call, or the last known revision if no member responds. Concurrent calls share a
         request."""
-        before = self._progress
-        if before is not None:  # A request in flight may predate the caller's write.
-            await asyncio.wait((before,))
-        if self._progress is before:
+        earlier_request = self._progress
+        if earlier_request is not None:  # A request in flight may predate the caller's write.
+            await asyncio.wait((earlier_request,))
+        if self._progress is earlier_request:
             self._progress = asyncio.get_running_loop().create_task(self._request_progress())
         assert self._progress is not None
         await asyncio.wait((self._progress,))
@@ -155,21 +155,22 @@ class WatchSource:
     def encoded_header(self, revision: int) -> bytes:
         """Returns the encoded header field of a response. It is cached, because many clients get the same event."""
         if self._encoded_header[0] != revision:
-            head = self.header
-            inner = ResponseHeader(
-                cluster_id=head.cluster_id,
-                member_id=head.member_id,
+            header = self.header
+            encoded = ResponseHeader(
+                cluster_id=header.cluster_id,
+                member_id=header.member_id,
                 revision=revision,
-                raft_term=head.raft_term,
+                raft_term=header.raft_term,
             ).SerializeToString()
-            self._encoded_header = revision, _HEADER + varint(len(inner)) + inner
+            self._encoded_header = revision, _HEADER_TAG + varint(len(encoded)) + encoded
         return self._encoded_header[1]
 
     async def read_range(self, page_keys: int, bytes_max: int) -> tuple[list[KeyValue], int]:
         """Returns all keys of the range and the revision at which they were read. The read is linearizable, so that
         revision is at least the revision of any event received before. Raises ClientError, or OverflowError if the
         range is larger than `bytes_max`."""
-        (first, end), size = self._namespace.range(self.key, self.range_end), 0
+        first, end = self._namespace.range(self.key, self.range_end)
+        size = 0
         kvs: list[KeyValue] = []
         revision = 0
         while True:
@@ -207,9 +208,9 @@ class WatchSource:
         async with self._client.watch(
             key, range_end=range_end or None, start_revision=start_revision, prev_kv=True
         ) as watch:
-            created = await watch.created()
-            if start_revision <= created + 1:
-                self.log.revision = start_revision - 1 if start_revision else created
+            created_revision = await watch.created()
+            if start_revision <= created_revision + 1:
+                self.log.revision = start_revision - 1 if start_revision else created_revision
                 self.log.compact_revision = self.log.revision + 1
                 self.header = watch.header
                 self._watch = watch

@@ -25,7 +25,7 @@ NO_LEADER_AFTER_S: Final = 3.0  # streams that require a leader fail if no membe
 CHECK_INTERVAL_S: Final = 1.0  # between checks for idle and disconnected sources
 REJOIN_INTERVAL_S: Final = 1.0  # between attempts to move a watch from a private source to the shared one
 NO_WATCH_ID: Final = -1  # in responses that concern no single watch, as in etcd
-_WATCH_ID: Final = b"\x10"  # the protobuf tag of WatchResponse.watch_id
+_WATCH_ID_TAG: Final = b"\x10"  # the protobuf tag of WatchResponse.watch_id
 NO_LEADER: Final = "etcdserver: no leader"
 
 
@@ -149,7 +149,7 @@ class RelayedWatch:
         self.key = request.key or b"\0"
         self.range_end = request.range_end
         self.id = watch_id
-        self._encoded_id = _WATCH_ID + varint(watch_id) if watch_id else b""  # protobuf leaves out zeros
+        self._encoded_id = _WATCH_ID_TAG + varint(watch_id) if watch_id else b""  # protobuf leaves out zeros
         self.source: WatchSource | None = None
         self.watcher: Watcher | None = None
         self.catching_up: asyncio.Task[None] | None = None
@@ -192,8 +192,8 @@ class RelayedWatch:
 
     def events(self, watcher: Watcher, revision: int, parts: list[bytes], count: int) -> None:
         if self.source is not None and watcher is self.watcher:
-            head = self.source.encoded_header(max(revision, self.source.store_revision))
-            self._call.send_in_parts([head, self._encoded_id, *parts])
+            header = self.source.encoded_header(max(revision, self.source.store_revision))
+            self._call.send_in_parts([header, self._encoded_id, *parts])
 
     def compacted(self, watcher: Watcher, compact_revision: int) -> None:
         """The source's log does not have the events that this watcher needs, but the cluster may."""
@@ -266,7 +266,7 @@ class RelayedStream:
             self._refuse("mvcc: duplicate watch ID provided on the WatchStream")
             return
         source = self._relay.open(self._token, key, range_end, start)
-        source.users += 1  # keeps it open until _attach()
+        source.users += 1  # keeps the source open until the watch is attached
         try:
             await source.ready()
             revision = await source.current_revision() if not start else source.revision
@@ -368,9 +368,11 @@ class RelayedStream:
     # From the proxy
 
     def source_failed(self, source: WatchSource, problem: ClientError) -> None:
-        for watch in [each for each in self.watches.values() if each.source is source]:
-            compacted = problem.compact_revision if isinstance(problem, Compacted) else 0
-            self._end_watch(watch, compact_revision=compacted, reason="" if compacted else problem.message)
+        for watch in [candidate for candidate in self.watches.values() if candidate.source is source]:
+            compact_revision = problem.compact_revision if isinstance(problem, Compacted) else 0
+            self._end_watch(
+                watch, compact_revision=compact_revision, reason="" if compact_revision else problem.message
+            )
 
     def end(self, status: Status, text: str) -> None:
         self._close()

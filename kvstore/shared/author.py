@@ -8,8 +8,8 @@ from typing import Final
 
 from kvstore.pb.internal_pb2 import Author, Authors
 
-NAMED_MAX: Final = 5
-_MASK: Final = (1 << 64) - 1
+NAMED_MAX: Final = 5  # the number of lease IDs that the author of an expiry lists
+_UINT64_MASK: Final = (1 << 64) - 1
 
 
 @lru_cache(4096)
@@ -34,9 +34,10 @@ def by_itself(reason: str) -> bytes:
 
 def expired(lease_ids: Sequence[int]) -> bytes:
     """Returns the encoded author of the deletions that the expiry of these leases causes."""
-    named = ", ".join(f"{lease_id & _MASK:x}" for lease_id in lease_ids[:NAMED_MAX])
+    named = ", ".join(f"{lease_id & _UINT64_MASK:x}" for lease_id in lease_ids[:NAMED_MAX])
     more = f" and {len(lease_ids) - NAMED_MAX} more" if len(lease_ids) > NAMED_MAX else ""
     return by_itself(f"lease {named}{more} expired")
 
 
 NOBODY: Final = by_itself("")
+"""The encoded author whose fields are all empty."""

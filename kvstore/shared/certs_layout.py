@@ -24,10 +24,10 @@ def revocation_role(label: str, issued_until_s: int) -> str:
 
 def revocations(roles: Iterable[str]) -> dict[str, int]:
     """Returns the time up to which certificates are revoked, by label. Other roles are ignored."""
-    found: dict[str, int] = {}
+    revoked_until: dict[str, int] = {}
     for role in roles:
         if role.startswith(REVOCATION_ROLE):
             label, _, digits = role.removeprefix(REVOCATION_ROLE).rpartition(":")
             if label and digits.isascii() and digits.isdigit() and len(digits) <= 11:
-                found[label] = max(int(digits), found.get(label, 0))
-    return found
+                revoked_until[label] = max(int(digits), revoked_until.get(label, 0))
+    return revoked_until

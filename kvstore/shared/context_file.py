@@ -55,8 +55,14 @@ def is_name(text: str) -> bool:
 
 def read_simple(content: bytes) -> tuple[str, dict[str, dict[str, str]]]:
     """Returns the name of the current context and all contexts. Raises ValueError unless the file is valid, and is laid
-    out as `kvctl context` writes it."""
-    top: dict[str, str] = {}
+    out as `kvctl context` writes it:
+
+        current-context: NAME
+        contexts:
+          NAME:
+            FIELD: VALUE
+    """
+    top_level: dict[str, str] = {}
     contexts: dict[str, dict[str, str]] = {}
     fields: dict[str, str] | None = None
     section = ""
@@ -66,10 +72,10 @@ def read_simple(content: bytes) -> tuple[str, dict[str, dict[str, str]]]:
         if line.lstrip(" ")[:1] in ("", "#"):
             continue
         key, _, value = line.partition(": ")
-        if key == "current-context" and key not in top:
-            section, top[key] = key, _scalar(value)
-        elif line == "contexts:" and line not in top:
-            section, top[line] = line, ""
+        if key == "current-context" and key not in top_level:
+            section, top_level[key] = key, _scalar(value)
+        elif line == "contexts:" and line not in top_level:
+            section, top_level[line] = line, ""
         elif section != "contexts:":
             raise ValueError(line)
         elif line[:2] == "  " and line[-1] == ":" and is_name(line[2:-1]) and line[2:-1] not in contexts:
@@ -78,16 +84,16 @@ def read_simple(content: bytes) -> tuple[str, dict[str, dict[str, str]]]:
             fields[key[4:]] = _scalar(value)
         else:
             raise ValueError(line)
-    if not all(each.get("endpoints") for each in contexts.values()):
+    if not all(context.get("endpoints") for context in contexts.values()):
         raise ValueError("a context has no endpoints")
-    return top.get("current-context", ""), contexts
+    return top_level.get("current-context", ""), contexts
 
 
 def _scalar(text: str) -> str:
     """Returns the value of a plain or single-quoted YAML scalar without escapes. Raises ValueError for other text."""
     if len(text) > 2 and text[0] == text[-1] == "'" and "'" not in text[1:-1]:
         return text[1:-1]
-    begins = text[:1].isalnum() or text[:1] in ("/", ".", "~")
-    if not begins or text[-1] in ": " or ": " in text or " #" in text:
+    has_plain_start = text[:1].isalnum() or text[:1] in ("/", ".", "~")
+    if not has_plain_start or text[-1] in ": " or ": " in text or " #" in text:
         raise ValueError(text)
     return text

@@ -35,6 +35,6 @@ def preallocate(descriptor: int, size: int) -> None:
     if sys.platform == "linux":
         os.posix_fallocate(descriptor, 0, size)
     else:  # ftruncate() would leave a hole, and so would not detect a full disk
-        at = os.fstat(descriptor).st_size
-        while at < size:
-            at += os.pwrite(descriptor, bytes(min(_ZEROS_BYTES, size - at)), at)
+        offset = os.fstat(descriptor).st_size
+        while offset < size:
+            offset += os.pwrite(descriptor, bytes(min(_ZEROS_BYTES, size - offset)), offset)

@@ -13,6 +13,7 @@ _UNITS_NS = {
     **dict.fromkeys(("us", "µs", "μs"), 10**3),
     "ns": 1,
 }
+# One number with its unit, such as 1.5h. The groups are the whole part, the fraction and the unit.
 # The limit on digits keeps every duration within the range of a float.
 _PART = re.compile(r"(?=\.?[0-9])([0-9]{0,40})(?:\.([0-9]{0,40}))?(d|h|ms|us|µs|μs|ns|m|s)")
 

@@ -54,7 +54,7 @@ MAX_WEIGHT = 256  # as in HAProxy; an instance with weight 0 is ready but gets n
 MAX_TAGS = 64
 MAX_RESPONSE_TIMEOUT_MS = 24 * 3600 * 1000
 LOOPBACK = "127.0.0.1"
-_DRAIN = b"/drain"
+_DRAIN_SUFFIX = b"/drain"
 _ROUTE_OPTIONS: dict[str, type] = {
     "strip_prefix": bool,
     "redirect_to": str,
@@ -62,7 +62,7 @@ _ROUTE_OPTIONS: dict[str, type] = {
     "sticky": bool,
     "sticky_salt": str,
 }
-_KINDS = {int: "a number", str: "text", bool: "true or false", dict: "a JSON object"}
+_TYPE_DESCRIPTIONS = {int: "a number", str: "text", bool: "true or false", dict: "a JSON object"}
 
 _LINK_LOCAL = re.compile(r"fe[89ab][0-9a-f]:|.*%", re.IGNORECASE)  # fe80::/10, or with an interface
 _HOST_LABEL = re.compile(r"(?!-)[A-Za-z0-9_-]{1,63}(?<!-)")
@@ -99,9 +99,9 @@ class Instance:
     tags: tuple[str, ...] = ()
     state: State = State.READY
     since_ms: int = 0  # when this state began, in milliseconds of Unix time
-    host: str = ""
-    check: str = ""
-    answer: str = ""
+    host: str = ""  # the name of the host on which the announcer runs
+    check: str = ""  # the health check that caused the current state
+    answer: str = ""  # the result of that health check
     held_until_ms: int = 0  # in milliseconds of Unix time; 0 unless the instance is flapping
     name: str = ""  # the container's name; "" unless the instance was announced from container labels
     routes: tuple[str, ...] = ()  # as returned by check_routes()
@@ -150,13 +150,15 @@ def id_from_key(key: bytes) -> str:
 
 def drain_key(key: bytes) -> bytes:
     """Returns the key that drains the instance with this key."""
-    return key + _DRAIN
+    return key + _DRAIN_SUFFIX
 
 
 def drained_key(key: bytes) -> bytes | None:
     """Returns the instance's key for a drain key, or None for any other key. Instance names contain no slash."""
     return (
-        key.removesuffix(_DRAIN) if key.endswith(_DRAIN) and key.count(b"/") > ROOT.count("/") + 1 else None
+        key.removesuffix(_DRAIN_SUFFIX)
+        if key.endswith(_DRAIN_SUFFIX) and key.count(b"/") > ROOT.count("/") + 1
+        else None
     )
 
 
@@ -221,8 +223,8 @@ def at_host(instance: Instance, host: str = LOOPBACK) -> Instance:
     if not instance.address.startswith(":"):
         return instance
     address = host + instance.address
-    has_name = instance.id != default_id(instance.address)
-    return replace(instance, address=address, id=instance.id if has_name else default_id(address))
+    has_custom_id = instance.id != default_id(instance.address)
+    return replace(instance, address=address, id=instance.id if has_custom_id else default_id(address))
 
 
 def _check_ip(address: str, text: str) -> str:
@@ -230,7 +232,8 @@ def _check_ip(address: str, text: str) -> str:
         ip = socket.inet_pton(socket.AF_INET6 if ":" in text else socket.AF_INET, text.partition("%")[0])
     except (OSError, ValueError):
         raise InvalidInstance("address", f"{address!r}: {text!r} is not an IP address") from None
-    is_multicast = ip[0] == 0xFF if len(ip) == 16 else 0xE0 <= ip[0] < 0xF0
+    is_multicast = ip[0] == 0xFF if len(ip) == 16 else 0xE0 <= ip[0] < 0xF0  # ff00::/8 or 224.0.0.0/4
+    # The unspecified address (all zeros) and the broadcast address are rejected too.
     if is_multicast or not any(ip) or ip == b"\xff\xff\xff\xff":
         raise InvalidInstance("address", f"{address!r}: clients cannot connect to {text}")
     return text
@@ -363,7 +366,7 @@ def _field(fields: dict[str, Any], name: str, kind: type, default: Any) -> Any:
     if value is None:
         raise InvalidInstance(name, "missing")
     if type(value) is not kind:
-        raise InvalidInstance(name, f"{value!r} is not {_KINDS[kind]}")
+        raise InvalidInstance(name, f"{value!r} is not {_TYPE_DESCRIPTIONS[kind]}")
     return value
 
 

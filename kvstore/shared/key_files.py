@@ -61,14 +61,18 @@ class Writer:
         if name is None or name.startswith(BINARY_KEY):
             name = BINARY_KEY + base64.b64encode(key).decode()
         # JSON with only printable characters is also valid YAML.
-        left = json.dumps(name, ensure_ascii=False)
-        right = json.dumps(
+        key_json = json.dumps(name, ensure_ascii=False)
+        value_json = json.dumps(
             {"base64": base64.b64encode(value).decode()} if text is None else text, ensure_ascii=False
         )
         self.count += 1
         if not self._is_yaml:
-            return f"{',' if self.count > 1 else '{'}\n  {left}: {right}"
-        line = f"{left}: {right}\n" if len(left) <= SIMPLE_KEY_LENGTH else f"? {left}\n: {right}\n"
+            return f"{',' if self.count > 1 else '{'}\n  {key_json}: {value_json}"
+        line = (
+            f"{key_json}: {value_json}\n"
+            if len(key_json) <= SIMPLE_KEY_LENGTH
+            else f"? {key_json}\n: {value_json}\n"
+        )
         # YAML has no closing bracket, so the value's closing quote or brace waits for the next entry or for end().
         previous, self._withheld = self._withheld, line[-2:]
         return previous + line[:-2]
@@ -119,7 +123,9 @@ def parse(
         raise InvalidKeyFile("expected a mapping of keys to values, or the output of `consul kv export`")
     result = KeyFile()
     for key, value in (
-        _own_entries(document) if isinstance(document, _Pairs) else _consul_entries(document, result, is_json)
+        _mapping_entries(document)
+        if isinstance(document, _Pairs)
+        else _consul_entries(document, result, is_json)
     ):
         if not prefix + key:
             raise InvalidKeyFile("a key is empty; import a relative export with --prefix")
@@ -129,7 +135,7 @@ def parse(
     return result
 
 
-def _own_entries(pairs: _Pairs) -> Iterator[tuple[bytes, bytes]]:
+def _mapping_entries(pairs: _Pairs) -> Iterator[tuple[bytes, bytes]]:
     for name, value in pairs:
         if not isinstance(name, str):
             raise InvalidKeyFile(f"a key is not text; write a binary key as {BINARY_KEY}...")

@@ -43,7 +43,7 @@ class RotatingFile(logging.FileHandler):
     def __init__(self, path: str, rotation: Rotation) -> None:
         super().__init__(path, "a", encoding="utf-8")
         self._rotation = rotation
-        self._stem, self._ending = os.path.splitext(self.baseFilename)
+        self._stem, self._extension = os.path.splitext(self.baseFilename)
 
     def emit(self, record: logging.LogRecord) -> None:
         try:
@@ -64,20 +64,22 @@ class RotatingFile(logging.FileHandler):
         now = time.time()
         moment = (time.localtime if self._rotation.localtime else time.gmtime)(now)
         stamp = f"{time.strftime('%Y-%m-%dT%H-%M-%S', moment)}.{int(now % 1 * 1000):03d}"
-        full = f"{self._stem}-{stamp}{self._ending}"
-        os.rename(self.baseFilename, full)
+        rotated_path = f"{self._stem}-{stamp}{self._extension}"
+        os.rename(self.baseFilename, rotated_path)
         self.stream = self._open()
         if self._rotation.compress:
-            _compress(full)
+            _compress(rotated_path)
         self._remove_old(now)
 
     def _remove_old(self, now: float) -> None:
         """Deletes rotated files of this log that are too old or too many, and no other files."""
         directory, stem = os.path.split(self._stem)
         stamp = r"-\d{4}-\d\d-\d\dT\d\d-\d\d-\d\d\.\d{3}"
-        pattern = re.compile(re.escape(stem) + stamp + re.escape(self._ending) + r"(\.gz)?")
-        kept = sorted((name for name in os.listdir(directory) if pattern.fullmatch(name)), reverse=True)
-        for index, name in enumerate(kept):
+        pattern = re.compile(re.escape(stem) + stamp + re.escape(self._extension) + r"(\.gz)?")
+        newest_first = sorted(
+            (name for name in os.listdir(directory) if pattern.fullmatch(name)), reverse=True
+        )
+        for index, name in enumerate(newest_first):
             path = os.path.join(directory, name)
             is_old = self._rotation.maxage and now - os.stat(path).st_mtime > self._rotation.maxage * 86400
             if is_old or (self._rotation.maxbackups and index >= self._rotation.maxbackups):

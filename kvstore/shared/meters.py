@@ -57,6 +57,7 @@ class SnapshotMeter:
         self.seconds = Histogram(SNAPSHOT_SECONDS)  # durations of successful transfers
 
     def ended(self, arrived: bool, seconds: float) -> None:
+        """Records the end of a transfer. `arrived` is whether the transfer succeeded."""
         self.in_flight -= 1
         if arrived:
             self.successes += 1
@@ -93,10 +94,10 @@ class PeerMeter:
 class Usage:
     """The resources that one user at one client address has used. `seconds` is time spent on the event loop."""
 
-    __slots__ = ("_all", "address", "calls", "received_bytes", "seconds", "sent_bytes", "user")
+    __slots__ = ("_usages", "address", "calls", "received_bytes", "seconds", "sent_bytes", "user")
 
-    def __init__(self, everybody: Usages, address: str, user: str) -> None:
-        self._all = everybody
+    def __init__(self, usages: Usages, address: str, user: str) -> None:
+        self._usages = usages
         self.address = address
         self.user = user
         self.calls = 0
@@ -105,7 +106,8 @@ class Usage:
         self.sent_bytes = 0
 
     def of_user(self, user: str) -> Usage:
-        return self if user == self.user else self._all.of(self.address, user)
+        """Returns the usage of `user` at the same address."""
+        return self if user == self.user else self._usages.of(self.address, user)
 
 
 class Usages:
@@ -115,16 +117,18 @@ class Usages:
         self.known: dict[tuple[str, str], Usage] = {}
 
     def of(self, address: str, user: str = "") -> Usage:
+        """Returns the entry for this address and user, and creates it if necessary."""
         usage = self.known.get((address, user))
         if usage is None:
             if len(self.known) >= USAGES_MAX:
-                least = min(self.known, key=lambda name: self.known[name].seconds)
-                del self.known[least]
+                least_used = min(self.known, key=lambda name: self.known[name].seconds)
+                del self.known[least_used]
             usage = self.known[address, user] = Usage(self, address, user)
         return usage
 
 
 NOBODY: Final = Usages().of("")
+"""A placeholder for usage that is not attributed to any client."""
 
 
 class HealthMeter:
@@ -143,9 +147,9 @@ class HealthMeter:
             self.failures += 1
 
     def record_check(self, probe: str, check: str, passed: bool) -> None:
-        last = self.checks.setdefault((probe, check), [0, 0, 0])
-        last[0] = int(passed)
-        last[1 if passed else 2] += 1
+        counters = self.checks.setdefault((probe, check), [0, 0, 0])
+        counters[0] = int(passed)
+        counters[1 if passed else 2] += 1
 
 
 class WatchMeter:

@@ -39,7 +39,7 @@ UNTRUSTED_HEADERS = (
 """Request headers that applications expect from a proxy, so no proxy may pass on a client's values. Proxies also set
 X-Forwarded-For, X-Forwarded-Host and X-Forwarded-Proto themselves."""
 
-NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:-]{0,127}")  # of a service or an instance
+NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:-]{0,127}")  # a valid service name or instance ID
 _LABEL = re.compile(r"(?!-)[a-z0-9_-]{1,63}(?<!-)")
 _SEGMENT = re.compile(r"(?!\.\.?$)[A-Za-z0-9._~-]+")
 
@@ -129,7 +129,7 @@ def _is_punycode(encoded: str) -> bool:
         label = encoded.encode().decode("punycode")
     except UnicodeError:
         return False
-    has_control_or_surrogate = any(unicodedata.category(each) in ("Cc", "Cs") for each in label)
+    has_control_or_surrogate = any(unicodedata.category(character) in ("Cc", "Cs") for character in label)
     return label.encode("punycode").decode() == encoded and not has_control_or_surrogate
 
 

@@ -29,6 +29,7 @@ PAUSE_ITERATIONS: Final = 3
 """Event-loop iterations between two time slices for jobs. A put needs several iterations, and without the pause it
 would wait for a slice in each of them."""
 _RENEWED_BELOW: Final = 0.8
+"""A time slice is renewed in the next iteration once less than this fraction of it is left."""
 
 T = TypeVar("T")
 Job = Generator[None, None, T]

@@ -16,7 +16,7 @@ from dataclasses import dataclass, fields, replace
 
 from kvstore.shared.instance import MAX_WEIGHT, ROOT, VERSION, Instance, format_time, prefix
 
-_NAME = b".share"  # no instance's name begins with a dot
+_KEY_NAME = b".share"  # no instance's name begins with a dot
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,13 +37,13 @@ class Standby(Instance):
 
 
 def share_key(service: str) -> bytes:
-    return prefix(service) + _NAME
+    return prefix(service) + _KEY_NAME
 
 
 def sharing_service(key: bytes) -> str | None:
     """Returns the service whose traffic split is stored in this key, or None for any other key."""
     service, _, name = key.decode(errors="replace").removeprefix(ROOT).partition("/")
-    return service if name.encode() == _NAME else None
+    return service if name.encode() == _KEY_NAME else None
 
 
 def encode_share(share: Share, now_ms: int) -> bytes:
@@ -81,9 +81,9 @@ def parts(instances: Iterable[Instance], share: Share | None) -> dict[bytes, flo
     ]
     if not all(sides):
         return fractions
-    zones = [{instance.zone for instance in side} for side in sides]
-    by_zone = zones[0] == zones[1]
-    for zone in zones[0] if by_zone else ("",):
+    tagged_zones, untagged_zones = [{instance.zone for instance in side} for side in sides]
+    by_zone = tagged_zones == untagged_zones
+    for zone in tagged_zones if by_zone else ("",):
         zone_sides = [
             [instance for instance in side if instance.zone == zone or not by_zone] for side in sides
         ]
@@ -126,6 +126,6 @@ def weighted(instances: Sequence[Instance], share: Share | None) -> Sequence[Ins
 def _with_weight(instance: Instance, weight: int) -> Instance:
     if weight:
         return replace(instance, weight=weight)
-    values = {each.name: getattr(instance, each.name) for each in fields(Instance)}
+    values = {field.name: getattr(instance, field.name) for field in fields(Instance)}
     values["weight"] = 0
     return Standby(**values)

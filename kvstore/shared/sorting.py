@@ -16,7 +16,7 @@ _SORT_KEY: Final = itemgetter(0)
 _ITEM: Final = itemgetter(1)
 
 
-def _taken(items: list[tuple[Any, Any]]) -> Iterator[tuple[Any, Any]]:
+def _consume(items: list[tuple[Any, Any]]) -> Iterator[tuple[Any, Any]]:
     """Yields the items and frees each one immediately, because freeing a million at the end would take too long."""
     items.reverse()
     while items:
@@ -54,7 +54,7 @@ class Sorted:
 
     def items(self) -> Iterator[Any]:
         """Returns an iterator over the items in order. It consumes the runs, so it can be used only once."""
-        runs = [_taken(run) for run in self.runs]
+        runs = [_consume(run) for run in self.runs]
         # The type of merge() has no argument for items that can only be compared by a key.
         merged = (
             runs[0]

@@ -16,9 +16,9 @@ class DomainEndpoint(str):
     domain: str
 
 
-def secure(found: list[str], domain: str) -> list[str]:
+def secure(urls: list[str], domain: str) -> list[str]:
     """Returns the https URLs in a result of lookup() as DomainEndpoints."""
-    endpoints = [DomainEndpoint(url) for url in found if url.startswith("https:")]
+    endpoints = [DomainEndpoint(url) for url in urls if url.startswith("https:")]
     for endpoint in endpoints:
         endpoint.domain = domain
     return list(endpoints)

@@ -58,13 +58,13 @@ class RunningMember:
         self._owner_pid = 0  # the process that started the member
         client_port, peer_port = free_port(), free_port()
         self.endpoint = f"127.0.0.1:{client_port}"
-        peers = f"http://127.0.0.1:{peer_port}"
+        peer_url = f"http://127.0.0.1:{peer_port}"
         self._flags = [
             *("--data-dir", str(folder / "data")),
             *("--listen-client-urls", f"http://{self.endpoint}"),
             *("--advertise-client-urls", f"http://{self.endpoint}"),
-            *("--listen-peer-urls", peers, "--initial-advertise-peer-urls", peers),
-            *("--initial-cluster", f"default={peers}", *flags),
+            *("--listen-peer-urls", peer_url, "--initial-advertise-peer-urls", peer_url),
+            *("--initial-cluster", f"default={peer_url}", *flags),
         ]
         self._process: subprocess.Popen[bytes] | None = None
 
@@ -109,27 +109,27 @@ class RunningMember:
                 start_new_session=True,
             )
         deadline = time.monotonic() + START_TIMEOUT_S
-        while not self._answers():
+        while not self._is_healthy():
             if self._process.poll() is not None:
                 raise MemberFailed(
-                    f"the member exited with exit status {self._process.returncode}:\n{self._log_end()}"
+                    f"the member exited with exit status {self._process.returncode}:\n{self._log_tail()}"
                 )
             if time.monotonic() > deadline:
                 self.kill()
                 raise MemberFailed(
-                    f"the member did not respond within {START_TIMEOUT_S:g} s:\n{self._log_end()}"
+                    f"the member did not respond within {START_TIMEOUT_S:g} s:\n{self._log_tail()}"
                 )
             time.sleep(POLL_S)
 
     def stop(self) -> None:
         """Stops the member with SIGTERM."""
-        self._end(signal.SIGTERM)
+        self._signal_and_wait(signal.SIGTERM)
 
     def kill(self) -> None:
         """Kills the member with SIGKILL, to simulate a crash."""
-        self._end(signal.SIGKILL)
+        self._signal_and_wait(signal.SIGKILL)
 
-    def _end(self, signal_number: int) -> None:
+    def _signal_and_wait(self, signal_number: int) -> None:
         if self._owner_pid != os.getpid():  # The member belongs to the parent of this process.
             return
         process, self._process = self._process, None
@@ -137,14 +137,14 @@ class RunningMember:
             process.send_signal(signal_number)
             process.wait()
 
-    def _answers(self) -> bool:
+    def _is_healthy(self) -> bool:
         host, _, port = self.endpoint.partition(":")
         with contextlib.suppress(OSError), socket.create_connection((host, int(port)), timeout=1) as sock:
             sock.sendall(b"GET /health HTTP/1.1\r\nHost: test\r\nConnection: close\r\n\r\n")
             return b" 200 " in sock.recv(64)
         return False
 
-    def _log_end(self) -> str:
+    def _log_tail(self) -> str:
         return (self.folder / "log").read_text(errors="replace")[-2000:]
 
 
