@@ -98,7 +98,7 @@ class Gateway:
             method = self._method(binding)
             if isinstance(method, UnaryMethod):
                 deadline = _deadline(request)
-                parts = await self._unary(request, binding, method, await self._whole_body(request), deadline)
+                parts = await self._unary(request, binding, method, await self._read_body(request), deadline)
                 return await _response(request, parts, self._scheduler)
             writer = _ChunkedWriter(request)
             await self._stream(request, binding, method, request.content.iter_any(), writer.line)
@@ -118,8 +118,8 @@ class Gateway:
             if isinstance(method, UnaryMethod):
                 deadline = _deadline(request)
                 with contextlib.suppress(ClientGone):
-                    first = await anext(_websocket_messages(socket))
-                    parts = await self._unary(request, binding, method, first, deadline)
+                    first_request = await anext(_websocket_messages(socket))
+                    parts = await self._unary(request, binding, method, first_request, deadline)
                     await socket.send_str(b"".join(parts).decode())
             else:
 
@@ -139,7 +139,7 @@ class Gateway:
         method = self._method(binding)
         assert isinstance(method, UnaryMethod)
         call = UnaryHttpCall({} if token is None else {"token": token}, None, request.transport)
-        self._describe(call, request, binding)
+        self._set_call_details(call, request, binding)
         _call_service(lambda: method.handler(call, message.SerializeToString()))
         answer = await call.answer()
         call.usage.calls += 1
@@ -154,7 +154,7 @@ class Gateway:
             raise Refused(Status.UNIMPLEMENTED, unknown_method(binding.method, self._methods))
         return method
 
-    def _describe(self, call: HttpCall, request: web.Request, binding: Binding) -> None:
+    def _set_call_details(self, call: HttpCall, request: web.Request, binding: Binding) -> None:
         """Sets the RPC's method path and client information."""
         call.path, call.usage = binding.method, self._usages.of(request.remote or "")
         call.certificate = common_name(request.get_extra_info("peercert") or {})
@@ -162,7 +162,7 @@ class Gateway:
 
     # Unary calls
 
-    async def _whole_body(self, request: web.Request) -> bytes:
+    async def _read_body(self, request: web.Request) -> bytes:
         body = bytearray()
         async for chunk in request.content.iter_any():
             body += chunk
@@ -178,7 +178,7 @@ class Gateway:
         if deadline is not None and deadline <= asyncio.get_running_loop().time():
             raise Refused(Status.DEADLINE_EXCEEDED, DEADLINE_TEXT)  # never start an expired write
         call = UnaryHttpCall(metadata_of(request), deadline, request.transport)
-        self._describe(call, request, binding)
+        self._set_call_details(call, request, binding)
         _call_service(lambda: method.handler(call, data))
         answer = await call.answer()
         call.usage.calls += 1
@@ -202,8 +202,8 @@ class Gateway:
         except BadRequest as error:
             raise Refused(Status.INVALID_ARGUMENT, str(error)) from None
         if len(data) > self._message_bytes_max:
-            text_ = f"grpc: received message larger than max ({len(data)} vs. {self._message_bytes_max})"
-            raise Refused(Status.RESOURCE_EXHAUSTED, text_)
+            reason = f"grpc: received message larger than max ({len(data)} vs. {self._message_bytes_max})"
+            raise Refused(Status.RESOURCE_EXHAUSTED, reason)
         return data
 
     # Streams
@@ -219,11 +219,11 @@ class Gateway:
         """Serves a stream, and returns when it has ended or the client has disconnected. Raises Refused if the stream
         fails before it starts."""
         call = StreamHttpCall(metadata_of(request), _deadline(request), request.transport)
-        self._describe(call, request, binding)
+        self._set_call_details(call, request, binding)
         requests = self._requests(binding, body)
         try:
             async with asyncio.timeout_at(call.deadline):
-                first = await anext(requests, None)
+                first_request = await anext(requests, None)
         except TimeoutError:
             await _fail(write, Status.DEADLINE_EXCEEDED, DEADLINE_TEXT)
             return
@@ -231,7 +231,7 @@ class Gateway:
             return
         handler = _call_service(lambda: method.opener(call))
         self._streams.add(call)
-        forwarding = asyncio.create_task(_forward_requests(call, handler, binding, first, requests))
+        forwarding = asyncio.create_task(_forward_requests(call, handler, binding, first_request, requests))
         try:
             async with asyncio.timeout_at(call.deadline):
                 await call.run(handler, binding.reply, write, self._scheduler)
@@ -266,13 +266,13 @@ async def _forward_requests(
     call: StreamHttpCall,
     handler: StreamHandler,
     binding: Binding,
-    first: bytes | None,
+    first_request: bytes | None,
     requests: AsyncIterator[bytes],
 ) -> None:
     """Passes requests to the service, but not faster than the client reads the replies."""
     try:
-        if first is not None:
-            handler.message(first)
+        if first_request is not None:
+            handler.message(first_request)
             if binding.client_streams:
                 async for data in requests:
                     await call.wait_for_room()
@@ -390,5 +390,5 @@ def _call_service(call: Callable[[], T]) -> T:
 
 def failed(status: int, text: str, http: int | None = None) -> web.Response:
     """Returns the HTTP response for a failed RPC. `http` overrides the usual HTTP status for `status`."""
-    body, number = error_body(status, text).encode(), http_status(status) if http is None else http
-    return web.Response(body=body, status=number, content_type=JSON)
+    body, response_status = error_body(status, text).encode(), http_status(status) if http is None else http
+    return web.Response(body=body, status=response_status, content_type=JSON)

@@ -34,7 +34,7 @@ MAX_BYTES = 32 << 20
 """The limit on the keys and values that one request reads. It is enough for about 100,000 instances."""
 MAX_SERVICES = 100  # in one request's filter
 MAX_READERS = 2  # further requests wait
-MAX_TOKENS = 64
+MAX_TOKENS = 64  # the number of cached tokens
 TIMEOUT_S = 10.0
 _NEEDS_LOGIN = {errors.NoUserName.text, errors.InvalidAuthToken.text, errors.AuthStoreOld.text}
 
@@ -54,7 +54,7 @@ class PrometheusTargets:
         prefixes = _prefixes(request)
         try:
             async with asyncio.timeout(TIMEOUT_S):
-                body = await self._as_user(request, prefixes)
+                body = await self._authenticated_targets(request, prefixes)
         except TimeoutError:
             raise Refused(
                 Status.UNAVAILABLE, f"the instances could not be read within {TIMEOUT_S:g} s"
@@ -66,14 +66,14 @@ class PrometheusTargets:
                     f"{refusal.text}; check basic_auth in Prometheus, or that its client certificate names a user",
                 ) from None
             if refusal.status == Status.PERMISSION_DENIED:
-                needed = ", ".join(each.decode() for each in prefixes)
+                needed = ", ".join(key_prefix.decode() for key_prefix in prefixes)
                 raise Refused(
                     refusal.status, f"{refusal.text}; the user must be able to read {needed}"
                 ) from None
             raise
         return web.Response(body=body, content_type=JSON, headers={"Cache-Control": "no-store"})
 
-    async def _as_user(self, request: web.Request, prefixes: list[bytes]) -> bytes:
+    async def _authenticated_targets(self, request: web.Request, prefixes: list[bytes]) -> bytes:
         scheme, _, credentials = request.headers.get("Authorization", "").partition(" ")
         if scheme.lower() != "basic":
             return await self._targets(request, prefixes, metadata_of(request).get("token"))
@@ -84,7 +84,9 @@ class PrometheusTargets:
             if refusal.text not in _NEEDS_LOGIN:
                 raise
         self._tokens.pop(digest, None)
-        reply = await self._gateway.call(request, API + "/auth/authenticate", _login(credentials), None)
+        reply = await self._gateway.call(
+            request, API + "/auth/authenticate", _login_request(credentials), None
+        )
         token = self._tokens[digest] = pb.AuthenticateResponse.FromString(reply).token
         if len(self._tokens) > MAX_TOKENS:
             del self._tokens[next(iter(self._tokens))]
@@ -102,8 +104,8 @@ class PrometheusTargets:
         for start in prefixes:
             key, end = start, start.removesuffix(b"/") + b"0"  # "0" follows "/"
             while key:
-                asked = pb.RangeRequest(key=key, range_end=end, limit=PAGE_KEYS, revision=revision)
-                reply = await self._gateway.call(request, API + "/kv/range", asked, token)
+                range_request = pb.RangeRequest(key=key, range_end=end, limit=PAGE_KEYS, revision=revision)
+                reply = await self._gateway.call(request, API + "/kv/range", range_request, token)
                 if (size := size + len(reply)) > MAX_BYTES:
                     raise Refused(
                         Status.RESOURCE_EXHAUSTED,
@@ -161,7 +163,7 @@ def _prefixes(request: web.Request) -> list[bytes]:
         raise Refused(Status.INVALID_ARGUMENT, str(error)) from None
 
 
-def _login(credentials: str) -> pb.AuthenticateRequest:
+def _login_request(credentials: str) -> pb.AuthenticateRequest:
     with contextlib.suppress(ValueError):
         name, password = b64decode(credentials.strip(), validate=True).decode().split(":", 1)
         return pb.AuthenticateRequest(name=name, password=password)

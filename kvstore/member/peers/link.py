@@ -96,13 +96,14 @@ class PeerLink:
         self._active_since = 0.0
         self._transport: asyncio.Transport | HeldWrites | None = None  # of the active connection
         self._responded_at = 0.0
-        self._unacknowledged = 0  # bytes, as of the last check()
-        self._acknowledged = 0  # bytes, as of the last check()
+        self._unacknowledged_bytes = 0  # bytes, as of the last check()
+        self._acknowledged_bytes = 0  # bytes, as of the last check()
         self._queued: list[bytes] = []  # frames to write at the end of this event-loop iteration
         self._queued_bytes = 0
-        self._requests: dict[int, tuple[RequestDone, asyncio.TimerHandle, Connection]] = {}  # by number
+        self._requests: dict[int, tuple[RequestDone, asyncio.TimerHandle, Connection]] = {}
+        """The pending requests by number: each one's callback, its timeout, and the connection it was sent on."""
         self._redial = asyncio.Event()  # set to dial immediately instead of after the backoff
-        self._logged = ""  # the last reason that was logged for a failed dial
+        self._last_dial_error = ""  # the last reason that was logged for a failed dial
         self._closing = False
         self._task = asyncio.get_running_loop().create_task(self._run(), name=f"peer {node_id:x}")
         self._task.add_done_callback(_report_failure)
@@ -146,8 +147,8 @@ class PeerLink:
 
     def request(self, number: int, kind: int, payload: bytes, timeout_s: float, done: RequestDone) -> None:
         loop, connection = asyncio.get_running_loop(), self._active
-        full = len(self._requests) >= REQUESTS_MAX
-        if connection is None or full or not self.queue(protocol.encode_request(number, kind, payload)):
+        is_full = len(self._requests) >= REQUESTS_MAX
+        if connection is None or is_full or not self.queue(protocol.encode_request(number, kind, payload)):
             loop.call_soon(done, None, PeerUnreachable(f"{self.node_id:x}"))
             return
         self._requests[number] = done, loop.call_later(timeout_s, self._expire, number), connection
@@ -180,7 +181,8 @@ class PeerLink:
 
     def _fail_requests(self, connection: Connection) -> None:
         """Fails the requests that were sent on a connection that is lost."""
-        for number in [n for n, (_, _, sent_on) in self._requests.items() if sent_on is connection]:
+        failed = [number for number, (_, _, sent_on) in self._requests.items() if sent_on is connection]
+        for number in failed:
             done, timer, _ = self._requests.pop(number)
             timer.cancel()
             done(None, PeerUnreachable(f"{self.node_id:x}"))
@@ -255,12 +257,14 @@ class PeerLink:
             if connection.transport is not None:
                 unacknowledged_bytes = unacknowledged(connection.transport)
         acknowledged = self._meter.sent_bytes - unacknowledged_bytes
-        is_stuck = unacknowledged_bytes and self._unacknowledged and acknowledged <= self._acknowledged
+        is_stuck = (
+            unacknowledged_bytes and self._unacknowledged_bytes and acknowledged <= self._acknowledged_bytes
+        )
         if is_stuck and connection is not None:
             unacknowledged_bytes = 0
             connection.abort()
             self.lost(connection)
-        self._unacknowledged, self._acknowledged = unacknowledged_bytes, acknowledged
+        self._unacknowledged_bytes, self._acknowledged_bytes = unacknowledged_bytes, acknowledged
 
     def disconnect(self) -> None:
         """Aborts the dialed connection if the peer can send messages on it."""
@@ -311,7 +315,7 @@ class PeerLink:
             if isinstance(error, ConnectionRefusedError):
                 self._owner.port_refused(self.node_id)
             return None
-        self._logged = ""
+        self._last_dial_error = ""
         welcome = connection.welcome.result()
         if refused(welcome):
             connection.abort()
@@ -333,15 +337,15 @@ class PeerLink:
         if self._accepted is not None:
             is_linked = asyncio.get_running_loop().time() - self._active_since > BACKOFF_MAX_S
         is_misconfigured = isinstance(error, PeerProtocolError | ValueError) or is_tls_error(error)
-        write, message = log.debug, "could not reach a peer"
-        if (is_linked or is_misconfigured) and text != self._logged:
-            write, message, self._logged = log.warn, "cannot dial a peer", text
+        log_function, message = log.debug, "could not reach a peer"
+        if (is_linked or is_misconfigured) and text != self._last_dial_error:
+            log_function, message, self._last_dial_error = log.warn, "cannot dial a peer", text
             if is_linked:
                 message += (
                     ", so the connection that it has dialed is used: check its peer URL, and correct it with "
                     "`kvctl member update`"
                 )
-        write(message, remote_peer_id=f"{self.node_id:x}", url=url, error=text)
+        log_function(message, remote_peer_id=f"{self.node_id:x}", url=url, error=text)
 
     async def close(self) -> None:
         """Closes the link, allowing up to DIAL_TIMEOUT_S for buffered data to be sent."""
@@ -351,11 +355,11 @@ class PeerLink:
         self._task.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await self._task
-        connections = [each for each in (self._dialed, self._accepted) if each is not None]
+        connections = [candidate for candidate in (self._dialed, self._accepted) if candidate is not None]
         for connection in connections:
             connection.close()
         if connections:
-            await asyncio.wait([each.lost for each in connections], timeout=DIAL_TIMEOUT_S)
+            await asyncio.wait([connection.lost for connection in connections], timeout=DIAL_TIMEOUT_S)
         for connection in connections:
             connection.abort()
 

@@ -142,8 +142,8 @@ class Acceptor(Connection):
 
     def _hand_over_http(self, data: bytes) -> bool:
         """Hands the connection over to the HTTP server if it begins with an HTTP request. Returns whether it did."""
-        early = self._parser.unread(data)
-        if self.hello is not None or self.transport is None or not early.startswith(HTTP_METHODS):
+        request_start = self._parser.unread(data)
+        if self.hello is not None or self.transport is None or not request_start.startswith(HTTP_METHODS):
             return False
         server = self._owner.callbacks.http()
         if server is None:
@@ -153,7 +153,7 @@ class Acceptor(Connection):
         self.lost.set_result(None)
         self.transport.set_protocol(server)
         server.connection_made(self.transport)
-        server.data_received(early)
+        server.data_received(request_start)
         return True
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -424,7 +424,7 @@ class PeerTransport:
         """Reports the member at the end of this event-loop iteration, once for all messages that were dropped."""
         self.meter(node_id).sent_failures += 1
         if not self._unreachable:
-            asyncio.get_running_loop().call_soon(self._report)
+            asyncio.get_running_loop().call_soon(self._flush_unreachable)
         self._unreachable.add(node_id)
 
     def report_refusal(self, node_id: int, welcome: PeerWelcome) -> None:
@@ -438,7 +438,7 @@ class PeerTransport:
         if not self._closed and (incoming is None or incoming.lost.done()):
             self.callbacks.on_process_ended(node_id)
 
-    def _report(self) -> None:
+    def _flush_unreachable(self) -> None:
         unreachable, self._unreachable = sorted(self._unreachable), set()
         if not self._closed:
             for node_id in unreachable:
@@ -470,7 +470,7 @@ class PeerTransport:
     def _is_proven(self, node_id: int, connection: Connection) -> bool:
         """Returns whether the dialer has proven its identity as strongly as if this member had dialed it. The proof is
         a certificate or the dialer's data ID, which only members know. Without TLS, neither direction needs proof."""
-        assert connection.transport is not None and connection.hello is not None, "the handshake is over"
+        assert connection.transport is not None and connection.hello is not None, "no handshake yet"
         ssl_object = connection.transport.get_extra_info("ssl_object")
         if ssl_object is not None and ssl_object.getpeercert():  # empty unless it was verified
             return True
@@ -514,9 +514,8 @@ class PeerTransport:
                 return PeerWelcome(refusal=NOT_PROVEN_TEXT, code="not-proven"), None
             arrived: asyncio.Future[Connection] = asyncio.get_running_loop().create_future()
             self.callbacks.on_copy(hello.from_id, arrived)
-            return PeerWelcome(hello=self.hello(hello.from_id, "snapshot")), InvitedChannel(
-                connection, arrived
-            )
+            welcome = PeerWelcome(hello=self.hello(hello.from_id, "snapshot"))
+            return welcome, InvitedChannel(connection, arrived)
         if hello.channel == protocol.BAD_COPY_CHANNEL and hello.from_id in self._peers:
             self.callbacks.on_bad_copy(hello.from_id)
         if hello.channel != "raft":
@@ -593,7 +592,7 @@ class PeerTransport:
 
     async def _invite(self, hello: PeerHello) -> Connection:
         """Asks the member `hello.to_id` to dial this member, and returns that connection."""
-        ticket = 1 + int(self.entropy.random() * (1 << 53))
+        ticket = 1 + int(self.entropy.random() * (1 << 53))  # never 0; random() has 53 bits
         arrived: asyncio.Future[Connection] = asyncio.get_running_loop().create_future()
         self._invitations[ticket] = hello, arrived
         try:
@@ -643,8 +642,8 @@ class PeerTransport:
             task.cancel()
         links, self._links = list(self._links.values()), {}
         await asyncio.gather(*(link.close() for link in links), *self._tasks, return_exceptions=True)
-        ends = [acceptor.lost for acceptor in self.accepted]
+        closed_futures = [acceptor.lost for acceptor in self.accepted]
         for acceptor in list(self.accepted):
             acceptor.abort()
-        if ends:
-            await asyncio.wait(ends, timeout=DIAL_TIMEOUT_S)
+        if closed_futures:
+            await asyncio.wait(closed_futures, timeout=DIAL_TIMEOUT_S)

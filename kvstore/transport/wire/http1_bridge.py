@@ -86,12 +86,12 @@ class ReplyReader:
 
     def __init__(self, *, to_head: bool) -> None:
         """`to_head` says whether the request was a HEAD request, whose reply has no body."""
-        self._to_head = to_head
+        self._is_head_request = to_head
         self._parser = httptools.HttpResponseParser(self)
         self._fields: list[tuple[str, str]] = []
         self._parts: list[ReplyHead | bytes] = []
-        self._is_final = False
-        self.ends_with_connection = False
+        self._is_final = False  # the final reply's head has arrived, as opposed to an interim (1xx) one
+        self.ends_with_connection = False  # the body has no length, and ends when the connection closes
         self.has_ended = False
 
     def feed(self, data: bytes) -> list[ReplyHead | bytes]:
@@ -110,7 +110,7 @@ class ReplyReader:
         self._parts.append(head)
         if head.status >= 200:
             self._is_final = True
-            self.has_ended = self._to_head  # httptools cannot be told that no body follows
+            self.has_ended = self._is_head_request  # httptools cannot be told that no body follows
             self.ends_with_connection = _FRAMING_FIELDS.isdisjoint(name for name, _ in head.fields)
 
     def on_body(self, data: bytes) -> None:
