@@ -99,9 +99,7 @@ def _serve(settings: Config) -> int:
         log.close()
         os.execv(sys.executable, sys.orig_argv)
     log.close()
-    if (
-        stop_signal and os.getpid() != 1
-    ):  # The kernel ignores a signal without a handler that is sent to PID 1.
+    if stop_signal and os.getpid() != 1:  # PID 1 ignores signals for which it has no handler.
         signal.signal(stop_signal, signal.SIG_DFL)
         os.kill(os.getpid(), stop_signal)
     return 0

@@ -25,10 +25,8 @@ METHODS: Final[dict[str, MethodDescriptor]] = {
 """The methods that the proxy serves, by path."""
 _UNPREFIXED_SERVICES: Final = ("/etcdserverpb.Auth/", "/kvstore.v1.Quota/")
 """Services whose keys are not rewritten. Permissions and quotas are cluster-wide, so administrators see full keys."""
-_KEY_FIELDS: Final = (
-    "key",
-    "name",
-)  # bytes fields that hold keys; the name of a lock or election is a key prefix
+_KEY_FIELDS: Final = ("key", "name")
+"""The bytes fields that hold keys. The name of a lock or election is a key prefix."""
 
 
 class Namespace:

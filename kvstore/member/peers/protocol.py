@@ -110,9 +110,8 @@ class FrameParser:
         while size - offset >= _HEAD_BYTES:
             length, kind = unpack_head(data, offset)
             if not 0 < length <= self.limit:
-                if (
-                    data[offset] in (0x15, 0x16) and data[offset + 1] == 3
-                ):  # a TLS record: an alert or a handshake
+                # A TLS record begins with its type (alert or handshake) and the major version 3.
+                if data[offset] in (0x15, 0x16) and data[offset + 1] == 3:
                     raise PeerProtocolError(
                         "received TLS instead of plain frames: only one of the two peer URLs is https"
                     )

@@ -97,11 +97,8 @@ def _side(side: Side, prefix: str, values: Mapping[str, Any], common: Mapping[st
 
 
 def _check_versions(values: Mapping[str, Any]) -> None:
-    min_version, max_version, suites = (
-        values["tls-min-version"],
-        values["tls-max-version"],
-        values["cipher-suites"],
-    )
+    min_version, max_version = values["tls-min-version"], values["tls-max-version"]
+    suites = values["cipher-suites"]
     for version in (min_version, max_version):
         if version and version not in VERSIONS:
             raise ValueError(f'unexpected TLS version "{version}" (must be one of: {", ".join(VERSIONS)})')

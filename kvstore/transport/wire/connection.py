@@ -174,11 +174,9 @@ class Connection:
             self.has_received_preface, offset = True, len(h2.PREFACE)
         if not self.has_more:
             self.is_throttled = False
-        budget, cached_heads, previous_last_stream = (
-            self._limits.slice_frames,
-            self.heads.seen,
-            self.last_stream,
-        )
+        budget = self._limits.slice_frames
+        cached_heads = self.heads.seen
+        previous_last_stream = self.last_stream
         while end - offset >= FRAME_BYTES and budget > 0:
             size_high, size_low, kind, flags, number = _unpack_frame(data, offset)
             size = size_high << 8 | size_low
@@ -317,11 +315,8 @@ class Connection:
             return
         if len(payload) > self._limits.header_block_bytes:
             raise ConnectionFault(h2.ENHANCE_YOUR_CALM, "header block too large")
-        self._header_block, self._header_block_stream, self._header_block_flags = (
-            bytearray(payload),
-            number,
-            flags,
-        )
+        self._header_block = bytearray(payload)
+        self._header_block_stream, self._header_block_flags = number, flags
 
     def _continuation(self, number: int, flags: int, payload: bytes) -> None:
         if self._header_block is None or number != self._header_block_stream:
