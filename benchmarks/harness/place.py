@@ -89,9 +89,7 @@ class Machines:
         disk.mkdir(exist_ok=True)
         members, options = [], _member_options(server, flags, scheme)
         for host, peer_host in zip(hosts, peer_hosts, strict=True):
-            member = new_member(
-                host.name, self._disk_of(host, disk), host=host.address, peer_host=peer_host, **options
-            )
+            member = new_member(host.name, disk, host=host.address, peer_host=peer_host, **options)
             member.program = [*self._command_prefix(host), *member.program]
             member.log_path = folder / member.log_path.name  # the log must not share the measured disk
             members.append(member)
@@ -116,9 +114,6 @@ class Machines:
                 ip link set {tap} up"""
             )
         return addresses
-
-    def _disk_of(self, host, disk):
-        return disk
 
     def _command_prefix(self, host):
         return [*self._delay_syncs(), *host.enter, *self.share_of_cpu(host.name)]

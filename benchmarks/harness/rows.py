@@ -6,7 +6,7 @@ from typing import NamedTuple
 from google.protobuf.message import Message
 
 from benchmarks.harness.bench import client_of, scheme_of
-from benchmarks.harness.load import Shape, run_h2load, write_request
+from benchmarks.harness.load import LoadFailed, Shape, run_h2load, write_request
 from benchmarks.harness.unary import PUT, RANGE, TXN
 from benchmarks.reports.figures import Figure
 from kvstore.pb.etcdserverpb_pb2 import Compare, PutRequest, RangeRequest, RequestOp, TxnRequest
@@ -37,7 +37,7 @@ class Row(NamedTuple):
 
 
 async def measure(bench, group, rows, turns):
-    """Writes the keys that GET and THOUSAND read, and returns a figure for each row."""
+    """Writes the keys that GET and THOUSAND read, and returns a figure for each row. Raises LoadFailed."""
     for cluster in bench.clusters.values():
         async with client_of(cluster) as client:
             await asyncio.gather(*(client.put(f"range/{n:08}", "v" * 256) for n in range(KEYS)))
@@ -45,10 +45,20 @@ async def measure(bench, group, rows, turns):
     values = [{server: [] for server in bench.clusters} for _ in rows]
     for server in bench.alternate(turns):
         endpoint = f"{scheme_of(bench.clusters[server])}://{bench.leaders[server].endpoint}"
+        expected_revision = await _revision(bench.clusters[server])
         for row, request, row_values in zip(rows, bodies, values, strict=True):
             result = await run_h2load(endpoint + row.method, row.shape, request, log=row.is_latency)
             row_values[server].append(result.p50_ms if row.is_latency else result.per_s)
+            expected_revision += 0 if row.method == RANGE else row.shape.calls
+        # h2load counts a rejected call as a success, because gRPC errors have the HTTP status 200.
+        if missing := expected_revision - await _revision(bench.clusters[server]):
+            raise LoadFailed(f"{server} did not apply {missing} of the writes")
     return [
         Figure(group, row.name, "ms" if row.is_latency else "/s", row_values, at_least=row.at_least)
         for row, row_values in zip(rows, values, strict=True)
     ]
+
+
+async def _revision(cluster):
+    async with client_of(cluster) as client:
+        return (await client.get(GET.key)).revision
