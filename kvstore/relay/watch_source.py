@@ -260,7 +260,8 @@ class WatchSource:
 
     def _deliver(self) -> None:
         self._is_delivery_scheduled = False
-        if self.hub.turn():
+        has_events = self.hub.deliver()
+        if self.hub.work_off_backlog() or has_events:
             self._schedule_delivery()
 
 

@@ -24,13 +24,16 @@ class Compactor:
         now: Callable[[], float] | None,
         call_later: CallLater | None,
         wake: Callable[[], None],
+        resume: Callable[[], None],
     ) -> None:
-        """StateMachine describes `now` and `call_later`. `wake` requests a turn of the state machine."""
+        """StateMachine describes `now` and `call_later`. `wake` requests a turn of the state machine, and `resume`
+        starts the job that calls step()."""
         self._keyspace = keyspace
         self._compaction = compaction
         self._now = now
         self._call_later = call_later
         self._wake = wake
+        self._resume = resume
         self._rate = CompactionRate(keyspace.budget.items)
         self._is_timer_set = False
         self.freed_revision = compaction.progress
@@ -58,10 +61,15 @@ class Compactor:
         if not self._compaction.done:
             self._wake()
 
-    def step(self, applied_index: int) -> None:
-        """Compacts one slice, if it is due."""
-        if not self._is_ready():
-            return
+    @property
+    def is_due(self) -> bool:
+        """Whether step() can make progress now. If the rate limit is the only obstacle, `resume` is called later."""
+        return not self._is_timer_set and self._is_ready()
+
+    def step(self, applied_index: int) -> bool:
+        """Compacts one slice if it is due, and returns whether the next slice is due immediately."""
+        if not self.is_due:
+            return False
         keyspace, compaction = self._keyspace, self._compaction
         meter, write_buffer, records = keyspace.meter, keyspace.write_buffer, keyspace.budget.items
         if self._now is not None and self._call_later is not None:
@@ -76,19 +84,15 @@ class Compactor:
             # nothing.
             write_buffer.filling.applied_index = applied_index
             write_buffer.is_urgent = True
-
-    def schedule_next(self) -> bool:
-        """Sets the timer for the next slice. Returns True if there are no timers and a slice is due immediately."""
-        if not self._is_ready():
-            return False  # the next commit wakes the state machine
-        if self._call_later is not None and not self._is_timer_set:
+        self._wake()  # the removals may have made a flush due
+        if self._call_later is not None and self._is_ready():
             self._is_timer_set = True
             self._call_later(SLICE_EVERY_S, self._slice_due)
-        return self._call_later is None
+        return self.is_due
 
     def _is_ready(self) -> bool:
         return self._compaction.ready(self._keyspace.removable_revision, self._keyspace.write_buffer.filling)
 
     def _slice_due(self) -> None:
         self._is_timer_set = False
-        self._wake()
+        self._resume()

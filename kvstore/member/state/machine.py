@@ -1,7 +1,8 @@
 """The replicated state machine: applies log entries and stores its state in LMDB.
 
     apply(entry) ─► Applier ─► Keyspace, Lessor, … ─► the write buffer
-    turn()       ─► events to watchers · one slice of a compaction · a part of the write buffer is sent to LMDB
+    turn()       ─► events to live watchers · jobs are started · a part of the write buffer is sent to LMDB
+    jobs         ─► history for watchers that are behind · preparation of large deletions · compaction
     committed    ─► that part is read from LMDB from now on · durable_index increases
 
 storage/ describes how the write buffer is flushed to LMDB.
@@ -29,6 +30,7 @@ from kvstore.member.commands import (
 from kvstore.member.state.apply.applier import Applier, Outcome
 from kvstore.member.state.apply.deletions import Deletions
 from kvstore.member.state.auth.store import AuthStore
+from kvstore.member.state.background import BackgroundWork
 from kvstore.member.state.cluster import Cluster
 from kvstore.member.state.compactor import CallLater, Compactor
 from kvstore.member.state.encoding.large_records import SPLIT_VERSION, WHOLE_BYTES_MAX
@@ -113,7 +115,7 @@ class StateMachine:
         `on_failure` is called with the exception if the storage fails; the member must then stop.
         `call_soon_threadsafe` runs a callback on the event loop; the storage process requires it. `now` returns
         monotonic seconds; without it, every turn() flushes as much as it can. Compaction is rate-limited if both `now`
-        and `call_later` are given; otherwise each turn() compacts one slice. `uniform` is Random.uniform, used to add
+        and `call_later` are given; otherwise its slices do not wait. `uniform` is Random.uniform, used to add
         jitter to commits. `scheduler` runs long jobs and sets the budget of a step; by default, jobs run to completion
         immediately.
         """
@@ -159,6 +161,10 @@ class StateMachine:
         """The time spent applying the current entry so far."""
         self.database = DatabaseFile(directory, self.storage, self.meter)
         self.flushes = FlushPolicy(self.storage, now=now, wake=self.wake, uniform=uniform)
+        self._job_error: Exception | None = None
+        self._watch_work = BackgroundWork(self.scheduler, self._serve_watch_backlog, self._job_failed)
+        self._deletion_work = BackgroundWork(self.scheduler, self._prepare_deletions, self._job_failed)
+        self._compaction_work = BackgroundWork(self.scheduler, self._compact, self._job_failed)
         self.storage.open()
         try:
             self._load()
@@ -167,7 +173,12 @@ class StateMachine:
             raise
         self.reads = Reads(self.keyspace, self.meter)
         self.compactor = Compactor(
-            self.keyspace, self._compaction, now=now, call_later=call_later, wake=self.wake
+            self.keyspace,
+            self._compaction,
+            now=now,
+            call_later=call_later,
+            wake=self.wake,
+            resume=self._compaction_work.start,
         )
         self.hub = WatchHub(
             self.keyspace,
@@ -259,10 +270,13 @@ class StateMachine:
         return self._batches.get(origin, (0, 0))
 
     def turn(self) -> bool:
-        """Notifies watchers, compacts and flushes. Call it after each series of apply() calls. Returns True if it
-        should be called again soon."""
+        """Delivers events to live watchers, starts the jobs that have work, and starts a flush if one is due. Call it
+        after each series of apply() calls. Returns True if it should be called again soon. Raises the exception of a
+        job that has failed."""
         if self._broken:
             return False
+        if self._job_error is not None:
+            raise self._job_error
         if self.storage.is_committing:
             self.storage.backend.poll()
         if self.auth.changed:
@@ -273,15 +287,21 @@ class StateMachine:
             self._last_term = self.applied_term
             for listener in self.on_leases:
                 listener()
-        # Do not deliver a partially applied revision.
-        more = not (self.hub.is_idle or self.keyspace.changing) and self.hub.turn()
-        if not (self.deletions.is_idle or self.keyspace.changing):
-            more = self.deletions.turn(0.0 if self._now is None else self._now()) or more
+        has_more = False
+        # Live events are delivered here instead of in a job, where they would wait for the jobs of all clients.
+        if not (self.hub.is_idle or self.keyspace.changing):
+            has_more = self.hub.deliver()
+            if not self.hub.is_idle and self.hub.has_backlog:
+                self._watch_work.start()
+        if not self.deletions.is_idle:
+            self._deletion_work.start()
         is_compacting = not (self._compaction.done or self._write_buffer.is_partial)
-        if is_compacting:
-            self.compactor.step(self.applied_index)
+        if is_compacting and self.compactor.is_due:
+            self._compaction_work.start()
+            self._raise_job_error()  # the removals of a failed slice must not be stored
         self.flushes.flush_if_due(is_compacting)
-        return (is_compacting and self.compactor.schedule_next()) or more
+        # A flush makes room for more removals.
+        return has_more or (is_compacting and self.compactor.is_due and not self._compaction_work.is_running)
 
     def wake(self) -> None:
         """Requests a call of turn()."""
@@ -295,6 +315,32 @@ class StateMachine:
     @property
     def compact_revision(self) -> int:
         return self.keyspace.compact_revision
+
+    # The steps of the jobs. A job that may not run now ends, and a later turn() starts it again.
+
+    def _serve_watch_backlog(self) -> bool:
+        # Watchers must not see a partially applied revision, or events before their permissions are checked again.
+        if self._broken or self.keyspace.changing or self.auth.changed:
+            return False
+        return self.hub.work_off_backlog()
+
+    def _prepare_deletions(self) -> bool:
+        if self._broken or self.keyspace.changing:
+            return False
+        return self.deletions.step(0.0 if self._now is None else self._now())
+
+    def _compact(self) -> bool:
+        if self._broken or self._write_buffer.is_partial:
+            return False
+        return self.compactor.step(self.applied_index)
+
+    def _raise_job_error(self) -> None:
+        if self._job_error is not None:
+            raise self._job_error
+
+    def _job_failed(self, error: Exception) -> None:
+        self._job_error = error
+        self.wake()
 
     # Used by the health checks (http/checks.py)
 

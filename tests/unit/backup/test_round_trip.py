@@ -82,7 +82,7 @@ def test_snapshots_do_not_depend_on_the_progress_of_compaction(tmp_path):
         replica.machine.flush()
         replica.compact(replica.machine.revision - 100)
     replicas[0].turns()
-    replicas[1].machine.turn()
+    replicas[1].step()
     progress = [replica.machine.compactor.removed_revision for replica in replicas]
     assert progress[0] > progress[1] > progress[2] == 0
     one, *others = [

@@ -20,7 +20,7 @@ def read_from(log, revision):
     reader = RecordingSink()
     hub = WatchHub(log, listening=lambda on: None, wake=lambda: None)
     hub.watch(b"k", b"", revision, sink=reader)
-    while hub.turn():
+    while hub.deliver() | hub.work_off_backlog():
         pass
     return reader
 

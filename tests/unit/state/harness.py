@@ -83,7 +83,8 @@ class Replica:
         self.term = 1
         self.log = []
         self.options = options
-        self.machine = open_machine(directory, backend, **options)
+        self._woken = False
+        self._open()
 
     def _clock(self):
         self._time_s += self.step_s
@@ -141,10 +142,31 @@ class Replica:
     def values(self, revision=0):
         return {kv.key: kv.value for kv in self.range(b"\0", b"\0", revision=revision).kvs}
 
+    def step(self):
+        """Runs an iteration of the event loop in which one step of a job uses up the time slice. Returns whether work
+        remains."""
+        step_s, self.step_s = self.step_s, 1.0
+        self._woken = False
+        for _ in range(len(self.due)):
+            self.due.popleft()()
+        has_more = self.machine.turn()
+        self.step_s = step_s
+        return has_more or self._woken or bool(self.due)
+
+    def _open(self):
+        self.machine = open_machine(self.directory, self.backend, **self.options)
+        self.machine.on_work.append(self._wake)
+
+    def _wake(self):
+        self._woken = True
+
     def turns(self):
-        """Calls turn() until there is nothing left to do."""
+        """Calls turn() and runs the jobs until there is nothing left to do."""
         for _ in range(10_000):
-            if not self.machine.turn():
+            self._woken = False
+            while self.due and not self.step_s:
+                self.due.popleft()()
+            if not (self.machine.turn() or self._woken):
                 return
         raise AssertionError("turn() never had enough")
 
@@ -153,7 +175,7 @@ class Replica:
             self.machine.abandon()
         else:
             self.machine.flush_and_close()
-        self.machine = open_machine(self.directory, self.backend, **self.options)
+        self._open()
         self.replay()
 
     def replay(self):

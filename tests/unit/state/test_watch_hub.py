@@ -104,7 +104,7 @@ class Run:
             self.model.compacted = revision
 
     def turn(self):
-        self.replica.machine.turn()
+        self.replica.step()
 
     def ready(self, number, room):
         if number < len(self.watches):
@@ -261,7 +261,7 @@ def test_thousands_of_watchers_are_notified_over_several_iterations(replica, sta
     if not start:
         replica.put(b"k")
     told = 0
-    while replica.machine.turn():
+    while replica.step():
         before, told = told, sum(len(sink.batches) for sink, _ in watches)
         assert told - before <= at_once
         assert sum(replica.machine.hub.synced(watcher) for _, watcher in watches) == told
@@ -273,6 +273,6 @@ def test_thousands_of_watchers_that_have_missed_nothing_go_live_over_several_tur
     watches = [watched(replica, b"k", start=2) for _ in range(4_000)]
     live = 0
     while live < len(watches):
-        replica.machine.turn()
+        replica.step()
         before, live = live, sum(replica.machine.hub.synced(watcher) for _, watcher in watches)
         assert live - before <= 500

@@ -1,6 +1,6 @@
 """Deletes all keys of a large range or lease in one revision, without blocking other writes.
 
-    prepare() ─► turn(): reads keys in steps, and rereads those that change ─► apply(): assigns the revision
+    prepare() ─► step(): reads keys in steps, and rereads those that change ─► apply(): assigns the revision
 
 A member prepares a deletion before the deletion is in the log (replication/large_deletions.py). Preparation affects
 neither the state nor the result: apply() does any remaining work in steps, while other writes wait. Pure.
@@ -124,7 +124,7 @@ class Deletions:
         self._bytes_max = bytes_max
         self._prepared: dict[Selection, Preparation] = {}
         self.is_idle = True
-        """True if turn() has nothing to do."""
+        """True if step() has nothing to do."""
 
     def is_large(self, selection: Selection) -> bool:
         """Whether a deletion takes more than about eight steps, and so is worth preparing."""
@@ -140,7 +140,7 @@ class Deletions:
     # Before the log entry
 
     def prepare(self, selection: Selection, now: float) -> None:
-        """Registers that one more log entry is expected to delete the keys of `selection`. turn() does the
+        """Registers that one more log entry is expected to delete the keys of `selection`. step() does the
         preparation."""
         if selection not in self._prepared:
             if len(self._prepared) >= PREPARED_MAX:
@@ -155,7 +155,7 @@ class Deletions:
         """Returns whether there is nothing to wait for: the deletion is either prepared or not being prepared."""
         return selection not in self._prepared or self._prepared[selection].is_ready
 
-    def turn(self, now: float) -> bool:
+    def step(self, now: float) -> bool:
         """Runs one step, and returns whether work remains. Must not be called while a command is partially applied."""
         self._keyspace.budget.renew()
         for selection, preparation in list(self._prepared.items()):
@@ -165,7 +165,7 @@ class Deletions:
                 self._drop(selection)
         unfinished = [preparation for preparation in self._prepared.values() if not preparation.is_done]
         if unfinished:
-            # A ready preparation gets a few newly written keys in every turn, and would starve the others.
+            # A ready preparation gets a few newly written keys in every step, and would starve the others.
             next(
                 (preparation for preparation in unfinished if not preparation.is_ready), unfinished[0]
             ).step()

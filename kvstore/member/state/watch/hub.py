@@ -1,21 +1,22 @@
 """Delivers events to watchers: each event once, in order, and as fast as the watcher reads.
 
-    live     has received everything up to `revision`; its group collects writes, and the next turn() delivers them.
-             Delivery to thousands of watchers takes several turns
-    behind   starts in the past, or its sink was full: reads the history in slices, which watchers share
+    live     has received everything up to `revision`; its group collects writes, and deliver() hands them over.
+             Delivery to thousands of watchers takes several calls
+    behind   starts in the past, or its sink was full: work_off_backlog() reads the history in shared slices
     parked   behind with a full sink: waits for resume(), and needs no memory except its next revision
 
-Pure. Sinks are called only from turn(), never from watch(), cancel() or resume(). Invariants:
+Pure. Sinks are called only from deliver() and work_off_backlog(), neither of which may be called while a revision is
+partially applied. Invariants:
   1. A watcher has received all its events below next_revision, and none at or above it.
   2. All events of one revision are delivered in one call.
   3. The group of a live watcher has all its undelivered events. Other watchers are in no group that collects events.
   4. A partially applied revision (Keyspace.suspend) is delivered when it is complete. A watcher that is created
      in the meantime and starts at that revision reads it from history.
   5. The memory for a slow watcher does not grow: its undelivered live events are dropped, and read again from history.
-  6. The events of a large deletion are collected in later turns. Until then, groups that overlap it receive nothing.
+  6. The events of a large deletion are collected in later steps. Until then, groups that overlap it receive nothing.
   7. A watcher with prev_kv is canceled at a revision whose events exceed `revision_bytes_max`. A small request can
      replace any number of large values, and by invariant 2 their events would all be in memory together.
-There is no timer: a watcher requests a turn through `wake` if it starts in the past, or when its sink has room again.
+There is no timer: the hub calls `wake` if a watcher starts in the past, or when a watcher's sink has room again.
 """
 
 from __future__ import annotations
@@ -116,7 +117,8 @@ class WatchHub:
         revision_bytes_max: int = sys.maxsize,
     ) -> None:
         """The hub calls `listening(True)` when written() must be called for each write from now on, and
-        `listening(False)` when that is no longer needed. It calls `wake` when turn() has work to do."""
+        `listening(False)` when that is no longer needed. It calls `wake` when work arises other than through
+        written() and deleted()."""
         self._history = history
         self._listening = listening
         self._wake = wake
@@ -135,7 +137,7 @@ class WatchHub:
         """The last events that were delivered from history, cached with their encoding."""
         self.event_count = 0
         self.is_idle = True
-        """True if turn() has nothing to do."""
+        """True if neither deliver() nor work_off_backlog() has anything to do."""
 
     # Called by services
 
@@ -239,11 +241,9 @@ class WatchHub:
         self._deletions.append(deletion)
         self.is_idle = False
 
-    def turn(self) -> bool:
-        """Delivers collected events, then some history. Returns True if work remains, in which case turn() should be
-        called again soon."""
-        if self._deletions:
-            self._collect_deleted(self._deletions[0])
+    def deliver(self) -> bool:
+        """Delivers collected events to one step's worth of live watchers. Returns True if it should be called again
+        soon."""
         touched, self._touched = self._touched, {}
         for group in touched:
             awaited = self._awaited(group) if self._deletions else None
@@ -256,14 +256,31 @@ class WatchHub:
             self._hand_over(self._deliveries[0])
             if not self._deliveries[0].watchers:
                 self._deliveries.popleft()
-        if self._behind and not self._budget.is_exhausted:
+        self._update_idle()
+        return bool(self._touched or self._deliveries)
+
+    @property
+    def has_backlog(self) -> bool:
+        """Whether work_off_backlog() has work to do."""
+        return bool(self._deletions or self._behind)
+
+    def work_off_backlog(self) -> bool:
+        """Runs one step of the long work: collects the events of a large deletion, and serves watchers that are behind.
+        Returns whether such work remains."""
+        if self._deletions:
+            self._collect_deleted(self._deletions[0])
+        if self._behind:
+            self._budget.renew()
             self._catching_up = self._catching_up or self._catch_up()
             if next(self._catching_up, True):
                 self._catching_up = None
+        self._update_idle()
+        return self.has_backlog
+
+    def _update_idle(self) -> None:
         if not self._behind:
             self._catching_up = self._joined = None
         self.is_idle = not (self._touched or self._deletions or self._deliveries or self._behind)
-        return not self.is_idle
 
     def replaced(self, history: History, revision_before: int) -> None:
         """Called when a snapshot has replaced the key space with a newer one. Every watcher continues where it was,
@@ -356,6 +373,8 @@ class WatchHub:
         for group, later in deletion.waiting.items():
             group.pending += later
             self._touched[group] = None
+        if deletion.waiting:
+            self._wake()
 
     # Delivery
 

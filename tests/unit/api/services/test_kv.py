@@ -87,13 +87,14 @@ def test_a_long_range_is_complete_though_its_revision_is_compacted_meanwhile(sto
     store.replica.put(b"k000001", b"later")
     store.replica.compact(store.replica.put(b"k000001", b"last"))
     machine.flush()
-    store.replica.turns()
-    store.run()
+    while not all(call.sent for call in calls):
+        assert machine.compactor.removed_revision < machine.compact_revision
+        store.replica.step()
     for call in calls:
         answer = pb.RangeResponse.FromString(call.sent[0])
         assert answer.header.revision == then
         assert [kv.value for kv in answer.kvs if kv.key == b"k000001"] == [b"then"]
-    assert machine.compactor.removed_revision < machine.compact_revision
+    store.run()
     store.replica.turns()
     assert machine.compactor.removed_revision == machine.compact_revision, "nobody reads it any more"
 

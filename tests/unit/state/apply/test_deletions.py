@@ -50,11 +50,11 @@ def any_command(random):
 
 
 def run(folder, seed, between, budget=None):
-    """All that can be seen of a random log. between(machine): called before each entry."""
+    """All that can be seen of a random log. between(replica): called before each entry."""
     replica, random, seen = Replica(str(folder), budget=budget, now=lambda: 0.0), Random(seed), []
     machine, sinks = replica.machine, []
     for number in range(200):
-        between(machine)
+        between(replica)
         if number % 20 == 0:
             sinks.append(RecordingSink())
             machine.hub.watch(*random.choice(WATCHED), 0, prev_kv=random.random() < 0.5, sink=sinks[-1])
@@ -62,7 +62,7 @@ def run(folder, seed, between, budget=None):
         if random.random() < 0.03:
             commands = [(Kind.COMPACT, pb.CompactionRequest(revision=machine.revision))]
         authors = authors_command([ANN] * len(commands), number)
-        outcomes = replica.apply(*commands, authors=authors, between=machine.turn)
+        outcomes = replica.apply(*commands, authors=authors, between=replica.step)
         past = random.randint(max(1, machine.compact_revision), machine.revision)
         seen += [
             repr(outcomes),
@@ -82,15 +82,16 @@ def run(folder, seed, between, budget=None):
 
 @pytest.mark.parametrize("seed", range(25))
 def test_preparing_never_changes_the_result(tmp_path, seed):
-    at_once = run(tmp_path / "at-once", seed, lambda machine: machine.turn())
+    at_once = run(tmp_path / "at-once", seed, Replica.step)
     random = Random(seed)
     budget = tiny(random.choice((1, 2, 3)), (1, 100, 1 << 20)[seed % 3])
 
-    def between(machine):
+    def between(replica):
+        machine = replica.machine
         if random.random() < 0.3:
             machine.deletions.prepare(random.choice(SELECTIONS), 0.0)
         for _ in range(random.choice((0, 0, 1, 5, 30))):
-            machine.turn()
+            replica.step()
         if random.random() < 0.1:
             machine.flush()
 
@@ -130,7 +131,7 @@ DELETE_K = Kind.DELETE_RANGE, pb.DeleteRangeRequest(key=b"k", range_end=b"l", pr
 def test_nobody_waits_for_a_prepared_deletion(replica, selection, command):
     replica.machine.deletions.prepare(selection, 0.0)
     for number in range(40):
-        replica.machine.turn()
+        replica.step()
         replica.put(b"k%02d" % (number * 7 % 50), lease=7)
     assert replica.machine.deletions.is_ready(selection)
     assert pieces_of(replica, *command) <= (command[0] == Kind.TXN)
@@ -149,7 +150,7 @@ def test_watchers_of_other_keys_do_not_wait_for_its_events(replica):
     watchers = hub.watch(b"k", b"m", 0, sink=inside), hub.watch(b"l", b"", 0, sink=outside)
     deleted_at = replica.delete(b"k", b"l")
     replica.put(b"l")
-    replica.machine.turn()
+    replica.step()
     assert (inside.keys, outside.keys) == ([], [(deleted_at + 1, b"l")])
     assert [hub.synced(each) for each in watchers] == [False, True]
     replica.turns()
@@ -161,7 +162,7 @@ def test_its_events_outlast_a_snapshot(replica, tmp_path):
     machine.hub.watch(b"k29", b"", 0, sink=sink)
     deleted_at = replica.delete(b"k", b"l")
     replica.put(b"k29")
-    machine.turn()
+    replica.step()
     machine.flush()
     machine.database.snapshot_to(path)
     machine.switch_to(machine.database.open_snapshot(path))()

@@ -74,7 +74,7 @@ def test_nothing_is_seen_before_all_is(filled, commands):
         if not seen:
             machine.hub.watch(*ALL, 0, sink=late)
         seen.append(machine.revision)
-        machine.turn()
+        replica.step()
         assert machine.flushes.backlog_bytes == 0, (
             "the driver would wait for what is not stored before the end"
         )
@@ -116,7 +116,7 @@ def test_a_crash_within_a_large_command_leaves_nothing_of_it(filled, commands):
         nonlocal crashes
         if crashes < 3:
             crashes += 1
-            replica.machine.turn()
+            replica.step()
             if crashes == 1:
                 replica.machine.flush_and_close()
             else:
@@ -206,7 +206,7 @@ def test_a_revision_with_many_events_is_read_in_pieces_and_delivered_whole(fille
     sinks = [RecordingSink(), RecordingSink(), RecordingSink()]
     hub, turns = replica.machine.hub, 0
     first = hub.watch(*ALL, deleted_at, sink=sinks[0])
-    while replica.machine.turn():
+    while replica.step():
         turns += 1
         if turns == 2:
             hub.watch(*ALL, deleted_at, sink=sinks[1])  # begins in the middle of the first one's slice
@@ -222,7 +222,7 @@ def test_a_revision_with_many_events_is_read_in_pieces_and_delivered_whole(fille
 def test_history_that_is_compacted_while_it_is_read(filled):
     replica, sink = filled("compacted"), RecordingSink()
     replica.machine.hub.watch(*ALL, 2, sink=sink)
-    replica.machine.turn()
+    replica.step()
     replica.compact(15)
     replica.turns()
     assert sink.compacted_at == 15

@@ -43,8 +43,8 @@ def test_compaction_in_slices_continues_after_a_crash(replica):
     replica.machine.flush()
     replica.compact(count)
     wanted = replica.values(count)
-    assert replica.machine.turn(), "there is more to do"
-    replica.machine.turn()
+    assert replica.step(), "there is more to do"
+    replica.step()
     assert replica.machine.compactor.removed_revision < replica.machine.compact_revision
     before = hash_kv(replica.machine)
     replica.reopen(crash=True)
@@ -90,9 +90,9 @@ def test_compaction_is_spread_over_time(tmp_path):
         assert len(timers) <= 1
         now[0] += SLICE_EVERY_S
         woken.clear()
-        while timers:
+        if timers:
             timers.pop()()
-        assert woken or reached == count
+            assert woken and machine.compactor.removed_revision > reached, "a slice needs no turn"
         steps += 1
     assert 5 <= steps < 100
     assert stored(replica) == [count - 2, count - 1, count, count + 1]
@@ -130,7 +130,7 @@ def test_a_client_gets_the_same_hash_before_and_after_a_compaction(replica, last
         before = hashes[point] = run_to_end(machine.compactor.hash_for_client(point))
         replica.compact(point)
         assert run_to_end(machine.compactor.hash_for_client(point)) == before
-        machine.turn()
+        replica.step()
         assert {each: run_to_end(machine.compactor.hash_for_client(each)) for each in hashes} == hashes
     replica.turns()
     assert machine.compactor.removed_revision == points[-1]

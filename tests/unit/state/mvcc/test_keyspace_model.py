@@ -107,7 +107,7 @@ class KeyspaceAgainstModel(RuleBasedStateMachine):
 
     @rule()
     def turn(self):
-        self.replica.machine.turn()
+        self.replica.step()
 
     @rule()
     def turns(self):

@@ -82,7 +82,7 @@ def test_hash(replica):
 
 def test_compaction(replica):
     replica.compact(replica.machine.revision)
-    assert len(list(itertools.takewhile(bool, iter(replica.machine.turn, None)))) >= STEPS_MIN
+    assert len(list(itertools.takewhile(bool, iter(replica.step, None)))) >= STEPS_MIN
 
 
 def test_a_count_at_an_earlier_revision_does_not_undo_all_that_followed(replica):
