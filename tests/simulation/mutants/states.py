@@ -53,13 +53,8 @@ revision_moved_by_nothing = edited(Keyspace.end, "if self._sub:", "if True:")
 """37: a command that changes nothing creates a revision."""
 oldest_generation_read_first = edited(WriteBuffer.latest, "reversed(self.memtables)", "self.memtables")
 """25: for a key written twice since the last commit of the database, the older version is read."""
-keys_in_no_order = replaced(Lessor, "keys", lambda self, lease_id: _in_memory_order(self, lease_id))
+keys_in_no_order = edited(LeaseCommands._end_lease, "sorted(lease.keys)", "list(lease.keys)")
 """56: the keys of a revoked lease are deleted in a different order on each member."""
-
-
-def _in_memory_order(lessor, lease_id):
-    lease = lessor.get(lease_id)
-    return [] if lease is None else sorted(lease.keys, key=id)
 
 
 # Compaction
