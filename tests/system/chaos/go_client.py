@@ -18,7 +18,7 @@ from functools import partial
 
 from kvstore.client.errors import ClientError, Unreachable, from_ending, from_status
 from kvstore.client.rpc.methods import LEASE_GRANT, LEASE_REVOKE, LEASE_TIME_TO_LIVE, RANGE
-from kvstore.client.transport.channel import _Answer
+from kvstore.client.transport.channel import _UnaryListener
 from kvstore.client.transport.replies import Delivery, Ending
 from kvstore.rpc import Status
 
@@ -85,7 +85,7 @@ class _GoClient:
     async def _attempt(self, endpoint, method, request, deadline):
         """Sends the request once, and returns its Ending and the response. The client cancels the call at the
         deadline."""
-        answer = _Answer(asyncio.get_running_loop().create_future())
+        answer = _UnaryListener(asyncio.get_running_loop().create_future())
         metadata = (("grpc-timeout", _timeout(deadline - self._clock())),)
         try:
             connection, call = self._caller._channel(endpoint).open(
