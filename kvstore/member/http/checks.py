@@ -69,7 +69,7 @@ class Checks:
 
     async def serializable_read(self) -> str:
         try:
-            self._context.machine.range(_ONE_KEY)
+            self._context.machine.reads.range(_ONE_KEY)
         except errors.StoreError as error:
             return error.text
         return ""
@@ -104,7 +104,8 @@ class Checks:
         if any(alarm.alarm == AlarmType.NOSPACE for alarm in machine.alarms):
             return "alarm activated: NOSPACE"
         if machine.space.is_over_quota:
-            return f"{machine.db_size} bytes stored, the quota is {self._context.config.quota_backend_bytes}"
+            quota_bytes = self._context.config.quota_backend_bytes
+            return f"{machine.space.db_size} bytes stored, the quota is {quota_bytes}"
         return ""
 
     async def quorum(self) -> str:

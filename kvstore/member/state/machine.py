@@ -57,7 +57,6 @@ from kvstore.member.state.storage.flusher import Replacement, Storage
 from kvstore.member.state.storage.space import Space
 from kvstore.member.state.storage.write_buffer import FLUSH_BYTES, MemTable
 from kvstore.member.state.watch.hub import LargeDeletion, WatchHub
-from kvstore.pb.etcdserverpb_pb2 import RangeRequest
 from kvstore.pb.internal_pb2 import MemberRecord
 from kvstore.shared.memory_budget import MemoryBudget
 from kvstore.shared.scheduler import Scheduler, blocking_scheduler, run_to_end
@@ -341,15 +340,6 @@ class StateMachine:
     def _job_failed(self, error: Exception) -> None:
         self._job_error = error
         self.wake()
-
-    # Used by the health checks (http/checks.py)
-
-    def range(self, request: RangeRequest) -> tuple[int, bytes]:
-        return self.reads.range(request)
-
-    @property
-    def db_size(self) -> int:
-        return self.space.db_size
 
     # Storing
 

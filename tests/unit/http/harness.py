@@ -19,7 +19,7 @@ async def http_server(methods, *routes, **settings):
     machine = SimpleNamespace(
         alarms=[],
         applied_index=5,
-        range=lambda request: (1, b""),
+        reads=SimpleNamespace(range=lambda request: (1, b"")),
         cluster=SimpleNamespace(members={}),
         scheduler=Scheduler(lambda callback: asyncio.get_running_loop().call_soon(callback)),
     )

@@ -47,9 +47,8 @@ class Member:
         (self.directory / "member").mkdir(exist_ok=True)
         machine = SimpleNamespace(
             alarms=self.alarms,
-            space=SimpleNamespace(is_over_quota=self.over_quota),
-            range=self.range,
-            db_size=9,
+            space=SimpleNamespace(is_over_quota=self.over_quota, db_size=9),
+            reads=self,
         )
         machine.cluster = SimpleNamespace(members={1: MemberRecord(read_only=self.read_only)})
         self.node = SimpleNamespace(conf=SimpleNamespace(learners=self.learners, learners_next=()))
