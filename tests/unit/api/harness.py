@@ -1,4 +1,4 @@
-"""The services of api/ behind authentication, without a network or a log. Tests call them as clients do."""
+"""Runs the services of api/ behind authentication, without a network or a Raft log."""
 
 from itertools import count
 from types import SimpleNamespace
@@ -45,7 +45,7 @@ class Echo:
 
 
 def renewing(ttl_ms):
-    """A LeaseManager.renew_all() that answers at once with this TTL for every lease."""
+    """Returns a fake LeaseManager.renew_all() that responds immediately with this TTL for every lease."""
 
     def renew_all(renewals):
         renewals.ttls_ms[:] = [ttl_ms] * len(renewals.lease_ids)
@@ -69,16 +69,16 @@ class Serving:
     """The duration in seconds of each step of a long call, which exceeds a time slice."""
 
     def __init__(self, replica, flags=(), **options):
-        """options: of the context."""
+        """`options` are passed to Context."""
         self.now = 0.0
         self.replica = replica
         replica.machine.meter.clock = count(0.0, self.step_s).__next__
         replica.step_s, self.due = self.step_s, replica.due
-        self.read_fails = None  # the error of the next reads
+        self.read_fails = None  # the error with which linearizable reads fail, if any
         node = SimpleNamespace(term=1, leader_id=1)
         driver = SimpleNamespace(node=node, leader_id=1, read=self._read, enqueue=self._propose)
         ids = {"cluster_id": 0x8CC6_E2B9_1A77_0A4F, "member_id": 1}
-        later = {"now": lambda: self.now, "call_later": self._call_later}
+        timing = {"now": lambda: self.now, "call_later": self._call_later}
         options = {
             "prepare_deletions": lambda _, propose: propose(),
             "unsent_bytes": lambda: 0,
@@ -86,7 +86,7 @@ class Serving:
             "expiries": lambda: (),
             **options,
         }
-        self.context = Context(load(flags, {}), driver, replica.machine, **ids, **later, **options)
+        self.context = Context(load(flags, {}), driver, replica.machine, **ids, **timing, **options)
 
     def _call_later(self, delay_s, call):
         self.due.append(call)
@@ -103,7 +103,7 @@ class Serving:
         done(outcomes[0])
 
     def run(self):
-        """Runs callbacks until none is left. Returns the number of turns."""
+        """Runs callbacks until none is left. Returns how many ran."""
         turns = 0
         while self.due:
             turns += 1
@@ -114,12 +114,12 @@ class Serving:
 class ApiHarness(Serving):
     """All services, with a user for each set of roles. The roles "reads" and "writes" permit the keys [a, c)."""
 
-    step_s = 0.0  # each call is answered at once
+    step_s = 0.0  # no call exceeds its time slice, so each one completes immediately
 
     def __init__(self, directory, random, *, budget=None, enabled=True, certificates=False):
-        """enabled: authentication is on. certificates: the common name of a client certificate names its user."""
+        """`enabled` turns authentication on. With `certificates`, a client certificate's common name is its user."""
         self.reads = []
-        self.answers_reads = True  # at once; else they are kept in `reads`
+        self.answers_reads = True  # if False, the callbacks of linearizable reads wait in `reads`
         self.proposed = []
         self.waiting = []  # the callbacks of `proposed`
         self.graces = []  # (lease, session, when its stream broke)
@@ -132,7 +132,7 @@ class ApiHarness(Serving):
         lease_manager = SimpleNamespace(
             renew=lambda lease_id, done: done(1000, None),
             renew_all=renewing(1000),
-            grace_since=lambda *what: self.graces.append(what),
+            grace_since=lambda *arguments: self.graces.append(arguments),
             clock=LeaseClock(self.context.driver, None, now=lambda: self.now, interval_s=0.1),
         )
         self.lease_manager = lease_manager
@@ -149,7 +149,7 @@ class ApiHarness(Serving):
         routers = Hints(machine), DelayedProposals(self.context.driver, self.context.call_later)
         self.instance_expiry = InstanceExpiry(machine, *routers)
         self.readiness = ReadinessService(self.context, lease_manager, *routers, random)
-        # The real one sends nothing until there is an announcement.
+        # Keep the echo for Hints, because the real method sends nothing until there is an announcement.
         hints = services["/kvstore.v1.Readiness/Hints"]
         services.update({**self.readiness.methods(), "/kvstore.v1.Readiness/Hints": hints})
         for path in ("/etcdserverpb.Lease/LeaseKeepAlive", "/etcdserverpb.Lease/LeaseLeases"):
@@ -205,7 +205,7 @@ class ApiHarness(Serving):
         return {"token": self.tokens.get(user, "forged.1")}
 
     def call(self, user, path, request):
-        """Calls a method. Returns the error if authentication refuses it, "" if it reaches the service."""
+        """Calls a method. Returns the error text if authentication rejects the call, and "" otherwise."""
         self.proposed.clear()
         call = self.begin(self.metadata(user), path, request)
         if call.ended is not None and call.ended[0]:

@@ -102,8 +102,8 @@ def proto_methods():
 
 
 def test_every_method_has_a_rule_and_a_row():
-    own = "MemberAdd MemberAddReadOnly Cutover Successor"
-    assert set(RULES) - proto_methods() == {f"/kvstore.Cluster/{name}" for name in own.split()}
+    without_proto = "MemberAdd MemberAddReadOnly Cutover Successor"
+    assert set(RULES) - proto_methods() == {f"/kvstore.Cluster/{name}" for name in without_proto.split()}
     assert proto_methods() - set(RULES) == set()
     assert set(EXPECTED) == set(RULES)
     assert {path for path, rule in RULES.items() if rule is Rule.REQUEST} <= set(REQUESTS)

@@ -1,4 +1,4 @@
-"""The cached encoding of response headers equals protobuf's, and what is done later does not fail unheard."""
+"""Cached response headers equal protobuf's encoding, and exceptions in deferred work are reported."""
 
 import pytest
 from hypothesis import given
@@ -19,18 +19,18 @@ def serving(tmp_path_factory):
 
 @given(asked=st.lists(st.tuples(REVISIONS, st.integers(0, 1 << 40)), min_size=1, max_size=20))
 def test_header_equals_protobufs(serving, asked):
-    made = serving.context
+    context = serving.context
     for revision, term in asked:
-        made.driver.node.term = term
-        for each in (revision, revision + 1, revision ^ 0x80):
+        context.driver.node.term = term
+        for variant in (revision, revision + 1, revision ^ 0x80):
             header = ResponseHeader(
-                cluster_id=made.cluster_id, member_id=made.member_id, revision=each, raft_term=term
+                cluster_id=context.cluster_id, member_id=context.member_id, revision=variant, raft_term=term
             )
-            assert made.headers.encode(each) == PutResponse(header=header).SerializeToString()
+            assert context.headers.encode(variant) == PutResponse(header=header).SerializeToString()
 
 
 def test_an_exception_in_deferred_work_is_reported_to_the_caller(serving):
-    told = []
-    serving.context.later(0.1, lambda: {}["nobody expects it"], told.append)
+    problems = []
+    serving.context.later(0.1, lambda: {}["nobody expects it"], problems.append)
     serving.run()
-    assert [type(problem) for problem in told] == [errors.Internal]
+    assert [type(problem) for problem in problems] == [errors.Internal]

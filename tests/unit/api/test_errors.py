@@ -1,4 +1,4 @@
-"""The table of errors compared with etcd's list of texts and codes, which clients match."""
+"""Compares kvstore's errors with etcd's texts and status codes, which clients match on."""
 
 import re
 from pathlib import Path
@@ -75,42 +75,44 @@ TEXTS = {
 tested in tests/unit/wire/test_headers.py."""
 
 
-def rows():
+def status_by_text():
     return {text: code for code, texts in TEXTS.items() for text in texts}
 
 
 def test_texts_and_codes_are_etcds():
     prefix = "etcdserver: "
     table = {
-        text.removeprefix(prefix): code for code, text in map(status_of, kinds()) if text.startswith(prefix)
+        text.removeprefix(prefix): code
+        for code, text in map(status_of, error_classes())
+        if text.startswith(prefix)
     }
-    assert table == rows()
+    assert table == status_by_text()
 
 
 def test_errors_that_the_documentation_says_do_not_occur():
-    told = COMPATIBILITY.read_text().partition("Error messages of etcd that do not occur here")[2]
-    table = told.partition("\n\n|")[2].partition("\n\n")[0]
+    section = COMPATIBILITY.read_text().partition("Error messages of etcd that do not occur here")[2]
+    table = section.partition("\n\n|")[2].partition("\n\n")[0]
     missing = {
         text for row in table.split("\n") for text in re.findall(r"`([^`]+)`", row.partition(" | ")[0])
     }
-    assert "leader changed" in missing and not missing & rows().keys()
+    assert "leader changed" in missing and not missing & status_by_text().keys()
 
 
-def kinds():
-    found = vars(errors).values()
-    return [kind for kind in found if isinstance(kind, type) and issubclass(kind, errors.StoreError)]
+def error_classes():
+    members = vars(errors).values()
+    return [kind for kind in members if isinstance(kind, type) and issubclass(kind, errors.StoreError)]
 
 
 def test_every_error_is_used():
-    """MemberExists is etcd's alone: kvstore gives a new member another id."""
+    """Only etcd raises MemberExists. kvstore picks another ID for the new member instead."""
     texts = [
         text for path in ROOT.rglob("*.py") if "from kvstore import errors" in (text := path.read_text())
     ]
     used = set(re.findall(r"\berrors\.(\w+)", "".join(texts)))
-    assert {kind.__name__ for kind in kinds()} - used == {"InvalidRequest", "MemberExists"}
+    assert {kind.__name__ for kind in error_classes()} - used == {"InvalidRequest", "MemberExists"}
 
 
 def test_every_error_has_a_text():
-    """Bases, which are never raised themselves, have none."""
-    silent = [kind for kind in kinds() if not kind.text and "__init__" not in vars(kind)]
+    """The exceptions are base classes, which are never raised themselves."""
+    silent = [kind for kind in error_classes() if not kind.text and "__init__" not in vars(kind)]
     assert silent == [errors.StoreError, errors.InvalidRequest]

@@ -1,4 +1,4 @@
-"""A client that has given up its write, as it does at its deadline, does not find it carried out later."""
+"""A write that its client has cancelled, for example at its deadline, is not proposed later."""
 
 from random import Random
 
@@ -19,7 +19,7 @@ from tests.unit.api.harness import ApiHarness, ask
 
 
 class Steps:
-    """The services, whose work is done when a test says so."""
+    """The services, with reads, hashes and proposals that stay pending until a test completes them."""
 
     def __init__(self, folder):
         self.api = ApiHarness(str(folder), Random(1))
@@ -50,11 +50,11 @@ class Steps:
         self.changes.append(change)
 
     def begin(self, path, request, token=""):
-        """token: by default root's."""
+        """Starts a call, by default with root's token."""
         return ask(self, path, request, {"token": token or self.api.tokens["root"]})
 
-    def go_on(self):
-        """Finishes every step that waits."""
+    def complete_pending(self):
+        """Completes the pending reads and hashes, and the last proposal."""
         for read in self.api.reads:
             read(None)
         for finish in self.hashing:
@@ -82,12 +82,14 @@ WRITES = {
 def test_steps_before_the_write(tmp_path, name, gives_up):
     steps = Steps(tmp_path)
     path, request = WRITES[name]
-    ahead = f"letters.{steps.api.replica.machine.applied_index + 1}" if "token" in name else ""
-    call = steps.begin(f"/{'v3electionpb' if 'Election' in path else 'etcdserverpb'}.{path}", request, ahead)
-    steps.api.context.auth.tokens[ahead] = steps.api.context.auth.tokens[steps.api.tokens["root"]]
+    future_token = f"letters.{steps.api.replica.machine.applied_index + 1}" if "token" in name else ""
+    call = steps.begin(
+        f"/{'v3electionpb' if 'Election' in path else 'etcdserverpb'}.{path}", request, future_token
+    )
+    steps.api.context.auth.tokens[future_token] = steps.api.context.auth.tokens[steps.api.tokens["root"]]
     before = steps.written()
     call.cancelled = gives_up
-    steps.go_on()
+    steps.complete_pending()
     assert steps.written() - before == (not gives_up)
 
 

@@ -24,7 +24,7 @@ BAD_TOKEN = (Status.UNAUTHENTICATED, "etcdserver: invalid auth token")
 READ_A, CREATE = pb.RangeRequest(key=b"a"), pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"a"))
 OBSERVE_A, RENEW = election.LeaderRequest(name=b"a"), pb.LeaseKeepAliveRequest(ID=5)
 INSTANCE = AnnounceRequest(announce=Announcement(key=b"a", lease_id=9))
-STILL_THERE = AnnounceRequest(keep_alive=KeepAlive())
+INSTANCE_KEEP_ALIVE = AnnounceRequest(keep_alive=KeepAlive())
 
 
 @pytest.fixture
@@ -48,14 +48,14 @@ def change_password(api, user):
 
 
 def responses(call):
-    return [pb.WatchResponse.FromString(each) for each in call.sent]
+    return [pb.WatchResponse.FromString(message) for message in call.sent]
 
 
 def watch(api, user):
     return api.begin(api.metadata(user), WATCH, CREATE)
 
 
-# Who it is
+# Identifying the user
 
 
 def test_token_in_either_header(api):
@@ -78,7 +78,7 @@ def test_certificate_names_the_user_only_if_configured(api, tmp_path):
         ({}, "stranger", DENIED),
         ({}, "", NO_NAME),
         (through_gateway, "reader", NO_NAME),
-        (token, "reader", DENIED),  # a token goes first
+        (token, "reader", DENIED),  # a token takes precedence
     ):
         assert api.begin(metadata, RANGE, READ_A, common_name=name).ended == ended
 
@@ -88,12 +88,12 @@ def test_certificate_names_the_user_only_if_configured(api, tmp_path):
 
 def test_call_waits_until_its_token_is_known(api):
     api.answers_reads = False
-    ahead = {"token": f"letters.{api.replica.machine.applied_index + 1}"}
-    known, unknown, failed = (api.begin(ahead, RANGE, READ_A) for _ in range(3))
+    future_token = {"token": f"letters.{api.replica.machine.applied_index + 1}"}
+    known, unknown, failed = (api.begin(future_token, RANGE, READ_A) for _ in range(3))
     assert known.ended is None and len(api.reads) == 3
-    api.reads[1](None)  # caught up, and nobody had granted it
+    api.reads[1](None)  # the member has caught up, and the token is still unknown
     assert unknown.ended == BAD_TOKEN
-    api.context.auth.tokens[ahead["token"]] = api.context.auth.tokens[api.tokens["reader"]]
+    api.context.auth.tokens[future_token["token"]] = api.context.auth.tokens[api.tokens["reader"]]
     api.reads[0](None)
     assert known.ended == (0, "")
     api.reads[2](errors.NoLeader())
@@ -113,19 +113,19 @@ def test_stream_waits_until_its_token_is_known_and_keeps_its_messages(api):
     api.context.auth.tokens[token] = api.context.auth.tokens[api.tokens["reader"]]
     for done in api.reads:
         done(None)
-    assert [each.watch_id for each in responses(call)] == [0, 1]
+    assert [response.watch_id for response in responses(call)] == [0, 1]
     assert len(observer.sent) == 1 and api.echoes[-1].heard == ["half closed"]
 
 
-# Streams that last
+# Long-lived streams
 
 STREAMS = {
     "watch": (WATCH, CREATE, None),
     "observer": (OBSERVE, OBSERVE_A, None),
     "renewals": (KEEP_ALIVE, RENEW, RENEW),
-    "instance": (ANNOUNCE, INSTANCE, STILL_THERE),
+    "instance": (ANNOUNCE, INSTANCE, INSTANCE_KEEP_ALIVE),
 }
-"""Path, first request, and a further one, at which the user is looked at again."""
+"""Maps each stream to (path, first request, a later request that makes the member recheck the user)."""
 CHANGES = {
     "another user's role": (lambda api: revoke(api, "reader", "reads"), None),
     "time": (lambda api: setattr(api, "now", 10_000.0), None),  # the token is not valid any more
@@ -138,33 +138,33 @@ CHANGES = {
 @pytest.mark.parametrize("change", CHANGES)
 @pytest.mark.parametrize("stream", STREAMS)
 def test_open_streams_end_with_the_permission_and_not_with_the_token(api, stream, change):
-    """Programs get a new password later. A new stream needs it."""
-    (path, first, further), (happens, ended) = STREAMS[stream], CHANGES[change]
+    """Clients learn a changed password only later, so only new streams require it."""
+    (path, first, later_request), (make_change, ended) = STREAMS[stream], CHANGES[change]
     call = api.begin(api.metadata("both"), path, first)
-    happens(api)
+    make_change(api)
     api.replica.machine.turn()
     if path == WATCH:
         assert responses(call)[-1].cancel_reason == (ended[1] if ended else "") and call.ended is None
         return
     before = len(call.sent)
-    if further is not None:
-        api.handler.message(further.SerializeToString())
+    if later_request is not None:
+        api.handler.message(later_request.SerializeToString())
     assert call.ended == ended
-    assert (len(call.sent) > before) == (further is not None and ended is None)
+    assert (len(call.sent) > before) == (later_request is not None and ended is None)
 
 
 def test_watch_is_cancelled_before_events_it_may_not_see(api):
-    readers, roots = watch(api, "reader"), watch(api, "root")
+    reader_watch, root_watch = watch(api, "reader"), watch(api, "root")
     put = AuthorizedCommand(member=True, kind=Kind.PUT, payload=pb.PutRequest(key=b"a").SerializeToString())
     api.replica.do(Kind.AUTHORIZED, put)
     api.replica.machine.turn()
     revoke(api, "reader", "reads")
     api.replica.do(Kind.AUTHORIZED, put)
     api.replica.machine.turn()
-    created, event, canceled = responses(readers)
+    created, event, canceled = responses(reader_watch)
     assert created.created and len(event.events) == 1
     assert canceled.canceled and canceled.cancel_reason == "etcdserver: permission denied"
-    assert [len(each.events) for each in responses(roots)] == [0, 1, 1]
+    assert [len(response.events) for response in responses(root_watch)] == [0, 1, 1]
     assert api.watches.watchers == 1
 
 
@@ -186,7 +186,7 @@ def test_streams_with_a_certificate_outlast_changes_of_their_user(tmp_path):
     api.replica.do(Kind.AUTH_ENABLE, pb.AuthEnableRequest())
     api.replica.machine.turn()
     api.handler.message(RENEW.SerializeToString())
-    assert [each.canceled for each in responses(watching)] == [False]
+    assert [response.canceled for response in responses(watching)] == [False]
     assert renewing.ended is None and len(renewing.sent) == 2
 
 
@@ -206,11 +206,11 @@ def test_nothing_is_passed_on_after_the_end(api):
 
 
 def test_announced_instance_when_its_user_changes(api):
-    """With another password its state may change, and its announcer is told of the old one. Without the permission it
-    gets its grace period."""
+    """After a password change, the instance can still be updated, and the announcer is told that its login is
+    outdated. After losing the permission, the instance enters its grace period."""
     call = api.begin(api.metadata("writer"), ANNOUNCE, INSTANCE)
     change_password(api, "writer")
-    api.handler.message(STILL_THERE.SerializeToString())
+    api.handler.message(INSTANCE_KEEP_ALIVE.SerializeToString())
     assert AnnounceResponse.FromString(call.sent[-1]).old_login
     api.handler.message(INSTANCE.SerializeToString())
     kind, payload = api.proposed.pop()
@@ -220,12 +220,12 @@ def test_announced_instance_when_its_user_changes(api):
     assert isinstance(outcome, tuple)
     api.proposed.clear()
     revoke(api, "writer", "writes")
-    api.handler.message(STILL_THERE.SerializeToString())
+    api.handler.message(INSTANCE_KEEP_ALIVE.SerializeToString())
     assert [kind for kind, _ in api.proposed] == [Kind.ANNOUNCE_END]
 
 
 def test_no_takeover_while_a_member_is_too_old(api):
-    """It would ignore the field, and keep the instance that the other members have dropped."""
+    """An old member would ignore `take_over`, and keep the instance that the other members have dropped."""
     older = api.replica.machine.cluster.members[0xAB] = MemberRecord(member=pb.Member(ID=0xAB), data_id=1)
     text = "kvstore: upgrade all members first: ab runs a version that does not know this"
     for level, take_over, ended in (
@@ -240,19 +240,19 @@ def test_no_takeover_while_a_member_is_too_old(api):
     assert len(api.proposed) == 2
 
 
-# How much
+# The request size limit
 
 
 @pytest.mark.parametrize("enabled", [False, True])
 def test_request_limit_applies_to_every_service(tmp_path, enabled):
-    """It applies to the transactions that a member creates for Campaign and Proclaim, too."""
+    """The limit applies to the transactions that a member creates for Campaign and Proclaim, too."""
     api = ApiHarness(str(tmp_path), Random(1), enabled=enabled)
-    most = api.context.config.max_request_bytes
+    limit = api.context.config.max_request_bytes
     outcomes = []
     call = FakeCall(api.metadata("root") if enabled else {})
-    api.context.writes.submit(call, Kind.TXN, b"x" * most, outcomes.append)
+    api.context.writes.submit(call, Kind.TXN, b"x" * limit, outcomes.append)
     assert outcomes == [] and len(api.proposed) == 1
-    api.context.writes.submit(call, Kind.TXN, b"x" * (most + 1), outcomes.append)
+    api.context.writes.submit(call, Kind.TXN, b"x" * (limit + 1), outcomes.append)
     assert isinstance(outcomes[0], errors.RequestTooLarge) and len(api.proposed) == 1
     if enabled:
         api.context.writes.submit(FakeCall({}), Kind.TXN, b"", outcomes.append)

@@ -1,4 +1,4 @@
-"""Few calls keep a partial response at a time, and each begins again when a snapshot replaces the state."""
+"""Only a few calls hold a partial response at a time, and a call restarts when a snapshot replaces the state."""
 
 from types import SimpleNamespace
 
@@ -33,41 +33,41 @@ class Calls(SchedulerHarness):
 
 
 def test_few_calls_keep_a_partial_response_and_all_end_once():
-    bench, done, most = Calls(), [], 0
+    harness, done, peak = Calls(), [], 0
     names = [f"{number % 12}/{number}" for number in range(3 * STARTED_MAX)]
     for name in names:
-        bench.call(name.split("/")[0], name, 50)
-    while bench.due:
-        done += bench.iterate()
-        assert len({name.split("/")[0] for name in bench.unfinished}) == len(bench.unfinished)
-        most = max(most, len(bench.unfinished))
-    assert most == STARTED_MAX
+        harness.call(name.split("/")[0], name, 50)
+    while harness.due:
+        done += harness.iterate()
+        assert len({name.split("/")[0] for name in harness.unfinished}) == len(harness.unfinished)
+        peak = max(peak, len(harness.unfinished))
+    assert peak == STARTED_MAX
     assert sorted(finished_jobs(done)) == sorted(names)
 
 
-def test_a_short_call_does_not_wait_for_a_place():
-    bench = Calls()
+def test_a_short_call_does_not_wait_for_a_free_slot():
+    harness = Calls()
     for client in range(2 * STARTED_MAX):
-        bench.call(client, client, 500)
+        harness.call(client, client, 500)
     for _ in range(4 * STARTED_MAX):
-        bench.next_slice()
-    bench.call(0, "short", 1)
-    assert "short" in [name for _ in range(2 * STARTED_MAX) for name in finished_jobs(bench.next_slice())]
+        harness.next_slice()
+    harness.call(0, "short", 1)
+    assert "short" in [name for _ in range(2 * STARTED_MAX) for name in finished_jobs(harness.next_slice())]
 
 
 def test_cancelled_calls_end_whether_they_run_or_wait():
-    bench = Calls()
-    calls = [bench.call("a", number, 9) for number in range(2_000)]
+    harness = Calls()
+    calls = [harness.call("a", number, 9) for number in range(2_000)]
     for _ in range(3):
-        bench.next_slice()
+        harness.next_slice()
     for call in calls:
         call.cancelled = True
-    assert sorted(finished_jobs(bench.finish())) == list(range(2_000))
-    assert not bench.unfinished
+    assert sorted(finished_jobs(harness.finish())) == list(range(2_000))
+    assert not harness.unfinished
 
 
 def test_a_call_begins_again_when_the_state_was_replaced():
-    bench = Calls()
-    bench.call("a", "one", 3)
-    bench.machine.keyspace = object()
-    assert [what for _, what in bench.finish()] == [1, 2, 3, "end"]
+    harness = Calls()
+    harness.call("a", "one", 3)
+    harness.machine.keyspace = object()
+    assert [step for _, step in harness.finish()] == [1, 2, 3, "end"]

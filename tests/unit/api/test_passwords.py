@@ -74,11 +74,11 @@ def test_right_and_wrong_passwords(harness):
 
 
 def test_unknown_users_take_as_long(harness, monkeypatch):
-    seen = []
+    hash_prefixes = []
     real = bcrypt.checkpw
 
     def counted(password, hashed):
-        seen.append(hashed[:7])
+        hash_prefixes.append(hashed[:7])
         return real(password, hashed)
 
     monkeypatch.setattr(bcrypt, "checkpw", counted)
@@ -86,7 +86,7 @@ def test_unknown_users_take_as_long(harness, monkeypatch):
     harness.check("broken", "guess", b"junk")
     harness.check("u", "guess")
     harness.run()
-    assert seen == [b"$2b$04$"] * 3
+    assert hash_prefixes == [b"$2b$04$"] * 3
 
 
 def test_failed_attempts_delay_this_user_only(harness):
@@ -99,20 +99,20 @@ def test_failed_attempts_delay_this_user_only(harness):
     harness.check("other", "right")
     for _ in range(3):
         harness.step()
-    assert harness.answers == [("victim", False), ("nobody0", False), ("other", True)], "one each, in turn"
+    assert harness.answers == [("victim", False), ("nobody0", False), ("other", True)], "round robin"
     harness.run()
-    assert harness.now > 10, "after the first few, one a second"
+    assert harness.now > 10, "after the first few failures, one attempt per second is checked"
     before = harness.now
     harness.check("victim", "right")
     harness.check("victim", "wrong")
     harness.check("victim", "also wrong")
     harness.run()
-    assert harness.now - before < 2, "a right one makes good"
+    assert harness.now - before < 2, "a correct password resets the delay"
 
 
 @pytest.mark.parametrize("hashed", [RIGHT, None], ids=["right", "none"])
 def test_an_old_password_delays_no_other_client(harness, hashed):
-    """A password was changed, and many programs still log in with the old one."""
+    """A password was changed, and many clients still log in with the old one."""
     for _ in range(module.WAITING_PER_USER_MAX + 1):
         harness.check("app", "old", hashed)
     harness.check("app", "right", name="new")
@@ -127,20 +127,20 @@ def test_an_old_password_delays_no_other_client(harness, hashed):
 
 
 def test_new_hash(harness):
-    made = []
-    harness.passwords.make("", made.append)
-    harness.passwords.make("x" * 72, made.append)
+    hashes = []
+    harness.passwords.make("", hashes.append)
+    harness.passwords.make("x" * 72, hashes.append)
     with pytest.raises(errors.PasswordTooLong):
-        harness.passwords.make("\u00e9" * 37, made.append)
+        harness.passwords.make("\u00e9" * 37, hashes.append)
     harness.run()
-    assert [harness.passwords.usable(each) for each in made] == made
-    assert bcrypt.checkpw(b"", made[0]) and bcrypt.checkpw(b"x" * 72, made[1])
-    for wrong in (b"", made[0] + b"x", b"$2b$10$short"):
+    assert [harness.passwords.usable(hashed) for hashed in hashes] == hashes
+    assert bcrypt.checkpw(b"", hashes[0]) and bcrypt.checkpw(b"x" * 72, hashes[1])
+    for wrong in (b"", hashes[0] + b"x", b"$2b$10$short"):
         assert not harness.passwords.usable(wrong)
 
 
 def test_hashes_made_elsewhere(harness):
-    """Go and OpenBSD ignore the last four bits of a salt. Nobody can wait for a hash of cost 31: it takes a day."""
+    """Go and OpenBSD ignore the last four bits of a salt. Excessive costs are rejected: cost 31 takes a day."""
     last = module._LETTERS.index(RIGHT[28:29])
     for bits in range(16):
         letter = module._LETTERS[last | bits : (last | bits) + 1]

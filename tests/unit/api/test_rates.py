@@ -43,7 +43,7 @@ def test_burst_of_one_second_and_then_the_rate():
     assert admitted(rates, b"p1", 100.0, 50) == 10
     assert admitted(rates, b"p1", 100.05, 50) == 0
     assert admitted(rates, b"p1", 100.35, 50) == 3
-    assert admitted(rates, b"p1", 1000.0, 50) == 10, "what is not used is kept for a second, no longer"
+    assert admitted(rates, b"p1", 1000.0, 50) == 10, "the bucket holds one second's worth of requests"
     assert admitted(rates, b"q", 1000.0, 50) == 50
     quota = quotas.get(b"p")
     assert quota is not None and quota.refused["qps"] == 4
@@ -59,7 +59,7 @@ def test_member_admits_its_share():
         "the next in 200 ms"
     )
     slow, _ = limits(5, p=1)
-    assert admitted(slow, b"p", 0.0, 50) == 1, "a share below one is one now and then"
+    assert admitted(slow, b"p", 0.0, 50) == 1, "a share of 0.2 admits one request every 5 s"
     assert admitted(slow, b"p", 4.9, 50) == 0
     assert admitted(slow, b"p", 5.0, 50) == 1
 
@@ -70,7 +70,7 @@ def test_request_counts_once_per_quota_unless_it_is_refused():
         rates.admit((b"px1", b"px2", b"p"), 0.0)
     with pytest.raises(PrefixQuotaExceeded):
         rates.admit((b"p", b"px"), 0.0)
-    assert admitted(rates, b"p", 0.0, 50) == 2, "what the inner one refused cost the outer one nothing"
+    assert admitted(rates, b"p", 0.0, 50) == 2, "a rejected request does not count for the outer quota"
 
 
 def test_changed_and_removed_quotas():
@@ -84,7 +84,7 @@ def test_changed_and_removed_quotas():
     quotas.put_in(Quota(b"q", qps_max=1))
     assert admitted(rates, b"q", 0.5, 50) == 1
     quotas.put_in(Quota(b"p", qps_max=10))
-    assert admitted(rates, b"p", 0.5, 50) == 10, "a new quota on the same prefix begins anew"
+    assert admitted(rates, b"p", 0.5, 50) == 10, "a new quota on the same prefix starts with a full bucket"
 
 
 def test_keys_of_a_transaction():

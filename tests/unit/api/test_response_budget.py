@@ -61,7 +61,7 @@ def test_a_response_above_the_budget_is_rejected_and_frees_its_share(member, pat
         {"max_mod_revision": 1},
     ],
 )
-def test_only_what_is_kept_counts(member, fields):
+def test_only_returned_data_counts_against_the_budget(member, fields):
     assert outcomes(member, RANGE, pb.RangeRequest(**ALL, **fields)) == [OK]
 
 

@@ -11,7 +11,7 @@ from kvstore.member.state.storage.space import Space
 from kvstore.pb.etcdserverpb_pb2 import AlarmMember, AlarmRequest, AlarmType
 from kvstore.pb.internal_pb2 import AuthorizedCommand
 
-OWN = 5
+OWN_ID = 5
 
 
 class Member:
@@ -21,11 +21,11 @@ class Member:
         self.used = 0
         self.now = 100.0
         self.proposed = []
-        self.driver = SimpleNamespace(member_id=OWN, is_leader=False, enqueue=self._propose)
+        self.driver = SimpleNamespace(member_id=OWN_ID, is_leader=False, enqueue=self._propose)
         self.machine = SimpleNamespace(
             space=Space(1000, 10**9, lambda: self.used),
             alarms=[],
-            cluster=SimpleNamespace(members={OWN: None, 6: None}),
+            cluster=SimpleNamespace(members={OWN_ID: None, 6: None}),
         )
         self.alarm = SpaceAlarm(self.driver, self.machine, auto_disarm=auto_disarm)
 
@@ -43,11 +43,11 @@ class Member:
 
     def apply(self):
         for request, done in self.proposed:
-            told = AlarmMember(memberID=request.memberID, alarm=request.alarm)
+            alarm = AlarmMember(memberID=request.memberID, alarm=request.alarm)
             if request.action == AlarmRequest.ACTIVATE:
-                self.machine.alarms.append(told)
+                self.machine.alarms.append(alarm)
             else:
-                self.machine.alarms.remove(told)
+                self.machine.alarms.remove(alarm)
             done((1, b""))
         self.proposed = []
 
@@ -56,8 +56,12 @@ def test_raised_once_and_again_only_after_a_failure():
     member = Member()
     assert member.tick(5) == []
     member.used = 1000
-    (asked,) = member.tick(5)
-    assert (asked.action, asked.memberID, asked.alarm) == (AlarmRequest.ACTIVATE, OWN, AlarmType.NOSPACE)
+    (request,) = member.tick(5)
+    assert (request.action, request.memberID, request.alarm) == (
+        AlarmRequest.ACTIVATE,
+        OWN_ID,
+        AlarmType.NOSPACE,
+    )
     member.proposed.pop()[1](NoLeader())
     assert len(member.tick(5)) == 1
     member.apply()
@@ -72,12 +76,12 @@ def test_disarmed_when_there_has_been_space_for_a_second(auto_disarm):
     member.apply()
     member.used = 899
     assert member.tick(8) == []
-    member.used = 901  # just above again
+    member.used = 901  # just above the threshold for disarming, 90% of the quota
     assert member.tick(30) == []
     member.used = 899
     assert member.tick(8) == []
-    found = [(asked.action, asked.memberID) for asked in member.tick(5)]
-    assert found == [(AlarmRequest.DEACTIVATE, OWN)] * auto_disarm
+    actions = [(request.action, request.memberID) for request in member.tick(5)]
+    assert actions == [(AlarmRequest.DEACTIVATE, OWN_ID)] * auto_disarm
     member.apply()
     assert member.tick(30) == []
 
@@ -94,7 +98,7 @@ def test_leader_disarms_the_alarms_of_removed_members_only():
 
 
 def test_refused_write_is_answered_when_the_alarm_is_raised():
-    """Without an alarm if it is larger than the whole quota."""
+    """A write that is larger than the whole quota is rejected immediately, and by itself raises no alarm."""
     member, answered = Member(), []
     for used, number in ((0, 0), (950, 1), (950, 2)):
         member.used = used
@@ -125,7 +129,7 @@ def test_write_refused_during_a_disarm_waits_for_the_next_alarm():
     assert answered == [True]
 
 
-def test_an_exception_in_one_answer_does_not_keep_the_others():
+def test_an_exception_in_one_callback_does_not_block_the_others():
     member, answered = Member(), []
     member.used = 1000
     member.alarm.raise_if_full(lambda: {}["nobody expects it"])

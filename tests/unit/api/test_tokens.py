@@ -20,7 +20,7 @@ from kvstore.member.state.auth.store import AuthStore, Identity
 from kvstore.pb.internal_pb2 import UserRecord
 from tools.launcher.certificates import Authority
 
-WHO = Identity("u", 3)
+IDENTITY = Identity("u", 3)
 SECRET = b"0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef"
 
 
@@ -49,16 +49,16 @@ def auth():
 
 @pytest.fixture
 def simple(auth, clock):
-    auth.tokens["abc.7"] = WHO
+    auth.tokens["abc.7"] = IDENTITY
     return SimpleTokens(auth, applied_index=lambda: 10, ttl_s=300, now=clock, random=Random(1))
 
 
 @pytest.mark.parametrize("uses", [0, 5])
-def test_token_ends_when_it_was_not_used_for_its_ttl(simple, auth, clock, uses):
+def test_token_expires_when_it_was_not_used_for_its_ttl(simple, auth, clock, uses):
     simple.tick()
     for _ in range(uses):
         clock.now += 299
-        assert simple.identity("abc.7") == WHO
+        assert simple.identity("abc.7") == IDENTITY
         simple.tick()
     clock.now += 299
     simple.tick()
@@ -66,7 +66,7 @@ def test_token_ends_when_it_was_not_used_for_its_ttl(simple, auth, clock, uses):
     clock.now += 1
     with pytest.raises(errors.InvalidAuthToken):
         simple.identity("abc.7")
-    assert auth.tokens, "it is over before anybody sweeps"
+    assert auth.tokens, "the token expires before tick() removes it"
     simple.tick()
     assert auth.tokens == {}
 
@@ -74,7 +74,7 @@ def test_token_ends_when_it_was_not_used_for_its_ttl(simple, auth, clock, uses):
 def test_token_ends_with_a_change_of_its_user_only(simple, auth):
     auth.revision += 1
     auth.users["v"] = UserRecord(changed_revision=6)
-    assert simple.identity("abc.7") == WHO
+    assert simple.identity("abc.7") == IDENTITY
     auth.users["u"].changed_revision = 6
     with pytest.raises(errors.InvalidAuthToken):
         simple.identity("abc.7")
@@ -90,11 +90,11 @@ def test_malformed_tokens(simple):
 
 
 def test_tokens_are_random_letters(simple):
-    drawn = {simple.new_letters() for _ in range(100)}
-    assert len(drawn) == 100
-    assert all(re.fullmatch(r"[a-zA-Z]{8}\.[a-zA-Z]{8}", each) for each in drawn)
+    tokens = {simple.new_letters() for _ in range(100)}
+    assert len(tokens) == 100
+    assert all(re.fullmatch(r"[a-zA-Z]{8}\.[a-zA-Z]{8}", token) for token in tokens)
     with pytest.raises(TokenAhead):
-        simple.identity(f"{drawn.pop()}.11")
+        simple.identity(f"{tokens.pop()}.11")
 
 
 # JWT
@@ -117,28 +117,28 @@ def options(tmp_path):
     return TokenOptions("jwt", "HS256", "", str(tmp_path / "secret"), 60)
 
 
-def opened(options, auth, clock):
+def open_tokens(options, auth, clock):
     return open_jwt(options, auth, wall_s=clock)
 
 
 @pytest.mark.parametrize("method", ["RS256", "PS256", "ES256"])
 def test_jwt_is_verified_with_the_public_key(tmp_path, auth, clock, method):
     options = write_keys(tmp_path, method)
-    signer = opened(options, auth, clock)
-    reader = opened(TokenOptions("jwt", method, options.public_file), auth, clock)
-    token = signer.sign(WHO)
-    assert signer.identity(token) == reader.identity(token) == WHO
+    signer = open_tokens(options, auth, clock)
+    reader = open_tokens(TokenOptions("jwt", method, options.public_file), auth, clock)
+    token = signer.sign(IDENTITY)
+    assert signer.identity(token) == reader.identity(token) == IDENTITY
     assert signer.signs and not reader.signs
     claims = jwt.decode(token, options={"verify_signature": False})
     assert claims == {"username": "u", "revision": 3, "exp": 1060}
 
 
 def test_jwt_ends_with_its_ttl_or_a_changed_password(options, auth, clock):
-    tokens = opened(options, auth, clock)
-    token = tokens.sign(WHO)
-    assert tokens.identity(token) == WHO
+    tokens = open_tokens(options, auth, clock)
+    token = tokens.sign(IDENTITY)
+    assert tokens.identity(token) == IDENTITY
     auth.revision = 9
-    assert tokens.identity(token) == WHO, "somebody else changed"
+    assert tokens.identity(token) == IDENTITY, "a change to another user does not matter"
     auth.users["u"].changed_revision = 9
     with pytest.raises(errors.AuthStoreOld):
         tokens.identity(token)
@@ -157,9 +157,9 @@ def test_jwt_ends_with_its_ttl_or_a_changed_password(options, auth, clock):
 
 
 def test_forged_jwts_are_refused(options, auth, clock):
-    tokens = opened(options, auth, clock)
+    tokens = open_tokens(options, auth, clock)
     claims = {"username": "u", "revision": 4, "exp": 2000}
-    head, body, signature = tokens.sign(WHO).split(".")
+    head, body, signature = tokens.sign(IDENTITY).split(".")
     other_body = jwt.encode({**claims, "username": "root"}, SECRET, "HS256").split(".")[1]
     forged = [
         jwt.encode(claims, b"another" * 10, "HS256"),
@@ -173,7 +173,7 @@ def test_forged_jwts_are_refused(options, auth, clock):
         forged.append(jwt.encode({**claims, **wrong}, SECRET, "HS256"))
     forged.append(jwt.encode({**claims, "exp": "never"}, SECRET, "HS256"))
     assert tokens.identity(jwt.encode(claims, SECRET, "HS256")) == Identity("u", 4)
-    del claims["exp"]  # which is optional, and others are ignored (RFC 7519, 4)
+    del claims["exp"]  # "exp" is optional, and other claims are ignored (RFC 7519, 4)
     claims |= {"aud": "etcd", "iss": "ci", "sub": 7, "jti": 8, "iat": 9000, "nbf": 1050}
     token = jwt.PyJWS().encode(json.dumps(claims).encode(), SECRET, "HS256")
     assert tokens.identity(token) == Identity("u", 4)
@@ -227,22 +227,22 @@ def test_wrong_key_files(tmp_path, auth, clock):
         TokenOptions("jwt", "ES256", one.public_file),
     ):
         with pytest.raises(ValueError, match=options.method):
-            opened(options, auth, clock)
+            open_tokens(options, auth, clock)
     with pytest.raises(OSError, match="nowhere"):
-        opened(TokenOptions("jwt", "RS256", str(tmp_path / "nowhere")), auth, clock)
+        open_tokens(TokenOptions("jwt", "RS256", str(tmp_path / "nowhere")), auth, clock)
 
 
 def test_certificate_as_public_key(tmp_path, auth, clock):
     pair = Authority(tmp_path).issue("tokens")
-    tokens = opened(TokenOptions("jwt", "ES256", str(pair.cert), str(pair.key)), auth, clock)
-    assert tokens.identity(tokens.sign(WHO)) == WHO
+    tokens = open_tokens(TokenOptions("jwt", "ES256", str(pair.cert), str(pair.key)), auth, clock)
+    assert tokens.identity(tokens.sign(IDENTITY)) == IDENTITY
 
 
 @pytest.mark.parametrize("secret", [b"short\n", b"-----BEGIN PRIVATE KEY-----\n", b'{"k": "secret"}'])
 def test_hmac_with_any_secret(tmp_path, auth, clock, secret):
     (tmp_path / "secret").write_bytes(secret)
-    tokens = opened(TokenOptions("jwt", "HS256", "", str(tmp_path / "secret")), auth, clock)
-    assert tokens.identity(tokens.sign(WHO)) == WHO
+    tokens = open_tokens(TokenOptions("jwt", "HS256", "", str(tmp_path / "secret")), auth, clock)
+    assert tokens.identity(tokens.sign(IDENTITY)) == IDENTITY
     (tmp_path / "secret").write_bytes(b"")
     with pytest.raises(ValueError, match="empty"):
-        opened(TokenOptions("jwt", "HS256", "", str(tmp_path / "secret")), auth, clock)
+        open_tokens(TokenOptions("jwt", "HS256", "", str(tmp_path / "secret")), auth, clock)

@@ -15,8 +15,8 @@ from tests.support.fakes import FakeCall
 from tests.unit.api.harness import Serving
 from tests.unit.state.harness import Replica, tiny
 
-AMOUNT, AT_ONCE = 300, 10
-"""Keys and leases, and how many of them are handled at once."""
+ITEM_COUNT, ITEMS_PER_STEP = 300, 10
+"""The number of keys and of leases, and how many of them one step handles."""
 ALL = {"key": b"k", "range_end": b"l"}
 DELETED = {"key": b"d", "range_end": b"e"}
 SORTED = pb.RequestOp(request_range=pb.RangeRequest(**ALL, sort_order="ASCEND", sort_target="VALUE", limit=3))
@@ -42,15 +42,15 @@ CALLS = {
 
 @pytest.fixture(scope="module")
 def replica(tmp_path_factory):
-    made = Replica(str(tmp_path_factory.mktemp("turns")), budget=tiny(AT_ONCE))
-    for number in range(1, AMOUNT + 1):
-        made.grant(number)
-        made.put(b"k%03d" % number, b"%d" % (number % 7), lease=1)
-        made.put(b"d%03d" % number)
-    made.delete(b"d", b"e")
-    made.machine.flush()
-    yield made
-    made.machine.abandon()
+    replica = Replica(str(tmp_path_factory.mktemp("turns")), budget=tiny(ITEMS_PER_STEP))
+    for number in range(1, ITEM_COUNT + 1):
+        replica.grant(number)
+        replica.put(b"k%03d" % number, b"%d" % (number % 7), lease=1)
+        replica.put(b"d%03d" % number)
+    replica.delete(b"d", b"e")
+    replica.machine.flush()
+    yield replica
+    replica.machine.abandon()
 
 
 @pytest.mark.parametrize("name", CALLS)
@@ -72,6 +72,6 @@ def test_long_calls_take_many_turns(replica, name):
     methods[("/kvstore.v1." if "Quota" in path else "/etcdserverpb.") + path].handler(
         call, request.SerializeToString()
     )
-    turns = 1 + serving.run()
+    iterations = 1 + serving.run()
     assert call.ended == (0, "")
-    assert turns >= AMOUNT // AT_ONCE
+    assert iterations >= ITEM_COUNT // ITEMS_PER_STEP

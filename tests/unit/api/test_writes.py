@@ -1,4 +1,4 @@
-"""Other writes wait for a few large transactions, and not for all that a client has sent."""
+"""A write waits behind only a few large transactions, however many another client has sent."""
 
 from types import SimpleNamespace
 
@@ -15,12 +15,12 @@ from tests.support.fakes import FakeCall
 COST = WINDOW_WEIGHT // 3
 
 
-class Bench:
-    """refuses: the error of all writes from now on."""
+class PipelineHarness:
+    """A write pipeline with a fake driver. If `error` is set, every proposal fails with it."""
 
     def __init__(self):
         self.proposed = []
-        self.refuses = None
+        self.error = None
         machine = SimpleNamespace(
             auth=AuthStore(), quotas=Quotas(), space=Space(0, 1 << 40, int), memory_bytes=128 << 20
         )
@@ -30,8 +30,8 @@ class Bench:
         )
 
     def _enqueue(self, kind, payload, done, author):
-        if self.refuses is not None:
-            done(self.refuses)
+        if self.error is not None:
+            done(self.error)
         else:
             self.proposed.append((payload, done))
 
@@ -42,7 +42,7 @@ class Bench:
         return call
 
     def apply(self):
-        """Applies all that is proposed. Returns what it was."""
+        """Completes all pending proposals, and returns their payloads."""
         proposed, self.proposed = self.proposed, []
         for _, done in proposed:
             done((1, b""))
@@ -50,36 +50,36 @@ class Bench:
 
 
 def test_a_few_are_proposed_at_a_time_and_clients_take_turns():
-    bench = Bench()
-    calls = [bench.send("greedy", b"%d" % number) for number in range(6)]
-    bench.send("modest", b"modest")
-    assert bench.apply() == [b"0", b"1", b"2"]
+    harness = PipelineHarness()
+    calls = [harness.send("greedy", b"%d" % number) for number in range(6)]
+    harness.send("modest", b"modest")
+    assert harness.apply() == [b"0", b"1", b"2"]
     assert [call.ended is not None for call in calls] == [True] * 3 + [False] * 3
     calls[5].cancelled = True
-    assert [bench.apply() for _ in range(2)] == [[b"3", b"modest", b"4"], []]
+    assert [harness.apply() for _ in range(2)] == [[b"3", b"modest", b"4"], []]
     assert calls[5].ended is None
 
 
 def test_others_are_proposed_alongside_a_huge_one():
-    bench = Bench()
-    bench.send("a", b"huge", 10 * WINDOW_WEIGHT)
-    bench.send("a", b"next")
-    assert bench.apply() == [b"huge", b"next"]
+    harness = PipelineHarness()
+    harness.send("a", b"huge", 10 * WINDOW_WEIGHT)
+    harness.send("a", b"next")
+    assert harness.apply() == [b"huge", b"next"]
 
 
-def test_refusals_free_the_way():
-    bench = Bench()
-    calls = [bench.send("a", b"%d" % number) for number in range(5_000)]
-    bench.refuses = errors.Stopped()
-    bench.apply()
+def test_failed_proposals_release_the_window():
+    harness = PipelineHarness()
+    calls = [harness.send("a", b"%d" % number) for number in range(5_000)]
+    harness.error = errors.Stopped()
+    harness.apply()
     assert all(call.ended is not None for call in calls)
-    assert (bench.writes._window_left, bench.writes._waiting_bytes_left) == (WINDOW_WEIGHT, 16 << 20)
+    assert (harness.writes._window_left, harness.writes._waiting_bytes_left) == (WINDOW_WEIGHT, 16 << 20)
 
 
 @pytest.mark.parametrize("is_full", [False, True])
-def test_what_waits_is_limited(is_full):
-    bench = Bench()
+def test_the_size_of_waiting_writes_is_limited(is_full):
+    harness = PipelineHarness()
     for _ in range(3):
-        bench.send("a", b"first")
-    bench.send("a", bytes((16 << 20) + is_full))
-    assert (bench.send("b", b"more").ended is not None) == is_full
+        harness.send("a", b"first")
+    harness.send("a", bytes((16 << 20) + is_full))
+    assert (harness.send("b", b"more").ended is not None) == is_full

@@ -1,4 +1,4 @@
-"""A large deletion is proposed when the members have prepared it, or have had time enough."""
+"""A large deletion is proposed when the members have prepared it, or when the wait for them times out."""
 
 import heapq
 from itertools import count
@@ -10,16 +10,16 @@ from kvstore.member.replication.large_deletions import LargeDeletions
 from kvstore.member.state.apply.deletions import KEPT_S, Selection
 from raft import ConfState
 
-ASKED = [Selection(b"a", b"b"), Selection(b"c"), Selection(lease=-7)]
+SELECTIONS = [Selection(b"a", b"b"), Selection(b"c"), Selection(lease=-7)]
 
 
 class Members:
-    """takes_s: how long members 1, 2 and 3 need for a deletion."""
+    """Three members. `takes_s` has the seconds that each one needs to prepare a deletion."""
 
     def __init__(self, *takes_s):
         self.now, self._timers, self._numbers = 0.0, [], count()
         self.prepared = {member: [] for member in (1, 2, 3)}
-        self._members = {member: self._member(member, each) for member, each in enumerate(takes_s, 1)}
+        self._members = {member: self._member(member, seconds) for member, seconds in enumerate(takes_s, 1)}
         self.first = self._members[1]
 
     def _member(self, member, takes_s):
@@ -27,7 +27,7 @@ class Members:
             return self.now >= self.prepared[member][-1][1] + takes_s
 
         deletions = SimpleNamespace(
-            prepare=lambda *asked: self.prepared[member].append(asked), is_ready=is_ready
+            prepare=lambda *arguments: self.prepared[member].append(arguments), is_ready=is_ready
         )
         driver = SimpleNamespace(
             member_id=member,
@@ -55,15 +55,15 @@ class Members:
 )
 def test_a_slow_member_is_waited_for_only_a_while(takes_s, proposed_at):
     members, proposed = Members(*takes_s), []
-    members.first.prepare(ASKED, lambda: proposed.append(members.now))
+    members.first.prepare(SELECTIONS, lambda: proposed.append(members.now))
     members.run()
     assert proposed == [pytest.approx(proposed_at, abs=0.01)]
-    assert [[selection for selection, _ in each] for each in members.prepared.values()] == [ASKED] * 3
+    assert [[selection for selection, _ in calls] for calls in members.prepared.values()] == [SELECTIONS] * 3
 
 
-def test_one_is_prepared_after_the_other():
+def test_deletions_are_prepared_one_at_a_time():
     members, proposed = Members(1, 1, 1), []
-    for selection in ASKED:
+    for selection in SELECTIONS:
         members.first.prepare([selection], lambda: proposed.append(round(members.now)))
     members.run()
     assert proposed == [1, 2, 3]

@@ -7,8 +7,8 @@ from raft import ConfState, EntryID
 
 
 def test_logged_once_with_the_missing_members(monkeypatch):
-    told = []
-    monkeypatch.setattr(leaderless.log, "warn", lambda text, **fields: told.append(fields))
+    warnings = []
+    monkeypatch.setattr(leaderless.log, "warn", lambda text, **fields: warnings.append(fields))
     log = SimpleNamespace(last_id=lambda: EntryID(5, 83))
     node = SimpleNamespace(conf=ConfState((1, 2, 10)), log=log)
     driver = SimpleNamespace(leader_id=0, member_id=1, node=node)
@@ -26,8 +26,8 @@ def test_logged_once_with_the_missing_members(monkeypatch):
     ):
         time[0], driver.leader_id = now, leader
         warning.tick()
-        assert len(told) == count, now
-    assert told[0] == {
+        assert len(warnings) == count, now
+    assert warnings[0] == {
         "voting_members": ["1", "2", "a"],
         "not_connected": ["a"],
         "log_end": "term 5, entry 83",

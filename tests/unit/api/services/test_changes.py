@@ -24,7 +24,7 @@ ANN, BOB = (author(f"10.0.0.{n}", user, "", "/etcdserverpb.KV/Put") for n, user 
 
 @pytest.fixture
 def api(api):
-    """Revisions 3 to 12 are puts by ann and bob in turns, a second apart."""
+    """Revisions 3 to 12 are puts by ann and bob alternately, one second apart."""
     assert api.replica.machine.revision == 2
     for number in range(10):
         put(api, b"k%d" % (number % 3), [ANN, BOB][number % 2], 1_000 * (number + 1))
@@ -32,25 +32,25 @@ def api(api):
 
 
 def put(api, key, who, at_ms):
-    named = Authors.FromString(authors_command([who], at_ms)[COMMAND_SIZE:])
-    api.replica.apply((Kind.PUT, pb.PutRequest(key=key, value=b"%d" % at_ms)), (Kind.AUTHORS, named))
+    authors = Authors.FromString(authors_command([who], at_ms)[COMMAND_SIZE:])
+    api.replica.apply((Kind.PUT, pb.PutRequest(key=key, value=b"%d" % at_ms)), (Kind.AUTHORS, authors))
 
 
 def call(api, name, request):
-    made = ask(ChangesService(api.context), f"/kvstore.v1.Changes/{name}", request)
-    while not made.ended:
-        _, go_on = api.timers.pop(0)
-        go_on()
-    return made
+    rpc = ask(ChangesService(api.context), f"/kvstore.v1.Changes/{name}", request)
+    while not rpc.ended:
+        _, resume = api.timers.pop(0)
+        resume()
+    return rpc
 
 
 def listed(api, **fields):
-    made = call(api, "List", ChangesListRequest(**EVERYTHING, **fields))
-    return ChangesListResponse.FromString(made.sent[0])
+    rpc = call(api, "List", ChangesListRequest(**EVERYTHING, **fields))
+    return ChangesListResponse.FromString(rpc.sent[0])
 
 
 def revisions(response):
-    return [each.revision for each in response.changes]
+    return [change.revision for change in response.changes]
 
 
 @pytest.mark.parametrize("stored", [False, True])
@@ -71,7 +71,7 @@ def test_filters(api, stored):
     assert [revisions(page) for page in pages] == [[12, 10], [8, 6], [4]]
 
 
-def test_long_search_is_cut(api, monkeypatch):
+def test_long_search_is_split_into_pages(api, monkeypatch):
     """The search is limited, so that a rare key in a long log does not occupy a member for long."""
     monkeypatch.setattr(changes, "SEARCHED_PIECES_MAX", 2)
     for number in range(5):
@@ -85,23 +85,25 @@ def test_long_search_is_cut(api, monkeypatch):
 
 
 def versions(api, key, **fields):
-    made = call(api, "Versions", ChangesVersionsRequest(key=key, **fields))
-    return ChangesVersionsResponse.FromString(made.sent[0])
+    rpc = call(api, "Versions", ChangesVersionsRequest(key=key, **fields))
+    return ChangesVersionsResponse.FromString(rpc.sent[0])
 
 
 def test_versions_of_a_key(api):
     api.replica.delete(b"k1")
     api.replica.put(b"k1", b"again")
-    found = versions(api, b"k1")
-    assert [(each.change.revision, each.change.user, each.kv.value) for each in found.versions] == [
+    response = versions(api, b"k1")
+    assert [
+        (version.change.revision, version.change.user, version.kv.value) for version in response.versions
+    ] == [
         *((14, "", b"again"), (13, "", b"")),
         *((10, "bob", b"8000"), (7, "ann", b"5000"), (4, "bob", b"2000")),
     ]
-    assert [each.change.deleted for each in found.versions] == [False, True, False, False, False]
-    assert not found.more and not found.compacted
+    assert [version.change.deleted for version in response.versions] == [False, True, False, False, False]
+    assert not response.more and not response.compacted
     page = versions(api, b"k1", max_revision=12, limit=1)
-    assert ([each.change.revision for each in page.versions], page.more) == ([10], True)
+    assert ([version.change.revision for version in page.versions], page.more) == ([10], True)
     api.replica.compact(8)
-    assert [each.change.revision for each in versions(api, b"k1").versions] == [14, 13, 10, 7]
+    assert [version.change.revision for version in versions(api, b"k1").versions] == [14, 13, 10, 7]
     assert versions(api, b"k1").compacted
     assert not versions(api, b"never there").versions

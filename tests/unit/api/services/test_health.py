@@ -8,16 +8,19 @@ from kvstore.rpc import Status, UnaryMethod
 from tests.support.fakes import FakeCall
 
 CHECK, WATCH = "/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch"
-WHOLE, PART = HealthCheckRequest().SerializeToString(), HealthCheckRequest(service="x").SerializeToString()
+FOR_SERVER, FOR_SERVICE = (
+    HealthCheckRequest().SerializeToString(),
+    HealthCheckRequest(service="x").SerializeToString(),
+)
 
 
 @pytest.mark.parametrize(
     ("path", "request_", "answered", "ended"),
     [
-        (CHECK, WHOLE, [HealthCheckResponse.SERVING], Status.OK),
-        (CHECK, PART, [], Status.NOT_FOUND),  # only the whole server has a status
-        (WATCH, WHOLE, [HealthCheckResponse.SERVING], None),  # the stream stays open
-        (WATCH, PART, [HealthCheckResponse.SERVICE_UNKNOWN], None),
+        (CHECK, FOR_SERVER, [HealthCheckResponse.SERVING], Status.OK),
+        (CHECK, FOR_SERVICE, [], Status.NOT_FOUND),  # only the whole server has a status
+        (WATCH, FOR_SERVER, [HealthCheckResponse.SERVING], None),  # the stream stays open
+        (WATCH, FOR_SERVICE, [HealthCheckResponse.SERVICE_UNKNOWN], None),
         (CHECK, b"\xff", [], Status.INTERNAL),
         (WATCH, b"\xff", [], Status.INTERNAL),
     ],
@@ -29,5 +32,5 @@ def test_health(api, path, request_, answered, ended):
         method.handler(call, request_)
     else:
         method.opener(call).message(request_)
-    assert [HealthCheckResponse.FromString(each).status for each in call.sent] == answered
+    assert [HealthCheckResponse.FromString(message).status for message in call.sent] == answered
     assert (call.ended and call.ended[0]) == ended

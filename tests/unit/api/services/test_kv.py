@@ -1,4 +1,4 @@
-"""Long ranges are counted and read over several turns of the event loop, so that others are not delayed."""
+"""Long ranges are counted and read over several event loop iterations, so that other calls can run."""
 
 import pytest
 
@@ -16,7 +16,7 @@ PAGE = WHOLE | {"limit": 10}
 
 
 class Store(Serving):
-    """A replica with many keys, and the service."""
+    """The KV service on a replica with many keys."""
 
     def __init__(self, folder):
         super().__init__(Replica(folder))
@@ -39,38 +39,38 @@ class Store(Serving):
 
 @pytest.fixture(scope="module")
 def store(tmp_path_factory):
-    made = Store(str(tmp_path_factory.mktemp("kv")))
-    yield made
-    made.replica.machine.abandon()
+    store = Store(str(tmp_path_factory.mktemp("kv")))
+    yield store
+    store.replica.machine.abandon()
 
 
 def test_first_page_takes_several_turns_and_the_next_one_is_immediate(store):
-    then = store.replica.machine.revision
+    revision = store.replica.machine.revision
     first = store.ask(**PAGE)
     assert not first.sent
-    store.replica.put(b"k000000x", b"")  # others have their turn, and are seen
+    store.replica.put(b"k000000x", b"")  # a write in between is included in the response
     assert store.run() >= 2
-    answer = pb.RangeResponse.FromString(first.sent[0])
-    assert (len(answer.kvs), answer.count, answer.more) == (10, KEYS + 1, True)
-    second = store.ask(**PAGE | {"key": answer.kvs[-1].key + b"\0", "revision": then})
+    response = pb.RangeResponse.FromString(first.sent[0])
+    assert (len(response.kvs), response.count, response.more) == (10, KEYS + 1, True)
+    second = store.ask(**PAGE | {"key": response.kvs[-1].key + b"\0", "revision": revision})
     store.run()
     assert pb.RangeResponse.FromString(second.sent[0]).count == KEYS - 9
-    third = store.ask(**PAGE | {"key": b"k000100", "revision": then})
+    third = store.ask(**PAGE | {"key": b"k000100", "revision": revision})
     assert pb.RangeResponse.FromString(third.sent[0]).count == KEYS - 100, (
-        "what the second has looked at is known"
+        "the counts from the second page are cached"
     )
 
 
 def test_count_at_a_revision_that_is_compacted_meanwhile(store):
-    store.run()  # so that the call begins at once
+    store.run()  # so that the call starts immediately
     before = store.replica.range(b"k", b"l", count_only=True).count
     keyspace = store.replica.machine.keyspace
     keyspace._counts = None
     keyspace._past_counts = PastCounts()
     store.replica.put(b"k", b"")
-    then = store.replica.put(b"k", b"")
+    revision = store.replica.put(b"k", b"")
     store.replica.put(b"k", b"")
-    call = store.ask(**PAGE | {"revision": then})
+    call = store.ask(**PAGE | {"revision": revision})
     assert not call.sent
     store.replica.compact(store.replica.machine.revision)
     store.run()
@@ -80,9 +80,9 @@ def test_count_at_a_revision_that_is_compacted_meanwhile(store):
 def test_a_long_range_is_complete_though_its_revision_is_compacted_meanwhile(store):
     machine = store.replica.machine
     store.replica.put(b"k000001", b"then")
-    then = machine.revision
-    calls = [store.ask("one", **WHOLE), store.ask("another", **WHOLE, revision=then)]
-    for _ in range(len(store.due)):  # the other client has its turn
+    revision = machine.revision
+    calls = [store.ask("one", **WHOLE), store.ask("another", **WHOLE, revision=revision)]
+    for _ in range(len(store.due)):  # let the second client's call start
         store.due.popleft()()
     store.replica.put(b"k000001", b"later")
     store.replica.compact(store.replica.put(b"k000001", b"last"))
@@ -91,34 +91,34 @@ def test_a_long_range_is_complete_though_its_revision_is_compacted_meanwhile(sto
         assert machine.compactor.removed_revision < machine.compact_revision
         store.replica.step()
     for call in calls:
-        answer = pb.RangeResponse.FromString(call.sent[0])
-        assert answer.header.revision == then
-        assert [kv.value for kv in answer.kvs if kv.key == b"k000001"] == [b"then"]
+        response = pb.RangeResponse.FromString(call.sent[0])
+        assert response.header.revision == revision
+        assert [kv.value for kv in response.kvs if kv.key == b"k000001"] == [b"then"]
     store.run()
     store.replica.turns()
-    assert machine.compactor.removed_revision == machine.compact_revision, "nobody reads it any more"
+    assert machine.compactor.removed_revision == machine.compact_revision, "no call holds the revision"
 
 
 def test_a_transaction_of_long_ranges_is_read_at_one_revision_while_others_write(store):
     machine = store.replica.machine
-    then, before = machine.revision, store.replica.range(**WHOLE)
-    there = pb.Compare(target=pb.Compare.VERSION, result=pb.Compare.GREATER, version=0, **WHOLE)
-    asked = [WHOLE, {"key": b"k000001"}, WHOLE | {"limit": 3}, WHOLE | {"count_only": True}]
-    ranges = [pb.RequestOp(request_range=pb.RangeRequest(**fields)) for fields in asked]
+    revision, before = machine.revision, store.replica.range(**WHOLE)
+    all_exist = pb.Compare(target=pb.Compare.VERSION, result=pb.Compare.GREATER, version=0, **WHOLE)
+    range_fields = [WHOLE, {"key": b"k000001"}, WHOLE | {"limit": 3}, WHOLE | {"count_only": True}]
+    ranges = [pb.RequestOp(request_range=pb.RangeRequest(**fields)) for fields in range_fields]
     store.run()
-    call = store.transact(pb.TxnRequest(compare=[there], success=ranges))
-    turns = 0
+    call = store.transact(pb.TxnRequest(compare=[all_exist], success=ranges))
+    iterations = 0
     while store.due:
-        turns += 1
-        store.replica.put(b"k000001", b"in turn %d" % turns)
-        store.replica.put(b"kz%d" % turns, b"")
+        iterations += 1
+        store.replica.put(b"k000001", b"in turn %d" % iterations)
+        store.replica.put(b"kz%d" % iterations, b"")
         store.due.popleft()()
-    assert turns >= 2 * (before.count // STEP_BULK_ITEMS) - 1
-    answer = pb.TxnResponse.FromString(call.sent[0])
-    assert (answer.header.revision, answer.succeeded) == (then, True)
-    whole, single, few, count = (each.response_range for each in answer.responses)
+    assert iterations >= 2 * (before.count // STEP_BULK_ITEMS) - 1
+    response = pb.TxnResponse.FromString(call.sent[0])
+    assert (response.header.revision, response.succeeded) == (revision, True)
+    whole, single, few, count = (operation.response_range for operation in response.responses)
     assert (list(whole.kvs), whole.count) == (list(before.kvs), before.count)
     assert [single.kvs[0]] == [kv for kv in before.kvs if kv.key == b"k000001"]
-    assert single.header.revision == then
+    assert single.header.revision == revision
     assert (list(few.kvs), few.count, few.more) == (list(before.kvs[:3]), before.count, True)
     assert (list(count.kvs), count.count) == ([], before.count)

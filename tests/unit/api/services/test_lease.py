@@ -16,23 +16,23 @@ from tests.unit.api.harness import ask, renewing
 
 @pytest.mark.parametrize(("ttl_ms", "ttl_s"), [(NO_LEASE, 0), (500, 1), (999, 1), (1999, 1), (60_000, 60)])
 def test_renewed_ttl_is_at_least_one_second(api, ttl_ms, ttl_s):
-    """0 means that the lease does not exist. Instances have TTLs in milliseconds, and any client may renew them."""
+    """A TTL of 0 would mean that the lease does not exist, but an instance's lease can have less than a second."""
     call = FakeCall({})
     stream = KeepAliveStream(api.context, SimpleNamespace(renew_all=renewing(ttl_ms)), call)
     stream.message(pb.LeaseKeepAliveRequest(ID=7).SerializeToString())
-    (answer,) = (pb.LeaseKeepAliveResponse.FromString(each) for each in call.sent)
-    assert (answer.ID, answer.TTL) == (7, ttl_s)
+    (response,) = (pb.LeaseKeepAliveResponse.FromString(message) for message in call.sent)
+    assert (response.ID, response.TTL) == (7, ttl_s)
 
 
 def test_replies_keep_the_order_of_the_requests(api):
     """Some renewals take longer: those of leases that have a checkpoint, or have expired."""
-    asked, call = [], FakeCall({})
-    stream = KeepAliveStream(api.context, SimpleNamespace(renew_all=asked.append), call)
+    batches, call = [], FakeCall({})
+    stream = KeepAliveStream(api.context, SimpleNamespace(renew_all=batches.append), call)
     requests = [pb.LeaseKeepAliveRequest(ID=each).SerializeToString() for each in (1, 2, 3, 4)]
     stream.messages(requests[:3])
     stream.message(requests[3])
     stream.half_closed()
-    first, second = asked
+    first, second = batches
 
     def answered(renewals, *ttls_ms):
         renewals.ttls_ms[:] = ttls_ms
@@ -58,9 +58,9 @@ def test_leases_are_listed_by_expiry(api):
         call = ask(service, "/etcdserverpb.Lease/LeaseLeases", pb.LeaseLeasesRequest())
         while api.timers:
             api.timers.pop(0)[1]()
-        return [each.ID for each in pb.LeaseLeasesResponse.FromString(call.sent[0]).leases]
+        return [lease.ID for lease in pb.LeaseLeasesResponse.FromString(call.sent[0]).leases]
 
-    assert listed() == [1, 2, 3], "a follower keeps no time"
+    assert listed() == [1, 2, 3], "a follower does not track expiry"
     lessor.promote(0.0)
     lessor.grant(4, 1500)
     assert listed() == [2, 4, 3, 1]
@@ -69,15 +69,15 @@ def test_leases_are_listed_by_expiry(api):
 
 
 def test_a_new_lease_has_less_than_its_ttl_left(api):
-    """Some time has passed, even if it is no whole millisecond of the clock."""
+    """The remaining TTL is rounded down even if less than a millisecond has passed."""
     api.lease_manager.remaining = lambda lease_id, done: done(60_000, None)
     service = LeaseService(api.context, api.lease_manager, Random(1))
     call = ask(service, "/etcdserverpb.Lease/LeaseTimeToLive", pb.LeaseTimeToLiveRequest(ID=5, keys=True))
-    answer = pb.LeaseTimeToLiveResponse.FromString(call.sent[0])
-    assert (answer.TTL, answer.grantedTTL, list(answer.keys)) == (59, 60, [b"a"])
+    response = pb.LeaseTimeToLiveResponse.FromString(call.sent[0])
+    assert (response.TTL, response.grantedTTL, list(response.keys)) == (59, 60, [b"a"])
 
 
-def test_a_lease_has_all_its_keys_or_has_ended(api):
+def test_time_to_live_during_a_revocation_lists_all_keys_or_none(api):
     api.replica.machine.scheduler.budget.items = 1
     api.replica.grant(9)
     for key in (b"x", b"y", b"z"):

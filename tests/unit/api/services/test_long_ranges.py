@@ -23,7 +23,7 @@ ALL_ARE_V = pb.Compare(**RANGE, target="VALUE", value=b"v")
 
 @pytest.fixture
 def member(tmp_path):
-    """Has 30 keys, which take ten steps."""
+    """A member with 30 keys, which take ten steps to read."""
     member = Serving(Replica(str(tmp_path), budget=Budget(3, 10)))
     member.replica.txn(pb.TxnRequest(success=[put(b"k%02d" % number, b"v") for number in range(30)]))
     member.replica.machine.flush()
@@ -34,7 +34,7 @@ def leases(context):
     return LeaseService(context, None, Random(1))
 
 
-def answered(member, path, request):
+def run_call(member, path, request):
     call = ask(KvService(member.context), path, request)
     member.run()
     return call
@@ -51,14 +51,15 @@ def test_others_do_not_wait_for_a_long_compare(member, is_nested, last):
     member.context.driver.enqueue = lambda kind, payload, *_: replica.apply(
         (kind, pb.TxnRequest.FromString(payload)), between=lambda: steps.append(1)
     )
-    answered(member, TXN, request)
+    run_call(member, TXN, request)
     assert replica.range(b"done").count == (last == b"v")
     assert len(steps) <= is_nested
 
 
 @pytest.mark.parametrize("seed", range(40))
 def test_a_mark_never_changes_the_result(member, seed):
-    """Whatever is written or compacted during the compare, and between it and the log entry."""
+    """prepare() marks a compare with its result (ComparedRange). Writes and compactions happen during and after that
+    evaluation."""
     replica, random = member.replica, Random(seed)
 
     def change():
@@ -84,13 +85,13 @@ def test_a_mark_never_changes_the_result(member, seed):
         assert replica.txn(request).succeeded == replica.txn(pb.TxnRequest(compare=[compare])).succeeded
 
 
-def test_a_client_cannot_bring_a_mark(member):
+def test_a_mark_supplied_by_a_client_is_ignored(member):
     forged = pb.Compare(**RANGE, target="VALUE", value=b"other")
     forged.MergeFromString(ComparedRange(revision=member.replica.machine.revision).SerializeToString())
     for success in ([], [put(b"done")]):
         request = pb.TxnRequest(compare=[forged], success=success)
-        assert not pb.TxnResponse.FromString(answered(member, TXN, request).sent[0]).succeeded
-    assert member.replica.txn(request).succeeded, "in the log it would have counted"
+        assert not pb.TxnResponse.FromString(run_call(member, TXN, request).sent[0]).succeeded
+    assert member.replica.txn(request).succeeded, "the mark takes effect if it reaches the log"
 
 
 @pytest.mark.parametrize(
@@ -103,11 +104,11 @@ def test_a_client_cannot_bring_a_mark(member):
 def test_a_deletion_that_does_not_fit_into_memory_is_refused(member, monkeypatch, path, request_of):
     monkeypatch.setattr(long_ranges, "KEY_COST", 4 << 20)
     member.replica.machine.memory_bytes = 128 << 20
-    status, text = answered(member, path, request_of(b"l")).ended
+    status, text = run_call(member, path, request_of(b"l")).ended
     assert status == Status.INVALID_ARGUMENT
     assert "128 MiB of memory; delete them in parts" in text
     assert member.replica.range(**RANGE).count == 30
-    assert answered(member, path, request_of(b"k1")).ended == (0, "")
+    assert run_call(member, path, request_of(b"k1")).ended == (0, "")
     assert member.replica.range(**RANGE).count == 20
 
 
@@ -137,10 +138,10 @@ def test_a_large_deletion_is_proposed_when_it_is_prepared(member, service, path,
     assert call.ended is not None
 
 
-def test_a_deletion_that_is_given_up_while_it_is_prepared_deletes_nothing(member):
+def test_a_deletion_cancelled_during_preparation_deletes_nothing(member):
     preparing = []
     member.context.writes._prepare_deletions = lambda _, propose: preparing.append(propose)
-    call = answered(member, DELETE, pb.DeleteRangeRequest(**RANGE))
+    call = run_call(member, DELETE, pb.DeleteRangeRequest(**RANGE))
     call.cancelled = True
     (propose,) = preparing
     propose()

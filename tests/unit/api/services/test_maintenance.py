@@ -15,11 +15,11 @@ class Leader:
 
     def __init__(self, api):
         self.api = api
-        self.handed_to = []
+        self.transfer_targets = []
         self.driver = self.api.context.driver
         self.driver.is_leader, self.driver.member_id = True, 1
         self.driver.node.conf = ConfState((1, 2, 3), learners=(4,))
-        self.driver.transfer_leadership = self.handed_to.append
+        self.driver.transfer_leadership = self.transfer_targets.append
         self.defragment_error = None
         self.service = MaintenanceService(self.api.context, lambda done: done(self.defragment_error))
 
@@ -29,7 +29,7 @@ class Leader:
     def move(self, target):
         return self.ask("MoveLeader", MoveLeaderRequest(targetID=target))
 
-    def look(self):
+    def run_timers(self):
         timers, self.api.timers = self.api.timers[:], []
         for _, call in timers:
             call()
@@ -52,28 +52,28 @@ def leader(api):
 def test_move_leader_responds_immediately(leader, target, leads, ended):
     leader.driver.is_leader = leads
     assert leader.move(target).ended == ended
-    assert not leader.handed_to
+    assert not leader.transfer_targets
 
 
 def test_move_leader_waits_until_the_target_leads(leader):
     moved, late = leader.move(2), leader.move(3)
-    leader.look()
-    assert leader.handed_to == [2, 3] and moved.ended is late.ended is None
+    leader.run_timers()
+    assert leader.transfer_targets == [2, 3] and moved.ended is late.ended is None
     leader.driver.leader_id, leader.api.now = 2, 1.0
-    leader.look()
+    leader.run_timers()
     text = "etcdserver: request timed out, leader transfer took too long"
     assert (moved.ended, late.ended) == ((0, ""), (Status.UNAVAILABLE, text))
     assert not leader.api.timers
 
 
 def test_unknown_alarm_is_refused(leader):
-    """It would make Status and /health of every member fail until it was disarmed."""
+    """An unknown alarm would make Status and /health of every member fail until it was disarmed."""
     call = leader.ask("Alarm", AlarmRequest.FromString(b"\x08\x01\x18\x09"))  # ACTIVATE, 9
     assert call.ended == (Status.INVALID_ARGUMENT, "kvstore: there is no alarm 9")
 
 
 def test_defragment_waits_until_space_is_free(leader):
-    """The way out of a full quota is to compact, defragment and disarm. The next write must then succeed."""
+    """To recover from a full quota, users compact, defragment and disarm. The next write must then succeed."""
     replica = leader.api.replica
     for _ in range(3):
         revision = replica.put(b"key", bytes(1000))
@@ -82,7 +82,7 @@ def test_defragment_waits_until_space_is_free(leader):
     assert call.ended is None
     for _ in range(50):
         replica.machine.turn()
-        leader.look()
+        leader.run_timers()
     assert call.ended == (0, "")
     assert replica.machine.compactor.freed_revision == revision
     assert replica.machine.durable_index == replica.machine.applied_index

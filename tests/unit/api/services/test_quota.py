@@ -31,15 +31,15 @@ def call(api, name, request, user="root"):
 def test_list_has_only_readable_prefixes(api):
     seen = {}
     for user in ("root", "reader", "writer"):
-        made = call(api, "List", pb.QuotaListRequest(), user)
-        seen[user] = [each.prefix for each in pb.QuotaListResponse.FromString(made.sent[0]).quotas]
+        rpc = call(api, "List", pb.QuotaListRequest(), user)
+        seen[user] = [entry.prefix for entry in pb.QuotaListResponse.FromString(rpc.sent[0]).quotas]
     assert seen == {"root": [b"a", b"b/", b"z"], "reader": [b"a", b"b/"], "writer": []}
-    found = pb.QuotaGetResponse.FromString(call(api, "Get", pb.QuotaGetRequest(prefix=b"a")).sent[0]).quota
-    assert (found.keys_max, found.used_keys, found.used_bytes) == (5, 1, 2)
+    quota = pb.QuotaGetResponse.FromString(call(api, "Get", pb.QuotaGetRequest(prefix=b"a")).sent[0]).quota
+    assert (quota.keys_max, quota.used_keys, quota.used_bytes) == (5, 1, 2)
 
 
 def test_refusals(api):
-    """Some of them while a member is too old."""
+    """Invalid requests are rejected, and so are Set and Remove while a member runs too old a version."""
     older = api.replica.machine.cluster.members[0xAB] = MemberRecord(member=Member(ID=0xAB), data_id=1)
     text = "kvstore: upgrade all members first: ab runs a version that does not know this"
     for name, request, ended in (

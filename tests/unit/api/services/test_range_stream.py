@@ -1,4 +1,4 @@
-"""A range in chunks equals the same range in one response, also while others write, and waits for a slow client."""
+"""RangeStream returns the same data as Range, even during writes, and waits for a slow client."""
 
 import pytest
 
@@ -39,18 +39,18 @@ class Store(Serving):
 
 @pytest.fixture
 def store(tmp_path):
-    made = Store(Replica(str(tmp_path)))
+    store = Store(Replica(str(tmp_path)))
     for number in range(60):
-        made.replica.put(b"k%04d" % number, b"v" * number)
-    yield made
-    made.replica.machine.abandon()
+        store.replica.put(b"k%04d" % number, b"v" * number)
+    yield store
+    store.replica.machine.abandon()
 
 
-def joined(answers):
-    whole = RangeResponse()
-    for answer in answers:
-        whole.MergeFrom(answer)
-    return whole
+def joined(chunks):
+    merged = RangeResponse()
+    for chunk in chunks:
+        merged.MergeFrom(chunk)
+    return merged
 
 
 @pytest.mark.parametrize(
@@ -83,7 +83,7 @@ def test_chunks_together_equal_the_range(store, fields):
     store.run()
     assert call.ended == (0, "")
     assert joined(call.responses) == store.whole(**fields)
-    assert all(not each.HasField("header") and not each.count for each in call.responses[:-1])
+    assert all(not chunk.HasField("header") and not chunk.count for chunk in call.responses[:-1])
 
 
 @pytest.mark.parametrize("is_compacted", [False, True])

@@ -26,7 +26,7 @@ from tests.support.fakes import FakeCall
 ANNOUNCE = "/kvstore.v1.Readiness/Announce"
 
 
-def listening(api, key, range_end=b""):
+def open_hints(api, key, range_end=b""):
     call = FakeCall({})
     stream = api.readiness.hints.open(call)
     stream.message(HintsRequest(key=key, range_end=range_end).SerializeToString())
@@ -39,7 +39,7 @@ def announce(api, key, **times):
     return api.handler
 
 
-def passed(api):
+def run_delay_timers(api):
     """Runs the timers that delay proposals after a hint."""
     while api.timers:
         delay_s, call = api.timers.pop(0)
@@ -47,106 +47,108 @@ def passed(api):
         call()
 
 
-def applied(api):
+def apply_last_proposal(api):
     """Applies the last proposal, as if it were committed."""
-    passed(api)
+    run_delay_timers(api)
     kind, payload = api.proposed[-1]
     api.replica.do(Kind(kind), Announce.FromString(payload))
 
 
-def heard(call):
+def received_hints(call):
     hints = map(Hint.FromString, call.sent)
     return [(Hint.Kind.Name(hint.kind), hint.key, hint.value) for hint in hints]
 
 
 def test_hint_comes_before_the_proposal(api):
-    call, _ = listening(api, b"s/", b"s0")
-    other, _ = listening(api, b"t/", b"t0")
+    call, _ = open_hints(api, b"s/", b"s0")
+    other, _ = open_hints(api, b"t/", b"t0")
     stream = announce(api, b"s/one")
-    assert heard(call) == [("ANNOUNCING", b"s/one", b"v")] and not api.proposed
+    assert received_hints(call) == [("ANNOUNCING", b"s/one", b"v")] and not api.proposed
     assert Hint.FromString(call.sent[0]).revision == api.replica.machine.revision
-    applied(api)
+    apply_last_proposal(api)
     stream.message(AnnounceRequest(withdraw=Withdraw()).SerializeToString())
-    assert heard(call)[1:] == [("WITHDRAWING", b"s/one", b"")] and len(api.proposed) == 1
-    passed(api)
+    assert received_hints(call)[1:] == [("WITHDRAWING", b"s/one", b"")] and len(api.proposed) == 1
+    run_delay_timers(api)
     assert len(api.proposed) == 2
     assert not other.sent
 
 
 def test_proposals_keep_the_order_of_requests(api):
-    """Requests without a listener do not overtake those that wait for one."""
+    """A request that no router listens for does not overtake requests that are delayed after a hint."""
     announce(api, b"t/first")
     assert len(api.proposed) == 1 and not api.timers
-    listening(api, b"s/", b"s0")
+    open_hints(api, b"s/", b"s0")
     stream = announce(api, b"s/second")
     stream.cancelled()
     announce(api, b"t/third")
     assert len(api.proposed) == 1
-    passed(api)
+    run_delay_timers(api)
     kinds = [Kind(kind) for kind, _ in api.proposed]
     assert kinds == [Kind.ANNOUNCE, Kind.ANNOUNCE, Kind.ANNOUNCE_END, Kind.ANNOUNCE]
     assert Announce.FromString(api.proposed[-1][1]).key == b"t/third"
 
 
 def test_refused_announcement_is_withdrawn(api):
-    call, _ = listening(api, b"s/one")
+    call, _ = open_hints(api, b"s/one")
     announce(api, b"s/one")
-    passed(api)
+    run_delay_timers(api)
     api.waiting[-1](errors.InstanceTaken())
-    assert [kind for kind, _, _ in heard(call)] == ["ANNOUNCING", "REFUSED"]
+    assert [kind for kind, _, _ in received_hints(call)] == ["ANNOUNCING", "REFUSED"]
 
 
 @pytest.mark.parametrize("grace_ms, kinds", [(0, ["ANNOUNCING", "WITHDRAWING"]), (500, ["ANNOUNCING"])])
 def test_broken_stream_without_a_grace_period_withdraws_the_instance(api, grace_ms, kinds):
-    call, _ = listening(api, b"s/one")
+    call, _ = open_hints(api, b"s/one")
     stream = announce(api, b"s/one", grace_ms=grace_ms)
-    applied(api)
+    apply_last_proposal(api)
     stream.cancelled()
-    assert [kind for kind, _, _ in heard(call)] == kinds
+    assert [kind for kind, _, _ in received_hints(call)] == kinds
 
 
 @pytest.mark.parametrize("is_back", [False, True])
 def test_expired_instance_is_withdrawn_unless_it_has_returned(api, is_back):
     announce(api, b"s/one")
-    applied(api)
-    call, _ = listening(api, b"s/", b"s0")
+    apply_last_proposal(api)
+    call, _ = open_hints(api, b"s/", b"s0")
     outcomes = []
     api.instance_expiry.propose(9, b"its end", outcomes.append)
-    assert heard(call) == [("WITHDRAWING", b"s/one", b"")] and len(api.proposed) == 1
-    passed(api)
+    assert received_hints(call) == [("WITHDRAWING", b"s/one", b"")] and len(api.proposed) == 1
+    run_delay_timers(api)
     assert api.proposed[1:] == [(Kind.LEASE_EXPIRE, b"its end")]
     if not is_back:
         api.replica.revoke(9)
     api.waiting.pop()((4, b""))
-    assert [kind for kind, _, _ in heard(call)[1:]] == ["REFUSED"] * is_back and outcomes == [(4, b"")]
+    assert [kind for kind, _, _ in received_hints(call)[1:]] == ["REFUSED"] * is_back and outcomes == [
+        (4, b"")
+    ]
 
 
 def test_earlier_stream_does_not_withdraw_the_instance_of_a_later_one(api):
     """The instance returned on another stream before this member noticed that the first one broke."""
-    call, _ = listening(api, b"s/one")
+    call, _ = open_hints(api, b"s/one")
     old = announce(api, b"s/one", grace_ms=0)
-    applied(api)
+    apply_last_proposal(api)
     announce(api, b"s/one", grace_ms=0)
-    applied(api)
+    apply_last_proposal(api)
     old.cancelled()
-    assert {kind for kind, _, _ in heard(call)} == {"ANNOUNCING"}
+    assert {kind for kind, _, _ in received_hints(call)} == {"ANNOUNCING"}
 
 
 def test_cases_without_a_hint(api):
     """A slow or disconnected router gets no hint, and no hint is sent about a key that another lease holds."""
-    slow, _ = listening(api, b"s/one")
+    slow, _ = open_hints(api, b"s/one")
     slow.buffered_bytes = UNREAD_MAX_BYTES
-    gone, stream = listening(api, b"s/one")
+    disconnected, stream = open_hints(api, b"s/one")
     stream.cancelled()
-    held, _ = listening(api, b"a")  # this key exists, with lease 5
+    other_lease, _ = open_hints(api, b"a")  # this key exists, with lease 5
     announce(api, b"s/one")
     announce(api, b"a")
-    assert not slow.sent and not gone.sent and not held.sent
+    assert not slow.sent and not disconnected.sent and not other_lease.sent
 
 
 def test_expiry_is_proposed_immediately_without_listeners(api):
     announce(api, b"s/one")
-    applied(api)
+    apply_last_proposal(api)
     api.instance_expiry.propose(9, b"its end", lambda outcome: None)
     assert api.proposed[1:] == [(Kind.LEASE_EXPIRE, b"its end")]
 
@@ -156,7 +158,7 @@ def test_expiry_is_proposed_immediately_without_listeners(api):
 
 def test_announcement_that_does_not_fit_is_rejected_without_a_hint(api):
     """As for a put, the announcement's own size counts, although the database is still below its quota."""
-    hints, _ = listening(api, b"s/one")
+    hints, _ = open_hints(api, b"s/one")
     space = api.replica.machine.space
     space.quota = 1 << 20
     space.measure()
@@ -182,7 +184,7 @@ def test_quotas_do_not_keep_an_instance_from_reconnecting(api, monkeypatch, valu
             raise errors.PrefixQuotaExceeded("too many requests per second")
 
     announce(api, b"s/one")
-    applied(api)
+    apply_last_proposal(api)
     api.replica.machine.space.alarmed = True
     monkeypatch.setattr(api.replica.machine, "quotas", SimpleNamespace(rated=1))
     monkeypatch.setattr(api.context.rates, "admit", admit)
@@ -243,7 +245,7 @@ def test_instances_are_counted_once_and_after_a_restart(api):
     machine = api.replica.machine
     for _ in range(2):
         announce(api, b"s/one")
-        applied(api)
+        apply_last_proposal(api)
     machine.flush()
     loaded = run_to_end(load_leases(machine.storage.reader, machine.scheduler))
     assert (machine.lessor.instance_count, loaded.instance_count, len(loaded)) == (1, 1, 2)
@@ -253,7 +255,7 @@ def test_instances_are_counted_once_and_after_a_restart(api):
     assert machine.lessor.instance_count == 0
 
 
-def broken(api):
+def announce_and_disconnect(api):
     """Announces an instance, breaks its stream at 10 s, and returns the proposed command."""
     announce(api, b"s/one", ttl_ms=2_000)
     api.waiting.pop()((2, b""))
@@ -265,15 +267,15 @@ def broken(api):
 
 
 def test_grace_period_counts_from_the_end_of_the_process(api):
-    end = broken(api)
+    end = announce_and_disconnect(api)
     assert end.grace_ms == 500 and not api.graces
-    api.now = 10.1  # the log took its time
+    api.now = 10.1  # the commit took 0.1 s
     api.waiting.pop()((3, b""))
     assert api.graces == [(9, end.session, 10.0 - KILLED_BEFORE_S)]
 
 
 def test_failed_proposal_is_repeated_while_the_lease_may_exist(api):
-    broken(api)
+    announce_and_disconnect(api)
     for now, timers in ((10.1, 1), (12.0, 0)):
         api.now = now
         api.waiting.pop()(errors.RequestTimeout())
@@ -299,8 +301,8 @@ def test_ttl_grows_with_the_number_of_instances_and_shrinks_again(api):
         assert (kind, command.value, command.ttl_ms) == (Kind.ANNOUNCE, b"v", pytest.approx(ttl_ms, rel=0.01))
         api.replica.do(kind, command)
         api.waiting.pop()((2, b""))
-        answer = AnnounceResponse.FromString(call.sent[-1])
-        assert (answer.kind, answer.ttl_ms) == (AnnounceResponse.RENEWED, command.ttl_ms)
+        response = AnnounceResponse.FromString(call.sent[-1])
+        assert (response.kind, response.ttl_ms) == (AnnounceResponse.RENEWED, command.ttl_ms)
         for lease_id in range(100, 100 + count):
             lessor.revoke(lease_id)
 
@@ -311,7 +313,7 @@ def test_ttl_grows_with_the_number_of_instances_and_shrinks_again(api):
         (0, [], 2_000, 0.0, 3_000),
         (0, [], 20_000, 0.0, 30_000),
         (0, [(0.0, 2.0)], 400, 2.0, 0),  # few instances get no minimum
-        (0, [(0.0, 1.0), (0.9, 1.0)], 1_000, 1.0, 20_000),  # a fast announcement does not lower it
+        (0, [(0.0, 1.0), (0.9, 1.0)], 1_000, 1.0, 20_000),  # a fast announcement does not lower the TTL
         (0, [(0.0, 1.0), (0.9, 1.0)], 1_000, 61.0, 1_500),
         (100, [], 0, 1.0, 10_000),  # hosts that are just starting
         (100, [], 0, 10.0, 0),

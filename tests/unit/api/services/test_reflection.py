@@ -1,4 +1,4 @@
-"""grpc.reflection: what is refused, and what ends a stream. tests/compat/conformance has a client that uses it."""
+"""Tests the errors of grpc.reflection and how its streams end. tests/compat/conformance uses a real client."""
 
 import pytest
 
@@ -17,7 +17,7 @@ SERVICE = ReflectionService(
 @pytest.mark.parametrize(
     ("asked", "status"),
     [
-        ({"file_by_filename": internal_pb2.DESCRIPTOR.name}, Status.NOT_FOUND),  # of no service
+        ({"file_by_filename": internal_pb2.DESCRIPTOR.name}, Status.NOT_FOUND),  # defines no service
         ({"file_by_filename": "nothing.proto"}, Status.NOT_FOUND),
         ({"file_containing_symbol": internal_pb2.MemberRecord.DESCRIPTOR.full_name}, Status.NOT_FOUND),
         ({"file_containing_symbol": "etcdserverpb.KV.Nothing"}, Status.NOT_FOUND),
@@ -32,14 +32,14 @@ def test_refusals(asked, status):
     assert reply.valid_host == reply.original_request.host == "h"
 
 
-def test_a_stream_ends_with_its_client_or_if_that_does_not_read():
+def test_a_stream_ends_when_the_client_closes_it_or_stops_reading():
     for method in SERVICE.methods().values():
-        reading, deaf = FakeCall(), FakeCall()
-        deaf.buffered_bytes = 1 << 30
-        for call in (reading, deaf):
+        reading, stalled = FakeCall(), FakeCall()
+        stalled.buffered_bytes = 1 << 30
+        for call in (reading, stalled):
             stream = method.opener(call)
             stream.message(ServerReflectionRequest(list_services="").SerializeToString())
             stream.half_closed()
         (reply,) = map(ServerReflectionResponse.FromString, reading.sent)
         assert reply.HasField("list_services_response") and reading.ended == (Status.OK, "")
-        assert deaf.ended[0] == Status.RESOURCE_EXHAUSTED and not deaf.sent
+        assert stalled.ended[0] == Status.RESOURCE_EXHAUSTED and not stalled.sent

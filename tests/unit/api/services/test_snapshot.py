@@ -34,7 +34,7 @@ class Call(FakeCall):
         self.count_buffered = True
         self.most_buffered = 0
         self.handler = None
-        self.over = asyncio.Event()
+        self.finished = asyncio.Event()
 
     def send(self, message):
         super().send(message)
@@ -50,11 +50,11 @@ class Call(FakeCall):
 
     def finish(self, status=0, message=""):
         super().finish(status, message)
-        self.over.set()
+        self.finished.set()
 
 
 class Exports(Exporter):
-    """Exports a given content from this process, or fails, once it is allowed to."""
+    """A fake exporter that waits for `allowed`, and then writes `content` or fails with `problem`."""
 
     def __init__(self, folder, content=b"", problem=""):
         super().__init__(str(folder), str(folder), MAP_BYTES, on_unreadable=pytest.fail)
@@ -62,12 +62,12 @@ class Exports(Exporter):
         self.problem = problem
         self.allowed = asyncio.Event()
         self.allowed.set()
-        self.at_once = self.most_at_once = self.made = 0
+        self.running = self.most_running = self.completed = 0
 
     @asynccontextmanager
     async def process(self, kind, *, stdin):
-        self.at_once += 1
-        self.most_at_once = max(self.most_at_once, self.at_once)
+        self.running += 1
+        self.most_running = max(self.most_running, self.running)
         try:
             await self.allowed.wait()
             if self.problem:
@@ -79,22 +79,22 @@ class Exports(Exporter):
                 writer.write([self.content], len(self.content))
                 output.feed_data(writer.close())
             yield output
-            self.made += 1
+            self.completed += 1
         finally:
-            self.at_once -= 1
+            self.running -= 1
 
 
 def service(exports):
-    released, hurried = [], []
+    released, flush_requests = [], []
     machine = SimpleNamespace(
         memory_bytes=1 << 40,
         applied_index=7,
         durable_index=7,
         revision=3,
         released=released,
-        hurried=hurried,
+        flush_requests=flush_requests,
         database=SimpleNamespace(release_dead_readers=lambda: released.append(1)),
-        flushes=SimpleNamespace(store_soon=lambda: hurried.append(1)),
+        flushes=SimpleNamespace(store_soon=lambda: flush_requests.append(1)),
         on_auth=[],
     )
     machine.auth, machine.quotas, machine.meter = AuthStore(), Quotas(), StateMeter()
@@ -102,9 +102,9 @@ def service(exports):
     return SnapshotService(Serving(SimpleNamespace(machine=machine, due=[])).context, exports), machine
 
 
-def begin(made, *, reads=True):
+def begin(snapshots, *, reads=True):
     call = Call(reads=reads)
-    call.handler = SnapshotStream(made, call)
+    call.handler = SnapshotStream(snapshots, call)
     call.handler.message(b"")
     call.handler.half_closed()
     return call
@@ -114,7 +114,7 @@ def begin(made, *, reads=True):
 async def test_chunks_and_digest(tmp_path, size):
     content = os.urandom(size)
     call = begin(service(Exports(tmp_path, content))[0])
-    await call.over.wait()
+    await call.finished.wait()
     *chunks, last = map(SnapshotResponse.FromString, call.sent)
     assert b"".join(chunk.blob for chunk in chunks) == content
     assert (last.blob, last.remaining_bytes) == (hashlib.sha256(content).digest(), 0)
@@ -127,66 +127,69 @@ async def test_chunks_and_digest(tmp_path, size):
 
 
 async def test_slow_client_is_served_and_a_stalled_one_is_dropped(tmp_path, monkeypatch):
-    made, _ = service(Exports(tmp_path, bytes(4 * BLOCK_BYTES)))
-    slow = begin(made, reads=False)
+    snapshots, _ = service(Exports(tmp_path, bytes(4 * BLOCK_BYTES)))
+    slow = begin(snapshots, reads=False)
     for block in range(1, 5):
         await until(lambda block=block: len(slow.sent) >= block * BLOCK_BYTES // CHUNK_BYTES)
         slow.take()
-    await slow.over.wait()
+    await slow.finished.wait()
     assert slow.most_buffered < BLOCK_BYTES + 32 * 64
     monkeypatch.setattr(module, "STALL_S", 0.01)
-    stalled = begin(made, reads=False)
-    await stalled.over.wait()
+    stalled = begin(snapshots, reads=False)
+    await stalled.finished.wait()
     assert stalled.ended[0] == Status.DEADLINE_EXCEEDED
-    await until(lambda: not made.tasks)
+    await until(lambda: not snapshots.tasks)
 
 
-async def test_others_have_a_turn_after_each_block(tmp_path):
-    """Even if the client's windows are so large that nothing waits for them."""
+async def test_the_stream_yields_after_each_block(tmp_path):
+    """The stream yields to the event loop even if flow control never makes it wait."""
     call = begin(service(Exports(tmp_path, bytes(4 * BLOCK_BYTES)))[0], reads=False)
     call.count_buffered = False
-    most = before = 0
-    while not call.over.is_set():
+    most_per_iteration = before = 0
+    while not call.finished.is_set():
         await asyncio.sleep(0)
-        most, before = max(most, len(call.sent) - before), len(call.sent)
-    assert most <= BLOCK_BYTES // CHUNK_BYTES + 1  # the digest follows the last block
+        most_per_iteration, before = max(most_per_iteration, len(call.sent) - before), len(call.sent)
+    assert most_per_iteration <= BLOCK_BYTES // CHUNK_BYTES + 1  # the digest follows the last block
 
 
 async def test_snapshot_waits_until_applied_entries_are_stored(tmp_path):
     exports = Exports(tmp_path, b"x")
-    made, machine = service(exports)
+    snapshots, machine = service(exports)
     machine.applied_index = 9
-    call = begin(made)
-    await until(lambda: len(machine.hurried) > 3)
-    assert exports.made == 0
-    machine.applied_index, machine.durable_index = 100, 9  # what came since is not waited for
-    await call.over.wait()
+    call = begin(snapshots)
+    await until(lambda: len(machine.flush_requests) > 3)
+    assert exports.completed == 0
+    machine.applied_index, machine.durable_index = (
+        100,
+        9,
+    )  # entries applied after the request need not be stored
+    await call.finished.wait()
     assert call.ended == (0, "")
 
 
 async def test_one_export_at_a_time_and_limited_clients(tmp_path):
     exports = Exports(tmp_path, b"x")
     exports.allowed.clear()
-    made, machine = service(exports)
-    calls = [begin(made) for _ in range(STREAMS_MAX)]
-    assert begin(made).ended == (Status.RESOURCE_EXHAUSTED, "etcdserver: too many requests")
-    await until(lambda: exports.at_once == 1)
+    snapshots, machine = service(exports)
+    calls = [begin(snapshots) for _ in range(STREAMS_MAX)]
+    assert begin(snapshots).ended == (Status.RESOURCE_EXHAUSTED, "etcdserver: too many requests")
+    await until(lambda: exports.running == 1)
     calls[0].handler.cancelled()
     exports.allowed.set()
     for call in calls[1:]:
-        await call.over.wait()
-    assert (exports.most_at_once, exports.made, calls[0].sent) == (1, STREAMS_MAX - 1, [])
-    await until(lambda: not made.tasks)
+        await call.finished.wait()
+    assert (exports.most_running, exports.completed, calls[0].sent) == (1, STREAMS_MAX - 1, [])
+    await until(lambda: not snapshots.tasks)
     assert len(machine.released) == STREAMS_MAX
-    assert begin(made).ended is None
+    assert begin(snapshots).ended is None
 
 
 async def test_full_disk_of_the_member(tmp_path):
     replica = Replica(str(tmp_path))
     replica.machine.flush()
     exporter = Exporter(str(tmp_path), "/data/member/snap", MAP_BYTES, pytest.fail)
-    where = "No space left on device on the member's machine, in /data/member/snap"
-    with open("/dev/full", "wb") as spool, pytest.raises(ExportFailed, match=where):  # noqa: ASYNC230
+    message = "No space left on device on the member's machine, in /data/member/snap"
+    with open("/dev/full", "wb") as spool, pytest.raises(ExportFailed, match=message):  # noqa: ASYNC230
         async with exporter.process("snapshot", stdin=spool.fileno()) as output:
             await output.readexactly(1 << 20)
 
@@ -200,22 +203,22 @@ async def test_damaged_database_is_checked(tmp_path):
 
 
 async def test_errors(tmp_path):
-    made, _ = service(Exports(tmp_path, problem="no space left"))
-    call, unary = begin(made), Call()
-    await call.over.wait()
+    snapshots, _ = service(Exports(tmp_path, problem="no space left"))
+    call, unary = begin(snapshots), Call()
+    await call.finished.wait()
     assert call.ended == (Status.INTERNAL, "kvstore: snapshot: no space left")
-    made.hash(unary, b"")
-    await unary.over.wait()
+    snapshots.hash(unary, b"")
+    await unary.finished.wait()
     assert unary.ended == (Status.INTERNAL, "kvstore: hash: no space left")
-    made._exports = None  # nobody expects it
-    call = begin(made)
-    await call.over.wait()
+    snapshots._exports = None  # provokes an unexpected exception
+    call = begin(snapshots)
+    await call.finished.wait()
     assert call.ended[0] == Status.INTERNAL
 
 
 async def test_export(tmp_path, monkeypatch):
-    """By a process that ignores modules in the working directory. No file is left, whether it succeeds, fails or is
-    cancelled."""
+    """The export process ignores modules in the working directory, and leaves no file behind, whether it succeeds,
+    fails or is cancelled."""
     (tmp_path / "kvstore").mkdir()
     (tmp_path / "kvstore" / "__init__.py").write_text("raise SystemExit('not this one')")
     monkeypatch.chdir(tmp_path)
@@ -226,15 +229,15 @@ async def test_export(tmp_path, monkeypatch):
         replica.put(b"k%d" % number, bytes(30_000))
     replica.machine.flush()
     exporter = Exporter(str(database), str(spools), MAP_BYTES, pytest.fail)
-    made, machine = service(exporter)
-    call, unary = begin(made), Call()
-    await call.over.wait()
+    snapshots, machine = service(exporter)
+    call, unary = begin(snapshots), Call()
+    await call.finished.wait()
     *chunks, last = (SnapshotResponse.FromString(message).blob for message in call.sent)
     assert hashlib.sha256(b"".join(chunks)).digest() == last and len(chunks) > 2 * BLOCK_BYTES // CHUNK_BYTES
-    made.hash(unary, b"")
-    await unary.over.wait()
-    found = HashResponse.FromString(unary.sent[0])
-    assert found.hash > 0 and found.header.revision == machine.revision
+    snapshots.hash(unary, b"")
+    await unary.finished.wait()
+    response = HashResponse.FromString(unary.sent[0])
+    assert response.hash > 0 and response.header.revision == machine.revision
 
     cancelled = exporter.snapshot()
     task = asyncio.create_task(cancelled.make())
@@ -246,8 +249,8 @@ async def test_export(tmp_path, monkeypatch):
     readers = replica.machine.storage.reader.env.readers().split("\n")[1:]
     assert {line.split()[0] for line in readers if line} <= {str(os.getpid())}
     exporter.map_bytes = -1
-    call = begin(made)
-    await call.over.wait()
+    call = begin(snapshots)
+    await call.finished.wait()
     assert call.ended[0] == Status.INTERNAL
     assert os.listdir(spools) == []
     replica.machine.abandon()

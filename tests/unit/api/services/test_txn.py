@@ -1,6 +1,6 @@
 """Transactions that are decoded without protobuf have the same replies, errors and effects as through protobuf.
 
-An unknown field in front of a request changes nothing of its meaning, and leaves it to protobuf.
+An unknown field in front of a request does not change its meaning, but forces it to be decoded by protobuf.
 """
 
 from random import Random
@@ -29,7 +29,7 @@ class Member(Serving):
         self._txn = self.context.guard.wrap(KvService(self.context).methods())["/etcdserverpb.KV/Txn"]
 
     def txn(self, payload):
-        """(the reply, status and message)."""
+        """Sends a transaction, and returns (the response messages, (status, error text))."""
         call = FakeCall()
         self._txn.handler(call, payload)
         self.run()
@@ -58,7 +58,7 @@ def members(tmp_path):
         member.replica.machine.abandon()
 
 
-def some_compare(random, revision):
+def random_compare(random, revision):
     target = random.choice((*tuple(range(5)) * 6, 5))
     union = UNIONS[target] if target < 5 and random.random() < 0.97 else random.choice(UNIONS)
     numbers = (0, 0, 1, 1, 2, 2, 7, 7, revision, revision, revision - 1, 1 << 62, -1)
@@ -69,7 +69,7 @@ def some_compare(random, revision):
     return pb.Compare(key=random.choice(KEYS), target=target, result=result, **fields)
 
 
-def some_operation(random):
+def random_operation(random):
     key, rare = random.choice(KEYS), random.random() < 0.05
 
     def option(*names):
@@ -84,36 +84,36 @@ def some_operation(random):
             return get(key, b"d" if rare else b"", **options)
         case "delete":
             return delete(key, prev_kv=rare)
-    return random.choice((pb.RequestOp(), nested(some_operation(random))))
+    return random.choice((pb.RequestOp(), nested(random_operation(random))))
 
 
-def some_txn(random, revision):
+def random_txn(random, revision):
     sizes = (0, 1, 1, 1, 1, 1, 1, 2, 2, 3, 5)
     return pb.TxnRequest(
-        compare=[some_compare(random, revision) for _ in range(random.choice(sizes))],
-        success=[some_operation(random) for _ in range(random.choice(sizes))],
-        failure=[some_operation(random) for _ in range(random.choice(sizes))],
+        compare=[random_compare(random, revision) for _ in range(random.choice(sizes))],
+        success=[random_operation(random) for _ in range(random.choice(sizes))],
+        failure=[random_operation(random) for _ in range(random.choice(sizes))],
     )
 
 
 def encoded(message, random, oddness):
-    """A valid encoding. The larger `oddness`, the less it is the usual one."""
+    """Returns a valid encoding. `oddness` is the probability of each deviation from the canonical one."""
 
     def number(value):
-        least = varint(value)
-        if len(least) > 9 or random.random() >= oddness:
-            return least
-        return least[:-1] + bytes((least[-1] | 0x80, 0))
+        shortest = varint(value)
+        if len(shortest) > 9 or random.random() >= oddness:
+            return shortest
+        return shortest[:-1] + bytes((shortest[-1] | 0x80, 0))
 
     parts = []
     for field, value in message.ListFields():
-        for each in value if field.is_repeated else [value]:
-            if isinstance(each, int):
-                parts.append(number(field.number << 3) + number(int(each)))
+        for item in value if field.is_repeated else [value]:
+            if isinstance(item, int):
+                parts.append(number(field.number << 3) + number(int(item)))
                 continue
-            content = encoded(each, random, oddness) if isinstance(each, Message) else each
+            content = encoded(item, random, oddness) if isinstance(item, Message) else item
             parts.append(number(field.number << 3 | 2) + number(len(content)) + content)
-    # A field twice, which sometimes overrides and sometimes is merged.
+    # Repeat a field. Depending on its type, the copy overrides the original or is merged with it.
     if parts and random.random() < oddness:
         parts.append(random.choice(parts))
     if random.random() < oddness:  # a known field that is empty or zero, or an unknown one
@@ -124,28 +124,28 @@ def encoded(message, random, oddness):
     return b"".join(parts)
 
 
-def damaged(payload, random):
-    """The payload with another byte somewhere, or cut off."""
-    at = random.randrange(len(payload) + 1)
+def corrupted(payload, random):
+    """Returns the payload with one byte replaced, or truncated."""
+    offset = random.randrange(len(payload) + 1)
     return (
-        payload[:at] + bytes((random.randrange(256),)) + payload[at + 1 :]
+        payload[:offset] + bytes((random.randrange(256),)) + payload[offset + 1 :]
         if random.random() < 0.7
-        else payload[:at]
+        else payload[:offset]
     )
 
 
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize(("oddness", "damage"), [(0.0, 0.0), (0.01, 0.0), (0.0, 0.5)])
-def test_both_ways_agree(members, seed, oddness, damage):
+def test_both_decoders_agree(members, seed, oddness, damage):
     random, (plain, general) = Random(seed), members
     decoded = written = 0
     for _ in range(300):
         revision = plain.replica.machine.revision
-        payload = encoded(some_txn(random, revision), random, oddness)
+        payload = encoded(random_txn(random, revision), random, oddness)
         if random.random() < damage:
-            payload = damaged(payload, random)
-        answer = plain.txn(payload)
-        assert answer == general.txn(UNKNOWN_FIELD + payload), payload
+            payload = corrupted(payload, random)
+        response = plain.txn(payload)
+        assert response == general.txn(UNKNOWN_FIELD + payload), payload
         decoded += plain_write_cost(payload, 4) is not None
         written += plain.replica.machine.revision > revision
         assert plain.state() == general.state(), payload
@@ -153,8 +153,8 @@ def test_both_ways_agree(members, seed, oddness, damage):
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_both_ways_agree_on_many_large_operations(tmp_path, seed):
-    """Some transactions exceed the limits of one step: by their operations, or by the values that they replace."""
+def test_both_decoders_agree_on_many_large_operations(tmp_path, seed):
+    """Some transactions exceed the limits of one step, in their operations or in the values that they replace."""
     random, plain, general = Random(seed), Member(tmp_path / "plain", 300), Member(tmp_path / "protobuf", 300)
     decoded = 0
     for _ in range(25):

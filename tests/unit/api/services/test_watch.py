@@ -27,20 +27,20 @@ def test_progress_interval_of_an_idle_watch(tmp_path, seed):
     interval = api.context.config.watch_progress_notify_interval_s
     create = WatchCreateRequest(key=b"a", progress_notify=True)
     call = api.begin({}, WATCH, WatchRequest(create_request=create))
-    told = []
+    notified_at = []
     while api.now < 4 * interval:
         api.now += 0.1
         before = len(call.sent)
         api.watches.tick()
-        told += [api.now] * (len(call.sent) - before)
-    assert len(told) == 3
+        notified_at += [api.now] * (len(call.sent) - before)
+    assert len(notified_at) == 3
     assert not WatchResponse.FromString(call.sent[-1]).events
-    for earlier, timers in zip([0.0, *told], told):
-        assert interval <= timers - earlier <= 1.1 * interval + 0.2
+    for earlier, later in zip([0.0, *notified_at], notified_at):
+        assert interval <= later - earlier <= 1.1 * interval + 0.2
 
 
 def test_idle_streams_are_not_checked_at_every_tick(api):
-    """Checking ten thousand streams took 2 ms, ten times a second. This counts function calls."""
+    """Checking 10,000 streams at every tick would take 2 ms, ten times per second. The test counts function calls."""
     streams, ticks = 500, 400
     for _ in range(streams):
         api.begin({}, WATCH, WatchRequest(create_request=WatchCreateRequest(key=b"a")))
@@ -66,22 +66,24 @@ def test_watches_share_a_response_only_if_it_is_equal(api):
     for _ in range(2):
         calls.append(api.begin({}, WATCH, create))
         api.handler.message(create.SerializeToString())
-    wanted = []
+    expected = []
     for term in (1, 2):
         api.context.driver.node.term = term
         revision = api.replica.put(b"a")
         api.replica.machine.turn()
-        wanted += [(0, revision, term), (1, revision, term)]
+        expected += [(0, revision, term), (1, revision, term)]
     for call in calls:
         responses = [WatchResponse.FromString(sent) for sent in call.sent[2:]]
-        assert [(each.watch_id, each.header.revision, each.header.raft_term) for each in responses] == wanted
-        assert [each.events[0].kv.mod_revision for each in responses] == [each[1] for each in wanted]
+        assert [
+            (each.watch_id, each.header.revision, each.header.raft_term) for each in responses
+        ] == expected
+        assert [each.events[0].kv.mod_revision for each in responses] == [each[1] for each in expected]
     one, other = (
         api.begin({}, WATCH, WatchRequest(create_request=WatchCreateRequest(key=b"b"))) for _ in "12"
     )
     api.replica.put(b"b")
     api.replica.machine.turn()
-    assert one.sent[1] is other.sent[1], "encoded once"
+    assert one.sent[1] is other.sent[1], "the response is encoded only once"
 
 
 @pytest.mark.parametrize("fragment", [False, True])
@@ -94,12 +96,12 @@ def test_a_large_revision_is_sent_whole(api, fragment):
     api.replica.delete(b"k", b"l")
     api.replica.turns()
     responses = [WatchResponse.FromString(message) for message in call.sent[1:]]
-    assert [each.fragment for each in responses] == [True] * fragment + [False]
-    assert [event.prev_kv.key for each in responses for event in each.events] == keys
+    assert [response.fragment for response in responses] == [True] * fragment + [False]
+    assert [event.prev_kv.key for response in responses for event in response.events] == keys
 
 
 def test_a_stream_that_is_not_checked_yet_gets_no_forbidden_event(tmp_path):
-    """After a change of permissions only some streams are checked at once."""
+    """After a change of permissions, the streams are rechecked over several steps."""
     api = ApiHarness(str(tmp_path), Random(1))
     create = WatchRequest(create_request=WatchCreateRequest(key=b"a"))
     calls = [api.begin(api.metadata("reader"), WATCH, create) for _ in range(3 * STEP_ITEMS)]
