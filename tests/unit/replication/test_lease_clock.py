@@ -13,7 +13,7 @@ from raft import ConfState
 
 TICK_S = 0.1
 UNNOTICED_S = 0.45
-"""The most seconds for which the clock runs during trouble, before it stops."""
+"""The longest time, in seconds, that the clock may keep running after trouble begins."""
 
 
 class Harness:
@@ -149,7 +149,7 @@ def test_follower_reports_a_slow_request_to_the_leader(harness):
 
 
 def test_paused_follower_knows_that_it_is_slow_before_its_next_tick(harness):
-    """It may first find the connections that its clients have closed."""
+    """After a pause, the member may notice closed client connections before the tick runs."""
     harness.driver.is_leader, harness.driver.leader_id = False, 2
     assert not harness.clock.is_member_slow
     harness.now += 0.7

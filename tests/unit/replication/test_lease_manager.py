@@ -27,7 +27,7 @@ class LeaderHarness:
         self.budget = self.replica.machine.scheduler.budget
         self.now = 100.0
         self.later = []
-        self.next_turn = []
+        self.next_iteration = []
         self.proposed = []
         self.requests = []  # to other members: (member, kind, payload, time limit, done)
         self.driver = SimpleNamespace(
@@ -40,7 +40,7 @@ class LeaderHarness:
             read=lambda done: done(None),
         )
         self.preparing = []  # large deletions: (selections, callback)
-        self.ended_alone = []  # the leases that were passed to `end_instance`
+        self.end_instance_calls = []  # the leases that were passed to `end_instance`
         clock = LeaseClock(self.driver, None, now=lambda: self.now, interval_s=0.1)
         expiry = LeaseExpiry(
             self.driver,
@@ -56,14 +56,14 @@ class LeaderHarness:
             clock,
             expiry,
             now=lambda: self.now,
-            call_later=lambda delay, call: (self.later if delay else self.next_turn).append(call),
+            call_later=lambda delay, call: (self.later if delay else self.next_iteration).append(call),
             timeout_s=7.0,
         )
         self.lead()
 
     def _end_instance(self, lease_id, command, done):
         assert not self.proposed
-        self.ended_alone.append(lease_id)
+        self.end_instance_calls.append(lease_id)
         self.driver.enqueue(Kind.LEASE_EXPIRE, command, done)
 
     def follow(self, leader_id):
@@ -93,16 +93,18 @@ class LeaderHarness:
                 self.lease_manager.tick()
 
     def grant(self, ids, ttl_s=3):
-        self.replica.apply(*((Kind.LEASE_GRANT, LeaseGrantRequest(ID=each, TTL=ttl_s)) for each in ids))
+        self.replica.apply(
+            *((Kind.LEASE_GRANT, LeaseGrantRequest(ID=lease_id, TTL=ttl_s)) for lease_id in ids)
+        )
 
     def announce(self, ids):
-        for each in ids:
+        for lease_id in ids:
             self.replica.do(
-                Kind.ANNOUNCE, Announce(lease_id=each, ttl_ms=3_000, session=7, key=b"i/%d" % each)
+                Kind.ANNOUNCE, Announce(lease_id=lease_id, ttl_ms=3_000, session=7, key=b"i/%d" % lease_id)
             )
 
     def checkpoint(self):
-        """Grants lease 1 for 100 s, of which 90 remain when the log says so."""
+        """Grants lease 1 for 100 s, and applies a checkpoint that records 90 s as remaining."""
         self.replica.grant(1, 100)
         self.tick(100.0, 110.0)
         self.apply()
@@ -122,39 +124,41 @@ class LeaderHarness:
             done(outcome)
 
     def renew(self, *lease_ids):
-        """Renews leases in one turn. The answers are added to the returned list later."""
-        answers = []
+        """Renews leases in one event loop iteration. Returns a list that receives each (TTL in ms, error)."""
+        results = []
         for lease_id in lease_ids:
-            self.lease_manager.renew(lease_id, lambda left, problem: answers.append((left, problem)))
-        self.next_turn_of_loop()
-        return answers
+            self.lease_manager.renew(
+                lease_id, lambda remaining, problem: results.append((remaining, problem))
+            )
+        self.run_next_iteration()
+        return results
 
-    def next_turn_of_loop(self):
+    def run_next_iteration(self):
         """Runs the callbacks that were scheduled without a delay."""
-        later, self.next_turn = self.next_turn, []
+        later, self.next_iteration = self.next_iteration, []
         for call in later:
             call()
 
 
 @pytest.fixture
 def harness(tmp_path):
-    made = LeaderHarness(str(tmp_path))
-    yield made
-    made.replica.machine.abandon()
+    harness = LeaderHarness(str(tmp_path))
+    yield harness
+    harness.replica.machine.abandon()
 
 
 def test_leases_with_many_keys_expire_apart_from_others(harness):
-    """Lease 1 is large, and expires when it is prepared. Of the others an entry has only some keys."""
+    """Lease 1 is large, and expires once its deletion is prepared. The others expire in entries of a few keys."""
     harness.budget.bulk_items = 3
     replica, preparing = harness.replica, harness.preparing
     harness.grant((1, 2, 3, 4))
     for number, lease in enumerate((1, 1, 1, 1, 2, 2, 3, 3, 4, 4)):
         replica.put(b"%d" % number, lease=lease)
     harness.tick(100.0, 103.0)
-    for left in ([1, 4], [1]):
+    for remaining in ([1, 4], [1]):
         harness.apply()
         harness.run_timers()
-        assert replica.machine.lessor.leases() == left
+        assert replica.machine.lessor.leases() == remaining
     ((selections, propose),) = preparing
     assert selections == [deletions.Selection(lease=1)]
     propose()
@@ -163,28 +167,28 @@ def test_leases_with_many_keys_expire_apart_from_others(harness):
 
 
 def test_many_leases_expire_in_several_entries(harness):
-    """Other writes can come in between."""
+    """Other writes can be applied between the entries."""
     replica, ids = harness.replica, range(1, 2 * STEP_ITEMS + 2)
     harness.grant(ids)
-    replica.apply(*((Kind.PUT, PutRequest(key=b"l/%d" % each, lease=each)) for each in ids))
+    replica.apply(*((Kind.PUT, PutRequest(key=b"l/%d" % lease_id, lease=lease_id)) for lease_id in ids))
     before = replica.machine.revision
     harness.tick(100.0, 102.9)
     harness.apply()
     assert len(replica.machine.lessor.leases()) == len(ids)
     harness.tick(103.0)
-    for left in (STEP_ITEMS + 1, 1, 0):
+    for remaining in (STEP_ITEMS + 1, 1, 0):
         assert [kind for kind, _, _ in harness.proposed] == [Kind.LEASE_EXPIRE]
         harness.apply()
-        assert len(replica.machine.lessor.leases()) == left
+        assert len(replica.machine.lessor.leases()) == remaining
     assert replica.values() == {}
-    assert replica.machine.revision == before + len(ids), "each in a revision of its own, as etcd's are"
+    assert replica.machine.revision == before + len(ids), "one revision per lease, as in etcd"
     assert harness.lease_manager.expiry.expired == len(ids)
     harness.tick(110.0)
     assert harness.proposed == []
 
 
-def test_the_time_of_many_leases_begins_and_ends_in_steps(harness):
-    """The event loop goes on in between."""
+def test_deadlines_of_many_leases_are_set_and_checked_in_steps(harness):
+    """The event loop keeps running between the steps."""
     harness.budget.items, harness.replica.step_s = 2, 1.0
     replica, ids = harness.replica, range(1, 10)
     harness.grant(ids)
@@ -195,32 +199,32 @@ def test_the_time_of_many_leases_begins_and_ends_in_steps(harness):
     while replica.due:
         replica.due.popleft()()
     assert replica.machine.lessor.leading
-    assert [replica.machine.lessor.remaining_ms(each, 101.0) for each in ids] == [2000] * len(ids)
+    assert [replica.machine.lessor.remaining_ms(lease_id, 101.0) for lease_id in ids] == [2000] * len(ids)
     harness.tick(102.9)
     harness.apply()
     assert len(replica.machine.lessor.leases()) == len(ids)
     for _ in ids:
         harness.tick(103.0)
-        harness.next_turn_of_loop()
+        harness.run_next_iteration()
         harness.run_timers()
         harness.apply()
     assert replica.machine.lessor.leases() == []
 
 
 def test_renewal_does_not_wait_for_a_leader_that_has_been_replaced(harness):
-    """A machine without power says nothing, and the next leader has begun to count the lease's time."""
+    """A leader that lost power never responds, and the new leader is already counting down the lease's TTL."""
     harness.follow(2)
-    answers = harness.renew(7)
+    results = harness.renew(7)
     ((first, _, _, _, late),) = harness.requests
     harness.follow(0)
-    harness.next_turn_of_loop()
+    harness.run_next_iteration()
     harness.follow(3)
     harness.run_timers()
     second, _, _, _, done = harness.requests[-1]
     assert (first, second, len(harness.requests)) == (2, 3, 2)
     late(None, TimeoutError())
     done(b"\x01" + (2000).to_bytes(8, "big"), None)
-    assert answers == [(2000, None)]
+    assert results == [(2000, None)]
     assert harness.later == []
 
 
@@ -230,27 +234,29 @@ def test_instances_expire_first_and_in_one_entry(harness):
     harness.announce(range(1_000, 1_000 + 2 * STEP_ITEMS))
     harness.grant(range(2_000, 2_000 + STEP_ITEMS))
     harness.tick(100.0, 103.0)
-    harness.apply()  # the entry that was proposed before any instance came up
+    harness.apply()  # the entry that was proposed before the expiry reached any instance
     harness.apply()
     assert replica.machine.lessor.leases() == list(range(2_000, 2_000 + STEP_ITEMS))
 
 
 @pytest.mark.parametrize("count, alone", [(1, [1_000]), (2, [])])
 def test_end_instance_is_called_for_a_single_instance_only(harness, count, alone):
-    harness.replica.grant(1, 3)  # which is no instance, and nobody's news
+    harness.replica.grant(1, 3)  # an ordinary lease, for which routers get no hint
     harness.announce(range(1_000, 1_000 + count))
     harness.tick(100.0, 103.0)
     harness.apply()
     harness.run_timers()
     harness.apply()
-    assert harness.ended_alone == alone and not harness.replica.machine.lessor.leases()
+    assert harness.end_instance_calls == alone and not harness.replica.machine.lessor.leases()
 
 
 def test_lease_granted_again_while_queued_does_not_expire(harness):
     replica, ids = harness.replica, range(1, STEP_ITEMS + 3)
     harness.grant(ids)
     harness.tick(100.0, 103.0)
-    proposed = {each for _, payload, _ in harness.proposed for each in LeaseExpire.FromString(payload).IDs}
+    proposed = {
+        lease_id for _, payload, _ in harness.proposed for lease_id in LeaseExpire.FromString(payload).IDs
+    }
     waiting = min(set(ids) - proposed)
     replica.do(Kind.LEASE_REVOKE, LeaseRevokeRequest(ID=waiting))
     replica.grant(waiting, 100)
@@ -282,29 +288,29 @@ def test_queue_is_dropped_in_a_new_term(harness):
     harness.driver.term = 2
     harness.lead()
     harness.tick(103.5)
-    assert harness.proposed == [], "they have their whole TTL again"
+    assert harness.proposed == [], "the leases have their full TTL again"
 
 
 def test_deadlines_start_when_the_whole_log_is_applied(harness):
     """The last entries may clear the checkpoint of a renewed lease. If the deadlines had started before, the lease
-    would have expired although its holder was promised a whole TTL (whole members, seed 476)."""
+    would have expired although its holder was promised a full TTL (seed 476 of the member simulation)."""
     harness.checkpoint()
-    answers = harness.renew(1)
-    (_, unmark, _), harness.proposed = harness.proposed[0], []
+    results = harness.renew(1)
+    (_, clearing, _), harness.proposed = harness.proposed[0], []
     harness.driver.term, harness.now = 2, 150.0
-    for hook in harness.driver.on_role:  # the unmarking is committed; this member has not applied it yet
+    for hook in harness.driver.on_role:  # the clearing is committed, but not applied here yet
         hook(Role.FOLLOWER, 0)
         hook(Role.LEADER, 1)
     harness.turn()
     harness.tick(300.0)
-    assert (answers, harness.proposed) == ([], []), "no time is kept yet, and nothing expires"
-    harness.replica.apply((Kind.LEASE_CHECKPOINT, LeaseCheckpoint.FromString(unmark)))
+    assert (results, harness.proposed) == ([], []), "deadlines have not started, so nothing expires"
+    harness.replica.apply((Kind.LEASE_CHECKPOINT, LeaseCheckpoint.FromString(clearing)))
     harness.lead()
     assert harness.replica.machine.lessor.remaining_ms(1, 300.0) == 100_000
 
 
 def test_no_checkpoints_while_a_member_is_too_old_for_them(harness):
-    """It would stop at the entry. Members that have not started yet do not count."""
+    """An old member would stop at a checkpoint entry. Members that have not started yet do not count."""
     harness.replica.grant(1, 100)
     members = harness.replica.machine.cluster.members
     members[7] = MemberRecord(member=Member(ID=7), data_id=70, level=1)
@@ -313,11 +319,11 @@ def test_no_checkpoints_while_a_member_is_too_old_for_them(harness):
     for second in range(60):
         harness.tick(100.0 + second)
     assert not harness.proposed
-    told = MemberRecord(member=Member(ID=9), data_id=90, level=1)
-    harness.replica.do(Kind.MEMBER_PUBLISH, told)
+    upgraded = MemberRecord(member=Member(ID=9), data_id=90, level=1)
+    harness.replica.do(Kind.MEMBER_PUBLISH, upgraded)
     harness.tick(161.0)
     assert [kind for kind, _, _ in harness.proposed] == [Kind.LEASE_CHECKPOINT]
-    older = MemberRecord(member=Member(ID=9), data_id=90)  # it went back to an older version
+    older = MemberRecord(member=Member(ID=9), data_id=90)  # the member was downgraded
     harness.replica.do(Kind.MEMBER_PUBLISH, older)
     assert harness.replica.machine.cluster.members_older_than(1) == [9]
 
@@ -331,8 +337,8 @@ def test_lease_granted_again_before_the_expiry_entry_is_kept(harness, level):
     replica.grant(1, 3)
     replica.grant(2, 3)
     harness.tick(100.0, 103.0)
-    named = [field.name for field, _ in LeaseExpire.FromString(harness.proposed[0][1]).ListFields()]
-    assert named == ["leader", "term", "IDs", *["grant_indexes"] * (level == 2)]
+    field_names = [field.name for field, _ in LeaseExpire.FromString(harness.proposed[0][1]).ListFields()]
+    assert field_names == ["leader", "term", "IDs", *["grant_indexes"] * (level == 2)]
     replica.do(Kind.LEASE_REVOKE, LeaseRevokeRequest(ID=1))
     replica.grant(1, 3)
     harness.apply()
@@ -341,19 +347,19 @@ def test_lease_granted_again_before_the_expiry_entry_is_kept(harness, level):
 
 @pytest.mark.parametrize("is_older_member", [False, True])
 def test_renewal_waits_until_the_checkpoint_is_cleared(harness, is_older_member):
-    """Even if a member does not know checkpoints, and stops: else the next leader would not keep the promise of the
-    renewal."""
+    """The checkpoint is cleared even if that stops a member that is too old for checkpoints. Otherwise the next
+    leader would not honor the renewed TTL."""
     harness.checkpoint()
     if is_older_member:
         harness.replica.machine.cluster.members[9] = MemberRecord(member=Member(ID=9), data_id=90)
     lease = harness.replica.machine.lessor.get(1)
     assert lease is not None and lease.remaining_ms == 90_000
     harness.now = 120.0
-    answers = harness.renew(1)
-    assert answers == [] and [kind for kind, _, _ in harness.proposed] == [Kind.LEASE_CHECKPOINT]
+    results = harness.renew(1)
+    assert results == [] and [kind for kind, _, _ in harness.proposed] == [Kind.LEASE_CHECKPOINT]
     harness.apply()
-    assert answers == [(100_000, None)] and lease.remaining_ms == 0
-    assert harness.renew(1) == [(100_000, None)], "and the next one is free"
+    assert results == [(100_000, None)] and lease.remaining_ms == 0
+    assert harness.renew(1) == [(100_000, None)], "the next renewal needs no log entry"
 
 
 def test_checkpoints_of_leases_renewed_together_are_cleared_in_few_entries(harness):
@@ -363,10 +369,10 @@ def test_checkpoints_of_leases_renewed_together_are_cleared_in_few_entries(harne
     harness.tick(100.0, 110.0)
     harness.run_timers()
     harness.apply()
-    answers = harness.renew(*ids)
+    results = harness.renew(*ids)
     assert [kind for kind, _, _ in harness.proposed] == [Kind.LEASE_CHECKPOINT] * 2
     harness.apply()
-    assert answers == [(100_000, None)] * len(ids)
+    assert results == [(100_000, None)] * len(ids)
 
 
 def test_leases_renewed_together_are_answered_as_each_is_done(harness):
@@ -377,10 +383,10 @@ def test_leases_renewed_together_are_answered_as_each_is_done(harness):
     (expire, checkpoint), harness.proposed = harness.proposed, []
     assert (expire[0], checkpoint[0]) == (Kind.LEASE_EXPIRE, Kind.LEASE_CHECKPOINT)
     progress = []
-    renewals = Renewals([1, 2, 3, 4], lambda these, problem: progress.append([*these.ttls_ms]))
+    renewals = Renewals([1, 2, 3, 4], lambda batch, problem: progress.append([*batch.ttls_ms]))
     harness.lease_manager.renew_all(renewals)
     assert progress == [[WAITING, WAITING, 300_000, NO_LEASE]]
-    harness.next_turn_of_loop()
+    harness.run_next_iteration()
     harness.apply()
     assert progress[1:] == [[100_000, WAITING, 300_000, NO_LEASE]]
     harness.proposed = [expire]
@@ -391,7 +397,7 @@ def test_leases_renewed_together_are_answered_as_each_is_done(harness):
 
 
 def test_few_checkpoints_while_renewals_clear_others(harness):
-    """Each new one might be the next to be cleared. Renewals that come meanwhile share the next entry."""
+    """A new checkpoint might have to be cleared right away. Renewals that arrive meanwhile share one entry."""
     ids = range(1, 2 * CHECKPOINTS_MAX + 1)
     harness.grant(ids, 100)
     harness.tick(100.0, 110.0)
@@ -409,7 +415,7 @@ def test_few_checkpoints_while_renewals_clear_others(harness):
 
 
 def sent_checkpoints(harness):
-    """The leases of each proposed checkpoint."""
+    """Returns the lease IDs of each proposed checkpoint."""
     return [list(LeaseCheckpoint.FromString(payload).IDs) for _, payload, _ in harness.proposed]
 
 
@@ -433,36 +439,36 @@ def test_renewals_of_a_busy_client_share_read_indexes(harness):
 
 def test_failed_clearing_of_a_checkpoint_is_repeated(harness):
     harness.checkpoint()
-    answers = harness.renew(1)
+    results = harness.renew(1)
     (_, _, done), harness.proposed = harness.proposed[0], []
     done(errors.RequestTimeout())
-    assert answers == []
+    assert results == []
     harness.later.pop()()
-    harness.next_turn_of_loop()
+    harness.run_next_iteration()
     harness.apply()
-    assert answers == [(100_000, None)]
+    assert results == [(100_000, None)]
 
 
 def test_outcome_of_an_earlier_term_does_not_clear_a_checkpoint(harness):
     """Cleared in term 1, and checkpointed again in term 2: the outcome from term 1 must not count."""
     harness.checkpoint()
-    answers = harness.renew(1)
+    results = harness.renew(1)
     harness.driver.term = 2
     harness.lead()
     harness.tick(120.0)
     harness.apply()
-    assert answers == []
+    assert results == []
     assert harness.replica.machine.lessor.renew([1], 121.0) == [HAS_CHECKPOINT]
 
 
 def test_lease_that_expires_while_its_checkpoint_is_cleared_is_not_renewed(harness):
     harness.checkpoint()
     harness.now = 199.9
-    answers = harness.renew(1)
+    results = harness.renew(1)
     harness.now = 200.1
     harness.apply()
-    assert answers == []
+    assert results == []
     harness.tick(200.2)
     harness.apply()
     harness.later.pop()()
-    assert answers == [(None, None)]
+    assert results == [(None, None)]

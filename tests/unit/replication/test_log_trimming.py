@@ -29,11 +29,12 @@ LARGE = {"commands": 10, "size": MARK_BYTES, "mark_commands": 1_000, "tail_bytes
     ],
 )
 def test_the_log_is_cut_at_marks(options, cuts):
-    """Each entry has one command and `size` bytes. cuts: what is given to cut(), and the last index that may go."""
-    usual = {"trim_commands": 20, "tail_commands": 50, "tail_bytes_max": 1 << 30, "mark_commands": 5}
-    given = usual | options
-    commands, size = given.pop("commands"), given.pop("size", 1)
-    tail = LogRetention(**given)
+    """Each entry has one command and `size` bytes. `cuts` pairs the arguments of cut() with the last index that it
+    allows to be removed."""
+    defaults = {"trim_commands": 20, "tail_commands": 50, "tail_bytes_max": 1 << 30, "mark_commands": 5}
+    settings = defaults | options
+    commands, size = settings.pop("commands"), settings.pop("size", 1)
+    tail = LogRetention(**settings)
     for index in range(1, commands + 1):
         tail.commands += 1
         tail.bytes += size
@@ -47,9 +48,9 @@ def test_the_log_is_cut_at_marks(options, cuts):
 CAUGHT_UP = (2, 90)
 
 
-def told(teller, now):
+def notified_by(sender, now):
     """Returns the needs that another member knows after a notice of member 1."""
-    other, notice = FollowerNeeds(), teller.notice(100, now)
+    other, notice = FollowerNeeds(), sender.notice(100, now)
     other.noticed(1, notice, now)
     return other
 
@@ -67,9 +68,9 @@ def test_the_archive_counts_however_long_it_makes_no_progress():
     needs = FollowerNeeds()
     for now in (0.0, 10 * STANDSTILL_S):
         assert needs.first_needed([CAUGHT_UP], 100, now, 30) == 30
-        other = told(needs, now)
+        other = notified_by(needs, now)
         assert other.first_needed([], 100, now, None) == 30
-        # This member may be the next to write it.
+        # The notice has expired, and this member may be the next to write the archive.
         assert other.first_needed([], 100, now + NOTICE_VALID_S, None) == 0
     assert needs.first_needed([CAUGHT_UP], 100, 1.0, 95) == 90
 
@@ -93,10 +94,10 @@ def test_more_log_is_kept_after_a_snapshot_until_the_follower_has_caught_up():
     needs.snapshot_ends(3, True, 2.0)
     needs.first_needed([CAUGHT_UP, (3, 60)], 100, 2.0)
     assert needs.is_catching_up
-    other = told(needs, 2.0)
+    other = notified_by(needs, 2.0)
     other.first_needed([], 100, 2.0)
     assert other.is_catching_up
-    assert other.snapshot_begins(3, 80, 30, 2.0)  # nobody is sending one any more
+    assert other.snapshot_begins(3, 80, 30, 2.0)  # the previous snapshot has been sent
     needs.first_needed([CAUGHT_UP, (3, 100)], 100, 3.0)
     assert not needs.is_catching_up
 
@@ -104,7 +105,7 @@ def test_more_log_is_kept_after_a_snapshot_until_the_follower_has_caught_up():
 def test_others_keep_the_log_as_long_as_the_leader_says_so():
     leader = FollowerNeeds()
     leader.first_needed([CAUGHT_UP, (3, 40)], 100, 0.0)
-    other = told(leader, 0.0)
+    other = notified_by(leader, 0.0)
     assert leader.notice(100, log_trimming.NOTICE_EVERY_S / 2) is None
     assert other.first_needed([], 100, NOTICE_VALID_S - 1) == 40
     assert other.first_needed([], 100, NOTICE_VALID_S) == log_trimming.NOTHING
@@ -116,12 +117,12 @@ def test_nothing_is_reported_while_all_members_are_caught_up():
     assert leader.notice(90, 0.0) is None
     assert leader.notice(91, log_trimming.NOTICE_EVERY_S) is not None
     leader.first_needed([(2, 91), (3, 91)], 100, 2 * log_trimming.NOTICE_EVERY_S)
-    assert leader.notice(91, 2 * log_trimming.NOTICE_EVERY_S) is not None  # ends the one before
+    assert leader.notice(91, 2 * log_trimming.NOTICE_EVERY_S) is not None  # cancels the previous notice
     assert leader.notice(91, 3 * log_trimming.NOTICE_EVERY_S) is None
 
 
 @pytest.fixture
-def former():
+def former_leader():
     """A leader that is sending a snapshot to member 3."""
     needs = FollowerNeeds()
     assert needs.snapshot_begins(3, 40, 30, 0.0)
@@ -129,12 +130,12 @@ def former():
     return needs
 
 
-def test_a_snapshot_that_the_log_does_not_reach_back_to_is_not_waited_for(former):
-    assert told(former, 0.0).snapshot_begins(3, 80, 42, 0.0)
+def test_a_snapshot_that_the_log_does_not_reach_back_to_is_not_waited_for(former_leader):
+    assert notified_by(former_leader, 0.0).snapshot_begins(3, 80, 42, 0.0)
 
 
-def test_a_member_that_dies_while_it_sends_a_snapshot_is_not_waited_for(former):
-    leader = told(former, 0.0)
+def test_a_member_that_dies_while_it_sends_a_snapshot_is_not_waited_for(former_leader):
+    leader = notified_by(former_leader, 0.0)
     leader.snapshot_begins(3, 80, 41, 0.0)
     assert leader.delivered(NOTICE_VALID_S - 1) == []
     assert leader.delivered(NOTICE_VALID_S) == [3]
@@ -150,13 +151,13 @@ def test_a_malformed_notice_is_ignored():
 def test_one_lost_notice_brings_no_second_snapshot():
     leader, successor = FollowerNeeds(), FollowerNeeds()
     assert leader.snapshot_begins(3, 50, 40, 0.0)
-    assert leader.notice(100, 0.0)  # is lost
+    assert leader.notice(100, 0.0)  # this notice is lost
     successor.noticed(1, leader.notice(100, 0.1), 0.1)
     assert not successor.snapshot_begins(3, 60, 40, 0.2)
 
 
 def test_the_next_notice_has_the_index_of_the_snapshot():
-    """The first one still has what the follower had before, which a successor may have trimmed."""
+    """The first notice still has the follower's old index, which a successor may have trimmed."""
     leader, successor = FollowerNeeds(), FollowerNeeds()
     leader.first_needed([(3, 10)], 100, 0.0)
     assert leader.snapshot_begins(3, 50, 40, 0.0)

@@ -31,15 +31,17 @@ class Node:
 
 
 class LeaderHarness:
-    """A leader, member 1, of a configuration. All members have started and are connected unless a test changes that."""
+    """Member 1 as the leader of `conf`. All members have started and are connected unless a test changes that."""
 
     def __init__(self, conf, *, strict=True):
         self.node = Node(conf)
         self.is_leader, self.leader_id, self.member_id = True, 1, 1
-        everybody = (*conf.voters, *conf.voters_outgoing, *conf.learners)
+        member_ids = (*conf.voters, *conf.voters_outgoing, *conf.learners)
         self.members = {
-            each: MemberRecord(member=Member(ID=each, name=f"n{each}", peerURLs=[f"http://h:{each}"]))
-            for each in everybody
+            member_id: MemberRecord(
+                member=Member(ID=member_id, name=f"n{member_id}", peerURLs=[f"http://h:{member_id}"])
+            )
+            for member_id in member_ids
         }
         self.removed = set()
         self.cluster = self
@@ -47,7 +49,7 @@ class LeaderHarness:
         self.proposed = []
         self.asked = []
         self.later = []
-        self.refusals = []  # of the next changes that are proposed
+        self.refusals = []  # errors with which the next proposals fail
         self.time = 0.0
         self.changes = MemberChanges(
             self,
@@ -80,10 +82,10 @@ class LeaderHarness:
             self.members[node].member.name = ""
 
     def ask(self, **fields):
-        answers = []
-        self.changes.request(MemberChange(**fields), lambda *answer: answers.append(answer))
-        (answer,) = answers
-        return answer
+        results = []
+        self.changes.request(MemberChange(**fields), lambda *result: results.append(result))
+        (result,) = results
+        return result
 
 
 ONE, THREE = ConfState((1,)), ConfState((1, 2, 3))
@@ -133,7 +135,8 @@ def test_read_only_members_are_not_limited_and_never_promoted():
     assert harness.ask(**fields, peerURLs=NEW, read_only=True)[1] is None
     (((_,), (record,)),) = harness.proposed
     assert (record.read_only, record.promote, record.voter) == (True, False, False)
-    assert harness.ask(**fields, peerURLs=["http://l:1"])[1] is None  # they leave room for --max-learners=1
+    # Read-only members do not count towards --max-learners=1.
+    assert harness.ask(**fields, peerURLs=["http://l:1"])[1] is None
     assert isinstance(harness.ask(action=MemberChange.PROMOTE, ID=8)[1], errors.MemberReadOnly)
     harness.time = 100.0
     harness.changes.tick()
@@ -144,8 +147,8 @@ def test_read_only_members_are_not_limited_and_never_promoted():
 def test_members_that_are_down_do_not_prevent_additions(strict):
     """The new member has no vote yet."""
     harness = LeaderHarness(ConfState((1, 2, 3), learners=(8, 9)), strict=strict)
-    for each in (8, 9):  # they count as voters, not towards the learners
-        harness.members[each].voter = True
+    for member_id in (8, 9):  # future voters do not count towards --max-learners
+        harness.members[member_id].voter = True
     harness.down = {3, 8}
     harness.unstarted(3, 8, 9)
     assert harness.ask(action=MemberChange.ADD, peerURLs=NEW)[1] is None
@@ -156,7 +159,7 @@ def test_members_that_are_down_do_not_prevent_additions(strict):
     ("conf", "down", "unstarted", "who", "strict", "refusal"),
     [
         (THREE, (), (), 3, True, None),
-        (THREE, (3,), (), 3, True, None),  # it takes no part: nothing is risked
+        (THREE, (3,), (), 3, True, None),  # removing a member that is down is safe
         (THREE, (3,), (), 3, False, None),
         (THREE, (3,), (), 2, True, errors.Unhealthy),
         (THREE, (3,), (), 2, False, errors.Unhealthy),
@@ -183,7 +186,7 @@ def test_refused_promotions():
     harness = LeaderHarness(ConfState((1, 2, 3), learners=(7,)))
     assert isinstance(harness.ask(action=MemberChange.PROMOTE, ID=8)[1], errors.MemberNotFound)
     assert isinstance(harness.ask(action=MemberChange.PROMOTE, ID=2)[1], errors.MemberNotLearner)
-    harness.members[7].voter = True  # it gets its vote by itself
+    harness.members[7].voter = True  # it will be promoted automatically
     assert isinstance(harness.ask(action=MemberChange.PROMOTE, ID=7)[1], errors.MemberNotLearner)
     harness.members[7].voter = False
     harness.node.match = {7: 899}
@@ -201,10 +204,10 @@ def test_automatic_promotion():
     harness.members[7].promote, harness.members[7].replaces = True, 3
     harness.node.match = {6: 1000, 7: 900}
     harness.changes.tick()
-    assert harness.proposed == []  # close enough for who insists, not yet to do it unasked
+    assert harness.proposed == []  # close enough for a manual promotion, but not for an automatic one
     harness.node.match[7] = 990
     harness.changes.tick()
-    assert harness.proposed == []  # not more often than every tenth of a second
+    assert harness.proposed == []  # learners are checked at most every 0.1 s
     harness.time = 1.0
     harness.changes.tick()
     assert harness.proposed == [([Change(ChangeKind.ADD_VOTER, 7), Change(ChangeKind.REMOVE, 3)], [])]
@@ -229,15 +232,15 @@ def test_change_is_retried_while_another_one_is_under_way():
     """The other change may be an automatic promotion, which the caller does not know of."""
     harness = LeaderHarness(THREE)
     harness.refusals = [errors.ChangeUnderWay(), errors.ChangeUnderWay()]
-    answers = []
+    results = []
     replies = []
     change = MemberChange(action=MemberChange.REMOVE, ID=3)
-    harness.changes.request(change, lambda *answer: answers.append(answer))
+    harness.changes.request(change, lambda *result: results.append(result))
     harness.changes.serve(change.SerializeToString(), replies.append)
-    assert (answers, replies) == ([], [])
+    assert (results, replies) == ([], [])
     while harness.later:
         harness.later.pop()()
-    assert answers == [(3, None)]
+    assert results == [(3, None)]
     assert MemberChanged.FromString(replies[0]) == MemberChanged(ID=3)
 
 
@@ -248,13 +251,13 @@ def test_no_change_is_proposed_after_the_deadline_of_its_call(where):
     change, replies = MemberChange(action=MemberChange.REMOVE, ID=3), list[bytes]()
     if where == "forwarded":
         harness.is_leader, harness.leader_id = False, 2
-        harness.changes.request(change, lambda *answer: None, 0.2)
+        harness.changes.request(change, lambda *result: None, 0.2)
         (_, payload, _) = harness.asked.pop()
-        harness.is_leader = True  # the other end, here
+        harness.is_leader = True  # the same harness now plays the leader
         harness.changes.serve(payload, replies.append)
     else:
         harness.is_leader, harness.leader_id = where == "leader", int(where == "leader")
-        harness.changes.request(change, lambda *answer: None, 0.2)
+        harness.changes.request(change, lambda *result: None, 0.2)
     harness.time, harness.is_leader = 0.3, True
     while harness.later:
         harness.later.pop()()
@@ -264,28 +267,28 @@ def test_no_change_is_proposed_after_the_deadline_of_its_call(where):
 def test_follower_forwards_and_repeats_only_what_had_no_effect():
     harness = LeaderHarness(THREE)
     harness.is_leader, harness.leader_id = False, 2
-    answers = []
+    results = []
 
     def ask():
-        answers.clear()
+        results.clear()
         harness.changes.request(
-            MemberChange(action=MemberChange.REMOVE, ID=3), lambda *answer: answers.append(answer)
+            MemberChange(action=MemberChange.REMOVE, ID=3), lambda *result: results.append(result)
         )
         return harness.asked.pop()
 
     to_id, payload, done = ask()
     assert (to_id, MemberChange.FromString(payload).ID) == (2, 3)
     done(MemberChanged(ID=3).SerializeToString(), None)
-    assert answers == [(3, None)]
+    assert results == [(3, None)]
     _, _, done = ask()
     done(MemberChanged(error="Unhealthy").SerializeToString(), None)
-    assert isinstance(answers[0][1], errors.Unhealthy)
+    assert isinstance(results[0][1], errors.Unhealthy)
     _, _, done = ask()
     done(None, RuntimeError("gone"))
-    assert isinstance(answers[0][1], errors.OutcomeUnknown)
+    assert isinstance(results[0][1], errors.OutcomeUnknown)
     _, _, done = ask()
     done(MemberChanged(error="NotLeader").SerializeToString(), None)
-    assert answers == [] and len(harness.later) == 1  # it had no effect there: asked again
+    assert results == [] and len(harness.later) == 1  # the request had no effect, so it is retried
     harness.later.pop()()
     assert len(harness.asked) == 1
     replies = []

@@ -1,5 +1,5 @@
-"""kvstore/member/replication/proposals.py: a write is answered once, in whatever order batches are applied and whatever
-a client's callback raises. So is a change of the members."""
+"""Each write and each membership change gets exactly one response, in whatever order batches are applied and
+whatever a client's callback raises."""
 
 from collections import Counter
 from types import SimpleNamespace
@@ -16,7 +16,7 @@ from kvstore.shared.author import NOBODY, author
 from raft import Entry, EntryKind
 
 
-def make(**options):
+def new_outbox(**options):
     return Outbox(
         origin=7,
         incarnation=2,
@@ -26,7 +26,7 @@ def make(**options):
 
 
 def test_writes_of_one_turn_are_one_batch():
-    outbox = make()
+    outbox = new_outbox()
     outbox.add(1, b"a", lambda outcome: None, NOBODY)
     outbox.add(2, b"b", lambda outcome: None, NOBODY)
     (pending,) = outbox.take_batches(10.0)
@@ -37,13 +37,13 @@ def test_writes_of_one_turn_are_one_batch():
 
 
 def test_large_turn_is_split():
-    outbox = make()
+    outbox = new_outbox()
     outbox.batch_bytes_max = 100
     for _ in range(5):
         outbox.add(1, b"x" * 60, lambda outcome: None, NOBODY)
     batches = outbox.take_batches(0.0)
-    assert [decode_header(each.data).command_count for each in batches] == [1, 1, 1, 1, 1]
-    assert [each.sequence for each in batches] == [1, 2, 3, 4, 5]
+    assert [decode_header(batch.data).command_count for batch in batches] == [1, 1, 1, 1, 1]
+    assert [batch.sequence for batch in batches] == [1, 2, 3, 4, 5]
 
 
 class Waiter:
@@ -56,7 +56,7 @@ class Waiter:
 
 
 def test_abandoned_writes_do_nothing_when_their_batch_is_sent_later():
-    outbox, waiters = make(), [Waiter() for _ in range(3)]
+    outbox, waiters = new_outbox(), [Waiter() for _ in range(3)]
     for number, waiter in enumerate(waiters):
         outbox.add(1, b"%d" % number * 100, waiter, NOBODY)
     (pending,) = outbox.take_batches(0.0)
@@ -80,7 +80,7 @@ def test_abandoned_writes_do_nothing_when_their_batch_is_sent_later():
 
 @pytest.mark.parametrize("sent", [False, True])
 def test_a_write_whose_outcome_is_needed_is_dropped_only_if_it_was_never_sent(sent):
-    outbox, waiter = make(), Waiter()
+    outbox, waiter = new_outbox(), Waiter()
     waiter.is_abandoned = waiter.needs_outcome = True
     outbox.add(1, b"x", waiter, NOBODY)
     (pending,) = outbox.take_batches(0.0)
@@ -90,7 +90,7 @@ def test_a_write_whose_outcome_is_needed_is_dropped_only_if_it_was_never_sent(se
 
 
 def test_limit_of_pending_commands():
-    outbox = make()
+    outbox = new_outbox()
     outbox.commands_max = 2
     outbox.add(1, b"", lambda outcome: None, NOBODY)
     outbox.add(1, b"", lambda outcome: None, NOBODY)
@@ -103,7 +103,7 @@ def test_limit_of_pending_commands():
 
 
 def test_overdue_returns_each_batch_once():
-    outbox = make()
+    outbox = new_outbox()
     outbox.add(1, b"", lambda outcome: None, NOBODY)
     outbox.take_batches(0.0)
     assert outbox.overdue(4.9) == []
@@ -116,7 +116,7 @@ def test_overdue_returns_each_batch_once():
 def test_every_write_is_answered_and_applied_at_most_once(deliveries):
     """The log receives batches in any order and more than once; the state machine ignores those with old sequence
     numbers."""
-    outbox, answered, applied = make(), Counter(), Counter()
+    outbox, answered, applied = new_outbox(), Counter(), Counter()
     last = 0
     for number in range(6):
         payload = bytes([number])
@@ -140,20 +140,20 @@ def test_every_write_is_answered_and_applied_at_most_once(deliveries):
     assert set(applied.values()) <= {1}
 
 
-def test_batch_says_who_sent_its_commands():
-    """A batch that is sent again, under another number or without commands that were given up, still does."""
-    outbox, waiters = make(wall_s=lambda: 1.5), [Waiter() for _ in range(2)]
+def test_batch_records_the_authors_of_its_commands():
+    """The authors are kept when a batch is resent with a new sequence number or without abandoned commands."""
+    outbox, waiters = new_outbox(wall_s=lambda: 1.5), [Waiter() for _ in range(2)]
     outbox.names_authors = True
     authors = [author("10.0.0.1", user, "", "/etcdserverpb.KV/Put") for user in ("ann", "bob")]
     for waiter, who in zip(waiters, authors, strict=True):
         outbox.add(1, b"x", waiter, who)
     (pending,) = outbox.take_batches(0.0)
     pending.sent = True
-    named = (Kind.AUTHORS, commands.authors_command(authors, 1_500)[commands.COMMAND_SIZE :])
-    assert decode_commands(pending.data) == [(1, b"x"), (1, b"x"), named]
+    authors_entry = (Kind.AUTHORS, commands.authors_command(authors, 1_500)[commands.COMMAND_SIZE :])
+    assert decode_commands(pending.data) == [(1, b"x"), (1, b"x"), authors_entry]
     waiters[0].is_abandoned = True
     outbox.drop_abandoned(pending)
-    assert decode_commands(pending.data) == [NOTHING, (1, b"x"), named]
+    assert decode_commands(pending.data) == [NOTHING, (1, b"x"), authors_entry]
     outbox.add(1, b"y", lambda outcome: None, authors[0])
     outbox.take_batches(0.0)
     _, (renumbered,) = outbox.applied(2)
@@ -163,7 +163,7 @@ def test_batch_says_who_sent_its_commands():
     assert (outbox.commands_pending, outbox.bytes_pending) == (0, 0)
 
 
-def test_an_exception_in_one_callback_is_answered_and_keeps_no_other_waiting():
+def test_an_exception_in_one_callback_is_reported_and_does_not_block_others():
     reported = []
     answered = []
     idle = SimpleNamespace(leader_id=0)
@@ -180,12 +180,12 @@ def test_an_exception_in_one_callback_is_answered_and_keeps_no_other_waiting():
         report=reported.append,
     )
 
-    def confused(outcome):
+    def failing_callback(outcome):
         answered.append(("one", outcome))
         if not isinstance(outcome, errors.StoreError):
             raise KeyError("nobody expects it")
 
-    proposals.outbox.add(1, b"a", confused, NOBODY)
+    proposals.outbox.add(1, b"a", failing_callback, NOBODY)
     proposals.outbox.add(1, b"b", lambda outcome: answered.append(("other", outcome)), NOBODY)
     proposals.send()
     proposals.applied(1, [(5, b"A"), (5, b"B")])
@@ -206,7 +206,7 @@ def applied(index, term=1, **options):
     ("before", "last", "answer"),
     [
         (applied(4), applied(5), tuple),
-        (applied(5, is_joint=True), applied(6, term=2), tuple),  # whoever leads by then
+        (applied(5, is_joint=True), applied(6, term=2), tuple),  # a joint change completes under any leader
         (applied(4), applied(5, term=2), errors.LeaderLost),
         (applied(4), applied(5, is_reverted=True), errors.ChangeUnderWay),
         (lambda waiters: waiters.installed(4), lambda waiters: waiters.installed(5), errors.OutcomeUnknown),
@@ -215,13 +215,13 @@ def applied(index, term=1, **options):
     ],
 )
 def test_a_change_of_the_members_is_answered_once(before, last, answer):
-    waiters, heard = ConfigWaiters(), []
-    waiters.add(5, 1, 10.0, heard.append)
+    waiters, outcomes = ConfigWaiters(), []
+    waiters.add(5, 1, 10.0, outcomes.append)
     before(waiters)
-    assert not heard
+    assert not outcomes
     last(waiters)
     applied(7)(waiters)
-    assert [type(each) for each in heard] == [answer]
+    assert [type(each) for each in outcomes] == [answer]
 
 
 @pytest.mark.parametrize(
@@ -230,12 +230,12 @@ def test_a_change_of_the_members_is_answered_once(before, last, answer):
         *(({2: 9, 3: 9}, 9, leader_id, errors.RequestTimeout) for leader_id in (0, 1, 2)),
         ({3: 10}, 0, 2, errors.RequestTimeout),
         ({2: 10}, 0, 2, errors.ConnectionLost),
-        ({2: 9, 3: 11}, 0, 1, errors.RequestTimeout),  # the leader still has a majority
+        ({2: 9, 3: 11}, 0, 1, errors.RequestTimeout),  # the leader still has a quorum
         ({2: 11, 3: 12}, 0, 1, errors.ConnectionLost),
         ({2: 11}, 12, 2, errors.LeaderLost),
     ],
 )
-def test_why_a_write_of_second_10_timed_out(broken_at, changed_at, leader_id, error):
+def test_cause_of_the_timeout_of_a_write_sent_at_10_s(broken_at, changed_at, leader_id, error):
     causes = TimeoutCauses()
     causes.leader_changed(changed_at)
     for node_id, second in broken_at.items():

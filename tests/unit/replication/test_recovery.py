@@ -1,4 +1,4 @@
-"""kvstore/member/replication/recovery.py: where a member goes on after a restart."""
+"""kvstore/member/replication/recovery.py: where a member resumes after a restart."""
 
 import pytest
 
@@ -17,10 +17,10 @@ def recovered(last):
 
 def test_a_state_ahead_of_the_log_replaces_it():
     conf = ConfState((1, 2))
-    begun, is_replaced = recovery.combine_log_and_state(recovered(4), applied=6, term=2, conf=conf)
-    assert (begun.base, begun.entries, is_replaced) == (SnapshotMeta(6, 2, conf), [], True)
-    begun, is_replaced = recovery.combine_log_and_state(recovered(4), applied=3, term=1, conf=conf)
-    assert (begun.base.index, len(begun.entries), is_replaced) == (2, 2, False)
+    state, is_replaced = recovery.combine_log_and_state(recovered(4), applied=6, term=2, conf=conf)
+    assert (state.base, state.entries, is_replaced) == (SnapshotMeta(6, 2, conf), [], True)
+    state, is_replaced = recovery.combine_log_and_state(recovered(4), applied=3, term=1, conf=conf)
+    assert (state.base.index, len(state.entries), is_replaced) == (2, 2, False)
 
 
 def test_entries_between_state_and_log_are_missing():

@@ -1,4 +1,4 @@
-"""When a leader hands over to a quicker member, and what members measure and tell one another for that."""
+"""Tests when a slow leader transfers leadership, and the delays that members measure and exchange."""
 
 import itertools
 import math
@@ -21,7 +21,7 @@ TICK_S = 0.125
 
 
 class Peers:
-    """Two other members, which answer at once. round_trip_s: what a ping takes by the clock."""
+    """Two peers that respond synchronously. Each ping advances `clock` by the peer's `round_trip_s`."""
 
     def __init__(self):
         self.peer_ids = [2, 3]
@@ -70,7 +70,7 @@ class Member:
         self.slow_leader = SlowLeader(self.driver, self.delays, enabled=enabled)
 
     def run(self, seconds, *, sync_s=QUICK, late_s=0.0, ran_s=0.005, waited_s=0.001):
-        """sync_s: None without writes. The others: in each tick."""
+        """Ticks for `seconds`. The keyword arguments are per tick, and `sync_s` is None if nothing is written."""
         for _ in range(round(seconds / TICK_S)):
             self.now += TICK_S
             if sync_s is not None:
@@ -110,7 +110,7 @@ def test_a_slow_leader_hands_over_to_the_quickest_member(member, slow):
         [(PAUSE_S, {"late_s": SLOW, "ran_s": TICK_S})],  # long steps, as in a sorted range of large values
     ],
 )
-def test_moments_small_differences_and_work_change_nothing(member, phases):
+def test_brief_delays_small_differences_and_load_cause_no_transfer(member, phases):
     for seconds, delays in 20 * phases:
         member.run(seconds, **delays)
     assert member.transfers == []
@@ -164,7 +164,7 @@ def test_the_wait_behind_another_process_is_counted():
 
 
 def test_a_leader_with_a_slow_network_hands_over(member):
-    """Where only one of its two links is slow, it still has a majority at once."""
+    """While only one of its two links is slow, the leader still reaches a quorum quickly."""
     member.peers.round_trip_s[2] = SLOW
     member.run(10)
     assert member.transfers == []
@@ -173,7 +173,7 @@ def test_a_leader_with_a_slow_network_hands_over(member):
     assert member.transfers == [3]
 
 
-def test_the_leader_s_own_turns_are_no_slow_network(member):
+def test_a_busy_leader_does_not_blame_the_network(member):
     member.peers.round_trip_s = {2: SLOW, 3: SLOW}
     member.delays._scheduled_s = lambda: (member.peers.clock, 0.0)  # busy for as long as the pings take
     member.run(10)
@@ -207,7 +207,7 @@ def test_a_write_whose_report_waits_for_a_busy_event_loop_is_not_a_slow_disk(mem
 
 
 def test_only_members_that_can_take_over_are_chosen(member):
-    """Neither a learner, nor one that is behind, nor one that has told nothing."""
+    """Member 2 is behind, member 3 is a learner, and member 4 has not reported its delay."""
     member.node.matches = lambda: [(2, 0), (3, 5_000), (4, 5_000)]
     member.node.conf = ConfState(voters=(1, 2, 4), learners=(3,))
     member.run(20, sync_s=SLOW)
@@ -240,7 +240,7 @@ def test_a_disk_without_writes_reports_its_last_measurement(member):
     assert struct.unpack(">f", member.delays.response())[0] > SLOW
 
 
-def test_the_flag_switches_it_off():
+def test_the_flag_disables_transfers():
     member = Member(enabled=False)
     member.run(60, sync_s=SLOW)
     assert member.transfers == []
@@ -248,7 +248,7 @@ def test_the_flag_switches_it_off():
 
 
 def test_a_member_that_does_not_answer_is_unknown(member):
-    """As are those of older versions, which answer with nothing."""
+    """The delay is also unknown for members of older versions, which send an empty response."""
     member.peers.problem = ConnectionError()
     member.delays.tick(member.now + 1, 0.0)
     assert member.delays.others == {}

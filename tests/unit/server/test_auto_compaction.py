@@ -8,7 +8,7 @@ def test_mode_revision_keeps_the_newest_revisions():
     assert auto.tick(299.0, 5000) is None
     assert auto.tick(300.0, 5000) == 4900
     assert auto.tick(301.0, 6000) is None
-    assert auto.tick(600.0, 50) is None  # nothing to give up
+    assert auto.tick(600.0, 50) is None  # nothing to compact
     assert AutoCompaction("off", 0, now=0.0).tick(10_000.0, 5000) is None
 
 

@@ -1,4 +1,4 @@
-"""kvstore/member/server/startup/bootstrap.py: what a new member makes of the answers of others, some of which lag."""
+"""kvstore/member/server/startup/bootstrap.py: joining a cluster in which some members lag."""
 
 import pytest
 
@@ -8,26 +8,26 @@ from kvstore.member.settings import config
 from kvstore.pb.etcdserverpb_pb2 import Member
 from kvstore.pb.internal_pb2 import PeerWelcome
 
-OWN = "http://127.0.0.1:1"
-ADDED, OLD = Member(ID=7, peerURLs=[OWN]), Member(ID=3, name="new", peerURLs=[OWN])
+OWN_URL = "http://127.0.0.1:1"
+ADDED, OLD = Member(ID=7, peerURLs=[OWN_URL]), Member(ID=3, name="new", peerURLs=[OWN_URL])
 OTHER = Member(ID=1, name="a", peerURLs=["http://127.0.0.1:2"])
 
 
 @pytest.fixture
 def join(monkeypatch):
-    async def join(*answers):
-        """Returns the id that the new member takes. answers: what each of the others lists, None if it is away."""
-        urls = [f"http://127.0.0.1:{number}" for number in range(2, 2 + len(answers))]
+    async def join(*member_lists):
+        """Returns the new member's ID. Each argument is one peer's member list, or None if that peer is down."""
+        urls = [f"http://127.0.0.1:{number}" for number in range(2, 2 + len(member_lists))]
 
         async def probe(url, *_):
-            listed = answers[urls.index(url)]
+            listed = member_lists[urls.index(url)]
             return None if listed is None else PeerWelcome(cluster_id=9, members=listed)
 
         monkeypatch.setattr(bootstrap, "probe", probe)
         monkeypatch.setattr(bootstrap, "LAG_TIMEOUT_S", 0.0)
         cluster = ",".join(f"m{number}={url}" for number, url in enumerate(urls))
-        flags = ["--name=new", f"--initial-advertise-peer-urls={OWN}", "--initial-cluster-state=existing"]
-        settings = config.load([*flags, f"--initial-cluster={cluster},new={OWN}"], {})
+        flags = ["--name=new", f"--initial-advertise-peer-urls={OWN_URL}", "--initial-cluster-state=existing"]
+        settings = config.load([*flags, f"--initial-cluster={cluster},new={OWN_URL}"], {})
         return (await bootstrap.join_cluster(settings, None)).member_id
 
     return join
@@ -39,7 +39,7 @@ async def test_a_member_that_lags_does_not_decide(join, lagging):
 
 
 async def test_a_member_that_has_started_before_is_refused(join):
-    """Also where a member that lags does not know of that start."""
-    started = Member(ID=ADDED.ID, name="new", peerURLs=[OWN])
+    """The member is rejected even if a lagging peer does not know that it has started."""
+    started = Member(ID=ADDED.ID, name="new", peerURLs=[OWN_URL])
     with pytest.raises(MemberFailed, match="bootstrapped"):
         await join([OTHER, ADDED], [OTHER, started])

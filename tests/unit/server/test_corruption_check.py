@@ -16,8 +16,11 @@ def replica(tmp_path):
 
 
 def hashes(*values, points=()):
-    at = points or (5,) * len(values)
-    return {n + 1: KvHash(value, point, 9) for n, (value, point) in enumerate(zip(values, at, strict=True))}
+    """Returns the hashes of members 1, 2 and so on. `points` are their compaction revisions."""
+    revisions = points or (5,) * len(values)
+    return {
+        n + 1: KvHash(value, point, 9) for n, (value, point) in enumerate(zip(values, revisions, strict=True))
+    }
 
 
 @pytest.mark.parametrize(
@@ -31,7 +34,7 @@ def hashes(*values, points=()):
         (hashes(7, 8), [UNKNOWN_MEMBER]),
         (hashes(6, 7, 8), [UNKNOWN_MEMBER]),
         (hashes(7, 7, 7, 8, 9), [4, 5]),
-        (hashes(7, 8, 7, points=(5, 4, 5)), []),  # compacted elsewhere: not comparable
+        (hashes(7, 8, 7, points=(5, 4, 5)), []),  # different compaction revisions are not comparable
         (hashes(7, 8, 8, points=(4, 5, 5)), []),
         (hashes(6, 7, 8, 7, points=(4, 5, 5, 5)), [UNKNOWN_MEMBER]),  # two of four are no quorum
         (hashes(6, 7, 8, 7, 7, points=(4, 5, 5, 5, 5)), [3]),
@@ -66,13 +69,13 @@ def test_a_checksum_is_complete_though_its_revision_is_compacted_meanwhile(repli
 
 
 def test_a_checksum_that_cannot_be_computed_is_none(replica, monkeypatch):
-    """The check of all members waits for it, and no other begins before."""
+    """The cluster-wide check needs a result in any case, because no other check starts until it ends."""
 
     def broken(*_):
         yield
         raise KeyError("nobody expects it")
 
     monkeypatch.setattr(corruption_check, "hash_versions", broken)
-    found = []
-    compute_hash(replica.machine, 0, found.append)
-    assert found == [None]
+    results = []
+    compute_hash(replica.machine, 0, results.append)
+    assert results == [None]

@@ -24,7 +24,7 @@ class Member(Replica):
         self.defragmenter = Defragmenter(self.machine, str(self.spool), self.lock, self.failures.append)
 
     def defragment(self):
-        """Returns a future of the error, or of None."""
+        """Starts a defragmentation. The returned future resolves to its error, or to None on success."""
         result = asyncio.get_running_loop().create_future()
         self.defragmenter.request(result.set_result)
         return result

@@ -17,16 +17,16 @@ def records(monkeypatch):
     monkeypatch.setattr(srv_records, "lookup", lookup)
 
 
-def config(*words):
-    return load(["--name=n2", "--discovery-srv-name=east", *words], {})
+def config(*flags):
+    return load(["--name=n2", "--discovery-srv-name=east", *flags], {})
 
 
 def test_member_gets_its_own_name_and_the_others_their_addresses():
-    found = resolve_members(
+    resolved = resolve_members(
         config("--discovery-srv=here.test", "--initial-advertise-peer-urls=http://127.0.0.2:2380")
     )
-    found.check_initial_cluster()
-    assert found.initial_cluster == {
+    resolved.check_initial_cluster()
+    assert resolved.initial_cluster == {
         "127.0.0.1:2380": ("http://127.0.0.1:2380",),
         "n2": ("http://127.0.0.2:2380",),
     }

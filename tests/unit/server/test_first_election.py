@@ -21,6 +21,6 @@ async def test_members_do_not_split_the_votes():
     for number in (1, 2, 3):
         node = SimpleNamespace(conf=initial((1, 2, 3)), campaign=lambda number=number: campaign(number))
         members.append(SimpleNamespace(leader_id=0, member_id=number, node=node, wake=lambda: None))
-    transport = SimpleNamespace(connected=lambda number: number > 1)  # the first is still away
+    transport = SimpleNamespace(connected=lambda number: number > 1)  # member 1 has not started yet
     await asyncio.gather(*(wait_for_leader(member, transport) for member in members[1:]))
     assert candidates == [2]

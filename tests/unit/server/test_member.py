@@ -1,4 +1,4 @@
-"""Errors that end a member (kvstore/member/server/fatal.py), and the handshake of peers."""
+"""Errors that stop a member (kvstore/member/server/fatal.py), and the handshake of peers."""
 
 import asyncio
 import errno
@@ -66,7 +66,7 @@ def database(tmp_path):
 
 
 async def test_a_member_ends_if_a_snapshot_cannot_be_installed(tmp_path, database):
-    """It would otherwise continue with half of a state."""
+    """The member would otherwise continue with a partially installed state."""
 
     def open_snapshot(path):
         raise ValueError("half of it is installed")
@@ -84,10 +84,10 @@ async def test_a_corrupt_snapshot_is_not_installed_and_its_sender_is_notified(tm
 
 
 async def test_a_database_that_cannot_be_copied_stops_the_member():
-    damage = lmdb.PageNotFoundError("a damaged page")
+    corruption = lmdb.PageNotFoundError("a damaged page")
 
     def snapshot_to(path):
-        raise damage
+        raise corruption
 
     problems, arrived, peers = [], [], SimpleNamespace(connect=None)
     exchange = SnapshotExchange(
@@ -95,12 +95,12 @@ async def test_a_database_that_cannot_be_copied_stops_the_member():
     )
     exchange.send(InstallSnapshot(1, 2, 1, SnapshotMeta(7, 1, ConfState((1, 2)))), arrived.append)
     await asyncio.gather(*exchange._tasks)
-    assert (problems, arrived) == ([damage], [False])
+    assert (problems, arrived) == ([corruption], [False])
 
 
 def test_handshake():
-    """The cluster may have state that only newer versions know. The record with a peer's data id, which tells that it
-    has lost its data directory, may be applied only after the handshake."""
+    """A member stops if the cluster needs a newer version. A peer's data ID reveals that the peer has lost its data
+    directory, even if the member record is applied only after the handshake."""
     machine = SimpleNamespace(cluster=SimpleNamespace(removed=set(), members={}))
     restarts = []
     handshake = PeerHandshake(machine, on_restart=lambda: restarts.append(1))
@@ -136,25 +136,25 @@ def test_handshake():
     ],
 )
 def test_errors_of_a_disk_say_what_to_do(reason, advice):
-    told = fatal.with_way_out(reason)
-    assert told.startswith(f"{reason}; ") and advice in told
+    message = fatal.with_way_out(reason)
+    assert message.startswith(f"{reason}; ") and advice in message
     other = "listen tcp 0.0.0.0:80: bind: Permission denied"
     assert fatal.with_way_out(other) == other
 
 
-async def test_damaged_database_has_the_member_start_again(monkeypatch):
-    """Whether a request's reply or a callback of the event loop finds it."""
+async def test_corrupt_database_restarts_the_member(monkeypatch):
+    """The member restarts whether a request handler or an event loop callback hits the corruption."""
     reasons = []
     monkeypatch.setattr(fatal, "start_again", reasons.append)
     loop = asyncio.get_running_loop()
     monkeypatch.setattr(log, "on_unexpected", None)
     fatal.watch_database(loop, "/data/state.mdb")
-    damage = lmdb.CorruptedError("mdb_get: MDB_CORRUPTED: Located page was wrong type")
+    corruption = lmdb.CorruptedError("mdb_get: MDB_CORRUPTED: Located page was wrong type")
     log.unexpected(ValueError("not the database"))
     assert not reasons
-    log.unexpected(damage)
-    loop.call_exception_handler({"message": "", "exception": damage})
-    assert reasons == [f"/data/state.mdb: {damage}"] * 2
+    log.unexpected(corruption)
+    loop.call_exception_handler({"message": "", "exception": corruption})
+    assert reasons == [f"/data/state.mdb: {corruption}"] * 2
     loop.set_exception_handler(None)
 
 

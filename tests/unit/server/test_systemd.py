@@ -10,13 +10,13 @@ from kvstore.member.server.process.systemd import Watchdog
 
 @pytest.fixture
 def systemd(tmp_path):
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as made:
-        made.bind(str(tmp_path / "notify"))
-        made.setblocking(False)
-        yield made
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
+        sock.bind(str(tmp_path / "notify"))
+        sock.setblocking(False)
+        yield sock
 
 
-def heard(systemd):
+def notifications(systemd):
     messages = []
     while True:
         try:
@@ -30,7 +30,7 @@ def test_watchdog_is_notified_twice_per_interval(systemd):
     watchdog = Watchdog({**variables, "WATCHDOG_USEC": "10000000"})
     for tenth in range(200):
         watchdog.tick(1000 + tenth / 10)
-    assert heard(systemd) == [b"WATCHDOG=1"] * 4
-    for other in ({}, {"WATCHDOG_USEC": "10", "WATCHDOG_PID": "1"}):  # of another process
+    assert notifications(systemd) == [b"WATCHDOG=1"] * 4
+    for other in ({}, {"WATCHDOG_USEC": "10", "WATCHDOG_PID": "1"}):  # no watchdog, or another process's
         Watchdog({"NOTIFY_SOCKET": systemd.getsockname(), **other}).tick(1000.0)
-    assert heard(systemd) == []
+    assert notifications(systemd) == []

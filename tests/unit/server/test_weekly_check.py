@@ -5,7 +5,7 @@ from kvstore.member.server.weekly_check import FIRST_AFTER_S, WeeklyCheck
 from tests.unit.state.harness import Replica
 
 
-def spoil(path):
+def corrupt(path):
     with open(path, "r+b") as file:
         file.seek(file.read().rindex(b"good value"))
         file.write(b"evil")
@@ -17,12 +17,12 @@ async def test_weekly_check_finds_corruption_while_the_member_runs(tmp_path):
     replica.machine.flush()
     path = replica.machine.database.path
     assert await find_corruption(path, is_in_use=True) == ""
-    spoil(path)
+    corrupt(path)
     reasons = []
     weekly = WeeklyCheck(path, now=5.0, on_damage=reasons.append)
     weekly.tick(FIRST_AFTER_S)
     assert weekly._task is None
-    weekly.advance()  # a copy could not be made
+    weekly.advance()  # as after a failure to copy the database
     weekly.tick(5)
     await weekly._task
     assert [reason.partition("MDB_CORRUPTED: ")[2] for reason in reasons] == [

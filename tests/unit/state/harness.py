@@ -63,7 +63,7 @@ def nested(*then, compare=(), otherwise=()):
 
 
 def whole(machine, outcome):
-    """The outcome with the ranges of a transaction, which the member that answers reads afterwards."""
+    """Returns the outcome with its complete response, after reading the ranges that applying has deferred."""
     if isinstance(outcome, StoreError) or isinstance(outcome[1], bytes):
         return outcome
     revision, reply = outcome
@@ -91,11 +91,11 @@ class Replica:
         return self._time_s
 
     def apply(self, *commands, **options):
-        """Applies one entry with these commands, and returns their outcomes. options: of apply_only()."""
+        """Applies one entry with these commands, and returns their outcomes. `options` go to apply_only()."""
         return [whole(self.machine, outcome) for outcome in self.apply_only(*commands, **options)]
 
     def apply_only(self, *commands, between=lambda: None, authors=b""):
-        """apply() without the ranges of transactions. between: called between the pieces of the entry."""
+        """Like apply(), but leaves deferred ranges unread. `between` is called whenever applying the entry yields."""
         encoded = [(kind, request.SerializeToString()) for kind, request in commands]
         sequence = len(self.log) + 1
         self.log.append(encode_batch(encoded, origin=1, incarnation=1, sequence=sequence, authors=authors))
@@ -168,7 +168,7 @@ class Replica:
                 self.due.popleft()()
             if not (self.machine.turn() or self._woken):
                 return
-        raise AssertionError("turn() never had enough")
+        raise AssertionError("turn() still has work after 10,000 calls")
 
     def reopen(self, *, crash):
         if crash:
@@ -195,17 +195,18 @@ class Model:
 
     @property
     def now(self):
+        """The key-value pairs at the current revision, by key."""
         return self.states[self.revision]
 
     def write(self, puts, deletes):
-        """Changes of one command: key -> (value, lease), and keys to delete if they exist."""
-        doomed = sorted(key for key in deletes if key in self.now)
-        if not puts and not doomed:
+        """Records one command. `puts` maps keys to (value, lease), and `deletes` may include missing keys."""
+        deleted = sorted(key for key in deletes if key in self.now)
+        if not puts and not deleted:
             return
         before = self.now
         after = dict(before)
         revision = self.revision + 1
-        for key in doomed:
+        for key in deleted:
             del after[key]
             event = Event(type=Event.DELETE, kv=KeyValue(key=key, mod_revision=revision), prev_kv=before[key])
             self.events.append((revision, event))
@@ -221,7 +222,7 @@ class Model:
 
     def within(self, key, range_end, revision=0):
         state = self.states[revision or self.revision]
-        return [state[each] for each in sorted(state) if matches(each, key, range_end)]
+        return [state[candidate] for candidate in sorted(state) if matches(candidate, key, range_end)]
 
 
 def matches(candidate, key, range_end):
@@ -242,19 +243,19 @@ class RecordingSink:
         return self.is_ready
 
     def events(self, watcher, revision, parts, count):
-        assert self.is_ready, "handed over without room"
-        assert self.compacted_at is None, "events after the end"
+        assert self.is_ready, "events were delivered to a sink that is not ready"
+        assert self.compacted_at is None, "events were delivered after the watch was compacted"
         events = list(pb.WatchResponse.FromString(b"".join(parts)).events)
         assert len(events) == count
         assert events[-1].kv.mod_revision == revision
         self.batches.append((revision, events))
 
     def compacted(self, watcher, compact_revision):
-        assert self.compacted_at is None, "told twice"
+        assert self.compacted_at is None, "notified twice"
         self.compacted_at = compact_revision
 
     def too_large(self, watcher, revision):
-        assert self.too_large_at is None, "told twice"
+        assert self.too_large_at is None, "notified twice"
         self.too_large_at = revision
 
     @property

@@ -28,9 +28,9 @@ def access(*permissions):
     return Access("u", ["r"], {"r": role})
 
 
-def permits(who, request, lessor):
+def permits(user_access, request, lessor):
     try:
-        authorize(who, lessor, request)
+        authorize(user_access, lessor, request)
     except errors.PermissionDenied:
         return False
     return True
@@ -41,14 +41,14 @@ def txn(*ops, otherwise=(), compare=b""):
     return pb.TxnRequest(compare=compares, success=ops, failure=otherwise)
 
 
-def within(request, depth):
+def nested_in_txns(request, depth):
     for _ in range(depth):
         request = pb.TxnRequest(failure=[pb.RequestOp(request_txn=request)])
     return request
 
 
-SMALL = access((READ, b"r", b""), (WRITE, b"w", b""), (BOTH, b"b", b""))
-"""Reads r and b, writes w and b."""
+LIMITED_USER = access((READ, b"r", b""), (WRITE, b"w", b""), (BOTH, b"b", b""))
+"""A user who may read the keys r and b, and write the keys w and b."""
 
 
 @pytest.mark.parametrize(
@@ -63,29 +63,29 @@ SMALL = access((READ, b"r", b""), (WRITE, b"w", b""), (BOTH, b"b", b""))
         (put(b"w", prev_kv=True), False),
         (put(b"b", prev_kv=True), True),
         (put(b"w", lease=LEASE), False),
-        (put(b"w", lease=6), True),  # there is no such lease, which is another matter
+        (put(b"w", lease=6), True),  # a missing lease is not a permission error
         (delete(b"w"), True),
         (delete(b"w", prev_kv=True), False),
         (delete(b"b", prev_kv=True), True),
         (delete(b"a", range_end=b"c"), False),
-        (pb.RequestOp(), True),  # says nothing
+        (pb.RequestOp(), True),  # an empty operation
     ],
 )
 @pytest.mark.parametrize("depth", [0, 1, 3])
 def test_operations_need_the_same_permissions_in_a_transaction(lessor, request_, allowed, depth):
     kind = request_.WhichOneof("request")
     if kind is not None:
-        assert permits(SMALL, getattr(request_, kind), lessor) is allowed
+        assert permits(LIMITED_USER, getattr(request_, kind), lessor) is allowed
     for branch in (txn(request_), txn(otherwise=(request_,)), txn(put(b"w"), request_)):
-        assert permits(SMALL, within(branch, depth), lessor) is allowed
+        assert permits(LIMITED_USER, nested_in_txns(branch, depth), lessor) is allowed
 
 
 @pytest.mark.parametrize("depth", [0, 2])
 def test_compare_needs_read_permission(lessor, depth):
-    assert permits(SMALL, within(txn(put(b"w"), compare=b"r"), depth), lessor)
-    assert not permits(SMALL, within(txn(put(b"w"), compare=b"w"), depth), lessor)
+    assert permits(LIMITED_USER, nested_in_txns(txn(put(b"w"), compare=b"r"), depth), lessor)
+    assert not permits(LIMITED_USER, nested_in_txns(txn(put(b"w"), compare=b"w"), depth), lessor)
     ranged = pb.TxnRequest(compare=[pb.Compare(key=b"b", range_end=b"s")])
-    assert not permits(SMALL, within(ranged, depth), lessor)
+    assert not permits(LIMITED_USER, nested_in_txns(ranged, depth), lessor)
 
 
 def test_every_key_of_a_lease_counts():
@@ -109,17 +109,17 @@ def test_every_key_of_a_lease_counts():
 def test_announce_needs_the_permissions_of_a_put_with_a_lease(lessor):
     owner = access((WRITE, b"leased", b""), (WRITE, b"w", b""))
     assert permits(owner, Announce(key=b"w", lease_id=LEASE), lessor)
-    assert permits(SMALL, Announce(key=b"w", lease_id=6), lessor)
-    assert not permits(SMALL, Announce(key=b"w", lease_id=LEASE), lessor)
-    assert not permits(SMALL, Announce(key=b"r", lease_id=6), lessor)
+    assert permits(LIMITED_USER, Announce(key=b"w", lease_id=6), lessor)
+    assert not permits(LIMITED_USER, Announce(key=b"w", lease_id=LEASE), lessor)
+    assert not permits(LIMITED_USER, Announce(key=b"r", lease_id=6), lessor)
 
 
 def test_watch_without_a_key_needs_permission_for_all_keys(lessor):
     everything = access((READ, b"\0", b"\0"))
     for request in (pb.WatchCreateRequest(range_end=b"\0"), pb.WatchCreateRequest(key=b"r", range_end=b"\0")):
         assert permits(everything, request, lessor)
-        assert not permits(SMALL, request, lessor)
-    assert permits(SMALL, pb.WatchCreateRequest(key=b"r"), lessor)
+        assert not permits(LIMITED_USER, request, lessor)
+    assert permits(LIMITED_USER, pb.WatchCreateRequest(key=b"r"), lessor)
 
 
 def test_permissions_of_all_roles_together(lessor):

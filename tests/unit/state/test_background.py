@@ -12,7 +12,7 @@ VERSIONS = 30
 
 @pytest.fixture
 def replica(tmp_path):
-    """Has a stored history that takes ten steps to read."""
+    """A replica with a stored history that takes ten steps to read."""
     replica = Replica(tmp_path, budget=tiny(3))
     for number in range(VERSIONS):
         replica.put(b"k%02d" % (number % 20))

@@ -1,4 +1,5 @@
-"""Damage to the database is found when it is opened, and when it is read; versions without checks can use it."""
+"""Corruption is detected when the database is opened and when it is read. Versions without checksums can still
+use the database."""
 
 import re
 from contextlib import contextmanager
@@ -39,20 +40,20 @@ VALUES = {b"k%d" % number: b"value %d" % number for number in range(200)} | {LON
 
 @pytest.fixture
 def replica(tmp_path):
-    """Everything it has is in LMDB."""
-    made = Replica(str(tmp_path))
-    made.grant(7)
+    """A closed replica, with all its data in LMDB."""
+    replica = Replica(str(tmp_path))
+    replica.grant(7)
     for key, value in VALUES.items():
-        made.put(key, b"old")
-        made.put(key, value, lease=7)
-    made.machine.flush_and_close()
-    yield made
-    made.machine.abandon()
+        replica.put(key, b"old")
+        replica.put(key, value, lease=7)
+    replica.machine.flush_and_close()
+    yield replica
+    replica.machine.abandon()
 
 
 @contextmanager
 def opened(replica):
-    """The environment of a database that no machine uses, a transaction and its tables."""
+    """Opens the database of a closed replica, and yields a write transaction and the tables."""
     env = open_environment(str(Path(replica.directory) / DATABASE), map_bytes=MAP_BYTES, sync=False)
     tables = [env.open_db(name) for name in TABLES]
     with env.begin(write=True) as txn:
@@ -72,7 +73,7 @@ def test_each_table_is_checked_when_it_is_opened(replica):
             items = [(key, value) for key, value in txn.cursor(tables[number]) if value]
             if not items:
                 continue
-            key, value = next(each for each in items if each[0] != APPLIED_KEY)
+            key, value = next(item for item in items if item[0] != APPLIED_KEY)
             txn.put(key, bytes((value[0] ^ 16,)) + value[1:], db=tables[number])
         with pytest.raises(Damaged, match="differs from what was written"):
             replica.reopen(crash=True)
@@ -82,14 +83,14 @@ def test_each_table_is_checked_when_it_is_opened(replica):
     assert replica.values() == VALUES
 
 
-def spoil(txn, table, key):
+def corrupt_entry(txn, table, key):
     """Changes the last byte of an entry."""
     value = txn.get(key, db=table)
     txn.put(key, value[:-1] + bytes((value[-1] ^ 1,)), db=table)
 
 
-def mended(replica, *, may_lose=False):
-    """Opens what is left of the database."""
+def salvage_and_reopen(replica, *, may_lose=False):
+    """Salvages and reopens the database, and checks its values. Returns whether any history was lost."""
     database = Path(replica.directory) / DATABASE
     has_lost = salvage(str(database), f"{database}.mended", may_lose=may_lose)
     install(replica.directory, f"{database}.mended")
@@ -98,10 +99,10 @@ def mended(replica, *, may_lose=False):
     return has_lost
 
 
-def test_tables_are_made_from_one_another(replica):
+def test_corrupt_tables_are_rebuilt_from_the_others(replica):
     """The result is exactly what was written."""
     replica.reopen(crash=True)
-    wanted, newest = hash_kv(replica.machine), replica.range(b"k7").kvs[0].mod_revision
+    expected_hash, newest = hash_kv(replica.machine), replica.range(b"k7").kvs[0].mod_revision
     replica.machine.abandon()
     for number, key in (
         (KEYS, b"k7"),
@@ -110,20 +111,20 @@ def test_tables_are_made_from_one_another(replica):
         (LEASE_KEYS, attachment(7, LONG)[0]),
     ):
         with opened(replica) as (txn, tables):
-            spoil(txn, tables[number], key)
-        assert not mended(replica)
-        assert hash_kv(replica.machine) == wanted
+            corrupt_entry(txn, tables[number], key)
+        assert not salvage_and_reopen(replica)
+        assert hash_kv(replica.machine) == expected_hash
         assert len(list(replica.machine.lessor.keys(7))) == len(VALUES)
         replica.machine.abandon()
 
 
 def test_single_member_continues_without_a_corrupt_history(replica):
     with opened(replica) as (txn, tables):
-        spoil(txn, tables[HISTORY], REVISION.pack(20, 0))
+        corrupt_entry(txn, tables[HISTORY], REVISION.pack(20, 0))
     with pytest.raises(Damaged, match="does not add up"):
-        mended(replica)
+        salvage_and_reopen(replica)
     (Path(replica.directory) / f"{DATABASE}.mended").unlink()
-    assert mended(replica, may_lose=True)
+    assert salvage_and_reopen(replica, may_lose=True)
     with pytest.raises(Compacted):
         replica.range(b"k7", revision=20)
     replica.put(b"k7", b"value 7")
@@ -133,9 +134,9 @@ def test_single_member_continues_without_a_corrupt_history(replica):
 
 def test_corruption_of_data_without_a_second_copy_is_not_repaired(replica):
     with opened(replica) as (txn, tables):
-        spoil(txn, tables[LEASES], lease_place(7))
+        corrupt_entry(txn, tables[LEASES], lease_place(7))
     with pytest.raises(Damaged, match="lost: leases"):
-        mended(replica, may_lose=True)
+        salvage_and_reopen(replica, may_lose=True)
 
 
 def test_missing_and_older_entries_are_noticed(replica):
@@ -162,7 +163,7 @@ def test_damaged_size_of_a_key_is_noticed(replica):
 @pytest.mark.parametrize("place", [b"k7", place_of(LONG)])
 @pytest.mark.parametrize("size", [0, 3, 30])
 def test_damaged_size_of_a_record_is_noticed(replica, place, size):
-    """Also of no bytes, whose checksum is right."""
+    """This includes an empty record, whose checksum is trivially correct."""
     with opened(replica) as (txn, tables):
         txn.put(place, txn.get(place, db=tables[KEYS])[:size], db=tables[KEYS])
     with read_unchecked(replica) as keyspace:
@@ -183,7 +184,7 @@ def test_impossible_number_of_pages_is_noticed(replica):
     database = Path(replica.directory) / DATABASE
     content = bytearray(database.read_bytes())
     for record in re.finditer(b"\4\0keys", bytes(content)):
-        leaf_pages = record.end() + 16  # of LMDB's struct MDB_db
+        leaf_pages = record.end() + 16  # the offset of ms_leaf_pages in LMDB's struct MDB_db
         content[leaf_pages + 3] ^= 1
     database.write_bytes(content)
     with pytest.raises(Damaged, match="pages, and the file"):
@@ -191,11 +192,11 @@ def test_impossible_number_of_pages_is_noticed(replica):
 
 
 def test_damaged_list_of_free_pages_is_noticed(replica):
-    """With it a member could read everything, but neither write nor send a snapshot."""
+    """With a corrupt list, a member could read everything, but neither write nor send a snapshot."""
     database = Path(replica.directory) / DATABASE
     content = bytearray(database.read_bytes())
     for page in (0, 4096):
-        root = page + 16 + 24 + 40  # of LMDB's page header, and of its structs MDB_meta and MDB_db
+        root = page + 16 + 24 + 40  # LMDB's page header, then offsets in MDB_meta and MDB_db
         assert content[root : root + 8] != b"\xff" * 8, "some pages are free"
         content[root + 5] ^= 1
     database.write_bytes(content)
@@ -237,7 +238,7 @@ def test_damaged_record_is_not_served(replica):
 
 @pytest.mark.parametrize("damage", ["value", "link", "missing", "check", "missing check"])
 def test_damaged_older_version_is_not_served(replica, damage):
-    newest = 17  # of k7
+    newest = 17  # the revision of the newest version of k7
     place = REVISION.pack(newest - 1, 0)
     with opened(replica) as (txn, tables):
         table = tables[CHECKS if "check" in damage else HISTORY]
@@ -258,7 +259,7 @@ def test_damaged_older_version_is_not_served(replica, damage):
                 read()
         assert keyspace.get(b"k7") is not None
         assert len(list(keyspace.history(newest))) == 2 * (len(VALUES) - 7) - 1
-    if "check" in damage:  # is made again from the history
+    if "check" in damage:  # checksums are rebuilt from the history
         replica.reopen(crash=True)
         assert len(list(replica.machine.keyspace.history(2))) == 2 * len(VALUES)
 
@@ -275,7 +276,7 @@ def killed_after(count, function):
 
 
 def test_database_of_a_version_without_checks(replica, monkeypatch):
-    """It is given checks, as a whole, where that version has written since, or where an earlier start was killed."""
+    """All records get checksums, even if an earlier start was killed or the older version has written again."""
     monkeypatch.setattr(verification, "_COMMIT_BYTES_MAX", 1_000)
     with opened(replica) as (txn, tables):
         for place, stored in list(txn.cursor(tables[KEYS])):
@@ -286,7 +287,7 @@ def test_database_of_a_version_without_checks(replica, monkeypatch):
         replica.reopen(crash=True)
     monkeypatch.setattr(verification, "with_check", with_check)
     with opened(replica) as (txn, tables):
-        records = [each for place, each in txn.cursor(tables[KEYS]) if not is_bucket(place)]
+        records = [record for place, record in txn.cursor(tables[KEYS]) if not is_bucket(place)]
         assert 0 < sum(map(has_check, records)) < len(records)
     replica.reopen(crash=True)
     assert replica.values() == VALUES
@@ -300,11 +301,11 @@ def test_database_of_a_version_without_checks(replica, monkeypatch):
     assert replica.values() == VALUES
     replica.machine.flush_and_close()
     with opened(replica) as (txn, tables):
-        records = [each for place, each in txn.cursor(tables[KEYS]) if not is_bucket(place)]
+        records = [record for place, record in txn.cursor(tables[KEYS]) if not is_bucket(place)]
     assert all(map(has_check, records))
 
 
-def test_damaged_position_is_corrected(replica):
+def test_corrupt_applied_index_is_corrected(replica):
     with opened(replica) as (txn, tables):
         position = txn.get(APPLIED_KEY, db=tables[META])
         index, *others = APPLIED.unpack(position)

@@ -18,10 +18,10 @@ def holds(within, key):
 
 
 def covered(ranges, request):
-    """Where coverage stops, it stops at the request's start or where some range ends."""
+    """The reference implementation. A gap can begin only at the request's start or at the end of a range."""
     start = request[0]
     edges = [end for _, end in ranges if end is not None and holds(request, end)]
-    return all(any(holds(each, key) for each in ranges) for key in (start, *edges))
+    return all(any(holds(bounds, key) for bounds in ranges) for key in (start, *edges))
 
 
 @given(st.lists(RANGES, max_size=6), RANGES)
@@ -35,11 +35,11 @@ def test_cover(ranges, request_):
         ([(b"a", b"c"), (b"c", b"e")], (b"a", b"e"), True),
         ([(b"a", b"c"), (b"c", b"")], (b"a", b"c\0"), True),
         ([(b"a", b"\0")], (b"b", b"\0"), True),
-        ([(b"a", b"")], (b"a", b"\0"), False),  # GHSA-xg4h-6gfc-h4m8: one key is not all from there on
+        ([(b"a", b"")], (b"a", b"\0"), False),  # GHSA-xg4h-6gfc-h4m8: one key does not grant all later keys
         ([(b"a", b"")], (b"a", b"a\0"), True),
         ([(b"\0", b"\0")], (b"\0", b"\0"), True),
-        ([(b"a", b"e")], (b"d", b"c"), True),  # holds no key, and begins where this user may read
+        ([(b"a", b"e")], (b"d", b"c"), True),  # an empty range that starts at a permitted key
     ],
 )
 def test_cover_with_ranges_of_requests_and_permissions(granted, asked, allowed):
-    assert KeyRanges(key_range(*each) for each in granted).cover(*key_range(*asked)) is allowed
+    assert KeyRanges(key_range(*bounds) for bounds in granted).cover(*key_range(*asked)) is allowed

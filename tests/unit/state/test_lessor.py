@@ -10,7 +10,7 @@ from kvstore.shared.scheduler import run_to_end
 
 
 def leading(*leases):
-    """It leads since 100.0."""
+    """Returns a lessor with these (ID, TTL in ms) leases, promoted to leader at time 100.0."""
     lessor = Lessor()
     for lease_id, ttl_ms in leases:
         lessor.grant(lease_id, ttl_ms)
@@ -35,7 +35,7 @@ def test_new_lease_starts_at_the_next_tick():
     lessor.grant(7, 1000)
     lessor.grant(8, 1000)
     lessor.revoke(8)
-    assert not lessor.is_expired(7, 999.0), "its time has not begun"
+    assert not lessor.is_expired(7, 999.0), "its TTL has not started"
     assert lessor.remaining_ms(7, 999.0) == 1000
     assert lessor.tick(200.0) == []
     assert lessor.tick(200.999) == []
@@ -82,16 +82,16 @@ def test_grace_period_is_at_most_the_remaining_time():
     lessor.begin_grace(2, 500)
     lessor.schedule(101.8)
     assert lessor.tick(101.999) == [1]
-    assert lessor.tick(102.0) == [2], "its TTL was over before its grace"
+    assert lessor.tick(102.0) == [2], "its TTL ends before its grace period"
 
 
 @pytest.mark.parametrize(
     "applied_at, due",
     [
         (100.0, 100.5),
-        (100.02, 100.5),  # the log took 20 ms
-        (100.4, 100.65),  # and here so long that half of the grace is left from there
-        (101.9, 102.0),  # never longer than the lease had
+        (100.02, 100.5),  # the commit took 20 ms
+        (100.4, 100.65),  # after a slow commit, half of the grace period still remains
+        (101.9, 102.0),  # never later than the lease's own deadline
     ],
 )
 def test_grace_period_counts_from_the_end_of_the_stream(applied_at, due):
@@ -99,7 +99,7 @@ def test_grace_period_counts_from_the_end_of_the_stream(applied_at, due):
     lessor.claim(1, 7)
     lessor.schedule(100.0)
     lessor.begin_grace(1, 500)
-    lessor.grace_since(1, 8, 100.0, applied_at)  # not this stream's
+    lessor.grace_since(1, 8, 100.0, applied_at)  # another session is ignored
     assert lessor.next_deadline() == min(applied_at + 0.5, 102.0)
     lessor.grace_since(1, 7, 100.0, applied_at)
     assert lessor.next_deadline() == pytest.approx(due)
@@ -137,7 +137,7 @@ def test_renewal_in_the_grace_period_restarts_that_period():
     assert lessor.tick(100.9) == [1]
 
 
-def marks(lessor, now):
+def checkpoints(lessor, now):
     return [(lease.id, left_ms) for lease, left_ms in lessor.due_checkpoints(now)]
 
 
@@ -150,15 +150,15 @@ def test_checkpoints_of_a_lease_that_is_not_renewed():
     lessor = leading()
     granted(lessor, 1, 100_000, 100.0)
     granted(lessor, 2, 5_000, 100.0)
-    granted(lessor, 3, 2_000, 100.0)  # too short to be told of
-    assert marks(lessor, 101.9) == []
-    assert marks(lessor, 102.0) == [(2, 3_000)]
-    assert marks(lessor, 103.9) == []
-    assert marks(lessor, 104.0) == [(2, 1_000)]
-    assert marks(lessor, 110.0) == [(1, 90_000)]
-    assert marks(lessor, 125.0) == [(1, 75_000)]
-    assert marks(lessor, 134.9) == []
-    assert marks(lessor, 135.0) == [(1, 65_000)]
+    granted(lessor, 3, 2_000, 100.0)  # too short for checkpoints
+    assert checkpoints(lessor, 101.9) == []
+    assert checkpoints(lessor, 102.0) == [(2, 3_000)]
+    assert checkpoints(lessor, 103.9) == []
+    assert checkpoints(lessor, 104.0) == [(2, 1_000)]
+    assert checkpoints(lessor, 110.0) == [(1, 90_000)]
+    assert checkpoints(lessor, 125.0) == [(1, 75_000)]
+    assert checkpoints(lessor, 134.9) == []
+    assert checkpoints(lessor, 135.0) == [(1, 65_000)]
 
 
 def test_next_leader_continues_at_the_checkpoint():
@@ -174,20 +174,20 @@ def test_next_leader_continues_at_the_checkpoint():
 def test_lease_with_a_checkpoint_is_renewed_after_clearing_it():
     lessor = leading()
     granted(lessor, 1, 100_000, 100.0)
-    assert marks(lessor, 110.0) == [(1, 90_000)]
+    assert checkpoints(lessor, 110.0) == [(1, 90_000)]
     assert lessor.renew([1], 111.0) == [HAS_CHECKPOINT]
     lease = lessor.get(1)
     lessor.clear_checkpoint(lease)
     lessor.clear_checkpoint(lease)
-    assert marks(lessor, 125.0) == [], "no mark while one is being taken back"
+    assert checkpoints(lessor, 125.0) == [], "no new checkpoint while one is being cleared"
     lessor.checkpoint_cleared(lease, done=False)
     assert lessor.renew([1], 126.0) == [HAS_CHECKPOINT]
     lessor.checkpoint_cleared(lease, done=True)
     assert lessor.renew([1], 126.0) == [100_000]
-    assert marks(lessor, 175.9) == [], "one that is renewed has half its time first"
+    assert checkpoints(lessor, 175.9) == [], "a renewed lease gets no checkpoint for half its TTL"
     assert lessor.renew([1], 175.9) == [100_000]
-    assert marks(lessor, 225.8) == []
-    assert marks(lessor, 226.0) == [(1, 49_900)]
+    assert checkpoints(lessor, 225.8) == []
+    assert checkpoints(lessor, 226.0) == [(1, 49_900)]
 
 
 def test_checkpoint_of_a_revoked_lease_does_not_affect_its_successor():
@@ -198,10 +198,10 @@ def test_checkpoint_of_a_revoked_lease_does_not_affect_its_successor():
     lessor.revoke(1)
     granted(lessor, 1, 100_000, 105.0)
     lessor.checkpoint_cleared(lease, done=True)
-    assert marks(lessor, 110.0) == []
-    assert marks(lessor, 115.0) == [(1, 90_000)]
+    assert checkpoints(lessor, 110.0) == []
+    assert checkpoints(lessor, 115.0) == [(1, 90_000)]
     lessor.demote()
-    assert marks(lessor, 200.0) == []
+    assert checkpoints(lessor, 200.0) == []
 
 
 def test_all_are_listed_after_grants_and_revocations():

@@ -80,13 +80,13 @@ def test_snapshot_has_the_state_at_its_index(tmp_path, backend):
     replica.grant(5)
     replica.put(b"k", b"1", lease=5)
     replica.machine.flush()
-    wanted = hash_kv(replica.machine)
+    expected_hash = hash_kv(replica.machine)
     replica.put(b"later")
     copy = str(tmp_path / "copy")
     assert replica.machine.database.snapshot_to(copy) == (2, 1, 2)
     install(str(tmp_path / "b"), copy)
     other = Replica(str(tmp_path / "b"), backend)
-    assert (other.machine.applied_index, hash_kv(other.machine)) == (2, wanted)
+    assert (other.machine.applied_index, hash_kv(other.machine)) == (2, expected_hash)
     assert other.machine.lessor.keys(5) == [b"k"]
     other.log = [b"", b""]
     other.put(b"later")
@@ -116,7 +116,8 @@ def test_a_database_is_not_replaced_while_another_process_opens_it(replica, tmp_
 
 
 def test_snapshot_names_the_feature_version_it_needs(replica, tmp_path):
-    """An older member would install it, ignore what it does not know, and differ from the others."""
+    """Otherwise an older member would install the snapshot, ignore what it does not know, and differ from the
+    others."""
     copies = [str(tmp_path / name) for name in ("plain", "quota", "newer")]
     replica.put(b"k", b"1")
     replica.machine.flush()
@@ -140,7 +141,7 @@ def test_snapshot_names_the_feature_version_it_needs(replica, tmp_path):
         other.machine.switch_to(other.machine.database.open_snapshot(copies[2]))()
     assert other.values() == {b"mine": b""}
     other.machine.abandon()
-    assert Replica(str(tmp_path / "other")).values() == {b"mine": b""}, "nothing was put in its place"
+    assert Replica(str(tmp_path / "other")).values() == {b"mine": b""}, "the database was not replaced"
     with pytest.raises(UnknownState, match=text):
         Replica(str(tmp_path))
 

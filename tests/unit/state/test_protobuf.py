@@ -1,4 +1,4 @@
-"""Protobuf by hand agrees with protobuf, or declines."""
+"""The hand-written protobuf code agrees with the protobuf library, or declines to decode a message."""
 
 import pytest
 from hypothesis import example, given
@@ -16,7 +16,9 @@ def test_varints_equal_protobufs(number):
     encoded = varint(number)
     assert b"\x10" + encoded == KeyValue(create_revision=number).SerializeToString()
     assert last_varint(b"before" + encoded, 6) == (number if number > 0 else -1)
-    assert last_varint(encoded + b"\x00", 0) == last_varint(encoded[:-1], 0) == -1, "longer, and cut off"
+    assert last_varint(encoded + b"\x00", 0) == last_varint(encoded[:-1], 0) == -1, (
+        "trailing or missing bytes"
+    )
 
 
 @given(
@@ -41,9 +43,9 @@ def test_put_with_key_value_and_lease(key, value, lease):
 @example(b"\x0a\x01k\x12\x01v\x18\x80\x00")
 @example(b"\x0a\x01k\x12\x01v\x18" + b"\xff" * 9 + b"\x01")
 def test_agrees_with_protobuf(data):
-    found = plain_put(data)
-    if found is not None:
-        key, value, lease = found
+    decoded = plain_put(data)
+    if decoded is not None:
+        key, value, lease = decoded
         assert PutRequest.FromString(data) == PutRequest(key=key, value=value, lease=lease)
 
 
@@ -83,8 +85,8 @@ def test_other_requests_are_left_to_protobuf(request_):
 
 
 @given(st.binary(max_size=8).map(lambda some: b"\x0a\x01k" + some) | st.binary(max_size=12))
-def test_whatever_it_decodes_is_what_protobuf_decodes(payload):
-    found = plain_get(payload)
-    if found is not None:
-        key, serializable = found
+def test_plain_get_agrees_with_protobuf(payload):
+    decoded = plain_get(payload)
+    if decoded is not None:
+        key, serializable = decoded
         assert RangeRequest.FromString(payload) == RangeRequest(key=key, serializable=serializable)

@@ -33,17 +33,17 @@ def chain(count):
 
 @pytest.mark.parametrize("count", [1, 2, 63, 64, 65, 128, 129, 1000])
 def test_any_version_is_found_in_few_steps(count):
-    records, places = chain(count)
-    for wanted, record in enumerate(records):
+    records, by_position = chain(count)
+    for index, record in enumerate(records):
         steps = []
 
         def fetch(position, steps=steps):
             steps.append(position)
-            return places[position]
+            return by_position[position]
 
-        assert version_at(records[-1], bound(wanted + 2), fetch) == record
+        assert version_at(records[-1], bound(index + 2), fetch) == record
         assert len(steps) <= count // ANCHOR_EVERY + ANCHOR_EVERY + 1
-    assert version_at(records[-1], bound(1), places.get) is None
+    assert version_at(records[-1], bound(1), by_position.get) is None
 
 
 @pytest.mark.parametrize("record", [b"", bytes(60), bytes(KV_AT) + b"\x0a\x05ab"])
@@ -53,8 +53,8 @@ def test_malformed_records_are_refused(record):
 
 
 @given(st.binary(max_size=20), st.integers(-(1 << 63), (1 << 63) - 1))
-@example(b"0}", 0)  # ends as a lease would
-@example(b"v" * 128, -1)  # the longest number
+@example(b"0}", 0)  # the value looks like an encoded lease field
+@example(b"v" * 128, -1)  # the longest varint
 def test_lease_of_a_record(value, lease):
     keyspace = Keyspace(EmptyStore(), WriteBuffer(), revision=1, compact_revision=0)
     keyspace.put(b"k", value, lease, None)

@@ -50,7 +50,7 @@ class Watch:
         self.start = start
         self.cancelled_at = None
 
-    def wanted(self, model):
+    def expected(self, model):
         watcher, events = self.watcher, []
         for revision, event in model.events:
             if revision < self.start or not matches(event.kv.key, watcher.key, watcher.range_end):
@@ -65,19 +65,22 @@ class Watch:
         return events
 
     def check(self, model, *, complete):
-        """ "A prefix of the expected events, cut between revisions" covers filter, order, uniqueness, atomicity, prevKV
-        and isCreate. "All of them", once the sink has room, covers reliability."""
-        wanted, got = self.wanted(model), self.sink.received
-        for event, right in zip(got, wanted):
-            if event.prev_kv != right.prev_kv:
-                assert not event.HasField("prev_kv"), "another version than the one before"
+        """Checks that the sink has a prefix of the expected events that ends between revisions.
+
+        This covers etcd's properties filter, order, uniqueness, atomicity, prevKV and isCreate. With `complete`, the
+        sink must have all events, which covers reliability.
+        """
+        expected, got = self.expected(model), self.sink.received
+        for event, expected_event in zip(got, expected):
+            if event.prev_kv != expected_event.prev_kv:
+                assert not event.HasField("prev_kv"), "prev_kv is not the previous version"
                 assert event.kv.mod_revision <= model.compacted, "prev_kv missing, not compacted"
-                event.prev_kv.CopyFrom(right.prev_kv)
-        assert got == wanted[: len(got)]
-        if len(got) < len(wanted) and got:
-            assert got[-1].kv.mod_revision < wanted[len(got)].kv.mod_revision, "a revision was split"
+                event.prev_kv.CopyFrom(expected_event.prev_kv)
+        assert got == expected[: len(got)]
+        if len(got) < len(expected) and got:
+            assert got[-1].kv.mod_revision < expected[len(got)].kv.mod_revision, "a revision was split"
         if complete and self.sink.compacted_at is None and self.cancelled_at is None:
-            assert len(got) == len(wanted), "events are missing"
+            assert len(got) == len(expected), "events are missing"
 
 
 class Run:
@@ -119,7 +122,7 @@ class Run:
             self.replica.machine.hub.cancel(self.watches[number].watcher)
 
     def reopen(self):
-        """Installs a snapshot of the own state, once everything is stored. No event may be repeated."""
+        """Installs a snapshot of the replica's own state, once everything is stored. No event may be repeated."""
         machine = self.replica.machine
         machine.flush()
         path = self.replica.directory + "/copy"
@@ -142,8 +145,8 @@ class Run:
         for watch in self.watches:
             watch.check(self.model, complete=complete)
             if hub.synced(watch.watcher):
-                watch.check(self.model, complete=True)  # bookmarkable: progress promises all of it
-                assert watch.start <= self.model.revision + 1, "a future watch has no progress to tell"
+                watch.check(self.model, complete=True)  # bookmarkable: a synced watcher has all events
+                assert watch.start <= self.model.revision + 1, "a future watch must not report progress"
             if watch.sink.compacted_at is not None:
                 seen = watch.sink.received
                 resume = seen[-1].kv.mod_revision + 1 if seen else watch.start
@@ -153,7 +156,7 @@ class Run:
 @settings(max_examples=scaled(200))
 @given(st.lists(STEPS, max_size=60), st.booleans())
 def test_against_the_model(steps, one_by_one):
-    """one_by_one: a turn has time for one watcher."""
+    """With `one_by_one`, each step serves only one watcher."""
     with tempfile.TemporaryDirectory() as directory:
         run = Run(directory)
         if one_by_one:
@@ -179,7 +182,7 @@ def test_watch_from_a_past_revision_asks_for_the_turn_that_serves_it(replica):
     woken = []
     replica.machine.on_work.append(lambda: woken.append(1))
     sink, _ = watched(replica, b"k", start=2)
-    assert woken and not sink.batches, "nothing is handed over from within watch()"
+    assert woken and not sink.batches, "watch() itself delivers no events"
 
 
 def test_slow_watcher_takes_no_memory_for_events(replica):
@@ -203,13 +206,13 @@ def test_sink_may_cancel_and_create_watchers_during_events(replica):
     hub = replica.machine.hub
     later = RecordingSink()
 
-    class Fickle(RecordingSink):
+    class RewatchingSink(RecordingSink):
         def events(self, watcher, revision, encoded, count):
             super().events(watcher, revision, encoded, count)
             hub.cancel(watcher)
             hub.watch(b"k", b"", revision, sink=later)
 
-    first = Fickle()
+    first = RewatchingSink()
     hub.watch(b"k", b"", 0, sink=first)
     replica.put(b"k")
     replica.put(b"k")
@@ -253,18 +256,18 @@ def test_watchers_continue_after_a_snapshot_is_installed(tmp_path):
 
 @pytest.mark.parametrize("start", [0, 2])
 def test_thousands_of_watchers_are_notified_over_several_iterations(replica, start):
-    """start 2: they come back, and have missed the same events."""
-    at_once = STEP_ITEMS
+    """With start=2, the watchers reconnect and have all missed the same event."""
+    per_step = STEP_ITEMS
     if start:
         replica.put(b"k")
-    watches = [watched(replica, b"k", start=start) for _ in range(4 * at_once)]
+    watches = [watched(replica, b"k", start=start) for _ in range(4 * per_step)]
     if not start:
         replica.put(b"k")
-    told = 0
+    notified = 0
     while replica.step():
-        before, told = told, sum(len(sink.batches) for sink, _ in watches)
-        assert told - before <= at_once
-        assert sum(replica.machine.hub.synced(watcher) for _, watcher in watches) == told
+        before, notified = notified, sum(len(sink.batches) for sink, _ in watches)
+        assert notified - before <= per_step
+        assert sum(replica.machine.hub.synced(watcher) for _, watcher in watches) == notified
     assert all(sink.keys == [(2, b"k")] for sink, _ in watches)
 
 

@@ -9,7 +9,7 @@ from kvstore.member.state.watch.hub import Watcher
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_ranges_are_found_as_by_looking_at_each(monkeypatch, seed):
+def test_the_index_agrees_with_a_linear_search(monkeypatch, seed):
     monkeypatch.setattr(watch_index, "BLOCK", 2)
     random, index, watchers = Random(seed), watch_index.WatchIndex(), []
     keys = [b"%02d" % number for number in range(20)]
@@ -23,8 +23,8 @@ def test_ranges_are_found_as_by_looking_at_each(monkeypatch, seed):
             )
             index.add(watchers[-1])
         key = random.choice(keys)
-        found = [watcher for group in index.groups_of(key) for watcher in group.watchers]
-        wanted = [
+        actual = [watcher for group in index.groups_of(key) for watcher in group.watchers]
+        expected = [
             each for each in watchers if each.key <= key and (each.range_end == b"\0" or key < each.range_end)
         ]
-        assert sorted(found, key=id) == sorted(wanted, key=id)
+        assert sorted(actual, key=id) == sorted(expected, key=id)

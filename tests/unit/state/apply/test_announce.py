@@ -29,7 +29,7 @@ def test_lease_and_key_are_created_and_removed_in_one_revision_each(replica):
     assert end(replica) == 3
     assert replica.machine.lessor.get(7) is None
     assert replica.machine.keyspace.get(KEY) is None
-    assert end(replica) == 3, "ended once"
+    assert end(replica) == 3, "ending it again changes nothing"
 
 
 def test_unchanged_instance_that_returns_writes_no_revision(replica):
@@ -55,7 +55,7 @@ def test_instance_can_be_taken_over_in_its_grace_period_only(replica):
         announce(replica, lease=8, session=2)
     end(replica, grace_ms=500)
     assert announce(replica, lease=8, session=2, value=b"other") == 3
-    assert not replica.machine.lessor.exists(7), "the lease of whom it was taken from is gone, its key is not"
+    assert not replica.machine.lessor.exists(7), "the previous owner's lease is revoked"
     assert replica.machine.lessor.keys(8) == [KEY]
 
 
@@ -63,7 +63,7 @@ def test_other_keys_of_the_lease_are_deleted_with_the_instance(replica):
     announce(replica)
     replica.put(b"beside", b"x", lease=7)
     end(replica, grace_ms=500)
-    assert announce(replica, session=2) == 3, "and it comes back as it was"
+    assert announce(replica, session=2) == 3, "the instance returns unchanged"
     assert replica.machine.lessor.keys(7) == [KEY, b"beside"]
     end(replica, session=2, grace_ms=500)
     announce(replica, lease=8, session=3, value=b"other")
@@ -80,7 +80,7 @@ def test_lease_of_another_instance_is_refused(replica):
         replica.do(Kind.ANNOUNCE, other)
     replica.put(b"beside", b"x", lease=7)
     replica.delete(KEY)
-    announce(replica)  # by the stream that holds it: somebody deleted its key
+    announce(replica)  # the stream that holds the lease may restore its deleted key
 
 
 def test_key_of_an_ordinary_lease_can_be_announced_but_not_with_that_lease(replica):
@@ -89,7 +89,7 @@ def test_key_of_an_ordinary_lease_can_be_announced_but_not_with_that_lease(repli
     with pytest.raises(errors.LeaseExists):
         announce(replica, lease=5)
     announce(replica)
-    assert replica.machine.lessor.keys(5) == [], "and the lease itself stays, it is its owner's"
+    assert replica.machine.lessor.keys(5) == [], "the key moves, but the old lease is not revoked"
     assert replica.machine.lessor.exists(5)
 
 
@@ -111,4 +111,4 @@ def test_sessions_and_grace_periods_survive_a_restart(replica):
     lease = replica.machine.lessor.get(7)
     assert (lease.session, lease.grace_ms, lease.ttl_ms) == (9, 500, 2000)
     replica.machine.lessor.promote(100.0)
-    assert lease.deadline == 100.5, "a new leader gives it its grace, not its TTL"
+    assert lease.deadline == 100.5, "a new leader starts the grace period, not the TTL"

@@ -31,14 +31,14 @@ def test_put_with_prev_kv_and_ignore_flags(replica):
     assert replica.range(b"k").kvs[0].lease == 5
     replica.do(Kind.PUT, pb.PutRequest(key=b"k", ignore_value=True))
     (pair,) = replica.range(b"k").kvs
-    assert (pair.value, pair.lease) == (b"2", 0), "a plain put detaches"
+    assert (pair.value, pair.lease) == (b"2", 0), "a put without a lease detaches the key"
     assert replica.machine.lessor.keys(5) == []
     replica.delete(b"k")
     for request in (pb.PutRequest(key=b"k", ignore_value=True), pb.PutRequest(key=b"k", ignore_lease=True)):
         with pytest.raises(errors.KeyNotFound):
             replica.do(Kind.PUT, request)
     _, body = replica.do(Kind.PUT, pb.PutRequest(key=b"k", prev_kv=True))
-    assert body == b"", "a tombstone is no previous pair"
+    assert body == b"", "a deleted key has no prev_kv"
 
 
 def test_revoke_deletes_the_keys_in_one_revision(replica):
@@ -66,8 +66,8 @@ def test_revoke_deletes_the_keys_in_one_revision(replica):
 def test_alarms_that_refuse_all_changes(replica, alarm, refusal):
     replica.grant(5)
     revision = replica.put(b"k", lease=5)
-    for each in (alarm, "NOSPACE"):
-        replica.do(Kind.ALARM, pb.AlarmRequest(action=pb.AlarmRequest.ACTIVATE, alarm=each))
+    for name in (alarm, "NOSPACE"):
+        replica.do(Kind.ALARM, pb.AlarmRequest(action=pb.AlarmRequest.ACTIVATE, alarm=name))
     replica.reopen(crash=False)
     for kind, request in [
         (Kind.PUT, pb.PutRequest(key=b"k")),
@@ -84,7 +84,10 @@ def test_alarms_that_refuse_all_changes(replica, alarm, refusal):
 
 
 def test_members_are_added_published_and_removed(replica):
-    nine, ten = (MemberRecord(member=pb.Member(ID=each, peerURLs=[f"http://h:{each}"])) for each in (9, 10))
+    nine, ten = (
+        MemberRecord(member=pb.Member(ID=member_id, peerURLs=[f"http://h:{member_id}"]))
+        for member_id in (9, 10)
+    )
     members = replica.machine.cluster.members
 
     def configure(conf, members, *added):
@@ -94,7 +97,8 @@ def test_members_are_added_published_and_removed(replica):
     configure(b"of both", (9, 10), nine, ten)
     published = MemberRecord(member=pb.Member(ID=9, name="one", peerURLs=["http://elsewhere:1"]), data_id=4)
     assert replica.do(Kind.MEMBER_PUBLISH, published) == (1, b"")
-    assert members[9].member == pb.Member(ID=9, name="one", peerURLs=["http://h:9"])  # the cluster's say
+    # Publishing does not change the peer URLs.
+    assert members[9].member == pb.Member(ID=9, name="one", peerURLs=["http://h:9"])
     assert members[9].data_id == 4
     replica.do(Kind.MEMBER_UPDATE, pb.Member(ID=9, peerURLs=["http://h:99"]))
     with pytest.raises(errors.MemberNotFound):
@@ -103,7 +107,7 @@ def test_members_are_added_published_and_removed(replica):
         replica.do(Kind.MEMBER_UPDATE, pb.Member(ID=10, peerURLs=["http://h:99"]))
     configure(b"of nine", (9,))
     replica.do(Kind.MEMBER_PUBLISH, MemberRecord(member=pb.Member(ID=10, name="gone")))
-    configure(b"of nine", (9, 10), ten)  # its id is spent
+    configure(b"of nine", (9, 10), ten)  # the ID of a removed member cannot be reused
     replica.reopen(crash=False)
     machine = replica.machine
     assert (set(machine.cluster.members), machine.cluster.removed, machine.cluster.conf) == (
@@ -155,32 +159,32 @@ def test_an_expiry_applies_only_in_the_term_that_proposed_it(replica):
 def test_lease_checkpoints_apply_to_their_term_and_grant_only(replica):
     replica.grant(1, 60)
     replica.do(Kind.ANNOUNCE, Announce(lease_id=2, ttl_ms=60_000, session=9, key=b"k"))
-    leases = [replica.machine.lessor.get(each) for each in (1, 2)]
+    leases = [replica.machine.lessor.get(lease_id) for lease_id in (1, 2)]
 
     def mark(term, left_ms):
-        told = LeaseCheckpoint(term=term, IDs=[1, 2, 3], remaining_ms=[left_ms] * 3)
-        told.grant_indexes.extend([1, leases[1].grant_index, 0])
-        replica.do(Kind.LEASE_CHECKPOINT, told)
+        request = LeaseCheckpoint(term=term, IDs=[1, 2, 3], remaining_ms=[left_ms] * 3)
+        request.grant_indexes.extend([1, leases[1].grant_index, 0])
+        replica.do(Kind.LEASE_CHECKPOINT, request)
 
     with pytest.raises(NotLeader):
         mark(2, 5_000)
     assert leases[0].remaining_ms == 0
     mark(1, 30_000)
-    assert (leases[0].remaining_ms, leases[1].remaining_ms) == (30_000, 0), "an instance is not marked"
+    assert (leases[0].remaining_ms, leases[1].remaining_ms) == (30_000, 0), "instances get no checkpoint"
     replica.reopen(crash=False)
-    found = replica.machine.lessor.get(1)
-    assert (found.remaining_ms, found.grant_index) == (30_000, 1)
+    lease = replica.machine.lessor.get(1)
+    assert (lease.remaining_ms, lease.grant_index) == (30_000, 1)
     replica.revoke(1)
     replica.grant(1, 60)
     mark(1, 20_000)
-    assert replica.machine.lessor.get(1).remaining_ms == 0, "it is another lease by now"
+    assert replica.machine.lessor.get(1).remaining_ms == 0, "the checkpoint is for an earlier grant"
 
 
 @pytest.mark.parametrize("authorized", [False, True], ids=["as it is", "in a user's name"])
 @pytest.mark.parametrize("auth", [False, True], ids=["without authentication", "with it"])
 def test_unknown_command_stops_the_machine(replica, authorized, auth):
-    """It is not refused either, because members that know it may accept it. Nothing of its entry is stored, so a newer
-    version can continue there."""
+    """Rejecting the command would be wrong, because newer members may accept it. Nothing of its entry is stored, so
+    a newer version can resume at that entry."""
     replica.put(b"k", b"before")
     replica.machine.auth.enabled = auth
     newer = 250
@@ -200,7 +204,7 @@ def test_unknown_command_stops_the_machine(replica, authorized, auth):
 
 
 def test_older_versions_refuse_a_state_with_a_read_only_member(tmp_path):
-    """Also one to which a version that did not record the level has added it."""
+    """This also holds if the member was added by a version that did not record the feature version."""
     machine = open_machine(str(tmp_path))
     reader = MemberRecord(member=pb.Member(ID=9, peerURLs=["http://h:9"]), read_only=True)
     machine.apply_config(1, 1, b"of it", members=(9,), added=[reader])

@@ -15,7 +15,7 @@ from tests.unit.state.harness import Replica
 HASH = base64.b64encode(b"$2b$04$" + b"a" * 53).decode()
 
 
-class Administered(Replica):
+class AdminReplica(Replica):
     """A replica with shortcuts for the commands of root."""
 
     def user(self, name, *roles):
@@ -25,8 +25,8 @@ class Administered(Replica):
 
     def role(self, name, *permissions):
         self.do(Kind.ROLE_ADD, pb.AuthRoleAddRequest(name=name))
-        for each in permissions:
-            self.do(Kind.ROLE_GRANT_PERMISSION, pb.AuthRoleGrantPermissionRequest(name=name, perm=each))
+        for perm in permissions:
+            self.do(Kind.ROLE_GRANT_PERMISSION, pb.AuthRoleGrantPermissionRequest(name=name, perm=perm))
 
     def enable(self):
         self.user("root", "root")
@@ -44,7 +44,7 @@ class Administered(Replica):
 
 @pytest.fixture
 def replica(tmp_path):
-    return Administered(str(tmp_path))
+    return AdminReplica(str(tmp_path))
 
 
 def permission(kind, key, range_end=b""):
@@ -61,7 +61,7 @@ def test_users_and_roles(replica):
     replica.do(Kind.USER_ADD, pb.AuthUserAddRequest(name="n", options=UserAddOptions(no_password=True)))
     change = pb.AuthUserChangePasswordRequest(name="n", hashedPassword=HASH)
     replica.do(Kind.USER_CHANGE_PASSWORD, change)
-    assert auth.users["n"].user.password == b"", "who has no password keeps having none"
+    assert auth.users["n"].user.password == b"", "a no_password user cannot get a password"
     replica.do(Kind.ROLE_DELETE, pb.AuthRoleDeleteRequest(role="r"))
     assert list(auth.users["u"].user.roles) == [] and auth.roles == {}
     replica.do(Kind.USER_DELETE, pb.AuthUserDeleteRequest(name="u"))
@@ -91,16 +91,16 @@ def test_snapshot_includes_users_and_roles(replica, tmp_path):
     replica.machine.flush()
     replica.machine.database.snapshot_to(str(tmp_path / "snapshot"))
     other = Replica(str(tmp_path / "other"))
-    heard = []
-    other.machine.on_auth.append(lambda: heard.append(other.machine.auth.enabled))
+    notifications = []
+    other.machine.on_auth.append(lambda: notifications.append(other.machine.auth.enabled))
     other.machine.turn()
     (tmp_path / "snapshot").rename(tmp_path / "other" / "incoming")
     auth = other.machine.auth
     other.machine.switch_to(other.machine.database.open_snapshot(str(tmp_path / "other" / "incoming")))()
     other.machine.turn()
-    assert other.machine.auth is auth, "who asks holds on to it"
+    assert other.machine.auth is auth, "other components keep a reference to the store"
     assert auth.enabled and auth.users == replica.machine.auth.users
-    assert heard == [False, True], "who decided by the old ones is told"
+    assert notifications == [False, True], "listeners are notified of the new users and roles"
 
 
 def test_refused_commands(replica):
@@ -145,7 +145,7 @@ def test_granting_the_same_keys_again_replaces_the_permission(replica):
         permission(Permission.READWRITE, b"a", b"c"),
     )
     kept = [
-        (each.key, each.range_end, each.permType) for each in replica.machine.auth.roles["r"].keyPermission
+        (perm.key, perm.range_end, perm.permType) for perm in replica.machine.auth.roles["r"].keyPermission
     ]
     assert kept == [(b"a", b"b", Permission.READ), (b"a", b"c", Permission.READWRITE)]
 
@@ -165,20 +165,20 @@ def test_root_cannot_be_removed_while_authentication_is_on(replica):
     replica.do(Kind.USER_DELETE, pb.AuthUserDeleteRequest(name="root"))
 
 
-# In whose name
+# Authorization when a command is applied
 
 
 def test_anonymous_write_after_auth_enable_is_refused(replica):
-    """A member accepted it before it had applied that entry. etcd refuses it because of its auth revision."""
+    """A member accepted the write before it had applied AUTH_ENABLE. etcd rejects it by its auth revision."""
     replica.user("root", "root")
     put = pb.PutRequest(key=b"k")
     outcomes = replica.apply((Kind.PUT, put), (Kind.AUTH_ENABLE, pb.AuthEnableRequest()), (Kind.PUT, put))
     assert outcomes[0] == (2, b"") and outcomes[1] == (2, b"")
     assert isinstance(outcomes[2], errors.NoUserName)
-    own = {*(Kind.AUTHORIZED, Kind.TOKEN_GRANT, Kind.MEMBER_PUBLISH, Kind.ANNOUNCE_END)}
-    own |= {Kind.LEASE_EXPIRE, Kind.LEASE_CHECKPOINT, Kind.LOGGED_BY_ETCD, Kind.AUTHORS}
+    internal_kinds = {*(Kind.AUTHORIZED, Kind.TOKEN_GRANT, Kind.MEMBER_PUBLISH, Kind.ANNOUNCE_END)}
+    internal_kinds |= {Kind.LEASE_EXPIRE, Kind.LEASE_CHECKPOINT, Kind.LOGGED_BY_ETCD, Kind.AUTHORS}
     for kind in Kind:
-        if kind not in own:
+        if kind not in internal_kinds:
             (outcome,) = replica.apply((kind, pb.AuthEnableRequest()))
             assert isinstance(outcome, errors.NoUserName), kind
 
@@ -196,13 +196,13 @@ def test_permission_revoked_before_the_write_is_applied(replica):
     replica.user("u", "r")
     replica.enable()
     put = pb.PutRequest(key=b"k")
-    shown = replica.machine.auth.revision
-    replica.as_user("u", Kind.PUT, put, shown)
+    authorized_at = replica.machine.auth.revision
+    replica.as_user("u", Kind.PUT, put, authorized_at)
     replica.as_root(Kind.USER_ADD, pb.AuthUserAddRequest(name="another", hashedPassword=HASH))
-    replica.as_user("u", Kind.PUT, put, shown)  # etcd: "revision of auth store is old"
+    replica.as_user("u", Kind.PUT, put, authorized_at)  # etcd: "revision of auth store is old"
     replica.as_root(Kind.ROLE_REVOKE_PERMISSION, pb.AuthRoleRevokePermissionRequest(role="r", key=b"k"))
     with pytest.raises(errors.PermissionDenied):
-        replica.as_user("u", Kind.PUT, put, shown)
+        replica.as_user("u", Kind.PUT, put, authorized_at)
     assert replica.machine.revision == 3
 
 
@@ -210,32 +210,34 @@ def test_changed_password_invalidates_earlier_authorizations(replica):
     replica.role("r", permission(Permission.WRITE, b"k"))
     replica.user("u", "r")
     replica.enable()
-    put, shown = pb.PutRequest(key=b"k"), replica.machine.auth.revision
+    put, authorized_at = pb.PutRequest(key=b"k"), replica.machine.auth.revision
     change = pb.AuthUserChangePasswordRequest(name="u", hashedPassword=HASH)
     replica.as_root(Kind.USER_CHANGE_PASSWORD, change)
     with pytest.raises(errors.AuthStoreOld):
-        replica.as_user("u", Kind.PUT, put, shown)
+        replica.as_user("u", Kind.PUT, put, authorized_at)
     replica.as_user("u", Kind.PUT, put)
-    shown = replica.machine.auth.revision
+    authorized_at = replica.machine.auth.revision
     replica.as_root(Kind.USER_DELETE, pb.AuthUserDeleteRequest(name="u"))
     with pytest.raises(errors.AuthStoreOld):
-        replica.as_user("u", Kind.PUT, put, shown)
+        replica.as_user("u", Kind.PUT, put, authorized_at)
     replica.as_root(Kind.USER_ADD, pb.AuthUserAddRequest(name="u", hashedPassword=HASH))
     with pytest.raises(errors.AuthStoreOld):
-        replica.as_user("u", Kind.PUT, put, shown)  # another user of the same name
+        replica.as_user("u", Kind.PUT, put, authorized_at)  # another user of the same name
 
 
 def test_auth_disable_removes_all_tokens(replica):
     replica.enable()
-    auth, shown = replica.machine.auth, replica.machine.auth.revision
-    replica.do(Kind.TOKEN_GRANT, TokenGrant(user="root", revision=shown, letters="abc"))
-    assert auth.tokens == {f"abc.{len(replica.log)}": Identity("root", shown)}
+    auth, authorized_at = replica.machine.auth, replica.machine.auth.revision
+    replica.do(Kind.TOKEN_GRANT, TokenGrant(user="root", revision=authorized_at, letters="abc"))
+    assert auth.tokens == {f"abc.{len(replica.log)}": Identity("root", authorized_at)}
     replica.as_root(Kind.AUTH_DISABLE, pb.AuthDisableRequest())
     assert auth.tokens == {}
-    replica.as_user("nobody", Kind.PUT, pb.PutRequest(key=b"k"))  # on its way when it was turned off
+    replica.as_user(
+        "nobody", Kind.PUT, pb.PutRequest(key=b"k")
+    )  # proposed before authentication was disabled
     replica.do(Kind.AUTH_ENABLE, pb.AuthEnableRequest())
     with pytest.raises(errors.AuthStoreOld):
-        replica.as_user("root", Kind.PUT, pb.PutRequest(key=b"k"), shown)
+        replica.as_user("root", Kind.PUT, pb.PutRequest(key=b"k"), authorized_at)
 
 
 def test_no_token_for_a_password_that_has_changed_meanwhile(replica):
@@ -255,7 +257,14 @@ def test_administration_needs_root(replica):
     replica.role("all", permission(Permission.READWRITE, b"\0", b"\0"))
     replica.user("u", "all")
     replica.enable()
-    others = {Kind.PUT, Kind.DELETE_RANGE, Kind.TXN, Kind.LEASE_GRANT, Kind.LEASE_REVOKE, Kind.AUTHORS}
-    for kind in sorted(set(Kind) - others):
+    non_admin_kinds = {
+        Kind.PUT,
+        Kind.DELETE_RANGE,
+        Kind.TXN,
+        Kind.LEASE_GRANT,
+        Kind.LEASE_REVOKE,
+        Kind.AUTHORS,
+    }
+    for kind in sorted(set(Kind) - non_admin_kinds):
         with pytest.raises(errors.PermissionDenied):
             replica.as_user("u", kind, pb.AuthEnableRequest())

@@ -1,4 +1,5 @@
-"""A large deletion has the same effect however far a member has prepared it, and a prepared one is applied at once."""
+"""A large deletion has the same effect however far a member has prepared it, and a prepared one is applied in one
+step."""
 
 from random import Random
 
@@ -20,7 +21,7 @@ SELECTIONS = [
     *(selected_by(pb.DeleteRangeRequest(key=key, range_end=end)) for key, end in RANGES),
     *(Selection(lease=lease) for lease in LEASES),
 ]
-K = Selection(b"k", b"l")
+K_RANGE = Selection(b"k", b"l")
 
 
 def any_command(random):
@@ -39,7 +40,7 @@ def any_command(random):
     if kind < 0.81:
         return Kind.DELETE_RANGE, any_delete().request_delete_range
     if kind < 0.83:
-        first, second = (delete(*each, prev_kv=True) for each in random.sample(RANGES[:3], 2))
+        first, second = (delete(*bounds, prev_kv=True) for bounds in random.sample(RANGES[:3], 2))
         steps = [put(b"c00"), first, get(b"a", b"d"), put(b"c01"), nested(second), put(b"z")]
         return Kind.TXN, pb.TxnRequest(success=steps)
     if kind < 0.86:
@@ -50,7 +51,7 @@ def any_command(random):
 
 
 def run(folder, seed, between, budget=None):
-    """All that can be seen of a random log. between(replica): called before each entry."""
+    """Applies a random log, and returns everything observable. `between(replica)` is called before each entry."""
     replica, random, seen = Replica(str(folder), budget=budget, now=lambda: 0.0), Random(seed), []
     machine, sinks = replica.machine, []
     for number in range(200):
@@ -70,7 +71,7 @@ def run(folder, seed, between, budget=None):
             replica.range(*random.choice(RANGES), revision=past),
             replica.range(*random.choice(RANGES), limit=1),
         ]
-    for _ in range(3):  # a compaction goes on after each commit
+    for _ in range(3):  # a compaction continues after each commit
         replica.turns()
         machine.flush()
     for sink in sinks:
@@ -82,7 +83,7 @@ def run(folder, seed, between, budget=None):
 
 @pytest.mark.parametrize("seed", range(25))
 def test_preparing_never_changes_the_result(tmp_path, seed):
-    at_once = run(tmp_path / "at-once", seed, Replica.step)
+    unprepared = run(tmp_path / "at-once", seed, Replica.step)
     random = Random(seed)
     budget = tiny(random.choice((1, 2, 3)), (1, 100, 1 << 20)[seed % 3])
 
@@ -95,13 +96,13 @@ def test_preparing_never_changes_the_result(tmp_path, seed):
         if random.random() < 0.1:
             machine.flush()
 
-    for found, expected in zip(run(tmp_path / "prepared", seed, between, budget), at_once, strict=True):
-        assert found == expected
+    for actual, expected in zip(run(tmp_path / "prepared", seed, between, budget), unprepared, strict=True):
+        assert actual == expected
 
 
 @pytest.fixture
 def replica(tmp_path):
-    """Has 30 keys on lease 7, which take ten steps."""
+    """A replica with 30 keys on lease 7, which take ten steps to delete."""
     replica = Replica(str(tmp_path), budget=tiny(3), now=lambda: replica.now)
     replica.now = 0.0
     replica.grant(7)
@@ -110,11 +111,11 @@ def replica(tmp_path):
     return replica
 
 
-def pieces_of(replica, kind, request):
-    """How often others would wait while it is applied."""
-    pieces = []
-    replica.apply((kind, request), between=lambda: pieces.append(1))
-    return len(pieces)
+def count_yields(replica, kind, request):
+    """Applies a command, and returns how often it yielded. Later writes wait during each yield."""
+    yields = []
+    replica.apply((kind, request), between=lambda: yields.append(1))
+    return len(yields)
 
 
 DELETE_K = Kind.DELETE_RANGE, pb.DeleteRangeRequest(key=b"k", range_end=b"l", prev_kv=True)
@@ -123,41 +124,41 @@ DELETE_K = Kind.DELETE_RANGE, pb.DeleteRangeRequest(key=b"k", range_end=b"l", pr
 @pytest.mark.parametrize(
     ("selection", "command"),
     [
-        (K, DELETE_K),
-        (K, (Kind.TXN, pb.TxnRequest(success=[put(b"a"), delete(b"k", b"l")]))),
+        (K_RANGE, DELETE_K),
+        (K_RANGE, (Kind.TXN, pb.TxnRequest(success=[put(b"a"), delete(b"k", b"l")]))),
         (Selection(lease=7), (Kind.LEASE_REVOKE, pb.LeaseRevokeRequest(ID=7))),
     ],
 )
-def test_nobody_waits_for_a_prepared_deletion(replica, selection, command):
+def test_a_prepared_deletion_does_not_delay_other_writes(replica, selection, command):
     replica.machine.deletions.prepare(selection, 0.0)
     for number in range(40):
         replica.step()
         replica.put(b"k%02d" % (number * 7 % 50), lease=7)
     assert replica.machine.deletions.is_ready(selection)
-    assert pieces_of(replica, *command) <= (command[0] == Kind.TXN)
+    assert count_yields(replica, *command) <= (command[0] == Kind.TXN)
     assert replica.range(b"k", b"l").count == 0
 
 
-def test_nor_for_the_same_one_again(replica):
+def test_a_deletion_prepared_twice_is_applied_twice_without_yielding(replica):
     for _ in range(2):
-        replica.machine.deletions.prepare(K, 0.0)
+        replica.machine.deletions.prepare(K_RANGE, 0.0)
     replica.turns()
-    assert [pieces_of(replica, *DELETE_K) > 0 for _ in range(3)] == [False, False, True]
+    assert [count_yields(replica, *DELETE_K) > 0 for _ in range(3)] == [False, False, True]
 
 
-def test_watchers_of_other_keys_do_not_wait_for_its_events(replica):
+def test_watchers_of_other_keys_do_not_wait_for_a_large_deletion(replica):
     hub, inside, outside = replica.machine.hub, RecordingSink(), RecordingSink()
     watchers = hub.watch(b"k", b"m", 0, sink=inside), hub.watch(b"l", b"", 0, sink=outside)
     deleted_at = replica.delete(b"k", b"l")
     replica.put(b"l")
     replica.step()
     assert (inside.keys, outside.keys) == ([], [(deleted_at + 1, b"l")])
-    assert [hub.synced(each) for each in watchers] == [False, True]
+    assert [hub.synced(watcher) for watcher in watchers] == [False, True]
     replica.turns()
     assert [revision for revision, _ in inside.keys] == [deleted_at] * 30 + [deleted_at + 1]
 
 
-def test_its_events_outlast_a_snapshot(replica, tmp_path):
+def test_events_of_a_large_deletion_survive_a_snapshot(replica, tmp_path):
     machine, sink, path = replica.machine, RecordingSink(), str(tmp_path / "snapshot")
     machine.hub.watch(b"k29", b"", 0, sink=sink)
     deleted_at = replica.delete(b"k", b"l")
@@ -170,8 +171,8 @@ def test_its_events_outlast_a_snapshot(replica, tmp_path):
     assert sink.keys == [(deleted_at, b"k29"), (deleted_at + 1, b"k29")]
 
 
-def test_what_is_never_proposed_is_forgotten(replica):
-    replica.machine.deletions.prepare(K, 0.0)
+def test_a_prepared_deletion_that_is_never_proposed_is_dropped(replica):
+    replica.machine.deletions.prepare(K_RANGE, 0.0)
     replica.turns()
     replica.now = deletions.KEPT_S + 1
     replica.turns()
@@ -179,9 +180,9 @@ def test_what_is_never_proposed_is_forgotten(replica):
     assert replica.machine.keyspace.on_write is None
 
 
-def test_what_does_not_fit_into_memory_is_not_prepared(replica):
+def test_a_deletion_that_does_not_fit_into_memory_is_not_prepared(replica):
     replica.machine.deletions._bytes_max = 2_000
-    replica.machine.deletions.prepare(K, 0.0)
+    replica.machine.deletions.prepare(K_RANGE, 0.0)
     replica.turns()
     assert replica.machine.deletions.is_idle
-    assert replica.machine.deletions.is_ready(K), "the proposer would wait for ever"
+    assert replica.machine.deletions.is_ready(K_RANGE), "the proposer would wait forever"

@@ -47,7 +47,7 @@ LARGE = {
 
 @pytest.fixture
 def filled(tmp_path):
-    """Makes a member's state with 20 keys, some of them stored and some not, half of them on lease 7."""
+    """Returns a factory for replicas with 20 keys, 13 of them flushed, and half of them on lease 7."""
 
     def make(name, items=3):
         replica = Replica(str(tmp_path / name), budget=tiny(items))
@@ -62,13 +62,13 @@ def filled(tmp_path):
 
 
 @pytest.mark.parametrize("commands", LARGE.values(), ids=LARGE)
-def test_nothing_is_seen_before_all_is(filled, commands):
+def test_a_large_command_is_invisible_until_it_is_complete(filled, commands):
     replica, before, seen = filled("in-pieces"), filled("before"), list[int]()
     machine, revision = replica.machine, replica.machine.revision
     early, late = RecordingSink(), RecordingSink()
     machine.hub.watch(*ALL, 0, sink=early)
 
-    def others():
+    def read_between_steps():
         if machine.revision > revision:
             return  # the next command of the entry
         if not seen:
@@ -76,33 +76,33 @@ def test_nothing_is_seen_before_all_is(filled, commands):
         seen.append(machine.revision)
         replica.step()
         assert machine.flushes.backlog_bytes == 0, (
-            "the driver would wait for what is not stored before the end"
+            "the driver would wait for data that is flushed only after the command"
         )
-        for asked in (0, revision):
-            assert replica.range(*ALL, revision=asked) == before.range(*ALL)
-            assert replica.range(*ALL, revision=asked, limit=2) == before.range(*ALL, limit=2)
-            assert replica.range(*ALL, revision=asked, count_only=True).count == 20
-            assert replica.range(b"k11", revision=asked) == before.range(b"k11")
+        for read_revision in (0, revision):
+            assert replica.range(*ALL, revision=read_revision) == before.range(*ALL)
+            assert replica.range(*ALL, revision=read_revision, limit=2) == before.range(*ALL, limit=2)
+            assert replica.range(*ALL, revision=read_revision, count_only=True).count == 20
+            assert replica.range(b"k11", revision=read_revision) == before.range(b"k11")
         with pytest.raises(errors.FutureRevision):
             replica.range(*ALL, revision=revision + 1)
         assert hash_kv(machine) == hash_kv(before.machine)
         assert early.received == late.received == []
 
-    outcomes = replica.apply(*commands, between=others)
-    assert len(seen) > 2, "in one piece"
+    outcomes = replica.apply(*commands, between=read_between_steps)
+    assert len(seen) > 2, "the command was not split into steps"
     machine.turn()
     replica.turns()
     assert early.received == late.received
     assert [revision for revision, _ in early.batches] == sorted(
-        {each.kv.mod_revision for each in early.received}
+        {event.kv.mod_revision for event in early.received}
     )
 
-    at_once, sink = filled("at-once", 1_000), RecordingSink()
-    at_once.machine.hub.watch(*ALL, 0, sink=sink)
-    assert at_once.apply(*commands) == outcomes
-    at_once.turns()
-    assert at_once.range(*ALL) == replica.range(*ALL)
-    assert hash_kv(at_once.machine) == hash_kv(machine)
+    unsplit, sink = filled("at-once", 1_000), RecordingSink()
+    unsplit.machine.hub.watch(*ALL, 0, sink=sink)
+    assert unsplit.apply(*commands) == outcomes
+    unsplit.turns()
+    assert unsplit.range(*ALL) == replica.range(*ALL)
+    assert hash_kv(unsplit.machine) == hash_kv(machine)
     assert sink.received == early.received
 
 
@@ -143,7 +143,7 @@ def test_a_crash_within_a_large_command_leaves_nothing_of_it(filled, commands):
     ],
     ids=["ends", "is taken over"],
 )
-def test_the_keys_of_an_instance_go_in_pieces(filled, command, left):
+def test_the_keys_of_an_instance_are_deleted_in_steps(filled, command, left):
     replica, seen = filled("instance"), []
     replica.do(Kind.ANNOUNCE, Announce(lease_id=8, ttl_ms=1, session=1, key=b"i"))
     for number in range(9):
@@ -153,7 +153,7 @@ def test_the_keys_of_an_instance_go_in_pieces(filled, command, left):
     assert replica.range(b"i", b"j").count == left
 
 
-def test_what_a_transaction_frees_of_a_quota_is_counted_in_pieces(filled):
+def test_quota_usage_freed_by_a_transaction_is_counted_in_steps(filled):
     replica, steps = filled("quota"), []
     replica.do(Kind.QUOTA_SET, QuotaSetRequest(prefix=b"k", keys_max=5))
     overlapping = [
@@ -169,7 +169,7 @@ def test_what_a_transaction_frees_of_a_quota_is_counted_in_pieces(filled):
     assert refusal.text.endswith("20 in use, 1 more requested")
 
 
-def test_an_entry_of_many_commands_is_applied_in_pieces(filled):
+def test_an_entry_of_many_commands_is_applied_in_steps(filled):
     replica, revisions = filled("batch"), list[int]()
     first = replica.machine.revision
     puts = [(Kind.PUT, pb.PutRequest(key=b"p%d" % number)) for number in range(8)]
@@ -199,7 +199,7 @@ def test_leases_that_expire_together_end_one_by_one(filled):
     assert replica.range(b"l", b"m").count == 0
 
 
-def test_a_revision_with_many_events_is_read_in_pieces_and_delivered_whole(filled):
+def test_a_revision_with_many_events_is_read_in_steps_and_delivered_whole(filled):
     replica = filled("history")
     deleted_at = replica.delete(b"k", b"l")
     replica.put(b"k1")
@@ -209,13 +209,15 @@ def test_a_revision_with_many_events_is_read_in_pieces_and_delivered_whole(fille
     while replica.step():
         turns += 1
         if turns == 2:
-            hub.watch(*ALL, deleted_at, sink=sinks[1])  # begins in the middle of the first one's slice
+            hub.watch(
+                *ALL, deleted_at, sink=sinks[1]
+            )  # starts while the first watcher's events are being read
         if turns == 4:
             replica.put(b"k2")
     assert turns > 7
     hub.cancel(first)
     for sink in sinks[:2]:
-        assert [each.type for each in sink.received] == [Event.DELETE] * 20 + [Event.PUT] * 2
+        assert [event.type for event in sink.received] == [Event.DELETE] * 20 + [Event.PUT] * 2
         assert len(next(events for revision, events in sink.batches if revision >= deleted_at)) >= 20
 
 

@@ -29,16 +29,19 @@ def replica(tmp_path):
     [
         (Compare(key=b"k", target=Compare.VALUE, value=b"1"), True),
         (Compare(key=b"k", target=Compare.VALUE, result=LESS, value=b"2"), True),
-        (Compare(key=b"k", target=Compare.VALUE), False),  # no target_union compares with nothing
+        (Compare(key=b"k", target=Compare.VALUE), False),  # an unset target_union means an empty value
         (Compare(key=b"k", target=Compare.VERSION, version=1), True),
         (Compare(key=b"k", target=Compare.CREATE, result=GREATER, create_revision=1), True),
         (Compare(key=b"k", target=Compare.MOD, result=NOT_EQUAL, mod_revision=2), False),
         (Compare(key=b"k", target=Compare.LEASE, lease=5), True),
-        (Compare(key=b"k", target=Compare.VERSION, value=b"1"), False),  # another target's union is zero
+        (Compare(key=b"k", target=Compare.VERSION, value=b"1"), False),  # the unset `version` counts as 0
         (Compare(key=b"x", target=Compare.VERSION, version=0), True),
         (Compare(key=b"x", target=Compare.CREATE, result=LESS, create_revision=1), True),
         (Compare(key=b"x", target=Compare.LEASE), True),
-        (Compare(key=b"x", target=Compare.VALUE, result=NOT_EQUAL, value=b"1"), False),  # never holds
+        (
+            Compare(key=b"x", target=Compare.VALUE, result=NOT_EQUAL, value=b"1"),
+            False,
+        ),  # VALUE fails for a missing key
         (Compare(key=b"k", range_end=b"m", target=Compare.VERSION, version=1), True),
         (Compare(key=b"k", range_end=b"m", target=Compare.VALUE, value=b"1"), False),
         (Compare(key=b"x", range_end=b"z", target=Compare.MOD, mod_revision=0), True),
@@ -103,7 +106,8 @@ def test_negative_revisions(replica):
 
 
 def test_ranges_are_left_to_the_member_that_answers(replica):
-    """Applying them would hold up all other writes. Each sees the writes before it, though it is read later."""
+    """Reading ranges while applying would delay all other writes. Each range is read later, but sees exactly the
+    writes that precede it."""
     everything = get(b"\0", b"\0")
     operations = [
         everything,
@@ -124,12 +128,12 @@ def test_ranges_are_left_to_the_member_that_answers(replica):
     replica.log.append(b"")
     replica.put(b"k", b"later")
     response = TxnResponse.FromString(whole(machine, outcomes[0])[1])
-    found = [
-        [kv.key for kv in each.response_range.kvs]
-        for each in response.responses
-        if each.HasField("response_range")
+    keys_by_range = [
+        [kv.key for kv in operation.response_range.kvs]
+        for operation in response.responses
+        if operation.HasField("response_range")
     ]
-    assert found == [[b"k", b"l"], [b"a"], [b"k", b"l"], [b"l"]]
+    assert keys_by_range == [[b"k", b"l"], [b"a"], [b"k", b"l"], [b"l"]]
 
 
 @pytest.mark.parametrize("items", [1, 2, 3])

@@ -13,7 +13,7 @@ from tests.unit.state.harness import Replica, hash_kv
 def stored(replica):
     """The revisions in LMDB's history table."""
     replica.machine.flush()
-    return [REVISION.unpack(own)[0] for own, _ in replica.machine.storage.reader.history(bytes(12))]
+    return [REVISION.unpack(position)[0] for position, _ in replica.machine.storage.reader.history(bytes(12))]
 
 
 def test_current_versions_and_a_tombstone_at_the_compaction_revision_stay(replica):
@@ -27,7 +27,7 @@ def test_current_versions_and_a_tombstone_at_the_compaction_revision_stay(replic
     replica.compact(7)
     replica.turns()
     assert stored(replica) == [3, 7, 8]
-    assert replica.machine.storage.reader.latest(b"b") is None, "the key goes with its tombstone"
+    assert replica.machine.storage.reader.latest(b"b") is None, "the key is removed with its tombstone"
     assert replica.machine.storage.reader.latest(b"c") is not None
     replica.compact(8)
     replica.turns()
@@ -42,35 +42,37 @@ def test_compaction_in_slices_continues_after_a_crash(replica):
         replica.put(b"k%d" % (number % 3), b"%d" % number)
     replica.machine.flush()
     replica.compact(count)
-    wanted = replica.values(count)
+    expected = replica.values(count)
     assert replica.step(), "there is more to do"
     replica.step()
     assert replica.machine.compactor.removed_revision < replica.machine.compact_revision
     before = hash_kv(replica.machine)
     replica.reopen(crash=True)
-    assert hash_kv(replica.machine) == before, "a hash does not depend on how far the removal is"
-    assert replica.values(count) == wanted
+    assert hash_kv(replica.machine) == before, "a hash does not depend on the removal's progress"
+    assert replica.values(count) == expected
     replica.turns()
     assert replica.machine.compactor.removed_revision == count
     assert stored(replica) == [count - 2, count - 1, count, count + 1]
-    assert (hash_kv(replica.machine), replica.values(count)) == (before, wanted)
+    assert (hash_kv(replica.machine), replica.values(count)) == (before, expected)
 
 
 def test_rate_limit():
     rate = CompactionRate(STEP_ITEMS)
     assert rate.due(100.0, 1000, 0) == STEP_ITEMS, "the first slice"
-    assert rate.due(100.0 + SLICE_EVERY_S / 2, 1000, 0) == 0, "a turn that came for something else"
+    assert rate.due(100.0 + SLICE_EVERY_S / 2, 1000, 0) == 0, "no slice is due yet"
     assert rate.due(100.0 + 0.95 * SLICE_EVERY_S, 1000, 0) == STEP_ITEMS
     assert rate.due(100.1, 1000, 0) == STEP_ITEMS, "a late slice is no larger"
-    assert rate.due(100.2, 1000, 70) == STEP_ITEMS + 70, "it gains on the writes"
+    assert rate.due(100.2, 1000, 70) == STEP_ITEMS + 70, "the slice grows by the number of new writes"
     assert rate.due(100.3, 1000, 70) == STEP_ITEMS
-    assert rate.due(100.3 + SLICE_EVERY_S, 1_000_000, 70) > 1.5 * STEP_ITEMS, "a long one has a higher rate"
+    assert rate.due(100.3 + SLICE_EVERY_S, 1_000_000, 70) > 1.5 * STEP_ITEMS, (
+        "a large backlog raises the rate"
+    )
     assert rate.due(100.5, 1_000_000, 70) == STEP_ITEMS * RATE_FACTOR_MAX
-    assert rate.due(400.0, 1_000_000, 90_000) == STEP_ITEMS, "the first of the next compaction"
+    assert rate.due(400.0, 1_000_000, 90_000) == STEP_ITEMS, "the first slice of the next compaction"
 
 
 def test_compaction_is_spread_over_time(tmp_path):
-    """However often writes cause a turn. There is only one timer at a time."""
+    """Slices follow a single timer, however often turn() is called."""
     now, timers, woken = [0.0], [], []
     replica = Replica(
         tmp_path,
@@ -97,11 +99,11 @@ def test_compaction_is_spread_over_time(tmp_path):
     assert 5 <= steps < 100
     assert stored(replica) == [count - 2, count - 1, count, count + 1]
     assert not machine.turn()
-    assert not timers, "an idle member is left alone"
+    assert not timers, "an idle member has no timer"
 
 
 def test_space_counts_as_freed_even_if_the_last_slice_removes_nothing(replica):
-    """A physical compaction is answered then. It must not wait for the next write."""
+    """A physical compaction responds once the space is freed, which must not depend on a later write."""
     replica.put(b"k")
     replica.put(b"k")
     for number in range(2 * STEP_ITEMS):
@@ -114,7 +116,7 @@ def test_space_counts_as_freed_even_if_the_last_slice_removes_nothing(replica):
 
 @pytest.mark.parametrize("last", [b"k", b"other"])
 def test_a_client_gets_the_same_hash_before_and_after_a_compaction(replica, last):
-    """Also while versions are being removed, and when the last one compacted to is a deletion."""
+    """The hash is also stable while versions are being removed, and if the compaction revision is a deletion."""
     machine = replica.machine
     points = []
     for number in range(3 * STEP_ITEMS):
@@ -131,7 +133,11 @@ def test_a_client_gets_the_same_hash_before_and_after_a_compaction(replica, last
         replica.compact(point)
         assert run_to_end(machine.compactor.hash_for_client(point)) == before
         replica.step()
-        assert {each: run_to_end(machine.compactor.hash_for_client(each)) for each in hashes} == hashes
+        assert {
+            revision: run_to_end(machine.compactor.hash_for_client(revision)) for revision in hashes
+        } == hashes
     replica.turns()
     assert machine.compactor.removed_revision == points[-1]
-    assert {each: run_to_end(machine.compactor.hash_for_client(each)) for each in points} == hashes
+    assert {
+        revision: run_to_end(machine.compactor.hash_for_client(revision)) for revision in points
+    } == hashes

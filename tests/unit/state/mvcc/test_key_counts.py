@@ -15,12 +15,12 @@ class Model:
 
     def __init__(self):
         self.keys = []
-        self.looked_at = 0
+        self.visited = 0
 
     def keys_in(self, start, end):
         low = bisect_left(self.keys, start)
         for key in self.keys[low : len(self.keys) if end is None else bisect_left(self.keys, end)]:
-            self.looked_at += 1
+            self.visited += 1
             yield key
 
     def look(self, start, end):
@@ -63,21 +63,21 @@ class Counting(RuleBasedStateMachine):
     def learn(self, start, end, keys_max):
         at = start
         while at is not None:
-            self.model.looked_at = 0
+            self.model.visited = 0
             following = self.counts.learn(at, end, self.model.look, keys_max)
-            assert self.model.looked_at <= keys_max + 1
+            assert self.model.visited <= keys_max + 1
             assert following is None or following > at
             at = following
 
     @rule()
-    def go_on_with_a_copy(self):
-        """Counting with the copy leaves the one it was made of alone."""
-        kept, before = self.counts, dict(self.counts._counts)
-        self.counts = kept.copy()
+    def continue_with_a_copy(self):
+        """Using a copy does not change the original."""
+        original, before = self.counts, dict(self.counts._counts)
+        self.counts = original.copy()
         self.count(b"", None)
         self.counts.added(b"")
         self.counts.removed([b""])
-        assert kept._counts == before
+        assert original._counts == before
 
 
 TestCounting = Counting.TestCase

@@ -80,20 +80,20 @@ class KeyspaceAgainstModel(RuleBasedStateMachine):
     def range(self, key, end, back, limit, keys_only):
         revision = max(self.model.revision - back, 1)
         try:
-            got = self.replica.range(key, end, revision=revision, limit=limit, keys_only=keys_only)
+            response = self.replica.range(key, end, revision=revision, limit=limit, keys_only=keys_only)
         except FutureRevision:
             assert revision > self.model.revision
             return
         except Compacted:
             assert revision < self.model.compacted
             return
-        wanted = self.model.within(key, end, revision)
-        assert got.count == len(wanted)
-        assert got.more == (0 < limit < len(wanted))
-        shown = wanted[:limit] if limit else wanted
-        assert [kv.key for kv in got.kvs] == [kv.key for kv in shown]
+        expected = self.model.within(key, end, revision)
+        assert response.count == len(expected)
+        assert response.more == (0 < limit < len(expected))
+        returned = expected[:limit] if limit else expected
+        assert [kv.key for kv in response.kvs] == [kv.key for kv in returned]
         if not keys_only:
-            assert list(got.kvs) == shown
+            assert list(response.kvs) == returned
 
     @rule(back=st.integers(0, 30))
     def compact(self, back):
@@ -135,7 +135,7 @@ TestKeyspaceAgainstModel.settings = FAST
 
 @pytest.mark.parametrize("size", [499, 500, 501, 511, 512, 70_000, 1_500_000])
 def test_keys_up_to_the_request_limit(size, replica):
-    """LMDB allows 511 bytes."""
+    """Keys may be longer than LMDB's limit of 511 bytes."""
     key = b"p" * size
     replica.put(key, b"1")
     replica.put(key + b"x", b"2")

@@ -1,4 +1,4 @@
-"""A step of a long work reads a few large values, and not as many as it would read of small ones."""
+"""The steps of a long job are limited in bytes, so each step reads only a few large values."""
 
 import itertools
 import tracemalloc
@@ -26,7 +26,7 @@ def value_of(key):
 
 def filled(folder, lease_of=lambda number: 1):
     replica = Replica(folder)
-    replica.put(b"k")  # a small one says nothing of those that follow
+    replica.put(b"k")  # a small first value must not be taken as typical
     for number, key in enumerate(KEYS, 1):
         replica.grant(number)
         replica.put(key, value_of(key), lease=lease_of(number))
@@ -36,13 +36,13 @@ def filled(folder, lease_of=lambda number: 1):
 
 @pytest.fixture
 def replica(tmp_path):
-    made = filled(tmp_path)
-    yield made
-    made.machine.abandon()
+    replica = filled(tmp_path)
+    yield replica
+    replica.machine.abandon()
 
 
-def applied(replica, *commands):
-    """The outcomes, after at least STEPS_MIN steps."""
+def apply_in_steps(replica, *commands):
+    """Applies the commands, checks that this takes at least STEPS_MIN steps, and returns the outcomes."""
     steps = itertools.count()
     outcomes = replica.apply(*commands, between=steps.__next__)
     assert next(steps) >= STEPS_MIN
@@ -91,30 +91,30 @@ def test_a_count_at_an_earlier_revision_does_not_undo_all_that_followed(replica)
     assert peak < COUNT / 2
 
 
-def test_small_commands_that_replace_them(replica):
-    applied(replica, *[(Kind.PUT, pb.PutRequest(key=key, value=b"small")) for key in KEYS])
+def test_small_puts_that_replace_large_values(replica):
+    apply_in_steps(replica, *[(Kind.PUT, pb.PutRequest(key=key, value=b"small")) for key in KEYS])
     assert set(replica.values().values()) == {b"", b"small"}
 
 
 @pytest.mark.parametrize("options", [{}, {"prev_kv": True}])
-def test_a_transaction_that_replaces_and_deletes_them(replica, options):
+def test_a_transaction_that_replaces_and_deletes_large_values(replica, options):
     before = replica.machine.revision
     ops = [put(key, b"small", **options) for key in KEYS[::2]] + [delete(key) for key in KEYS[1::2]]
-    [(revision, body)] = applied(replica, (Kind.TXN, pb.TxnRequest(success=ops)))
+    [(revision, body)] = apply_in_steps(replica, (Kind.TXN, pb.TxnRequest(success=ops)))
     assert (revision, len(pb.TxnResponse.FromString(body).responses)) == (before + 1, COUNT)
     assert replica.values() == {b"k": b"", **dict.fromkeys(KEYS[::2], b"small")}
 
 
-def test_a_transaction_that_compares_them(replica):
+def test_a_transaction_that_compares_large_values(replica):
     compares = [pb.Compare(key=key, target="VERSION", version=1) for key in KEYS]
-    [(_, body)] = applied(replica, (Kind.TXN, pb.TxnRequest(compare=compares, success=[put(b"a")])))
+    [(_, body)] = apply_in_steps(replica, (Kind.TXN, pb.TxnRequest(compare=compares, success=[put(b"a")])))
     assert pb.TxnResponse.FromString(body).succeeded
 
 
-def test_the_end_of_their_lease(replica, tmp_path):
-    """A member that has not stored them yet deletes them at once, with the same result."""
+def test_revoking_a_lease_with_large_values(replica, tmp_path):
+    """A member that has not flushed the values yet deletes them in one step, with the same result."""
     assert replica.machine.deletions.is_large(Selection(lease=1))
-    applied(replica, (Kind.LEASE_REVOKE, pb.LeaseRevokeRequest(ID=1)))
+    apply_in_steps(replica, (Kind.LEASE_REVOKE, pb.LeaseRevokeRequest(ID=1)))
     assert replica.values() == {b"k": b""}
     other = Replica(tmp_path / "other")
     other.log = replica.log
@@ -123,8 +123,8 @@ def test_the_end_of_their_lease(replica, tmp_path):
     other.machine.abandon()
 
 
-def test_the_expiry_of_a_lease_for_each(tmp_path):
+def test_expiry_of_many_leases_with_one_large_value_each(tmp_path):
     replica = filled(tmp_path, lambda number: number)
-    applied(replica, (Kind.LEASE_EXPIRE, LeaseExpire(term=1, IDs=range(1, COUNT + 1))))
+    apply_in_steps(replica, (Kind.LEASE_EXPIRE, LeaseExpire(term=1, IDs=range(1, COUNT + 1))))
     assert replica.values() == {b"k": b""}
     replica.machine.abandon()

@@ -39,7 +39,7 @@ FAST = settings(max_examples=scaled(15), stateful_step_count=40)
 
 
 @pytest.mark.parametrize("is_compacted", [False, True])
-def test_what_was_counted_before_is_brought_up_to_date(replica, is_compacted):
+def test_usage_counted_before_the_proposal_is_brought_up_to_date(replica, is_compacted):
     replica.machine.scheduler.budget.items = 2
     for key in (b"a/kept", b"a/longer", b"a/gone", b"a/back", b"b"):
         replica.put(key, b"1")
@@ -56,12 +56,12 @@ def test_what_was_counted_before_is_brought_up_to_date(replica, is_compacted):
     request = QuotaSetRequest(prefix=b"a/", keys_max=9)
     request.MergeFromString(counted.SerializeToString())
     replica.do(Kind.QUOTA_SET, request)
-    quota, now = replica.machine.quotas.get(b"a/"), run_to_end(count(keyspace, b"a/"))
-    assert (quota.used_keys, quota.used_bytes) == (now.keys, now.bytes) == (4, 25 + 9)
+    quota, recounted = replica.machine.quotas.get(b"a/"), run_to_end(count(keyspace, b"a/"))
+    assert (quota.used_keys, quota.used_bytes) == (recounted.keys, recounted.bytes) == (4, 25 + 9)
 
 
 class QuotasAgainstModel(RuleBasedStateMachine):
-    """The model is a dictionary and the limits of each quota. It adds up the usage anew each time."""
+    """The model is a dictionary and the limits of each quota. It recomputes the usage for every check."""
 
     def __init__(self):
         super().__init__()
@@ -69,7 +69,7 @@ class QuotasAgainstModel(RuleBasedStateMachine):
         self.replica = Replica(self.directory)
         self.values = {}
         self.leases = {}
-        self.limits = {}  # keys, bytes
+        self.limits = {}  # prefix -> (keys_max, bytes_max)
         self.next_lease = 1
 
     def teardown(self):
@@ -77,13 +77,13 @@ class QuotasAgainstModel(RuleBasedStateMachine):
         shutil.rmtree(self.directory)
 
     def used(self, prefix, values):
-        there = {key: value for key, value in values.items() if key.startswith(prefix)}
-        return len(there), sum(len(key) + len(value) for key, value in there.items())
+        matching = {key: value for key, value in values.items() if key.startswith(prefix)}
+        return len(matching), sum(len(key) + len(value) for key, value in matching.items())
 
     def fits(self, after):
         for prefix, limits in self.limits.items():
-            before, then = self.used(prefix, self.values), self.used(prefix, after)
-            for limit, old, new in zip(limits, before, then, strict=True):
+            before, proposed = self.used(prefix, self.values), self.used(prefix, after)
+            for limit, old, new in zip(limits, before, proposed, strict=True):
                 if limit and new > limit and new > old:
                     return False
         return True
@@ -100,8 +100,8 @@ class QuotasAgainstModel(RuleBasedStateMachine):
         return False
 
     def attach(self, key, lease):
-        for held in self.leases.values():
-            held.discard(key)
+        for attached in self.leases.values():
+            attached.discard(key)
         if lease:
             self.leases[lease].add(key)
 
@@ -109,8 +109,8 @@ class QuotasAgainstModel(RuleBasedStateMachine):
     def set(self, prefix, keys_max, bytes_max):
         request = QuotaSetRequest(prefix=prefix, keys_max=keys_max, bytes_max=bytes_max)
         if keys_max or bytes_max:
-            answer = QuotaSetResponse.FromString(self.replica.do(Kind.QUOTA_SET, request)[1])
-            assert (answer.quota.used_keys, answer.quota.used_bytes) == self.used(prefix, self.values)
+            response = QuotaSetResponse.FromString(self.replica.do(Kind.QUOTA_SET, request)[1])
+            assert (response.quota.used_keys, response.quota.used_bytes) == self.used(prefix, self.values)
             self.limits[prefix] = keys_max, bytes_max
         else:
             with pytest.raises(InvalidQuota):
@@ -186,14 +186,14 @@ class QuotasAgainstModel(RuleBasedStateMachine):
         lease, self.next_lease = self.next_lease, self.next_lease + 1
         request = Announce(lease_id=lease, ttl_ms=1000, session=lease, key=key, value=value)
         if not self.write({**self.values, key: value}, lambda: self.replica.do(Kind.ANNOUNCE, request)):
-            assert self.replica.machine.lessor.get(lease) is None, "refused, and the lease is there"
+            assert self.replica.machine.lessor.get(lease) is None, "a rejected announcement left its lease"
             return
         self.attach(key, 0)
         self.leases[lease] = {key}
         if leave:
             self.replica.do(Kind.ANNOUNCE_END, AnnounceEnd(lease_id=lease, session=lease))
             del self.leases[lease], self.values[key]
-        else:  # a put that takes the key off the lease: nobody holds an instance in this model
+        else:  # detach the key from the lease, because the model does not track instances
             self.replica.do(Kind.PUT, PutRequest(key=key, ignore_value=True))
             self.attach(key, 0)
 
@@ -223,9 +223,9 @@ class QuotasAgainstModel(RuleBasedStateMachine):
     @invariant()
     def agrees(self):
         assert self.replica.values() == self.values
-        found = {each.prefix: each for each in self.replica.machine.quotas.all()}
-        assert set(found) == set(self.limits)
-        for prefix, quota in found.items():
+        quotas = {each.prefix: each for each in self.replica.machine.quotas.all()}
+        assert set(quotas) == set(self.limits)
+        for prefix, quota in quotas.items():
             assert (quota.used_keys, quota.used_bytes) == self.used(prefix, self.values), prefix
             assert (quota.keys_max, quota.bytes_max) == self.limits[prefix]
 

@@ -42,9 +42,9 @@ def replica(tmp_path, request):
     ],
 )
 def test_order_and_limit(replica, order, target, limit, keys, more):
-    got = replica.range(b"a", b"z", sort_order=order, sort_target=target, limit=limit)
-    assert b"".join(kv.key for kv in got.kvs) == keys
-    assert (got.more, got.count) == (more, 4)
+    response = replica.range(b"a", b"z", sort_order=order, sort_target=target, limit=limit)
+    assert b"".join(kv.key for kv in response.kvs) == keys
+    assert (response.more, response.count) == (more, 4)
 
 
 def test_counts_without_keys(replica):
@@ -59,8 +59,8 @@ def test_total_count_at_a_past_revision(tmp_path, later):
     replica = Replica(str(tmp_path))
     for number in range(600):
         replica.put(b"k%03d" % number, b"v")
-    replica.delete(b"k0", b"k1")  # a hundred
-    then, keys_then = replica.machine.revision, {b"k%03d" % number for number in range(100, 600)}
+    replica.delete(b"k0", b"k1")  # 100 keys
+    past_revision, past_keys = replica.machine.revision, {b"k%03d" % number for number in range(100, 600)}
     replica.machine.flush()
     for number in range(50, 150):
         replica.put(b"k%03d" % number, b"again")
@@ -73,16 +73,20 @@ def test_total_count_at_a_past_revision(tmp_path, later):
         replica.put(b"other", b"")
     for number in range(0, 600, 60):
         start = b"k%03d" % number
-        got = replica.range(start, b"l", revision=then, limit=7)
-        wanted = sorted(key for key in keys_then if key >= start)
-        assert ([kv.key for kv in got.kvs], got.count, got.more) == (wanted[:7], len(wanted), True)
-        assert {kv.mod_revision <= then for kv in got.kvs} == {True}
-        assert replica.range(start, b"l", revision=then, count_only=True).count == len(wanted)
+        response = replica.range(start, b"l", revision=past_revision, limit=7)
+        expected = sorted(key for key in past_keys if key >= start)
+        assert ([kv.key for kv in response.kvs], response.count, response.more) == (
+            expected[:7],
+            len(expected),
+            True,
+        )
+        assert {kv.mod_revision <= past_revision for kv in response.kvs} == {True}
+        assert replica.range(start, b"l", revision=past_revision, count_only=True).count == len(expected)
     assert replica.range(b"k", b"l", count_only=True).count == 50 + 500 - 90
 
 
-def test_first_stops_at_the_limit_in_bytes(replica):
-    """However many keys follow: a thousand values of a megabyte would be a gigabyte in one turn."""
+def test_a_page_stops_at_the_limit_in_bytes(replica):
+    """Without the byte limit, a page of 1,000 values of 1 MB would read 1 GB in one step."""
     for key in (b"a", b"b", b"c"):
         replica.put(key, bytes(300))
     keyspace = replica.machine.keyspace

@@ -1,4 +1,4 @@
-"""kvstore/member/state/storage/change_log.py: who made each revision, wherever it is kept."""
+"""kvstore/member/state/storage/change_log.py: the author of each revision, in memory and on disk."""
 
 import random
 
@@ -45,8 +45,8 @@ def test_every_change_has_its_author(log):
     ]
 
 
-def test_one_client_continues(log):
-    """Equal authors of entries in a row are kept once; those of several clients are not the same."""
+def test_consecutive_entries_of_one_client_share_an_author_record(log):
+    """Consecutive entries of a single author share one record. Entries with several authors are not merged."""
     for number in range(3):
         log.put(b"%d" % number)
     for _ in range(2):
@@ -58,8 +58,8 @@ def test_one_client_continues(log):
     assert names == ["ann", "ann", "ann", "ann", "bob", "ann", "bob", "", "ann"]
 
 
-def test_commands_without_a_revision_move_no_names(log):
-    """A deletion of nothing and a refused put have none, and the end of two leases has two."""
+def test_commands_without_a_revision_do_not_shift_the_authors(log):
+    """An empty deletion and a rejected put create no revision, and the expiry of two leases creates two."""
     for lease in (7, 8):
         log.apply((ANN, Kind.LEASE_GRANT, pb.LeaseGrantRequest(ID=lease, TTL=9)))
         log.apply((ANN, Kind.PUT, pb.PutRequest(key=b"%d" % lease, lease=lease)))
@@ -77,7 +77,7 @@ def test_commands_without_a_revision_move_no_names(log):
     ]
 
 
-def test_names_outlive_a_compaction(log):
+def test_authors_survive_a_compaction(log):
     for _ in range(3):
         log.put(b"a")
     log.apply((BOB, *delete(b"a")))
@@ -97,9 +97,9 @@ def test_pieces_are_bounded(log, monkeypatch):
     log.apply(*((ANN, *put(key)) for key in keys))
     log.put(b"long" * 100)
     log.apply((BOB, *delete(b"k", b"l")))  # a revision in several pieces
-    found = durable_changes(log)
-    assert [key for _, key, deleted, _ in found if not deleted] == [*keys, b"long" * 100]
-    assert [each for each in found if each[2]] == [(28, key, "-", "bob") for key in keys]
+    changes = durable_changes(log)
+    assert [key for _, key, deleted, _ in changes if not deleted] == [*keys, b"long" * 100]
+    assert [change for change in changes if change[2]] == [(28, key, "-", "bob") for key in keys]
 
 
 def test_changes_beyond_the_limits_are_removed(tmp_path):
@@ -127,32 +127,32 @@ def test_generated_changes_have_their_own_author_and_time(tmp_path, monkeypatch,
     """Each change that is not excluded is logged with its author and time, and nothing else is stored or charged."""
     monkeypatch.setattr(change_log, "PIECE_KEYS", 9)
     monkeypatch.setattr(change_log, "EXCLUDED_RUN", 4)
-    generator, log, made = random.Random(seed), Log(str(tmp_path), excluded=(b"x",)), []
+    generator, log, writes = random.Random(seed), Log(str(tmp_path), excluded=(b"x",)), []
     for step in range(1, 120):
         named, commands = generator.random() < 0.9, []
         for _ in range(generator.choice([1, 1, 3, 12])):
             key = generator.choice([b"a", b"b", b"x", b"x", b"x", b"x"]) + b"%d" % generator.randrange(3)
             name, who = generator.choice([("ann", ANN), ("bob", BOB)])
             commands.append((who, *put(key)))
-            made.append((len(made) + 2, key, name * named, step * named))
+            writes.append((len(writes) + 2, key, name * named, step * named))
         log.apply(*commands, at_ms=step, named=named)
         if generator.random() < 0.1:
             log.machine.flush()
-    logged = [each for each in made if not each[1].startswith(b"x")]
+    logged = [each for each in writes if not each[1].startswith(b"x")]
     assert durable_changes(log) == [(revision, key, "", name) for revision, key, name, _ in logged]
-    for revision, key, name, at_ms in made:
-        found_ms, found = log.machine.storage.change_log.author_of(key, revision, 0)
+    for revision, key, name, at_ms in writes:
+        recorded_ms, recorded = log.machine.storage.change_log.author_of(key, revision, 0)
         expected = (0, "") if key.startswith(b"x") else (at_ms, name)
-        assert (found_ms, found.user or found.certificate) == expected
+        assert (recorded_ms, recorded.user or recorded.certificate) == expected
     stored = [
         ChangedKeys.FromString(each) for _, each in log.machine.storage.reader.table(change_log.CHANGES)
     ]
     assert stored[-1].logged_bytes == len(logged) * (2 + change_log.CHANGE_BYTES)
     times = {}
     for each in stored:
-        for first, last, at_ms in change_log.Piece(each, bound(len(made) + 1)).times():
+        for first, last, at_ms in change_log.Piece(each, bound(len(writes) + 1)).times():
             times |= dict.fromkeys(range(first, last + 1), at_ms)
-    assert times.items() <= {(revision, at_ms) for revision, _, _, at_ms in made}
+    assert times.items() <= {(revision, at_ms) for revision, _, _, at_ms in writes}
     assert set(times.values()) == {at_ms for *_, at_ms in logged if at_ms}
     assert times.keys() >= {revision for revision, *_, at_ms in logged if at_ms}
 
@@ -172,8 +172,8 @@ def test_nothing_is_logged_without_room(tmp_path):
     assert log.changes() == []
 
 
-def test_clients_of_a_socket_file_are_no_members():
-    (known,) = Authors.FromString(author("", "", "", "/etcdserverpb.KV/Put")).authors
-    assert (known.address, known.call) == ("unix", "Put")
-    (known,) = Authors.FromString(expired(range(1, 8))).authors
-    assert (known.address, known.call) == ("", "lease 1, 2, 3, 4, 5 and 2 more expired")
+def test_unix_socket_clients_are_distinguished_from_the_member_itself():
+    (record,) = Authors.FromString(author("", "", "", "/etcdserverpb.KV/Put")).authors
+    assert (record.address, record.call) == ("unix", "Put")
+    (record,) = Authors.FromString(expired(range(1, 8))).authors
+    assert (record.address, record.call) == ("", "lease 1, 2, 3, 4, 5 and 2 more expired")

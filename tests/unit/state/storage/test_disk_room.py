@@ -1,4 +1,4 @@
-"""A full disk is told from a failing one, though LMDB reports both as an input/output error."""
+"""A full disk is distinguished from a failing one, though LMDB reports both as an input/output error."""
 
 import errno
 import os
@@ -13,8 +13,8 @@ from kvstore.member.state.storage.process import open_environment
 FAILED = "mdb_txn_commit: Input/output error"
 
 
-def fill(monkeypatch, code):
-    def refuse(*what):
+def fail_allocations(monkeypatch, code):
+    def refuse(*arguments):
         raise OSError(code, os.strerror(code))
 
     monkeypatch.setattr(os, "posix_fallocate", refuse)
@@ -22,17 +22,17 @@ def fill(monkeypatch, code):
 
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EDQUOT])
 def test_full_disk(tmp_path, monkeypatch, code):
-    fill(monkeypatch, code)
+    fail_allocations(monkeypatch, code)
     assert is_full(str(tmp_path)) == code
-    with pytest.raises(OSError, match=os.strerror(code)) as told, lmdb_errors(str(tmp_path)):
+    with pytest.raises(OSError, match=os.strerror(code)) as raised, lmdb_errors(str(tmp_path)):
         raise lmdb.Error(FAILED)
-    assert (told.value.errno, told.value.filename) == (code, str(tmp_path))
+    assert (raised.value.errno, raised.value.filename) == (code, str(tmp_path))
     assert os.listdir(tmp_path) == []
 
 
 def test_failing_disk(tmp_path, monkeypatch):
     assert is_full(str(tmp_path)) == 0
-    fill(monkeypatch, errno.EIO)
+    fail_allocations(monkeypatch, errno.EIO)
     assert is_full(str(tmp_path)) == 0
     with pytest.raises(OSError, match=FAILED), lmdb_errors(str(tmp_path)):
         raise lmdb.Error(FAILED)
@@ -46,8 +46,8 @@ def test_database_that_a_full_disk_cut_short_at_its_creation(tmp_path):
 
 
 def test_storage_process_that_ends_on_a_full_disk(tmp_path, monkeypatch):
-    """It dies of SIGBUS when the disk has no room for LMDB's lock file."""
-    fill(monkeypatch, errno.ENOSPC)
+    """The storage process dies of SIGBUS when the disk has no room for LMDB's lock file."""
+    fail_allocations(monkeypatch, errno.ENOSPC)
     with pytest.raises(StorageFailed, match=f"{tmp_path}/state.mdb: No space left on device"):
         ProcessBackend(
             str(tmp_path / "state.mdb"),
@@ -59,7 +59,7 @@ def test_storage_process_that_ends_on_a_full_disk(tmp_path, monkeypatch):
 
 
 def test_the_lock_file_is_allocated_before_lmdb_maps_it(tmp_path, monkeypatch):
-    fill(monkeypatch, errno.ENOSPC)
+    fail_allocations(monkeypatch, errno.ENOSPC)
     with pytest.raises(OSError, match=f"No space left on device: '{tmp_path}/state.mdb-lock'"):
         open_environment(str(tmp_path / "state.mdb"), map_bytes=1 << 20, sync=False)
     assert os.listdir(tmp_path) == []

@@ -1,4 +1,4 @@
-"""A start checks everything, unless the database is as an orderly stop has left it."""
+"""Startup verifies every record, unless the database file is unchanged since a clean shutdown."""
 
 from pathlib import Path
 
@@ -12,7 +12,7 @@ from tests.unit.state.harness import MAP_BYTES, Replica, open_machine
 
 @pytest.fixture
 def database(tmp_path):
-    """It is damaged, and its checksum fits: only a check of everything finds that."""
+    """A corrupt database with a matching file checksum, so that only a full verification finds the corruption."""
     replica = Replica(str(tmp_path), "lmdb")
     replica.put(b"k", b"good value")
     replica.machine.flush_and_close()
@@ -50,7 +50,7 @@ def test_changed_database_is_checked(database, change):
 
 
 def test_damage_outside_the_records_is_noticed(tmp_path):
-    """The pages that are free are in no record, and decide what the next commits overwrite."""
+    """The list of free pages belongs to no record, but determines what the next commits overwrite."""
     replica = Replica(str(tmp_path), "lmdb")
     replica.put(b"k", b"v")
     replica.machine.flush_and_close()
@@ -63,7 +63,7 @@ def test_damage_outside_the_records_is_noticed(tmp_path):
 
 
 def test_checksum_is_good_for_one_start(database):
-    """A member that finds damage starts again to have its database replaced."""
+    """A member that finds corruption restarts to replace its database, so the second start must verify it."""
     open_machine(str(database.parent), "lmdb").abandon()
     with pytest.raises(DatabaseDamaged):
         open_machine(str(database.parent), "lmdb")

@@ -1,4 +1,4 @@
-"""Ranges that are read again and again: from memory, and never out of date."""
+"""Ranges that are read repeatedly are served from memory, and are never stale."""
 
 import random
 from typing import Any, cast
@@ -13,9 +13,9 @@ UNBOUNDED = Bounds(1 << 40, 1 << 40)
 
 
 def pairs(count, size=1, first=0):
-    made = Pairs([], [], None)
-    made.extend([b"%04d" % number for number in range(first, first + count)], [bytes(size)] * count)
-    return made
+    result = Pairs([], [], None)
+    result.extend([b"%04d" % number for number in range(first, first + count)], [bytes(size)] * count)
+    return result
 
 
 def cache_with(start, end, read):
@@ -36,7 +36,7 @@ def cache_with(start, end, read):
         (b"0000", b"0100", 0, Bounds(1 << 20, 50)),
     ],
 )
-def test_leaves_everything_else(start, end, limit, bounds):
+def test_ranges_beyond_the_cached_keys_or_the_bounds_are_misses(start, end, limit, bounds):
     assert cache_with(b"0000", b"0100", pairs(100)).find(start, end, limit, bounds) is None
 
 
@@ -53,14 +53,14 @@ def test_memory_is_bounded_and_the_most_recently_used_stay():
         for _ in range(2):
             cache.offer(b"%04d" % number, b"%04d" % (number + 100), pairs(100, size, number))
         assert cache.find(b"0000", b"0100", 0, UNBOUNDED) is not None
-    held = [
+    lookups = [
         cache.find(b"%04d" % number, b"%04d" % (number + 1), 0, UNBOUNDED)
         for number in range(100, 2_000, 100)
     ]
-    assert [found is not None for found in held] == [False] * 16 + [True] * 3
+    assert [cached is not None for cached in lookups] == [False] * 16 + [True] * 3
 
 
-def test_always_the_newest_state(tmp_path):
+def test_cached_ranges_are_never_stale(tmp_path):
     """Random writes, deletes and commits between ranges that are read again and again."""
     rng = random.Random(7)
     replica, model = Replica(str(tmp_path)), Model()
@@ -82,8 +82,8 @@ def test_always_the_newest_state(tmp_path):
                 start, end = rng.choice([(b"k", b"l"), (b"k20", b"k80"), (b"k30", b"\0"), (b"k31", b"k99")])
                 limit = rng.choice([0, 0, 25, 60])
                 hits += store._cache.find(start, None if end == b"\0" else end, limit, UNBOUNDED) is not None
-                found, wanted = replica.range(start, end, limit=limit), model.within(start, end)
-                assert list(found.kvs) == (wanted[:limit] if limit else wanted)
-                assert (found.count, found.more) == (len(wanted), 0 < limit < len(wanted))
+                response, expected = replica.range(start, end, limit=limit), model.within(start, end)
+                assert list(response.kvs) == (expected[:limit] if limit else expected)
+                assert (response.count, response.more) == (len(expected), 0 < limit < len(expected))
     assert hits > 500
     replica.machine.abandon()

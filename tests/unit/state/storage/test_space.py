@@ -19,7 +19,7 @@ def test_large_write_that_does_not_fit_raises_no_alarm():
     assert not space.admit(60)
     assert space.is_full
     space.forget_refusal()
-    assert not space.is_full, "what was refused before does not count twice"
+    assert not space.is_full, "the earlier rejection no longer counts"
     space.file_measured(1000, 0)
     assert space.is_full
 
@@ -37,13 +37,13 @@ def test_the_file_is_never_full_whatever_the_quota_counts():
     ("size", "etcd_bytes"), [(200, 319), (1_000, 1_390), (3_000, 4_100), (10_000, 10_350)]
 )
 def test_quota_counts_at_most_what_etcd_would(tmp_path, size, etcd_bytes):
-    """etcd_bytes: what etcd 3.5.30 needs for each key with a value of this size, measured with 25 MB."""
+    """`etcd_bytes` is etcd 3.5.30's usage per key for values of this size, measured with 25 MB of data."""
     replica = Replica(str(tmp_path))
     for number in range(2_000_000 // size):
         replica.put(b"/registry/pods/default/%08d" % number, bytes(size))
     replica.machine.flush()
-    wanted = 2_000_000 // size * etcd_bytes
-    assert 0.6 * wanted < replica.machine.space.db_size_in_use < 1.02 * wanted
+    etcd_total = 2_000_000 // size * etcd_bytes
+    assert 0.6 * etcd_total < replica.machine.space.db_size_in_use < 1.02 * etcd_total
 
 
 def test_size_shrinks_when_the_database_is_defragmented(tmp_path):
@@ -84,12 +84,12 @@ def test_cost_of_a_transaction_is_that_of_its_larger_branch():
 
 @pytest.fixture
 def replica(tmp_path):
-    made = Replica(str(tmp_path))
-    made.put(b"before", b"x")
-    made.grant(7)
-    made.put(b"leased", lease=7)
-    yield made
-    made.machine.abandon()
+    replica = Replica(str(tmp_path))
+    replica.put(b"before", b"x")
+    replica.grant(7)
+    replica.put(b"leased", lease=7)
+    yield replica
+    replica.machine.abandon()
 
 
 def alarm(replica, kind, action=AlarmRequest.ACTIVATE):
@@ -106,7 +106,7 @@ def test_alarm_nospace_refuses_commands_that_need_space(replica):
         ):
             with pytest.raises(errors.NoSpace):
                 replica.do(kind, request)
-        replica.reopen(crash=False)  # and the alarm with what it means is there again
+        replica.reopen(crash=False)  # the alarm stays in effect after a restart
     assert replica.txn(TxnRequest(success=[delete(b"before")])).succeeded
     replica.revoke(7)
     replica.compact(replica.machine.revision)

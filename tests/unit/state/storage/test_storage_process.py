@@ -86,7 +86,7 @@ def test_the_tombstones_of_a_large_deletion_share_pages(tmp_path):
 def test_a_large_deletion_is_atomic_if_the_storage_process_is_killed(tmp_path, delay_s):
     replica = filled(tmp_path, "lmdb")
     replica.delete(b"k00010", b"k02590")
-    wanted, storage = hash_kv(replica.machine), replica.machine.storage
+    expected_hash, storage = hash_kv(replica.machine), replica.machine.storage
     storage.flush()
     time.sleep(delay_s)
     storage.backend._process.popen.kill()
@@ -94,7 +94,7 @@ def test_a_large_deletion_is_atomic_if_the_storage_process_is_killed(tmp_path, d
     replica.machine = open_machine(tmp_path)
     assert len(replica.values()) in (20, 2600)
     replica.replay()
-    assert hash_kv(replica.machine) == wanted
+    assert hash_kv(replica.machine) == expected_hash
     replica.machine.abandon()
 
 
@@ -110,22 +110,22 @@ def test_killed_storage_process_is_reported_and_loses_nothing_durable(tmp_path, 
     replica.machine.flush()
     assert replica.machine.durable_index == 20
     replica.put(b"later", b"y")
-    wanted = hash_kv(replica.machine)
+    expected_hash = hash_kv(replica.machine)
     os.kill(replica.machine.storage.backend._process.popen.pid, ended_by)
     with pytest.raises(StorageFailed):
         replica.machine.flush()
-    assert [type(each) for each in failures] == [kind]
+    assert [type(failure) for failure in failures] == [kind]
     with pytest.raises(RuntimeError):
         replica.put(b"refused")
     replica.log.pop()
     replica.reopen(crash=True)
-    assert (replica.machine.durable_index, hash_kv(replica.machine)) == (20, wanted)
+    assert (replica.machine.durable_index, hash_kv(replica.machine)) == (20, expected_hash)
     replica.machine.flush_and_close()
 
 
 def test_storage_process_serves_its_member_alone(tmp_path, monkeypatch, caplog):
-    """It may take long to start, gives way to the member, keeps what is locked, ignores the signals of a terminal, and
-    ends when it ends."""
+    """The process may start slowly, runs under SCHED_BATCH, inherits the lock, ignores SIGTERM and SIGINT, and exits
+    when the member closes it."""
     lock = os.open(tmp_path / "lock", os.O_CREAT | os.O_RDWR)
     monkeypatch.setattr(backend, "SLOW_START_MS", 5)
     replica = Replica(tmp_path, "lmdb", inherit_fds=[lock])
@@ -136,14 +136,14 @@ def test_storage_process_serves_its_member_alone(tmp_path, monkeypatch, caplog):
     assert str(tmp_path / "lock") in map(os.readlink, Path(f"/proc/{process.pid}/fd").iterdir())
     os.kill(process.pid, signal.SIGTERM)
     os.kill(process.pid, signal.SIGINT)
-    assert signal.SIGTERM not in signal.pthread_sigmask(signal.SIG_BLOCK, ()), "the member hears it"
+    assert signal.SIGTERM not in signal.pthread_sigmask(signal.SIG_BLOCK, ()), "the member still gets SIGTERM"
     replica.put(b"k")
     replica.machine.flush_and_close()
     assert process.returncode == 0
 
 
 def test_storage_process_has_few_imports():
-    """Every member pays for them in memory."""
+    """Each import adds to the memory usage of every member."""
     roots = [str(Path(__file__).parents[4]), str(Path(lmdb.__file__).parents[1])]
     program = f"import sys; sys.path[:0] = {roots!r}; import kvstore.member.state.storage.process; print(*sys.modules)"
     command = [sys.executable, "-I", "-S", "-c", program]
@@ -166,7 +166,7 @@ def test_read_pages_are_unmapped(tmp_path, monkeypatch, many_bytes):
     for number in range(16):
         replica.put(b"large%d" % number, bytes(1 << 20))
     commits(1)
-    whole = hash_kv(replica.machine)[0]
+    hash_before = hash_kv(replica.machine)[0]
     assert mapped_kib("self", tmp_path) > 16 << 10
     with replica.machine.storage.map_lock:
         commits(COMMITS_A_MAP)
@@ -175,13 +175,13 @@ def test_read_pages_are_unmapped(tmp_path, monkeypatch, many_bytes):
     with replica.machine.storage.map_lock:
         assert mapped_kib("self", tmp_path) < 4 << 10
     assert replica.range(b"large7").kvs[0].value == bytes(1 << 20)
-    assert hash_kv(replica.machine)[0] != whole
+    assert hash_kv(replica.machine)[0] != hash_before
     assert mapped_kib(replica.machine.storage.backend._process.popen.pid, tmp_path) < 4 << 10
     replica.machine.flush_and_close()
 
 
 def mapped_kib(process, folder):
-    """Memory of the database there that is mapped by a process."""
+    """Returns how many KiB of the database in `folder` are resident in the process."""
     sizes = mappings(Path(f"/proc/{process}/smaps").read_text())
     return sum(size["Rss"] for file, _, size in sizes if file == str(folder / DATABASE))
 
@@ -194,7 +194,7 @@ def test_reply_after_the_state_was_replaced_is_ignored(tmp_path):
     machine.flush()
     machine.database.snapshot_to(str(tmp_path / "copy"))
     replica.put(b"k", b"2")
-    machine.turn()  # a frame is under way, and is not waited for
+    machine.turn()  # sends a frame without waiting for its commit
     machine.switch_to(machine.database.open_snapshot(str(tmp_path / "copy")))()
     for call in calls:
         call()
@@ -212,11 +212,11 @@ def test_reply_after_the_state_was_replaced_is_ignored(tmp_path):
 
 
 def test_end_of_an_idle_storage_process_is_noticed(tmp_path):
-    heard = queue.SimpleQueue()
+    callbacks = queue.SimpleQueue()
     failures = []
-    machine = open_machine(tmp_path, "lmdb", on_failure=failures.append, call_soon_threadsafe=heard.put)
+    machine = open_machine(tmp_path, "lmdb", on_failure=failures.append, call_soon_threadsafe=callbacks.put)
     os.kill(machine.storage.backend._process.popen.pid, signal.SIGKILL)
-    heard.get(timeout=15)()
+    callbacks.get(timeout=15)()
     assert len(failures) == 1
     machine.abandon()
 
@@ -239,7 +239,7 @@ with env.begin() as txn:
 
 
 def test_another_process_still_reads_the_former_database(tmp_path):
-    """A client's snapshot is made in a process. Meanwhile the member installs a snapshot of another one."""
+    """A child process exports a snapshot for a client while the member installs a snapshot from a peer."""
     replica = Replica(str(tmp_path), "lmdb")
     replica.put(b"k")
     replica.machine.flush()
