@@ -103,7 +103,7 @@ class Member:
             PeerMessage.FORWARD: lambda _, batch: self.driver.forwarded(batch),
             PeerMessage.FOLLOWER_NEEDS: self.driver.trimmer.noticed,
             PeerMessage.RENEWALS_DELAYED: self.lease_manager.clock.noticed,
-            PeerMessage.BAD_COPY: self._bad_copy,
+            PeerMessage.BAD_COPY: self._bad_copy_reported,
             **self.comparison.handlers(),
         }
         self.request_handlers = {
@@ -155,7 +155,7 @@ class Member:
         else:
             reply(None)
 
-    def _bad_copy(self, from_id: int, payload: bytes) -> None:
+    def _bad_copy_reported(self, from_id: int, payload: bytes) -> None:
         logging.warn(
             "a member reports that this member's copy was corrupt; checking the database", peer=f"{from_id:x}"
         )
@@ -164,7 +164,7 @@ class Member:
 
 def all_know_authors(machine: StateMachine, node: RawNode, member_id: int) -> bool:
     """Returns whether all members support Kind.AUTHORS. An initial member that has never started might not."""
-    started = {each for each, record in machine.cluster.members.items() if record.data_id}
+    started = {started_id for started_id, record in machine.cluster.members.items() if record.data_id}
     older = set(machine.cluster.members_older_than(REQUIRED_VERSIONS[Kind.AUTHORS]))
     return started | {member_id} >= set(node.conf.voters) and older <= {member_id}
 
@@ -192,12 +192,12 @@ def assemble(
     """Creates the components of a member and connects them.
 
     `start` is the state recovered from the write-ahead log. `background` runs slow work outside the event loop.
-    `tokens` is None for simple tokens. Context describes `expiries`, Driver describes `report` and `fail`, and
-    StateComparison describes `on_different`."""
-    own, timeout_s = start.metadata, options.request_timeout_s
+    `tokens` is None for simple tokens. See Context for `expiries`, Driver for `report` and `fail`, and StateComparison
+    for `on_different`."""
+    metadata, timeout_s = start.metadata, options.request_timeout_s
     node = RawNode(
         RaftConfig(
-            id=own.member_id,
+            id=metadata.member_id,
             election_ticks=max(2, config.election_timeout_ms // config.heartbeat_interval_ms),
             max_log_bytes_in_memory=options.budget.cached_log,
             log_backpressure_bytes=options.budget.log,
@@ -216,16 +216,16 @@ def assemble(
         machine,
         log,
         peers,
-        member_id=own.member_id,
+        member_id=metadata.member_id,
         incarnation=start.incarnation,
         options=options,
         now=clock.now,
         wall_s=clock.wall_s,
         call_soon=clock.call_soon,
-        all_know_authors=partial(all_know_authors, machine, node, own.member_id),
+        all_know_authors=partial(all_know_authors, machine, node, metadata.member_id),
         send_snapshot=snapshots.send,
         install_snapshot=snapshots.install,
-        first_read_context=start.incarnation << 40,
+        first_read_context=start.incarnation << 40,  # so that no read context is reused after a restart
         report=report,
         fail=fail,
         log_sizes=start.sizes,
@@ -268,8 +268,8 @@ def assemble(
         config=config,
         driver=driver,
         machine=machine,
-        cluster_id=own.cluster_id,
-        member_id=own.member_id,
+        cluster_id=metadata.cluster_id,
+        member_id=metadata.member_id,
         now=clock.now,
         call_later=clock.call_later,
         tokens=tokens,

@@ -13,10 +13,10 @@ from typing import IO, Final
 
 from kvstore.member.child_exit import CORRUPT
 
-_CRASHES: Final = (signal.SIGSEGV, signal.SIGBUS, signal.SIGABRT, signal.SIGFPE)
+_CRASH_SIGNALS: Final = (signal.SIGSEGV, signal.SIGBUS, signal.SIGABRT, signal.SIGFPE)
 """The signals that kill a process when LMDB reads a corrupt page."""
 _STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-_ROOT: Final = os.path.abspath(__file__ + "/../../..")
+_PACKAGE_PARENT: Final = os.path.abspath(__file__ + "/../../..")
 _REASON_CHARACTERS_MAX: Final = 500
 
 
@@ -47,7 +47,7 @@ class ChildProcess:
         With `is_service`, the process ignores the signals that a terminal or systemd sends to all of a member's
         processes, because it must finish its work when the member stops. It exits when its input is closed, and shares
         the member's stderr. With `is_minimal`, the process imports only its module and has no output pipe."""
-        paths = [*filter(None, sys.path), _ROOT]
+        paths = [*filter(None, sys.path), _PACKAGE_PARENT]
         code = f"import sys; sys.path[:] = {paths!r}; from {module} import main; main()"
         # The child inherits the mask, so the signals are blocked from its start.
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, _STOP_SIGNALS if is_service else ())
@@ -117,8 +117,10 @@ async def run_child(module: str, *arguments: str) -> bytes:
 
 
 def _failure(status: int, reason: str) -> ChildFailed | None:
+    """Returns the error for an exit status, or None for success. A negative status is the signal that killed the
+    process. `reason` is the last line of its stderr, or "" if unknown."""
     reason = reason[:_REASON_CHARACTERS_MAX]
-    if status == CORRUPT or -status in _CRASHES:
+    if status == CORRUPT or -status in _CRASH_SIGNALS:
         return ChildFoundCorruption(reason or "reading the database crashes LMDB")
     if status == -signal.SIGKILL:
         return ChildFailed("the process was killed, probably because it ran out of memory")

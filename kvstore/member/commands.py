@@ -26,13 +26,13 @@ from typing import Final
 from kvstore.pb.internal_pb2 import AuthorizedCommand, Authors
 from kvstore.version import VERSION
 
-BATCH: Final = struct.Struct(">QQQI")
-COMMAND: Final = struct.Struct(">BI")
+BATCH: Final = struct.Struct(">QQQI")  # origin, incarnation, sequence, number of commands
+COMMAND: Final = struct.Struct(">BI")  # kind, length of the payload
 COMMAND_SIZE: Final = COMMAND.size
 # The return type lets mypyc compute with machine integers instead of objects.
 _unpack_command: Final[Callable[[bytes, int], tuple[int, int]]] = COMMAND.unpack_from
-_AUTHORS_HEAD: Final = struct.Struct(">BIB")
-_AT_MS_TAG: Final = 0x09
+_AUTHORS_PREFIX: Final = struct.Struct(">BIB")  # the command's kind and length, then _AT_MS_TAG
+_AT_MS_TAG: Final = 0x09  # the protobuf tag of Authors.at_ms
 AT_MS_BYTES: Final = 9
 """The size of the field Authors.at_ms, including its tag. This field is always encoded first."""
 AUTHORS_COUNTS_TAG: Final = 0x1A
@@ -87,6 +87,7 @@ Members publish their feature versions. A command is not proposed if its require
 published version, because the command would stop the members that do not support it. The state records the highest
 feature version of all commands that changed it. A member with a lower feature version refuses to open that state
 (Applier._recording_version)."""
+# The feature versions that kinds, and then single fields, require.
 REQUIRED_VERSIONS: Final = {
     Kind.LEASE_CHECKPOINT: 1,
     Kind.QUOTA_SET: 1,
@@ -96,8 +97,9 @@ REQUIRED_VERSIONS: Final = {
 }
 TAKE_OVER_VERSION: Final = 1  # Announce.take_over
 EXPIRED_GRANTS_VERSION: Final = 2  # LeaseExpire.grant_indexes
-READ_ONLY_VERSION: Final = 3  # MemberRecord.read_only; an older-version leader would promote such a member
-ALARM_VERSIONS: Final = {100: 5, 101: 6}  # AlarmType.READONLY and CUTOVER
+READ_ONLY_VERSION: Final = 3  # MemberRecord.read_only; a leader without it would promote the member
+ALARM_VERSIONS: Final = {100: 5, 101: 6}
+"""The feature version that each alarm type requires. 100 is AlarmType.READONLY, and 101 is AlarmType.CUTOVER."""
 
 MEMBERS_OWN: Final = frozenset(
     (
@@ -134,7 +136,7 @@ def authors_command(authors: Sequence[bytes], at_ms: int) -> bytes:
         fields = b"".join((counts, *[author for author, _ in runs]))  # protobuf fields can be concatenated
     return b"".join(
         (
-            _AUTHORS_HEAD.pack(AUTHORS, AT_MS_BYTES + len(fields), _AT_MS_TAG),
+            _AUTHORS_PREFIX.pack(AUTHORS, AT_MS_BYTES + len(fields), _AT_MS_TAG),
             at_ms.to_bytes(8, "little"),
             fields,
         )

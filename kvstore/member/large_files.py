@@ -20,12 +20,12 @@ PAUSE_S: Final = 0.005
 
 def delete(path: str) -> None:
     """Deletes a file. Blocks, so call it in a worker thread."""
-    free(_without_name(path))
+    free(_open_and_unlink(path))
 
 
 def delete_in_background(paths: Iterable[str]) -> None:
     """Unlinks the files, and frees their space in a background thread. Used when a member starts."""
-    descriptors = [_without_name(path) for path in paths]
+    descriptors = [_open_and_unlink(path) for path in paths]
 
     def free_all() -> None:
         for descriptor in descriptors:
@@ -39,7 +39,7 @@ def free(descriptor: int) -> None:
     """Frees the space of an unlinked file and closes it. Blocks, so call it in a worker thread."""
     try:
         status = os.fstat(descriptor)
-        if status.st_size > STEP_BYTES and not status.st_nlink and _is_only_user(descriptor):
+        if status.st_size > STEP_BYTES and not status.st_nlink and _is_open_only_here(descriptor):
             for size in range(status.st_size - STEP_BYTES, 0, -STEP_BYTES):
                 os.ftruncate(descriptor, size)
                 time.sleep(PAUSE_S)
@@ -47,7 +47,7 @@ def free(descriptor: int) -> None:
         os.close(descriptor)
 
 
-def _is_only_user(descriptor: int) -> bool:
+def _is_open_only_here(descriptor: int) -> bool:
     """Returns whether the file is certainly not open or mapped anywhere else. Truncating it would otherwise crash a
     process that is exporting or checking a replaced database."""
     if sys.platform != "linux":
@@ -60,7 +60,7 @@ def _is_only_user(descriptor: int) -> bool:
     return True
 
 
-def _without_name(path: str) -> int:
+def _open_and_unlink(path: str) -> int:
     descriptor = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
     os.unlink(path)
     return descriptor

@@ -33,49 +33,50 @@ class Rule(Enum):
     MESSAGE = "like REQUEST, but the service checks each message of a long-lived stream"
 
 
-def _under(service: str, rule: Rule, names: str) -> dict[str, Rule]:
+def _rules(service: str, rule: Rule, names: str) -> dict[str, Rule]:
+    """Returns the rows that assign `rule` to a service's methods. `names` is separated by spaces."""
     return {f"/{service}/{name}": rule for name in names.split()}
 
 
 RULES: Mapping[str, Rule] = {
-    **_under("etcdserverpb.KV", Rule.REQUEST, "Range RangeStream Put DeleteRange Txn"),
-    **_under("etcdserverpb.KV", Rule.ROOT, "Compact"),
-    **_under("etcdserverpb.Watch", Rule.MESSAGE, "Watch"),
+    **_rules("etcdserverpb.KV", Rule.REQUEST, "Range RangeStream Put DeleteRange Txn"),
+    **_rules("etcdserverpb.KV", Rule.ROOT, "Compact"),
+    **_rules("etcdserverpb.Watch", Rule.MESSAGE, "Watch"),
     # LeaseLeases also requires read permission for the keys of every lease. The service checks that.
-    **_under("etcdserverpb.Lease", Rule.USER, "LeaseGrant LeaseLeases"),
-    **_under("etcdserverpb.Lease", Rule.REQUEST, "LeaseRevoke LeaseTimeToLive"),
-    **_under("etcdserverpb.Lease", Rule.MESSAGE, "LeaseKeepAlive"),
-    **_under("etcdserverpb.Cluster", Rule.USER, "MemberList"),
-    **_under("etcdserverpb.Cluster", Rule.ROOT, "MemberAdd MemberRemove MemberUpdate MemberPromote"),
-    **_under("kvstore.Cluster", Rule.ROOT, "MemberAdd MemberAddReadOnly Cutover Successor"),
-    **_under("etcdserverpb.Maintenance", Rule.USER, "Status"),
-    **_under("etcdserverpb.Maintenance", Rule.REQUEST, "Alarm"),
-    **_under("etcdserverpb.Maintenance", Rule.ROOT, "Defragment Hash HashKV MoveLeader Downgrade"),
-    **_under("etcdserverpb.Maintenance", Rule.BACKUP, "Snapshot"),
-    **_under("etcdserverpb.Auth", Rule.OPEN, "AuthStatus Authenticate"),
-    **_under("etcdserverpb.Auth", Rule.REQUEST, "UserGet RoleGet"),
-    **_under("etcdserverpb.Auth", Rule.ROOT, "AuthEnable AuthDisable UserAdd UserList UserDelete"),
-    **_under("etcdserverpb.Auth", Rule.ROOT, "UserChangePassword UserGrantRole UserRevokeRole"),
-    **_under("etcdserverpb.Auth", Rule.ROOT, "RoleAdd RoleList RoleDelete"),
-    **_under("etcdserverpb.Auth", Rule.ROOT, "RoleGrantPermission RoleRevokePermission"),
-    **_under("v3lockpb.Lock", Rule.REQUEST, "Lock Unlock"),
-    **_under("v3electionpb.Election", Rule.REQUEST, "Campaign Proclaim Leader Observe Resign"),
-    **_under("kvstore.v1.Readiness", Rule.MESSAGE, "Announce"),
-    **_under("kvstore.v1.Readiness", Rule.REQUEST, "Hints"),
-    **_under("kvstore.v1.Overview", Rule.USER, "Watch Routed"),
-    **_under("kvstore.v1.Overview", Rule.ROOT, "Clients"),
-    **_under("kvstore.v1.Certificates", Rule.ROOT, "Status"),
-    **_under("kvstore.v1.Changes", Rule.REQUEST, "List Versions"),
-    **_under("kvstore.v1.Quota", Rule.ROOT, "Set Remove"),
-    **_under("kvstore.v1.Quota", Rule.REQUEST, "Get"),
-    **_under("kvstore.v1.Quota", Rule.USER, "List"),
-    **_under("grpc.health.v1.Health", Rule.OPEN, "Check Watch"),
-    **_under("grpc.reflection.v1.ServerReflection", Rule.OPEN, "ServerReflectionInfo"),
-    **_under("grpc.reflection.v1alpha.ServerReflection", Rule.OPEN, "ServerReflectionInfo"),
+    **_rules("etcdserverpb.Lease", Rule.USER, "LeaseGrant LeaseLeases"),
+    **_rules("etcdserverpb.Lease", Rule.REQUEST, "LeaseRevoke LeaseTimeToLive"),
+    **_rules("etcdserverpb.Lease", Rule.MESSAGE, "LeaseKeepAlive"),
+    **_rules("etcdserverpb.Cluster", Rule.USER, "MemberList"),
+    **_rules("etcdserverpb.Cluster", Rule.ROOT, "MemberAdd MemberRemove MemberUpdate MemberPromote"),
+    **_rules("kvstore.Cluster", Rule.ROOT, "MemberAdd MemberAddReadOnly Cutover Successor"),
+    **_rules("etcdserverpb.Maintenance", Rule.USER, "Status"),
+    **_rules("etcdserverpb.Maintenance", Rule.REQUEST, "Alarm"),
+    **_rules("etcdserverpb.Maintenance", Rule.ROOT, "Defragment Hash HashKV MoveLeader Downgrade"),
+    **_rules("etcdserverpb.Maintenance", Rule.BACKUP, "Snapshot"),
+    **_rules("etcdserverpb.Auth", Rule.OPEN, "AuthStatus Authenticate"),
+    **_rules("etcdserverpb.Auth", Rule.REQUEST, "UserGet RoleGet"),
+    **_rules("etcdserverpb.Auth", Rule.ROOT, "AuthEnable AuthDisable UserAdd UserList UserDelete"),
+    **_rules("etcdserverpb.Auth", Rule.ROOT, "UserChangePassword UserGrantRole UserRevokeRole"),
+    **_rules("etcdserverpb.Auth", Rule.ROOT, "RoleAdd RoleList RoleDelete"),
+    **_rules("etcdserverpb.Auth", Rule.ROOT, "RoleGrantPermission RoleRevokePermission"),
+    **_rules("v3lockpb.Lock", Rule.REQUEST, "Lock Unlock"),
+    **_rules("v3electionpb.Election", Rule.REQUEST, "Campaign Proclaim Leader Observe Resign"),
+    **_rules("kvstore.v1.Readiness", Rule.MESSAGE, "Announce"),
+    **_rules("kvstore.v1.Readiness", Rule.REQUEST, "Hints"),
+    **_rules("kvstore.v1.Overview", Rule.USER, "Watch Routed"),
+    **_rules("kvstore.v1.Overview", Rule.ROOT, "Clients"),
+    **_rules("kvstore.v1.Certificates", Rule.ROOT, "Status"),
+    **_rules("kvstore.v1.Changes", Rule.REQUEST, "List Versions"),
+    **_rules("kvstore.v1.Quota", Rule.ROOT, "Set Remove"),
+    **_rules("kvstore.v1.Quota", Rule.REQUEST, "Get"),
+    **_rules("kvstore.v1.Quota", Rule.USER, "List"),
+    **_rules("grpc.health.v1.Health", Rule.OPEN, "Check Watch"),
+    **_rules("grpc.reflection.v1.ServerReflection", Rule.OPEN, "ServerReflectionInfo"),
+    **_rules("grpc.reflection.v1alpha.ServerReflection", Rule.OPEN, "ServerReflectionInfo"),
 }
 
 
-def _requests() -> dict[str, type[Message]]:
+def _request_types() -> dict[str, type[Message]]:
     request_types: dict[str, type[Message]] = {}
     for module in (
         *(etcdserverpb_pb2, v3lockpb_pb2, v3electionpb_pb2),
@@ -83,10 +84,10 @@ def _requests() -> dict[str, type[Message]]:
     ):
         for service in module.DESCRIPTOR.services_by_name.values():
             for method in service.methods:
-                kind = message_factory.GetMessageClass(method.input_type)
-                request_types[f"/{service.full_name}/{method.name}"] = kind
+                request_type = message_factory.GetMessageClass(method.input_type)
+                request_types[f"/{service.full_name}/{method.name}"] = request_type
     return request_types
 
 
-REQUESTS: Mapping[str, type[Message]] = _requests()
+REQUESTS: Mapping[str, type[Message]] = _request_types()
 """The request type of each path in the protos."""

@@ -68,7 +68,7 @@ class Context:
     """The time of the last announcement on this member, by service prefix (the key without the instance name). Metrics
     need these times because a service may appear and disappear between two scrapes."""
     is_stopping: bool = False
-    """Whether the member is shutting down. A stream that ends now says nothing about the health of its client."""
+    """Whether the member is shutting down. A stream that ends during shutdown does not mean that its client failed."""
     auth: AuthStore = field(init=False)
     usages: Usages = field(default_factory=Usages)
     guard: Guard = field(init=False)
@@ -95,9 +95,9 @@ class Context:
         )
         self.headers = HeaderEncoder(self.cluster_id, self.member_id, self.driver.node)
 
-    def unary(self, kind: type[M], handler: Callable[[UnaryCall, M], None]) -> UnaryMethod:
+    def unary(self, request_type: type[M], handler: Callable[[UnaryCall, M], None]) -> UnaryMethod:
         """Returns a unary method that passes the decoded request to `handler`."""
-        return UnaryMethod(lambda call, data: handler(call, decoded(kind, data)))
+        return UnaryMethod(lambda call, data: handler(call, decoded(request_type, data)))
 
     def read(self, call: UnaryCall, answer: Callable[[], None]) -> None:
         """Calls answer() once the local state includes every write acknowledged before this RPC. See guard.read()."""
@@ -109,26 +109,27 @@ class Context:
         header = self.headers.encode(self.machine.revision if revision is None else revision)
         call.reply(header if response is None else header + response.SerializeToString())
 
-    def answer_late(self, call: UnaryCall, revision: int, reply: Late) -> None:
+    def send_deferred_response(self, call: UnaryCall, revision: int, reply: Late) -> None:
         """Reads the deferred response to the write that was applied at `revision`, then sends it."""
         machine, keyspace, oldest = self.machine, self.machine.keyspace, reply.oldest()
-        view = ReadView(keyspace, oldest)
+        view = ReadView(keyspace, oldest)  # protects the revisions that the response needs from compaction
 
         def answer() -> Job[None]:
+            # A snapshot may have replaced the keyspace with one that lacks those revisions.
             if machine.keyspace is not keyspace and oldest < machine.compact_revision:
                 raise errors.OutcomeUnknown
             self.long_calls.check_room(call)
             parts = yield from reply.read(machine.keyspace)
             call.reply_in_parts([self.headers.encode(revision), *parts])
 
-        def refuse(problem: errors.StoreError) -> None:
+        def reject(problem: errors.StoreError) -> None:
             if isinstance(problem, errors.ResponseTooLarge | errors.TooManyRequests):
                 # These errors would tell the client that the write had no effect.
                 log.warn("cannot return the response of a committed transaction", error=problem.text)
                 problem = errors.OutcomeUnknown()
             fail(call, problem)
 
-        self.long_calls.run(call, answer, refuse, view.close)
+        self.long_calls.run(call, answer, reject, view.close)
 
     def encoded(self, body: Body) -> bytes:
         """Returns the body of a response to a write that was just applied. It blocks, so use it only for single
@@ -190,7 +191,7 @@ class Reply:
             if isinstance(body, bytes):
                 self.call.reply(self.context.headers.encode(revision) + body)
             else:
-                self.context.answer_late(self.call, revision, body)
+                self.context.send_deferred_response(self.call, revision, body)
         else:
             fail(self.call, outcome)
 

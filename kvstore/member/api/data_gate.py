@@ -22,7 +22,7 @@ def has_cluster_data(driver: Driver) -> bool:
     """Returns whether the member has ever applied one of its own writes, and therefore everything that was committed
     before its first start. Such a write always occurs, because every member writes its own record at startup. The
     result comes from the database, so a restarted member does not need a quorum."""
-    return driver.machine.last_batch(driver.member_id) != (0, 0)
+    return driver.machine.last_batch(driver.member_id) != (0, 0)  # (incarnation, sequence)
 
 
 class DataGate:
@@ -37,8 +37,8 @@ class DataGate:
         self._driver = driver
         self._on_open = on_open
         self._is_open = False
-        self._waiting: dict[object, tuple[str, ReadDone]] = {}
-        driver.on_turn.append(self._check)
+        self._waiting: dict[object, tuple[str, ReadDone]] = {}  # ticket -> (method path, callback)
+        driver.on_turn.append(self._after_turn)
 
     def holds(self, path: str) -> bool:
         """Returns whether a request for the method `path` has to wait. After an election timeout without a leader,
@@ -61,21 +61,22 @@ class DataGate:
             _, done = self._waiting.pop(ticket)
             done(errors.NoDataYet() if isinstance(problem, errors.RequestTimeout) else problem)
 
-    def _check(self) -> None:
+    def _after_turn(self) -> None:
         if has_cluster_data(self._driver):
             self._open()
         elif self._driver.leader_id:
             self._leader_seen_at = self._now()
         elif not self.holds(STATUS):
             for ticket in [ticket for ticket, (path, _) in self._waiting.items() if path == STATUS]:
-                log.contained(self._waiting.pop(ticket)[1], None)
+                _, done = self._waiting.pop(ticket)
+                log.contained(done, None)
 
     def _open(self) -> None:
         if self._is_open:
             return
         self._is_open = True
         # A new list, because the driver may be iterating over the current one.
-        self._driver.on_turn = [hook for hook in self._driver.on_turn if hook != self._check]
+        self._driver.on_turn = [hook for hook in self._driver.on_turn if hook != self._after_turn]
         self._on_open()
         waiting, self._waiting = self._waiting, {}
         for _, done in waiting.values():

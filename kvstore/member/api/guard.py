@@ -56,8 +56,8 @@ def read(wait: Callable[[ReadDone], None], call: UnaryCall, answer: Callable[[],
             if problem is not None:
                 raise problem
             answer()
-        except errors.StoreError as refusal:
-            fail(call, refusal)
+        except errors.StoreError as error:
+            fail(call, error)
 
     wait(ready)
 
@@ -74,7 +74,7 @@ class Guard:
     """Passes an RPC to its service if the user has permission. If the client requires a leader, the member must also
     have a leader. The guard also turns a StoreError that the service raises into the RPC's error status.
 
-        call ─► wrap()ped method ─┬─ authentication off: the service itself
+        call ─► guarded method ───┬─ authentication off: the service itself
                                   └─ on: identify the user (token or certificate), check access.py, then the service
         write ─► sign() ─► the log ─► checked again when applied, with the same result on every member (authorize.py)
 
@@ -98,8 +98,8 @@ class Guard:
         self._machine = machine
         self._auth = machine.auth
         self._driver = driver
-        self._certificates = certificates
-        self._open = OpenStreams[GuardedStream]()
+        self._accepts_certificates = certificates
+        self._open_streams = OpenStreams[GuardedStream]()
         self._gate: DataGate | None = None
         machine.on_auth.append(self._auth_changed)
 
@@ -122,7 +122,7 @@ class Guard:
                 return self.identity(call).user
         return call.client
 
-    # For services, while authentication is on
+    # Methods that services call while authentication is enabled
 
     def identity(self, call: Call) -> Identity:
         """Returns the caller's identity. Raises NoUserName, InvalidAuthToken, AuthStoreOld or PermissionDenied."""
@@ -135,7 +135,7 @@ class Guard:
             call.usage = call.usage.of_user(identity.user)
             return identity
         name = call.common_name
-        if not name or not self._certificates or GATEWAY in metadata:
+        if not name or not self._accepts_certificates or GATEWAY in metadata:
             raise errors.NoUserName
         identity = Identity(name, self._auth.revision)
         if not self._auth.holds(identity):
@@ -204,7 +204,7 @@ class Guard:
 
     def _unary(self, path: str, handler: UnaryHandler) -> UnaryHandler:
         auth, driver = self._auth, self._driver
-        is_open, needs_leader = RULES.get(path) is Rule.OPEN, path not in NEEDS_NO_LEADER
+        is_public, needs_leader = RULES.get(path) is Rule.OPEN, path not in NEEDS_NO_LEADER
 
         def guarded(call: UnaryCall, data: bytes, has_caught_up: bool = False) -> None:
             try:
@@ -213,7 +213,7 @@ class Guard:
                 if self._gate is not None and self._gate.holds(path):
                     read(partial(self._gate.wait, path), call, partial(guarded, call, data))
                     return
-                if auth.enabled and not is_open:
+                if auth.enabled and not is_public:
                     self.check_path(path, self.identity(call), data)
                 handler(call, data)
             except errors.StoreError as error:
@@ -243,19 +243,19 @@ class Guard:
             raise errors.PermissionDenied
 
     def _stream(self, path: str, opener: StreamOpener) -> StreamOpener:
-        auth, by_message = self._auth, RULES.get(path) is Rule.MESSAGE
+        auth, service_checks_messages = self._auth, RULES.get(path) is Rule.MESSAGE
 
         def opened(call: StreamCall) -> StreamHandler:
-            if by_message:
+            if service_checks_messages:
                 return opener(call)
             stream = GuardedStream(partial(self._check_stream, path, call), call, opener)
-            self._open[stream] = None
+            self._open_streams[stream] = None
             return stream
 
         def guarded(call: StreamCall) -> StreamHandler:
             if self._gate is not None:
                 return PendingStream(partial(self._gate.wait, path), call, guarded)
-            if auth.enabled and self._is_ahead(call):
+            if auth.enabled and self._is_token_ahead(call):
                 return PendingStream(self._driver.read, call, opened)
             return opened(call)
 
@@ -272,7 +272,7 @@ class Guard:
         self.check_path(path, identity, data)
         return identity
 
-    def _is_ahead(self, call: StreamCall) -> bool:
+    def _is_token_ahead(self, call: StreamCall) -> bool:
         try:
             self.identity(call)
         except TokenAhead:
@@ -282,7 +282,7 @@ class Guard:
         return False
 
     def _auth_changed(self) -> None:
-        for stream in list(self._open):
+        for stream in list(self._open_streams):
             stream.check_again()
         for listener in self.changed:
             listener()

@@ -8,6 +8,11 @@ from kvstore.member.state.encoding.protobuf import CONTINUED, varint
 from raft import RawNode
 
 HEADER_TAG: Final = b"\x0a"  # field 1 of every response
+# The protobuf tags of the fields of ResponseHeader.
+_CLUSTER_ID_TAG: Final = b"\x08"
+_MEMBER_ID_TAG: Final = b"\x10"
+_REVISION_TAG: Final = b"\x18"
+_TERM_TAG: Final = b"\x20"
 
 
 class HeaderEncoder:
@@ -15,29 +20,30 @@ class HeaderEncoder:
 
     def __init__(self, cluster_id: int, member_id: int, node: RawNode) -> None:
         self._node = node
-        self._prefix = b"\x08" + varint(cluster_id) + b"\x10" + varint(member_id)
-        self._cached = (-1, -1)  # (revision >> 7, term) of the cached bytes below
+        self._id_fields = _CLUSTER_ID_TAG + varint(cluster_id) + _MEMBER_ID_TAG + varint(member_id)
+        self._cache_key = (-1, -1)  # (revision >> 7, term) of the cached bytes below
         self._header_start = self._header_end = b""
 
     def encode(self, revision: int) -> bytes:
         """Returns the encoded header field of a response. Revision 0 omits the revision.
 
-        Every write has a different revision, but 128 consecutive revisions differ in only one byte. Caching the bytes
-        before and after that byte reduces the cost per response from 0.6 us to 0.2 us."""
-        term, high = self._node.term, revision >> 7
-        if high and self._cached != (high, term):
-            self._cached = (high, term)
-            whole = self._whole_header(high << 7, term)
-            self._header_end = end = varint(high) + (b"\x20" + varint(term) if term else b"")
-            self._header_start = whole[: len(whole) - len(end) - 1]
-        if high:
+        Every write has a different revision, but 128 consecutive revisions differ only in the first byte of their
+        varint, which holds the low 7 bits. Caching the bytes before and after that byte reduces the cost per response
+        from 0.6 us to 0.2 us."""
+        term, high_bits = self._node.term, revision >> 7
+        if high_bits and self._cache_key != (high_bits, term):
+            self._cache_key = (high_bits, term)
+            header = self._encode_uncached(high_bits << 7, term)
+            self._header_end = end = varint(high_bits) + (_TERM_TAG + varint(term) if term else b"")
+            self._header_start = header[: len(header) - len(end) - 1]
+        if high_bits:
             return self._header_start + CONTINUED[revision & 0x7F] + self._header_end
-        return self._whole_header(revision, term)
+        return self._encode_uncached(revision, term)
 
-    def _whole_header(self, revision: int, term: int) -> bytes:
-        inner = self._prefix
+    def _encode_uncached(self, revision: int, term: int) -> bytes:
+        fields = self._id_fields
         if revision:
-            inner += b"\x18" + varint(revision)
+            fields += _REVISION_TAG + varint(revision)
         if term:
-            inner += b"\x20" + varint(term)
-        return HEADER_TAG + varint(len(inner)) + inner
+            fields += _TERM_TAG + varint(term)
+        return HEADER_TAG + varint(len(fields)) + fields

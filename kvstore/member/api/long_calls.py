@@ -27,7 +27,9 @@ reader cannot block ordinary reads."""
 
 
 @dataclass(slots=True, eq=False)
-class _Work:
+class _LongCall:
+    """An RPC with the arguments of LongCalls.run(). `is_waiting` is true while it is queued for a slot."""
+
     call: UnaryCall | StreamCall
     client: Hashable
     begin: Callable[[], Job[None]]
@@ -51,8 +53,10 @@ class LongCalls:
         self._memory = MemoryBudget(machine.memory_bytes)
         self._client_of = client_of
         self._response_bytes = 0  # the total size of the partial responses of all unfinished calls
-        self._started: dict[Hashable, _Work] = {}
-        self._waiting: OrderedDict[Hashable, deque[_Work]] = OrderedDict()
+        self._admitted: dict[
+            Hashable, _LongCall
+        ] = {}  # by client: the call that holds one of the STARTED_MAX slots
+        self._waiting: OrderedDict[Hashable, deque[_LongCall]] = OrderedDict()
 
     def run(
         self,
@@ -64,38 +68,40 @@ class LongCalls:
         """Runs the job that begin() returns, which sends the response when it finishes. An unfinished job may be
         discarded and restarted. `refuse` receives the job's error. `on_end` is called once, when the RPC is completed,
         rejected or canceled."""
-        self._start(_Work(call, self._client_of(call), begin, refuse, on_end))
+        self._start(_LongCall(call, self._client_of(call), begin, refuse, on_end))
 
     def check_room(self, call: UnaryCall) -> None:
-        """Raises TooManyRequests if unsent responses have used up the budget, and the caller is not reading its own.
-        Call it when a job begins, which may be long after its request arrived."""
+        """Raises TooManyRequests if unsent responses have used up the budget, and this client is not reading its
+        responses. Call it when a job begins, which may be long after its request arrived."""
         if call.congested and self.unsent_bytes() > self._memory.responses:
             raise errors.TooManyRequests
 
-    def _start(self, work: _Work, *, is_resumed: bool = False) -> None:
+    def _start(self, long_call: _LongCall, *, is_resumed: bool = False) -> None:
         self._machine.scheduler.start(
-            self._supervise(work),
-            client=work.client,
-            is_cancelled=lambda: work.call.cancelled,
-            on_error=work.refuse,
-            on_end=partial(self._ended, work),
+            self._supervise(long_call),
+            client=long_call.client,
+            is_cancelled=lambda: long_call.call.cancelled,
+            on_error=long_call.refuse,
+            on_end=partial(self._ended, long_call),
             defer=is_resumed,
         )
 
-    def _supervise(self, work: _Work) -> Job[None]:
+    def _supervise(self, long_call: _LongCall) -> Job[None]:
+        """Runs the call's job step by step, and accounts for its time and memory. Begins the job again if a snapshot
+        replaces the keyspace."""
         machine, meter, clock = self._machine, self._machine.meter, self._machine.meter.clock
         while True:
-            keyspace, job, size = machine.keyspace, work.begin(), 0
+            keyspace, job, size = machine.keyspace, long_call.begin(), 0
             is_suspended = False
             try:
                 while keyspace is machine.keyspace:
-                    began, before, is_suspended = clock(), meter.response_bytes, False
-                    is_suspended = next(job, True) is None
-                    work.call.usage.seconds += clock() - began
-                    if not is_suspended or not self._admit(work):
+                    began, bytes_before, is_suspended = clock(), meter.response_bytes, False
+                    is_suspended = next(job, True) is None  # a step yields None; True means finished
+                    long_call.call.usage.seconds += clock() - began
+                    if not is_suspended or not self._admit(long_call):
                         return
-                    size += meter.response_bytes - before
-                    self._response_bytes += meter.response_bytes - before
+                    size += meter.response_bytes - bytes_before
+                    self._response_bytes += meter.response_bytes - bytes_before
                     self._check_memory(size)
                     yield
             finally:
@@ -103,14 +109,14 @@ class LongCalls:
                 if is_suspended:  # close() fails on a compiled generator that has finished
                     job.close()
 
-    def _admit(self, work: _Work) -> bool:
+    def _admit(self, long_call: _LongCall) -> bool:
         """Returns whether an RPC may keep its partial response. If not, the RPC is queued and restarted later."""
-        if len(self._started) < STARTED_MAX:
-            self._started.setdefault(work.client, work)
-        work.is_waiting = self._started.get(work.client) is not work
-        if work.is_waiting:
-            self._waiting.setdefault(work.client, deque()).append(work)
-        return not work.is_waiting
+        if len(self._admitted) < STARTED_MAX:
+            self._admitted.setdefault(long_call.client, long_call)
+        long_call.is_waiting = self._admitted.get(long_call.client) is not long_call
+        if long_call.is_waiting:
+            self._waiting.setdefault(long_call.client, deque()).append(long_call)
+        return not long_call.is_waiting
 
     def _check_memory(self, size: int) -> None:
         if size > SMALL_RESPONSE_BYTES:
@@ -120,23 +126,23 @@ class LongCalls:
             if self._response_bytes + self.unsent_bytes() > bytes_max:
                 raise errors.TooManyRequests
 
-    def _ended(self, work: _Work) -> None:
-        if work.is_waiting:
+    def _ended(self, long_call: _LongCall) -> None:
+        if long_call.is_waiting:
             return
-        if self._started.get(work.client) is work:
-            del self._started[work.client]
+        if self._admitted.get(long_call.client) is long_call:
+            del self._admitted[long_call.client]
             self._resume_next()
-        if work.on_end is not None:
-            work.on_end()
+        if long_call.on_end is not None:
+            long_call.on_end()
 
     def _resume_next(self) -> None:
         """Gives the free slot to the next waiting client that does not have one."""
         for client in self._waiting:
-            if client not in self._started:
+            if client not in self._admitted:
                 queue = self._waiting.pop(client)
-                work = self._started[client] = queue.popleft()
+                long_call = self._admitted[client] = queue.popleft()
                 if queue:
                     self._waiting[client] = queue
-                work.is_waiting = False
-                self._start(work, is_resumed=True)
+                long_call.is_waiting = False
+                self._start(long_call, is_resumed=True)
                 return

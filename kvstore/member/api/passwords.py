@@ -10,7 +10,7 @@ Computing a hash takes tens of milliseconds by design, so the computations are q
   - a login that is about to time out lets others go first. Otherwise, with a long queue, every hash would finish just
     after its client has given up, and no client would ever get a token;
   - queues have a maximum length, above which requests are rejected.
-Only PasswordThread, which does the work, uses a thread.
+The hashes are computed in PasswordThread. Everything else runs on the event loop.
 """
 
 from __future__ import annotations
@@ -32,14 +32,15 @@ WAITING_PER_USER_MAX = 64
 WAITING_MAX = 1024
 PAUSE_FIRST_S = 0.05
 PAUSE_MAX_S = 1.0
-REFUSED_MAX = 1024
+REJECTED_ATTEMPTS_MAX = 1024
 GRANT_S = 0.25
 """The seconds that a login needs after its hash, to replicate the token and respond, on a busy member."""
 COST_MIN, COST_MAX = 4, 16
 """The accepted bcrypt costs of hashes that were computed elsewhere. A hash of cost 16 takes 3 s, during which no other
 user can log in. A higher --bcrypt-cost raises the limit."""
+# The groups are: everything up to the salt's last character, the cost, the salt's last character, and the checksum.
 _HASH = re.compile(rb"(\$2[abxy]\$(\d\d)\$[./A-Za-z0-9]{21})([./A-Za-z0-9])([./A-Za-z0-9]{31})")
-_LETTERS = b"./ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789"  # of bcrypt's base64
+_LETTERS = b"./ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789"  # bcrypt's base64 alphabet
 _UNKNOWN_USERS = ""  # name of the queue for all unknown users
 _NEW_HASHES = "\0"  # name of the queue for new hashes, which only root can request
 
@@ -48,15 +49,19 @@ Run = Callable[[Callable[[], Any], Callable[[Any], None]], None]
 exception, the result is Internal()."""
 
 
+Attempt = tuple[str, bytes, bytes]
+"""A login attempt: the user name, the password, and the hash with which the password is compared."""
 Caller = tuple[Callable[[bool], None], Callable[[], bool]]
 """The `done` and `wanted` arguments of one call to check()."""
 
 
 @dataclass(slots=True)
 class _Job:
+    """A queued hash computation. `attempt` is None if the job hashes a new password."""
+
     work: Callable[[], Any]
     done: Callable[[Any], None]
-    attempt: tuple[str, bytes, bytes] | None = None
+    attempt: Attempt | None = None
     callers: list[Caller] = field(default_factory=list)
     deadline: float = math.inf  # the latest deadline of the callers
 
@@ -87,13 +92,13 @@ class Passwords:
         self._is_running = False
         self._running_since = 0.0
         self._hash_s = 0.0  # how long the last hash took
-        self._waiting = 0
+        self._waiting_count = 0
         self._queues: dict[str, deque[_Job]] = {}  # by user, in the order in which the users are served
         # By user: the number of consecutive wrong passwords, and the time at which the pause ends.
-        self._wrong: dict[str, tuple[int, float]] = {}
-        self._refused: dict[bytes, None] = {}  # digests of wrong attempts, the latest last
+        self._failures: dict[str, tuple[int, float]] = {}
+        self._rejected_attempts: dict[bytes, None] = {}  # digests of wrong attempts, the latest last
         self._timer_at: float | None = None
-        self._dummy_hash = b"$2b$%02d$" % cost + b"." * 53
+        self._dummy_hash = b"$2b$%02d$" % cost + b"." * 53  # 22 characters of salt and 31 of checksum
 
     def check(
         self,
@@ -109,11 +114,11 @@ class Passwords:
         attempt has already failed. `deadline` is the time at which the client will give up."""
         password_bytes = password.encode()
         usable = self.usable(hashed or b"")
-        right_length = len(password_bytes) <= PASSWORD_BYTES_MAX
-        against = usable or self._dummy_hash
+        has_valid_length = len(password_bytes) <= PASSWORD_BYTES_MAX
+        compared_hash = usable or self._dummy_hash
         queue = user if hashed is not None else _UNKNOWN_USERS
-        attempt, callers = (user, password_bytes, against), [(done, wanted)]
-        if self._refused and _digest(attempt) in self._refused:
+        attempt, callers = (user, password_bytes, compared_hash), [(done, wanted)]
+        if self._rejected_attempts and _digest(attempt) in self._rejected_attempts:
             raise errors.AuthenticationFailed
         for job in self._queues.get(queue, ()):
             if job.attempt == attempt:
@@ -125,25 +130,25 @@ class Passwords:
         def work() -> bool:
             import bcrypt  # loaded in the thread, and only if there are passwords
 
-            matches = bcrypt.checkpw(password_bytes[:PASSWORD_BYTES_MAX], against)
-            return matches and bool(usable) and right_length
+            matches = bcrypt.checkpw(password_bytes[:PASSWORD_BYTES_MAX], compared_hash)
+            return matches and bool(usable) and has_valid_length
 
         def finished(result: bool | errors.Internal) -> None:
-            right = result is True
-            if right:
-                self._wrong.pop(queue, None)
+            is_correct = result is True
+            if is_correct:
+                self._failures.pop(queue, None)
                 self._on_accepted(self._now() - queued_at, self._hash_s)
             else:
-                count = self._wrong.get(queue, (0, 0.0))[0]
+                count, _ = self._failures.get(queue, (0, 0.0))
                 pause_s = delay_s(PAUSE_FIRST_S, PAUSE_MAX_S, count)
-                self._wrong[queue] = count + 1, self._now() + pause_s
+                self._failures[queue] = count + 1, self._now() + pause_s
                 if result is False:
-                    self._refused[_digest(attempt)] = None
-                    if len(self._refused) > REFUSED_MAX:
-                        del self._refused[next(iter(self._refused))]
-            for answer, is_wanted in callers:
+                    self._rejected_attempts[_digest(attempt)] = None
+                    if len(self._rejected_attempts) > REJECTED_ATTEMPTS_MAX:
+                        del self._rejected_attempts[next(iter(self._rejected_attempts))]
+            for callback, is_wanted in callers:
                 if is_wanted():
-                    answer(right)
+                    callback(is_correct)
 
         self._add(queue, _Job(work, finished, attempt, callers, deadline))
 
@@ -154,7 +159,7 @@ class Passwords:
         match = _HASH.fullmatch(hashed)
         if match is None or not COST_MIN <= int(match[2]) <= max(COST_MAX, self._cost):
             return b""
-        last = _LETTERS.index(match[3]) & 0x30
+        last = _LETTERS.index(match[3]) & 0x30  # keeps the high two of the character's six bits
         return match[1] + _LETTERS[last : last + 1] + match[4]
 
     def make(self, password: str, done: Callable[[bytes | errors.Internal], None]) -> None:
@@ -172,20 +177,20 @@ class Passwords:
 
     def _add(self, queue: str, job: _Job) -> None:
         jobs = self._queues.setdefault(queue, deque())
-        if len(jobs) >= WAITING_PER_USER_MAX or self._waiting >= WAITING_MAX:
+        if len(jobs) >= WAITING_PER_USER_MAX or self._waiting_count >= WAITING_MAX:
             raise errors.TooManyRequests
         jobs.append(job)
-        self._waiting += 1
+        self._waiting_count += 1
         self._run_next()
 
     def _run_next(self) -> None:
-        while self._waiting and not self._is_running:
+        while self._waiting_count and not self._is_running:
             now = self._now()
-            due = [name for name in self._queues if self._paused_until(name) <= now]
-            if not due:
+            unpaused = [name for name in self._queues if self._paused_until(name) <= now]
+            if not unpaused:
                 self._wake_at(min(self._paused_until(name) for name in self._queues))
                 return
-            job = self._take_job(self._choose(due, now))
+            job = self._take_job(self._choose(unpaused, now))
             if job.is_wanted:
                 self._is_running, self._running_since = True, now
                 self._run(job.work, lambda result, job=job: self._finished(job, result))  # type: ignore[misc]
@@ -206,7 +211,7 @@ class Passwords:
         job = jobs.popleft()
         if jobs:
             self._queues[queue] = jobs
-        self._waiting -= 1
+        self._waiting_count -= 1
         return job
 
     def _finished(self, job: _Job, result: Any) -> None:
@@ -217,7 +222,8 @@ class Passwords:
             self._run_next()
 
     def _paused_until(self, queue: str) -> float:
-        return self._wrong.get(queue, (0, 0.0))[1]
+        _, pause_ends_at = self._failures.get(queue, (0, 0.0))
+        return pause_ends_at
 
     def _wake_at(self, when: float) -> None:
         if self._timer_at is not None and self._timer_at <= when:
@@ -231,7 +237,7 @@ class Passwords:
         self._call_later(max(0.0, when - self._now()), wake)
 
 
-def _digest(attempt: tuple[str, bytes, bytes]) -> bytes:
+def _digest(attempt: Attempt) -> bytes:
     """Returns a digest that identifies a login attempt until the password changes. It covers the salted stored hash."""
     import hashlib  # imported late, because an idle member does not need it
 

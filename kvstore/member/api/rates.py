@@ -33,23 +33,24 @@ class RateLimits:
         if not self._quotas.rated:
             return
         now = self._now()
-        quotas = {quota.prefix: quota for key in keys for quota in self._rated(key)}
+        quotas = {quota.prefix: quota for key in keys for quota in self._rate_quotas(key)}
         if not quotas:
             return
-        members = max(1, self._member_count())
+        member_count = max(1, self._member_count())
         buckets = []
         for prefix in sorted(quotas):
             quota = quotas[prefix]
-            share = quota.qps_max / members
-            bucket = self._bucket(prefix, share, now)
+            member_qps = quota.qps_max / member_count
+            bucket = self._bucket(prefix, member_qps, now)
             if bucket.refill(now) < 1:
                 quota.refused["qps"] += 1
-                raise errors.PrefixQuotaExceeded(_reason(quota, share, bucket.wait_s()))
+                raise errors.PrefixQuotaExceeded(_reason(quota, member_qps, bucket.wait_s()))
             buckets.append(bucket)
         for bucket in buckets:  # after all checks, so that a rejected request consumes no tokens
             bucket.take(now)
 
-    def _rated(self, key: bytes) -> Iterator[Quota]:
+    def _rate_quotas(self, key: bytes) -> Iterator[Quota]:
+        """Yields the quotas that limit the request rate for `key`, from the longest prefix to the shortest."""
         quota = self._quotas.innermost(key)
         while quota is not None:
             if quota.qps_max:
@@ -65,15 +66,19 @@ class RateLimits:
             bucket.set_rate(per_s=per_s, burst=burst, now=now)
             return bucket
         if len(self._buckets) >= self._quotas.rated:  # some buckets belong to removed quotas
-            self._buckets = {old: kept for old, kept in self._buckets.items() if self._quotas.get(old)}
+            self._buckets = {
+                known_prefix: known_bucket
+                for known_prefix, known_bucket in self._buckets.items()
+                if self._quotas.get(known_prefix)
+            }
         bucket = self._buckets[prefix] = TokenBucket(per_s=per_s, burst=burst, now=now)
         return bucket
 
 
-def _reason(quota: Quota, share: float, wait_s: float) -> str:
+def _reason(quota: Quota, member_qps: float, wait_s: float) -> str:
     text = f"quota on {shown(quota.prefix)} exceeded: {quota.qps_max} requests per second allowed"
-    if share < quota.qps_max:
-        text += f", {share:.4g} of them at this member"
+    if member_qps < quota.qps_max:
+        text += f", {member_qps:.4g} of them at this member"
     return f"{text}, all in use; the next in {max(1, round(wait_s * 1000))} ms"
 
 

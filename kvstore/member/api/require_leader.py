@@ -24,7 +24,7 @@ class RequireLeaderInterceptor:
         self._context = context
         self._timeout_s = ELECTION_TIMEOUTS_MAX * context.config.election_timeout_ms / 1000
         self._leaderless_since: float | None = None  # None: there is a leader
-        self._open = OpenStreams[StreamWrapper]()
+        self._open_streams = OpenStreams[StreamWrapper]()
 
     def wrap(self, methods: Methods) -> Methods:
         wrapped: dict[str, UnaryMethod | StreamMethod] = dict(methods)
@@ -41,7 +41,7 @@ class RequireLeaderInterceptor:
             if not self._context.driver.leader_id:
                 stream.fail(errors.NoLeader())
             else:
-                self._open[stream] = None
+                self._open_streams[stream] = None
             return stream
 
         return opened
@@ -54,5 +54,5 @@ class RequireLeaderInterceptor:
         if self._leaderless_since is None:
             self._leaderless_since = now
         if now - self._leaderless_since >= self._timeout_s:
-            streams, self._open = list(self._open), OpenStreams[StreamWrapper]()
+            streams, self._open_streams = list(self._open_streams), OpenStreams[StreamWrapper]()
             self._context.machine.scheduler.for_each(streams, lambda stream: stream.fail(errors.NoLeader()))

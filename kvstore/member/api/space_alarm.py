@@ -28,63 +28,72 @@ class SpaceAlarm:
     driver: Driver
     machine: StateMachine
     auto_disarm: bool
-    _space_since: float | None = None
-    _proposing: bool = False
+    _has_room_since: float | None = None
+    _is_proposing: bool = False
     _waiting: list[Callable[[], None]] = field(default_factory=list)
     """The callbacks of rejected writes, whose responses wait until the alarm is raised."""
 
     def tick(self, now: float) -> None:
-        machine, own = self.machine, self.driver.member_id
+        machine, own_id = self.machine, self.driver.member_id
         machine.space.measure()
         space = machine.space
         is_full, has_room = space.is_full, space.has_room
         space.forget_refusal()
         if not has_room:
-            self._space_since = None
-        elif self._space_since is None:
-            self._space_since = now
-        if self._proposing:
+            self._has_room_since = None
+        elif self._has_room_since is None:
+            self._has_room_since = now
+        if self._is_proposing:
             return
-        raised = self._raised()
-        if is_full and own not in raised:
+        alarmed = self._alarmed_members()
+        if is_full and own_id not in alarmed:
             self._raise()
-        elif self.auto_disarm and raised:
-            if own in raised and self._space_since is not None and now - self._space_since >= DISARM_AFTER_S:
+        elif self.auto_disarm and alarmed:
+            if (
+                own_id in alarmed
+                and self._has_room_since is not None
+                and now - self._has_room_since >= DISARM_AFTER_S
+            ):
                 log.warn("alarm disarmed", alarm="NOSPACE", used_bytes=space.used, quota_bytes=space.quota)
-                self._set(AlarmRequest.DEACTIVATE, own)
+                self._propose(AlarmRequest.DEACTIVATE, own_id)
             elif self.driver.is_leader:
-                for removed_id in sorted(raised - machine.cluster.members.keys() - {0})[:1]:
-                    self._set(AlarmRequest.DEACTIVATE, removed_id)
+                # Disarm one alarm per tick. ID 0 is not a removed member.
+                for removed_id in sorted(alarmed - machine.cluster.members.keys() - {0})[:1]:
+                    self._propose(AlarmRequest.DEACTIVATE, removed_id)
 
     def raise_if_full(self, done: Callable[[], None]) -> None:
         """Called when a write was rejected for lack of space. Raises the alarm if needed, and calls done() when
         it is active or could not be raised."""
         self.machine.space.measure()
-        if self._raised() or not self.machine.space.is_full:
+        if self._alarmed_members() or not self.machine.space.is_full:
             done()
             return
         self._waiting.append(done)
-        if not self._proposing:
+        if not self._is_proposing:
             self._raise()
 
-    def _raised(self) -> set[int]:
+    def _alarmed_members(self) -> set[int]:
         """Returns the ids of the members with an active alarm."""
         return {alarm.memberID for alarm in self.machine.alarms if alarm.alarm == AlarmType.NOSPACE}
 
     def _raise(self) -> None:
-        own, space = self.driver.member_id, self.machine.space
+        own_id, space = self.driver.member_id, self.machine.space
         log.warn(
-            "alarm raised", alarm="NOSPACE", used_bytes=space.used, quota_bytes=space.quota, member=f"{own:x}"
+            "alarm raised",
+            alarm="NOSPACE",
+            used_bytes=space.used,
+            quota_bytes=space.quota,
+            member=f"{own_id:x}",
         )
-        self._set(AlarmRequest.ACTIVATE, own)
+        self._propose(AlarmRequest.ACTIVATE, own_id)
 
-    def _set(self, action: AlarmRequest.AlarmAction, member_id: int) -> None:
+    def _propose(self, action: AlarmRequest.AlarmAction, member_id: int) -> None:
         """Proposes an alarm change. If the proposal fails and the change is still needed, a later tick retries."""
-        self._proposing = True
+        self._is_proposing = True
         request = AlarmRequest(action=action, memberID=member_id, alarm=AlarmType.NOSPACE)
 
         def done(outcome: Outcome) -> None:
-            self._proposing = False
+            self._is_proposing = False
             waiting, self._waiting = self._waiting, []
             for callback in waiting:
                 if action == AlarmRequest.ACTIVATE:

@@ -109,13 +109,13 @@ class GuardedStream(StreamWrapper):
         if self._ended:
             return
         self._request = data
-        if not self._permitted():
+        if not self._check_permission():
             return
         if self._handler is None:
             self._handler = self._opener(self._call)
         self._handler.message(data)
 
-    def _permitted(self) -> bool:
+    def _check_permission(self) -> bool:
         """Checks the permission. If it is denied, fails the stream and returns False. The user is identified once and
         stays the same while the stream is open."""
         try:
@@ -128,17 +128,17 @@ class GuardedStream(StreamWrapper):
     def check_again(self) -> None:
         """Repeats the check after permissions have changed, because the stream may be long-lived."""
         if self._handler is not None and not self._ended:
-            self._permitted()
+            self._check_permission()
 
 
 class PendingStream(StreamWrapper):
-    """Buffers the messages of a stream until wait() reports that this member has caught up, either far enough to know
-    the stream's token or with the cluster's data."""
+    """Buffers the messages of a stream until wait() reports that this member has caught up. A stream waits either for
+    the log entry that granted its token, or for a new member to receive the cluster's data."""
 
     def __init__(self, wait: Callable[[ReadDone], None], call: StreamCall, opener: StreamOpener) -> None:
         super().__init__(call)
         self._opener = opener
-        self._early: list[bytes] = []
+        self._buffered: list[bytes] = []
         wait(self._caught_up)
 
     def _caught_up(self, problem: errors.StoreError | None) -> None:
@@ -148,9 +148,9 @@ class PendingStream(StreamWrapper):
             self.fail(problem)
             return
         handler = self._handler = self._opener(self._call)
-        for data in self._early:
+        for data in self._buffered:
             handler.message(data)
-        self._early.clear()
+        self._buffered.clear()
         if self._half_closed:
             handler.half_closed()
 
@@ -158,6 +158,6 @@ class PendingStream(StreamWrapper):
         if self._handler is not None or self._ended:
             super().message(data)
         else:
-            self._early.append(data)
-            if len(self._early) > EARLY_MESSAGES_MAX:
+            self._buffered.append(data)
+            if len(self._buffered) > EARLY_MESSAGES_MAX:
                 self.fail(errors.TooManyRequests())

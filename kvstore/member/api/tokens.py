@@ -73,6 +73,7 @@ class SimpleTokens:
         identity = self.auth.tokens.get(token)
         if identity is None:
             _, _, index = token.rpartition(".")
+            # A log index has fewer than 20 digits, and int() rejects very long numbers.
             if index.isdecimal() and len(index) < 20 and int(index) > self.applied_index():
                 raise TokenAhead
             raise errors.InvalidAuthToken
@@ -88,7 +89,8 @@ class SimpleTokens:
         if now < self._sweep_at:
             return
         self._sweep_at = now + SWEEP_EVERY_S
-        for token in [each for each, deadline in deadlines.items() if deadline <= now or each not in tokens]:
+        stale = [token for token, deadline in deadlines.items() if deadline <= now or token not in tokens]
+        for token in stale:
             tokens.pop(token, None)
             del deadlines[token]
         for token in tokens:
@@ -108,6 +110,7 @@ class JwtTokens:
     ttl_s: float
     wall_s: Callable[[], float]
     _verified: dict[str, tuple[Identity, float]] = field(default_factory=dict)
+    """A cache of the tokens whose signature is valid: token -> (identity, Unix time of expiry)."""
 
     @property
     def signs(self) -> bool:
@@ -130,8 +133,8 @@ class JwtTokens:
             if len(self._verified) >= VERIFIED_MAX:
                 self._verified.clear()
             self._verified[token] = verified
-        identity, ends_at = verified
-        if ends_at <= self.wall_s():
+        identity, expires_at = verified
+        if expires_at <= self.wall_s():
             del self._verified[token]
             raise errors.InvalidAuthToken
         if identity.revision > self.auth.revision:
@@ -218,34 +221,34 @@ def open_jwt(options: TokenOptions, auth: AuthStore, *, wall_s: Callable[[], flo
     only here, because it loads all of `cryptography`."""
     import jwt
 
-    public, private = _content(options.public_file), _content(options.private_file)
+    public, private = _read_key_file(options.public_file), _read_key_file(options.private_file)
     sign_key: Any
     verify_key: Any
     if options.method.startswith("HS"):
         signatures = _hmac_signatures(options.method)
         sign_key = verify_key = private
-        bytes_wanted = int(options.method[2:]) // 8
+        recommended_bytes = int(options.method[2:]) // 8
         if not private:
             raise ValueError(f"{options.method} with {options.private_file}: the file is empty")
-        if len(private) < bytes_wanted:
+        if len(private) < recommended_bytes:
             log.warn(
                 "the secret that signs tokens is short: anyone who guesses it can log in as any user",
                 file=options.private_file,
                 bytes=len(private),
-                recommended_bytes=bytes_wanted,
+                recommended_bytes=recommended_bytes,
             )
     else:
         signatures = jwt.PyJWS([options.method])
         algorithm = jwt.get_algorithm_by_name(options.method)
         try:
             sign_key = algorithm.prepare_key(private) if private else None
-            verify_key = algorithm.prepare_key(_bare_key(public)) if public else sign_key.public_key()
+            verify_key = algorithm.prepare_key(_public_key_pem(public)) if public else sign_key.public_key()
             if sign_key is not None:
                 probe = algorithm.sign(b"probe", sign_key)
                 if not algorithm.verify(b"probe", verify_key, probe):
                     raise ValueError("pub-key does not match priv-key")
         except (jwt.PyJWTError, AttributeError, TypeError, ValueError) as error:
-            files = ", ".join(each for each in (options.public_file, options.private_file) if each)
+            files = ", ".join(path for path in (options.public_file, options.private_file) if path)
             raise ValueError(f"{options.method} with {files}: {error}") from None
     return JwtTokens(
         auth,
@@ -278,7 +281,7 @@ def _hmac_signatures(method: str) -> PyJWS:
     return signatures
 
 
-def _bare_key(pem: bytes) -> bytes:
+def _public_key_pem(pem: bytes) -> bytes:
     """Returns the public key of a certificate, or other PEM data unchanged. Raises ValueError."""
     if b"-----BEGIN CERTIFICATE-----" not in pem:
         return pem
@@ -289,7 +292,7 @@ def _bare_key(pem: bytes) -> bytes:
     return key.public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
 
 
-def _content(path: str) -> bytes:
+def _read_key_file(path: str) -> bytes:
     if not path:
         return b""
     with open(path, "rb") as file:

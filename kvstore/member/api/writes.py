@@ -26,13 +26,13 @@ from kvstore.shared.memory_budget import MemoryBudget
 from kvstore.shared.scheduler import Job
 
 LARGE_WEIGHT: Final = 8 << 10
-"""A write with at least this weight, that of about 25 small puts, must wait for room in the window. A transaction
-weighs at least its cost (checks.put_cost)."""
+"""A write's weight estimates the memory that applying it takes. A write with at least this weight (about 25 small puts)
+is large, and must wait for room in the window. A transaction weighs at least its cost (checks.put_cost)."""
 WINDOW_WEIGHT: Final = 384 << 10
 """The size of the window: the limit on the total weight of large writes that are proposed but not yet applied. Other
 writes wait behind them."""
 WEIGHT_MAX: Final = WINDOW_WEIGHT // 3
-"""Three writes fit into the window, however large they are."""
+"""The cap on the weight of one write, so that any three writes fit into the window."""
 
 Prepare = Callable[[], Job[tuple[bytes, list[Selection]]]]
 """Does slow work before a write is proposed. Returns the payload, and the large deletions to prepare."""
@@ -108,7 +108,7 @@ class WritePipeline:
         payload, deletions = yield from prepare()
 
         def prepared() -> None:
-            if not call.cancelled:  # a client that has given up may have written since
+            if not call.cancelled:  # a client that gave up may have sent a newer write
                 self._admit(call, kind, payload, done, cost, weight)
 
         if deletions:
@@ -128,7 +128,7 @@ class WritePipeline:
         enqueue: Enqueue | None = None,
     ) -> None:
         if cost and not self._machine.space.admit(cost):
-            # The alarm that explains the error comes first, because clients list the alarms next.
+            # Raise the alarm before responding, because a client that gets this error lists the alarms next.
             self._space_alarm.raise_if_full(partial(done, errors.NoSpace()))
         elif weight < LARGE_WEIGHT:
             self._propose(call, kind, payload, done, identity, enqueue)
@@ -143,7 +143,7 @@ class WritePipeline:
     def _release_window(self, weight: int) -> None:
         """Frees room in the window, and proposes waiting writes, round-robin by client."""
         self._window_left += weight
-        if self._is_filling_window:  # a write was rejected immediately
+        if self._is_filling_window:  # called from the loop below, for a write that was rejected
             return
         self._is_filling_window = True
         try:

@@ -118,7 +118,7 @@ class Driver:
 
         `install_snapshot` replaces the machine's state in the background, and calls its second argument once the new
         state is durable. `send_snapshot` sends a snapshot in the background, and tells its second argument whether the
-        snapshot arrived. Outbox describes `all_know_authors`. `report` receives exceptions that waiters' callbacks
+        snapshot arrived. See Outbox for `all_know_authors`. `report` receives exceptions that waiters' callbacks
         raise. An exception in the driver itself must stop the member: it propagates to the caller, or goes to `fail` if
         the caller is the event loop. `log_sizes` holds samples of (index, log bytes up to that index) for the entries
         applied before this start."""
@@ -206,8 +206,8 @@ class Driver:
             return
         try:
             self.outbox.add(kind, payload, done, author)
-        except errors.TooManyRequests as refusal:
-            done(refusal)
+        except errors.TooManyRequests as error:
+            done(error)
             return
         if not self._scheduled:
             self._scheduled = True
@@ -277,9 +277,9 @@ class Driver:
         self.node.tick()
         now = self._now()
         self.proposals.tick()
-        late = self.reads.overdue(now)
-        if late:
-            self._finish_reads(late, errors.RequestTimeout() if self.node.leader_id else errors.NoLeader())
+        overdue = self.reads.overdue(now)
+        if overdue:
+            self._finish_reads(overdue, errors.RequestTimeout() if self.node.leader_id else errors.NoLeader())
         self._config_waiters.expire(now)
         self.trimmer.trim()
         self.wake()
@@ -420,7 +420,7 @@ class Driver:
                 node.entries_read(requested, entries)
         while node.has_ready():
             self._handle_ready()
-        has_more = self._time.left <= 0
+        has_more = self._time.left <= 0  # if the time slice is used up, the work continues in another turn
         if not has_more:
             self._time.start()
             if self._unapplied and self._unwritten is None:
@@ -472,7 +472,7 @@ class Driver:
             if self._log.submit(ready):
                 self._mark_durable(ready.number)
         elif self._after_persist:
-            # No message depends on it. The node counts it as persisted together with the next write.
+            # No message depends on this Ready. The node counts it as persisted together with the next write.
             if ready.hard_state is not None:
                 self._log.defer_hard_state(ready.number, ready.hard_state)
         else:
@@ -489,9 +489,9 @@ class Driver:
             return
         if self._held_notices:
             messages, self._held_notices = self._held_notices + messages, []
-        snapshots = [m for m in messages if type(m) is InstallSnapshot]
+        snapshots = [message for message in messages if type(message) is InstallSnapshot]
         if snapshots:
-            messages = [m for m in messages if type(m) is not InstallSnapshot]
+            messages = [message for message in messages if type(message) is not InstallSnapshot]
             for message in snapshots:
                 if self.trimmer.snapshot_begins(message.to):
                     self._send_snapshot(message, partial(self.report_snapshot, message.to))
@@ -529,17 +529,17 @@ class Driver:
     def _apply(self) -> None:
         """Applies committed entries while there is time, then answers the reads that waited for them."""
         unapplied, machine, time = self._unapplied, self.machine, self._time
-        last = 0
+        last_applied = 0
         while unapplied and time.left > 0 and self._flushes.backlog_bytes < self._backlog_bytes_max:
             entry = unapplied[0]
             self._apply_one(entry)
             if machine.applied_index >= entry.index:  # otherwise a large entry is partly applied
                 unapplied.popleft()
-                last = entry.index
+                last_applied = entry.index
             time.spend()
-        if last:
-            self.node.applied_to(last)
-            if self.node.messages:  # a follower asks for entries that it had no room for
+        if last_applied:
+            self.node.applied_to(last_applied)
+            if self.node.messages:  # a follower can now request the entries that it had no room for
                 self.wake()
         self._answer_reads()
         if unapplied and self._flushes.backlog_bytes >= self._backlog_bytes_max:
@@ -553,20 +553,20 @@ class Driver:
         if entry.kind == EntryKind.CONFIG:
             self._apply_config(entry)
             return
-        if not data:
+        if not data:  # the empty entry with which a leader begins its term
             self.machine.apply(entry.index, entry.term, b"")
             return
         header = decode_header(data)
-        own = False
+        is_own = False
         if header.origin == self.member_id:
-            own = self.proposals.check_own(header.incarnation, header.sequence)
+            is_own = self.proposals.check_own(header.incarnation, header.sequence)
         outcomes = self.machine.apply(entry.index, entry.term, data)
-        if self.machine.applied_index < entry.index:
+        if self.machine.applied_index < entry.index:  # a later call applies the rest of this large entry
             return
         # The trailing AUTHORS command does not count towards --snapshot-count.
         self.trimmer.retention.commands += header.command_count if outcomes is None else len(outcomes)
         self.trimmer.retention.bytes += len(data)
-        if own and outcomes is not None:
+        if is_own and outcomes is not None:
             self.proposals.applied(header.sequence, outcomes)
 
     def _apply_config(self, entry: Entry) -> None:

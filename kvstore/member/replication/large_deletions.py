@@ -3,8 +3,8 @@ not block other writes. Pure.
 
     prepare() ─► queue ─► all members prepare ─► all are ready, or the wait times out ─► propose()
 
-Correctness does not depend on the responses: a member that is not ready, or runs an older version, only takes longer to
-apply the entry.
+Correctness does not depend on the responses: a member that is not ready, or does not support the request, only takes
+longer to apply the entry.
 """
 
 from __future__ import annotations
@@ -49,21 +49,23 @@ class LargeDeletions:
         """Prepares the deletions on all members, then calls propose() once, asynchronously."""
         self._queue.append((selections, propose))
         if len(self._queue) == 1:
-            self._begin()
+            self._prepare_first()
 
-    def _begin(self) -> None:
-        selections, began = self._queue[0][0], self._now()
+    def _prepare_first(self) -> None:
+        """Asks all members to prepare the deletions at the head of the queue."""
+        selections, _ = self._queue[0]
+        began = self._now()
         request = PrepareDeletions()
         for start, end, lease in selections:
             request.selections.add(start=start, end=end, lease=lease)
         awaited = set(membership.peers(self._driver.node.conf, self._driver.member_id))
 
-        def answered(peer: int, response: bytes | None, problem: Exception | None) -> None:
+        def responded(peer: int, response: bytes | None, problem: Exception | None) -> None:
             awaited.discard(peer)
 
         def await_others() -> None:
             deadline = began + 2 * (self._now() - began) + ROUND_TRIP_S
-            self._when(lambda: not awaited, deadline, self._propose)
+            self._poll_until(lambda: not awaited, deadline, self._propose)
 
         for peer in sorted(awaited):
             self._peers.request(
@@ -71,23 +73,25 @@ class LargeDeletions:
                 PeerMessage.PREPARE_DELETIONS,
                 request.SerializeToString(),
                 KEPT_S,
-                partial(answered, peer),
+                partial(responded, peer),
             )
-        self._prepare_here(selections, await_others)
+        self._prepare_locally(selections, await_others)
 
     def _propose(self) -> None:
         _, propose = self._queue.popleft()
         if self._queue:
-            self._begin()
+            self._prepare_first()
         log.contained(propose)
 
     def serve(self, payload: bytes, reply: Callable[[bytes], None]) -> None:
         """Prepares the deletions that another member requests, then responds."""
-        asked = PrepareDeletions.FromString(payload).selections
-        selections = [Selection(each.start, each.end or None, each.lease) for each in asked]
-        self._prepare_here(selections, partial(reply, b""))
+        requested = PrepareDeletions.FromString(payload).selections
+        selections = [
+            Selection(selection.start, selection.end or None, selection.lease) for selection in requested
+        ]
+        self._prepare_locally(selections, partial(reply, b""))
 
-    def _prepare_here(self, selections: list[Selection], then: Callable[[], None]) -> None:
+    def _prepare_locally(self, selections: list[Selection], then: Callable[[], None]) -> None:
         """Prepares the deletions locally, then calls then(). Waits at most KEPT_S, because clients may write keys
         faster than they can be rescanned."""
         machine, now = self._driver.machine, self._now()
@@ -98,10 +102,10 @@ class LargeDeletions:
         def is_ready() -> bool:
             return all(map(machine.deletions.is_ready, selections))  # a snapshot replaces machine.deletions
 
-        self._call_later(POLL_S, partial(self._when, is_ready, now + KEPT_S, then))
+        self._call_later(POLL_S, partial(self._poll_until, is_ready, now + KEPT_S, then))
 
-    def _when(self, condition: Callable[[], bool], deadline: float, then: Callable[[], None]) -> None:
+    def _poll_until(self, condition: Callable[[], bool], deadline: float, then: Callable[[], None]) -> None:
         if condition() or self._now() >= deadline:
             then()
         else:
-            self._call_later(POLL_S, partial(self._when, condition, deadline, then))
+            self._call_later(POLL_S, partial(self._poll_until, condition, deadline, then))

@@ -27,17 +27,17 @@ class LeaderlessWarning:
         self._driver = driver
         self._network = network
         self._now = now
-        self._due = 0.0  # 0: there is a leader
+        self._warn_at = 0.0  # 0: there is a leader; infinity: the warning was logged
 
     def tick(self) -> None:
         driver, now = self._driver, self._now()
         voters = voters_of(driver.node.conf)
         if driver.leader_id or not voters:
-            self._due = 0.0
-        elif not self._due:
-            self._due = now + WARN_AFTER_S
-        elif now >= self._due:
-            self._due = float("inf")
+            self._warn_at = 0.0
+        elif not self._warn_at:
+            self._warn_at = now + WARN_AFTER_S
+        elif now >= self._warn_at:
+            self._warn_at = float("inf")
             others = [node for node in voters if node != driver.member_id]
             log.warn(
                 "there is no leader, and nothing can be written: a quorum of the voting members must be connected. "

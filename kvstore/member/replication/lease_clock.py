@@ -37,12 +37,13 @@ STOP_MAX_S: Final = 10.0
 """The most seconds for which a single report stops the clock."""
 BUDGET_S: Final = 60.0
 BUDGET_PER_S: Final = 0.5
-"""Delays may stop the clock for BUDGET_S plus this share of the elapsed time: two minutes without interruption, after
-which the clock runs at half speed. Two minutes are enough to check a full queue of passwords at the default cost."""
+"""Delays may stop the clock for BUDGET_S plus this fraction of the elapsed time. Continuous delays thus stop it for
+two minutes, after which it runs at half speed. Two minutes are enough to check a full queue of passwords at the default
+bcrypt cost."""
 LOGGED_FROM_S: Final = 2.0
 """Stops that are shorter than this many seconds are not logged."""
 
-_SECONDS: Final = struct.Struct(">f")
+_STOP_SECONDS: Final = struct.Struct(">f")
 
 
 class LeaseClock:
@@ -59,7 +60,7 @@ class LeaseClock:
         self._tolerated_s = max(TOLERATED_MIN_S, 2 * interval_s)
         self._budget = TokenBucket(per_s=BUDGET_PER_S, burst=BUDGET_S, now=now())
         self.is_stopped = False
-        self._behind_s = 0.0
+        self._total_stopped_s = 0.0
         """The total duration of all stops, as of the last tick."""
         self._runs_until = math.inf
         """The real time at which the clock stops unless tick() is called, as when the process is paused."""
@@ -68,32 +69,32 @@ class LeaseClock:
         """The end of the last delay that this member has reported, including the time to recover from it."""
         self._ticked_at = math.inf
         self._stopped_at = 0.0
-        self._waits: dict[int, float] = {}
+        self._wait_starts: dict[int, float] = {}
         """The start time of each request that begin_wait() has registered, oldest first."""
-        self._last_wait = 0
+        self._last_wait_id = 0
         self._had_leader_at = -math.inf
         self._applied_index = 0
         self._applied_at = now()
         """When the member last applied an entry, or had none to apply."""
 
     def now(self) -> float:
-        return min(self._now(), self._runs_until) - self._behind_s
+        return min(self._now(), self._runs_until) - self._total_stopped_s
 
     @property
     def is_member_slow(self) -> bool:
-        """Whether this member is slow, or was a moment ago. Clients may then leave it for another member."""
+        """Whether this member is slow, or was slow recently. Its clients may then switch to another member."""
         now = self._now()
         return now < self._reported_until or now - self._ticked_at > self._interval_s + self._tolerated_s
 
     def begin_wait(self) -> int:
         """Registers a request on which a renewal depends, and returns the argument for end_wait(). The request counts
-        as a delay for as long as it takes unusually long."""
-        self._last_wait += 1
-        self._waits[self._last_wait] = self._now()
-        return self._last_wait
+        as a delay once it has been pending for longer than the tolerated time."""
+        self._last_wait_id += 1
+        self._wait_starts[self._last_wait_id] = self._now()
+        return self._last_wait_id
 
     def end_wait(self, wait: int) -> None:
-        del self._waits[wait]
+        del self._wait_starts[wait]
 
     def report_delay(self, delay_s: float, next_report_s: float = 0.0) -> None:
         """Reports that this member has delayed a request on which a renewal depends. `next_report_s` is the time until
@@ -105,12 +106,14 @@ class LeaseClock:
         if self._driver.is_leader:
             self._stop_for(stop_s)
         elif self._driver.leader_id:
-            self._peers.notify(self._driver.leader_id, PeerMessage.RENEWALS_DELAYED, _SECONDS.pack(stop_s))
+            self._peers.notify(
+                self._driver.leader_id, PeerMessage.RENEWALS_DELAYED, _STOP_SECONDS.pack(stop_s)
+            )
 
     def noticed(self, from_id: int, payload: bytes) -> None:
         """Handles another member's report of a delay."""
-        if len(payload) == _SECONDS.size:
-            (stop_s,) = _SECONDS.unpack(payload)
+        if len(payload) == _STOP_SECONDS.size:
+            (stop_s,) = _STOP_SECONDS.unpack(payload)
             if stop_s > 0:
                 self._stop_for(stop_s)
 
@@ -120,13 +123,13 @@ class LeaseClock:
     def tick(self, late_s: float) -> None:
         """Decides whether the clock runs until the next tick. `late_s` is the delay of this call, in seconds."""
         driver, now = self._driver, self._now()
-        self._behind_s += max(0.0, now - self._runs_until)
+        self._total_stopped_s += max(0.0, now - self._runs_until)
         self._ticked_at = now
         self.report_delay(late_s)
         if not driver.unapplied or driver.machine.applied_index != self._applied_index:
             self._applied_index, self._applied_at = driver.machine.applied_index, now
-        if self._waits:
-            self.report_delay(now - next(iter(self._waits.values())))
+        if self._wait_starts:
+            self.report_delay(now - next(iter(self._wait_starts.values())))
         is_stopped = False
         if driver.is_leader and len(driver.machine.lessor):
             stalled_s = max(now - self._applied_at, self._without_quorum_s(now))
@@ -149,7 +152,7 @@ class LeaseClock:
         conf, heard = driver.node.conf, {driver.member_id}
         if has_quorum(conf, heard):
             return 0.0
-        for member_id in sorted(driver.heard_at, key=lambda each: -driver.heard_at[each]):
+        for member_id in sorted(driver.heard_at, key=lambda peer: -driver.heard_at[peer]):
             heard.add(member_id)
             if has_quorum(conf, heard):
                 return now - driver.heard_at[member_id]

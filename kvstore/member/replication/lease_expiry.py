@@ -51,7 +51,7 @@ class LeaseExpiry:
         """Announced instances whose lease has expired and that are not in an entry yet: lease id -> session."""
         self._leases: OrderedDict[int, int] = OrderedDict()
         """All other expired leases, with session 0."""
-        self._under_way_until = 0.0
+        self._in_flight_until = 0.0
         """The time after which the entry in flight is considered lost, or 0 if no entry is in flight."""
 
     def expire(self, lease_ids: Iterable[int], term: int) -> None:
@@ -62,7 +62,7 @@ class LeaseExpiry:
             self._term = term
             self._instances.clear()
             self._leases.clear()
-            self._under_way_until = 0.0
+            self._in_flight_until = 0.0
         for lease_id in lease_ids:
             lease = self._machine.lessor.get(lease_id)
             session = lease.session if lease is not None else 0
@@ -77,21 +77,21 @@ class LeaseExpiry:
         """Queues a prepared lease at the front, because members keep a prepared deletion only briefly."""
         self._leases[lease_id] = 0
         self._leases.move_to_end(lease_id, last=False)
-        self._continue()
+        self._propose_next_if_leader()
 
     def _propose_next(self) -> None:
         now = self._now()
-        if now < self._under_way_until:
+        if now < self._in_flight_until:
             return
         expire = LeaseExpire(leader=self._driver.member_id, term=self._term)
         # Instances go first and in larger entries, because clients are still routed to them.
         budget = self._machine.scheduler.budget
-        if not self._take(self._instances, budget.bulk_items, expire):
-            self._take(self._leases, budget.items, expire)
+        if not self._fill_command(self._instances, budget.bulk_items, expire):
+            self._fill_command(self._leases, budget.items, expire)
         count = len(expire.IDs)
         if not count:
             return
-        self._under_way_until = now + EXPIRE_AGAIN_S
+        self._in_flight_until = now + EXPIRE_AGAIN_S
         if not any(expire.sessions):
             del expire.sessions[:]
         if self._machine.cluster.members_older_than(EXPIRED_GRANTS_VERSION):
@@ -100,30 +100,30 @@ class LeaseExpiry:
 
         def done(outcome: Outcome) -> None:
             """Continues with the next entry. After a failure, the lessor reports the leases as expired again."""
-            self._under_way_until = 0.0
+            self._in_flight_until = 0.0
             if isinstance(outcome, tuple):
                 self.expired += count
-            self._continue()
+            self._propose_next_if_leader()
 
         if count == 1 and expire.sessions:
             self._end_instance(expire.IDs[0], command, done)
         else:
             self._driver.enqueue(Kind.LEASE_EXPIRE, command, done, expired(expire.IDs))
 
-    def _take(self, expired: OrderedDict[int, int], count: int, expire: LeaseExpire) -> bool:
-        """Moves up to `count` leases from the queue `expired` to the command `expire`. Skips leases that were granted
-        or claimed again in the meantime. Returns False if the command is empty."""
-        now, lessor, keys = self._now(), self._machine.lessor, 0
-        while expired and len(expire.IDs) < count and keys < self._machine.scheduler.budget.bulk_items:
-            lease_id, session = expired.popitem(last=False)
+    def _fill_command(self, queue: OrderedDict[int, int], count: int, expire: LeaseExpire) -> bool:
+        """Moves up to `count` leases from `queue` to the command `expire`. Skips leases that were granted or claimed
+        again in the meantime. Returns False if the command is empty."""
+        now, lessor, key_count = self._now(), self._machine.lessor, 0
+        while queue and len(expire.IDs) < count and key_count < self._machine.scheduler.budget.bulk_items:
+            lease_id, session = queue.popitem(last=False)
             lease = lessor.get(lease_id)
             if lease is not None and lessor.is_expired(lease_id, now):
-                keys += len(lease.keys)
+                key_count += len(lease.keys)
                 expire.IDs.append(lease_id)
                 expire.sessions.append(session)
                 expire.grant_indexes.append(lease.grant_index)
         return bool(expire.IDs)
 
-    def _continue(self) -> None:
+    def _propose_next_if_leader(self) -> None:
         if self._driver.is_leader and self._driver.term == self._term:
             self._propose_next()

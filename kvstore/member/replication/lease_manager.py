@@ -37,9 +37,12 @@ from kvstore.pb.internal_pb2 import LeaseCheckpoint
 from kvstore.shared.scheduler import Job
 from raft import Role
 
-_ID: Final = struct.Struct(">q")
-_ANSWER: Final = struct.Struct(">bq")
-"""The response to a peer: (1, milliseconds), (0, 0) if the lease does not exist, or (-1, 0) if the peer must retry."""
+_LEASE_ID: Final = struct.Struct(">q")
+_RESPONSE: Final = struct.Struct(">bq")
+"""The response to a forwarded request: one of the following statuses, and milliseconds if the lease was found."""
+_FOUND: Final = 1
+_NOT_FOUND: Final = 0
+_RETRY: Final = -1
 RETRY_S: Final = 0.05
 SOON_S: Final = 0.1
 """A deadline that is nearer than this gets its own timer instead of waiting for the next tick."""
@@ -53,7 +56,7 @@ index costs the cluster as much as renewing a hundred leases."""
 WAITING: Final = -1
 """The value in Renewals.ttls_ms for a renewal that is still pending."""
 
-Answered = Callable[[int | None, errors.StoreError | None], None]
+LeaseDone = Callable[[int | None, errors.StoreError | None], None]
 """Called with (milliseconds, None), (None, None) if there is no such lease, or (None, error)."""
 
 
@@ -104,18 +107,19 @@ class LeaseManager:
         self._leader_id = 0
         self._forwarded: dict[Callable[[], None], None] = {}
         """The retry functions of the requests that are waiting for the leader, in order."""
-        self._term = 0
+        self._deadlines_term = 0
         """The term for which the lessor's deadlines are valid."""
-        self._promoted_term = 0
+        self._promoted_term = 0  # the last term in which _promote() was started
         self._timer_at: float | None = None
         """When the earliest timer calls tick()."""
         self._unconfirmed: list[ReadDone] = []
         """Renewals that wait for the next read index."""
         self._gather_until = 0.0
         self._to_clear: list[tuple[Sequence[Lease], Done]] = []
-        """Renewed leases that have a checkpoint, at most CHECKPOINTS_MAX in one item."""
-        self._clearing = 0  # log entries that clear checkpoints and are not applied yet
-        self._pauses_checkpoints = False
+        """Renewed leases whose checkpoints must be cleared, in groups of at most CHECKPOINTS_MAX, each with the
+        callback for its outcome."""
+        self._clearing_entries = 0  # log entries that clear checkpoints and are not applied yet
+        self._are_checkpoints_paused = False
 
     def _role_changed(self, role: Role, leader_id: int) -> None:
         if self._leading and role != Role.LEADER:
@@ -132,7 +136,7 @@ class LeaseManager:
     @property
     def _has_valid_deadlines(self) -> bool:
         """Whether the lessor's deadlines are valid: this member is leader in the term that promoted the lessor."""
-        return self._leading and self._driver.is_leader and self._driver.term == self._term
+        return self._leading and self._driver.is_leader and self._driver.term == self._deadlines_term
 
     def _begin_term(self) -> None:
         """Starts the timers of all leases when this member becomes leader. Each lease gets the remaining TTL from its
@@ -148,14 +152,14 @@ class LeaseManager:
     def _promote(self, term: int) -> Job[None]:
         while self._leading and self._driver.is_leader and self._driver.term == term:
             if self._machine.lessor.promote(self.clock.now()):
-                self._term = term
+                self._deadlines_term = term
                 self._start_deadlines()
                 return
             yield
 
     def _start_deadlines(self) -> None:
         """Begins the term if possible, and starts the timers of new leases now rather than at the next tick."""
-        if self._leading and self._term != self._driver.term and self._driver.is_leader:
+        if self._leading and self._deadlines_term != self._driver.term and self._driver.is_leader:
             self._begin_term()
         lessor = self._machine.lessor
         if lessor.unscheduled and self._has_valid_deadlines:
@@ -171,44 +175,44 @@ class LeaseManager:
             return
         self._timer_at = due
 
-        def due_now() -> None:
+        def timer_fired() -> None:
             self._timer_at = None
             self.tick()
 
-        self._call_later(max(due - now, TIMER_MIN_S) if due > now else 0.0, due_now)
+        self._call_later(max(due - now, TIMER_MIN_S) if due > now else 0.0, timer_fired)
 
     def tick(self) -> None:
         """Expires every lease whose deadline has passed."""
         if not self._has_valid_deadlines:
             return
-        self.expiry.expire(self._machine.lessor.tick(self.clock.now()), self._term)
+        self.expiry.expire(self._machine.lessor.tick(self.clock.now()), self._deadlines_term)
         self._checkpoint()
         self._set_timer()
 
     def _checkpoint(self) -> None:
         """Replicates the remaining TTLs that are due for a checkpoint. Does nothing while any member is too old to
         support the command. Without a checkpoint, a lease gets its full TTL under the next leader."""
-        if self._pauses_checkpoints or self._machine.cluster.members_older_than(
+        if self._are_checkpoints_paused or self._machine.cluster.members_older_than(
             REQUIRED_VERSIONS[Kind.LEASE_CHECKPOINT]
         ):
             return
-        count_max = CHECKPOINTS_BESIDE_RENEWALS if self._clearing else CHECKPOINTS_MAX
+        count_max = CHECKPOINTS_BESIDE_RENEWALS if self._clearing_entries else CHECKPOINTS_MAX
         due = self._machine.lessor.due_checkpoints(self.clock.now(), count_max)
         if due:
             self._propose_checkpoints(due, lambda outcome: None)
         if len(due) == count_max:
-            self._pauses_checkpoints = True
+            self._are_checkpoints_paused = True
             self._call_later(CHECKPOINTS_PAUSE_S, self._checkpoint_more)
 
     def _checkpoint_more(self) -> None:
-        self._pauses_checkpoints = False
+        self._are_checkpoints_paused = False
         if self._has_valid_deadlines:
             self._checkpoint()
 
     def _propose_checkpoints(self, checkpoints: Sequence[tuple[Lease, int]], done: Done) -> None:
         """Proposes checkpoints, given as leases with their remaining milliseconds. 0 clears a lease's checkpoint."""
         checkpoint = LeaseCheckpoint(
-            term=self._term,
+            term=self._deadlines_term,
             IDs=[lease.id for lease, _ in checkpoints],
             remaining_ms=[left_ms for _, left_ms in checkpoints],
             grant_indexes=[lease.grant_index for lease, _ in checkpoints],
@@ -224,7 +228,7 @@ class LeaseManager:
             self._machine.lessor.grace_since(lease_id, session, now - (self._now() - since), now)
             self._set_timer()
 
-    def renew(self, lease_id: int, done: Answered) -> None:
+    def renew(self, lease_id: int, done: LeaseDone) -> None:
         """Renews a lease, and calls `done` with its full TTL."""
 
         def progressed(renewals: Renewals, problem: errors.StoreError | None) -> None:
@@ -237,17 +241,17 @@ class LeaseManager:
 
     def serve(self, kind: int, payload: bytes, reply: Callable[[bytes], None]) -> None:
         """Serves a RENEW or REMAINING request that another member has forwarded."""
-        if len(payload) != _ID.size or not self._driver.is_leader:
-            reply(_ANSWER.pack(-1, 0))
+        if len(payload) != _LEASE_ID.size or not self._driver.is_leader:
+            reply(_RESPONSE.pack(_RETRY, 0))
             return
 
         def done(milliseconds: int | None, problem: errors.StoreError | None) -> None:
             if problem is not None:
-                reply(_ANSWER.pack(-1, 0))
+                reply(_RESPONSE.pack(_RETRY, 0))
             else:
-                reply(_ANSWER.pack(0 if milliseconds is None else 1, milliseconds or 0))
+                reply(_RESPONSE.pack(_NOT_FOUND if milliseconds is None else _FOUND, milliseconds or 0))
 
-        (lease_id,) = _ID.unpack(payload)
+        (lease_id,) = _LEASE_ID.unpack(payload)
         if kind == PeerMessage.RENEW:
             self.renew(lease_id, done)
         else:
@@ -259,36 +263,36 @@ class LeaseManager:
             return None
         return errors.RequestTimeout() if self._driver.leader_id else errors.NoLeader()
 
-    def _forward(self, kind: int, lease_id: int, done: Answered, retry: Callable[[], None]) -> None:
+    def _forward(self, kind: int, lease_id: int, done: LeaseDone, retry: Callable[[], None]) -> None:
         """Forwards a request to the leader. Calls retry() if there is no leader or it cannot respond, as during an
         election."""
 
-        def answered(answer: bytes | None, problem: Exception | None) -> None:
+        def responded(response: bytes | None, problem: Exception | None) -> None:
             if retry not in self._forwarded:
                 return  # already retried
             del self._forwarded[retry]
-            code = -1
-            if problem is None and answer is not None and len(answer) == _ANSWER.size:
-                code, milliseconds = _ANSWER.unpack(answer)
-            if code < 0:
+            status = _RETRY
+            if problem is None and response is not None and len(response) == _RESPONSE.size:
+                status, milliseconds = _RESPONSE.unpack(response)
+            if status <= _RETRY:
                 self._call_later(RETRY_S, retry)
             else:
-                done(milliseconds if code else None, None)
+                done(None if status == _NOT_FOUND else milliseconds, None)
 
         leader = self._driver.leader_id
         if leader:
             self._forwarded[retry] = None
-            self._requests.request(leader, kind, _ID.pack(lease_id), self._timeout_s / 2, answered)
+            self._requests.request(leader, kind, _LEASE_ID.pack(lease_id), self._timeout_s / 2, responded)
         else:
             self._call_later(RETRY_S, retry)
 
-    def remaining(self, lease_id: int, done: Answered, deadline: float | None = None) -> None:
+    def remaining(self, lease_id: int, done: LeaseDone, deadline: float | None = None) -> None:
         """Calls `done` with the remaining time of a lease, which a follower requests from the leader. Retries until the
         deadline."""
-        latest = self._now() + self._timeout_s if deadline is None else deadline
+        retry_until = self._now() + self._timeout_s if deadline is None else deadline
 
         def retry() -> None:
-            self.remaining(lease_id, done, latest)
+            self.remaining(lease_id, done, retry_until)
 
         def confirmed(problem: errors.StoreError | None) -> None:
             if problem is not None:
@@ -298,7 +302,7 @@ class LeaseManager:
             else:
                 done(self._machine.lessor.remaining_ms(lease_id, self.clock.now()), None)
 
-        timeout_error = self._timeout(latest)
+        timeout_error = self._timeout(retry_until)
         if timeout_error is not None:
             done(None, timeout_error)
         elif self._driver.is_leader:
@@ -309,11 +313,13 @@ class LeaseManager:
     # Renewals
 
     def _renew(self, renewals: Renewals, places: Sequence[int], deadline: float) -> None:
-        """Renews the leases at the indexes `places`: on the leader after a read index has confirmed its leadership,
-        otherwise by forwarding them. Retries until the deadline."""
-        late = self._timeout(deadline)
-        if late is not None:
-            renewals.progressed(renewals, late)
+        """Renews some of the leases in `renewals`. `places` are their indexes in `renewals.lease_ids`.
+
+        The leader renews them after a read index has confirmed its leadership, and any other member forwards them.
+        Retries until the deadline."""
+        timeout_error = self._timeout(deadline)
+        if timeout_error is not None:
+            renewals.progressed(renewals, timeout_error)
         elif self._driver.is_leader:
             wait = self.clock.begin_wait()
 
@@ -394,7 +400,7 @@ class LeaseManager:
         The entry is proposed even if a member that is too old for checkpoints has joined since they were written. That
         member then stops at the entry. This is accepted so that the leader never acknowledges a renewal that the next
         leader would not know about."""
-        lessor, term = self._machine.lessor, self._term
+        lessor, term = self._machine.lessor, self._deadlines_term
         leases: list[Lease] = []
         for place in places:
             lease = lessor.get(renewals.lease_ids[place])
@@ -404,7 +410,7 @@ class LeaseManager:
 
         def cleared(outcome: Outcome) -> None:
             applied = isinstance(outcome, tuple)
-            is_valid = self._has_valid_deadlines and self._term == term
+            is_valid = self._has_valid_deadlines and self._deadlines_term == term
             if is_valid:
                 for lease in leases:
                     lessor.checkpoint_cleared(lease, done=applied)
@@ -413,7 +419,7 @@ class LeaseManager:
             else:
                 self._renew_later(renewals, places, deadline)
 
-        if not self._to_clear and not self._clearing:
+        if not self._to_clear and not self._clearing_entries:
             self._call_later(0.0, self._propose_clearing)
         self._to_clear.append((leases, cleared))
 
@@ -422,26 +428,26 @@ class LeaseManager:
         cleared. One log entry covers many leases."""
         waiting, self._to_clear = self._to_clear, []
         leases: list[Lease] = []
-        dones: list[Done] = []
+        callbacks: list[Done] = []
         for batch, cleared in waiting:
             if len(leases) + len(batch) > CHECKPOINTS_MAX:
-                self._propose_cleared(leases, dones)
-                leases, dones = [], []
+                self._propose_clearing_entry(leases, callbacks)
+                leases, callbacks = [], []
             leases += batch
-            dones.append(cleared)
+            callbacks.append(cleared)
         if leases:
-            self._propose_cleared(leases, dones)
+            self._propose_clearing_entry(leases, callbacks)
 
-    def _propose_cleared(self, leases: Sequence[Lease], dones: Sequence[Done]) -> None:
+    def _propose_clearing_entry(self, leases: Sequence[Lease], callbacks: Sequence[Done]) -> None:
         wait = self.clock.begin_wait()
 
         def done(outcome: Outcome) -> None:
             self.clock.end_wait(wait)
-            self._clearing -= 1
-            for callback in dones:
+            self._clearing_entries -= 1
+            for callback in callbacks:
                 log.contained(callback, outcome)
-            if self._to_clear and not self._clearing:
+            if self._to_clear and not self._clearing_entries:
                 self._propose_clearing()
 
-        self._clearing += 1
+        self._clearing_entries += 1
         self._propose_checkpoints([(lease, 0) for lease in leases], done)

@@ -16,8 +16,9 @@ from kvstore.member.state.machine import StateMachine
 from kvstore.member.wal.writer import WalWriter
 from raft import NOBODY, Index, NodeID, RawNode, Term, membership
 
-MARK_COMMANDS: Final = 1_000  # a new mark after this many commands,
-MARK_BYTES: Final = 1 << 20  # or after this many bytes
+# A mark is an index at which the log can be cut (LogRetention). One is added after this many commands or bytes.
+MARK_COMMANDS: Final = 1_000
+MARK_BYTES: Final = 1 << 20
 STANDSTILL_S: Final = 30.0
 """The log is no longer kept for a follower that has made no progress for this many seconds."""
 INSTALL_S: Final = 600.0
@@ -26,7 +27,8 @@ Installing 2 GB can take 47 s on a busy host."""
 NOTICE_EVERY_S: Final = 1.0
 NOTICE_VALID_S: Final = 5.0
 NOTHING: Final = (1 << 64) - 1
-_ID: Final = struct.Struct(">Q")
+"""An index above all others. As a needed index, it means that no entry is needed."""
+_UINT64: Final = struct.Struct(">Q")
 
 
 class LogTrimmer:
@@ -43,7 +45,7 @@ class LogTrimmer:
         now: Callable[[], float],
         log_sizes: Iterable[tuple[int, int]],
     ) -> None:
-        """`unarchived_bytes` and `log_sizes` are described at DriverOptions and Driver."""
+        """See DriverOptions for `unarchived_bytes`, and Driver for `log_sizes`."""
         self.retention = retention
         self.follower_needs = FollowerNeeds()
         self.archived_index = 0
@@ -65,13 +67,13 @@ class LogTrimmer:
         durable, first = self._machine.durable_index, self._node.first_index
         must_send = self.follower_needs.snapshot_begins(follower, durable, first, self._now())
         if must_send:
-            self._tell_needs()  # before another member trims its log
+            self._send_notice()  # before another member trims its log
         return must_send
 
     def log_marks(self) -> list[tuple[Index, Term]]:
         """Returns the (index, term) of applied entries that are at most about 1 MiB apart."""
         log = self._node.log
-        return [(at, term) for at in self.retention.places if (term := log.term(at)) is not None]
+        return [(index, term) for index in self.retention.places if (term := log.term(index)) is not None]
 
     def noticed(self, from_id: int, payload: bytes) -> None:
         """Handles another member's notice of what followers need."""
@@ -99,9 +101,9 @@ class LogTrimmer:
         if last >= node.first_index:
             node.compact(last)
             self._log.release(last)
-        self._tell_needs()
+        self._send_notice()
 
-    def _tell_needs(self) -> None:
+    def _send_notice(self) -> None:
         notice = self.follower_needs.notice(self._node.commit, self._now())
         if notice is not None:
             for peer in membership.peers(self._node.conf, self._node.config.id):
@@ -123,13 +125,14 @@ class LogRetention:
     ) -> None:
         """The log is cut when it holds more than `tail_commands` + `trim_commands` commands, or more than twice
         `tail_bytes_max`."""
-        self.commands = 0  # in all applied entries; only differences between marks matter
+        # Running totals over all applied entries. Only their differences between marks matter.
+        self.commands = 0
         self.bytes = 0
         self._trim_commands = trim_commands
         self._tail_commands = tail_commands
         self._tail_bytes_max = tail_bytes_max
         self._mark_commands = mark_commands
-        self._marks: deque[tuple[int, int, int]] = deque()  # (index, commands and bytes up to there)
+        self._marks: deque[tuple[int, int, int]] = deque()  # (index, self.commands, self.bytes)
 
     def applied_to(self, index: int) -> None:
         """Adds a mark if one is due. Call it periodically, after adding applied entries to `commands` and `bytes`."""
@@ -192,16 +195,18 @@ class FollowerNeeds:
     """
 
     def __init__(self) -> None:
-        self._held: dict[NodeID, tuple[Index, float]] = {}  # by follower: (last index, time it was reached)
-        self._sending: dict[NodeID, Index] = {}  # followers to which this member is sending a snapshot
+        self._progress: dict[
+            NodeID, tuple[Index, float]
+        ] = {}  # by follower: (last index, time it was reached)
+        self._sending_to: dict[NodeID, Index] = {}  # followers to which this member is sending a snapshot
         self._awaited: dict[NodeID, Index] = {}  # followers that are receiving another member's snapshot
-        self._continuing: set[NodeID] = set()  # followers that are still catching up after a snapshot
+        self._catching_up: set[NodeID] = set()  # followers that are still catching up after a snapshot
         self._notices: dict[NodeID, _Notice] = {}  # from other members, by sender
-        self._known_index: Index = NOTHING  # the result of first_needed(), ignoring notices
+        self._locally_needed: Index = NOTHING  # the result of first_needed(), ignoring notices
         self.is_catching_up = False
         """Whether a follower is receiving a snapshot or the entries after it, as of the last first_needed()."""
         self._notice_due = 0.0
-        self._has_told = False
+        self._has_active_notice = False
 
     # Snapshots
 
@@ -213,16 +218,16 @@ class FollowerNeeds:
             if follower in notice.receivers and notice.needed + 1 >= first:
                 self._awaited[follower] = notice.needed
                 return False
-        self._sending[follower] = index
-        self._known_index = min(self._known_index, index)
+        self._sending_to[follower] = index
+        self._locally_needed = min(self._locally_needed, index)
         self._notice_due = now
         return True
 
     def snapshot_ends(self, follower: NodeID, ok: bool, now: float) -> None:
-        index = self._sending.pop(follower, None)
+        index = self._sending_to.pop(follower, None)
         if ok and index is not None:
-            self._held[follower] = index, now
-            self._continuing.add(follower)
+            self._progress[follower] = index, now
+            self._catching_up.add(follower)
         self._notice_due = now
 
     def delivered(self, now: float) -> list[NodeID]:
@@ -230,8 +235,8 @@ class FollowerNeeds:
         receiving = {follower for notice in self._valid_notices(now) for follower in notice.receivers}
         done = [follower for follower in self._awaited if follower not in receiving]
         for follower in done:
-            self._held[follower] = self._awaited.pop(follower), now
-            self._continuing.add(follower)
+            self._progress[follower] = self._awaited.pop(follower), now
+            self._catching_up.add(follower)
         return done
 
     # The log
@@ -248,30 +253,30 @@ class FollowerNeeds:
         On the leader, `matches` holds each follower with its match index. `archived` is the index after which the
         archive still needs the log. It is None on a member that is not the leader: such a member learns that index only
         from notices, but may become the next one to write the archive."""
-        before, self._held = self._held, {}
-        needed = [*self._sending.values(), *self._awaited.values()]
+        previous, self._progress = self._progress, {}
+        needed = [*self._sending_to.values(), *self._awaited.values()]
         if archived is not None:
             needed.append(archived)
         for follower, match in matches:
-            index, since = before.get(follower, (-1, now))
+            index, since = previous.get(follower, (-1, now))
             if match > index:
                 index, since = match, now
-            self._held[follower] = index, since
-            is_installing = match < index
-            is_expected = now - since < (INSTALL_S if is_installing else STANDSTILL_S)
-            if match >= committed or not is_expected:
-                self._continuing.discard(follower)
-            if is_expected and follower not in self._sending and follower not in self._awaited:
+            self._progress[follower] = index, since
+            is_installing = match < index  # it has not acknowledged its snapshot yet
+            is_progressing = now - since < (INSTALL_S if is_installing else STANDSTILL_S)
+            if match >= committed or not is_progressing:
+                self._catching_up.discard(follower)
+            if is_progressing and follower not in self._sending_to and follower not in self._awaited:
                 needed.append(index)
-        self._continuing &= self._held.keys()
-        self._known_index = min(needed, default=NOTHING)
+        self._catching_up &= self._progress.keys()
+        self._locally_needed = min(needed, default=NOTHING)
         notices = self._valid_notices(now)
-        self.is_catching_up = bool(self._sending or self._awaited or self._continuing) or any(
+        self.is_catching_up = bool(self._sending_to or self._awaited or self._catching_up) or any(
             notice.receivers for notice in notices
         )
         if archived is None and not notices:
             return 0
-        return min([self._known_index, *(notice.needed for notice in notices)])
+        return min([self._locally_needed, *(notice.needed for notice in notices)])
 
     # Notices
 
@@ -281,20 +286,20 @@ class FollowerNeeds:
         A notice holds the result of first_needed() and the IDs of the followers to which this member is sending a
         snapshot. ID 0 stands for a follower that has received its snapshot and is still catching up. A follower that
         has reached `committed` needs nothing."""
-        if now < self._notice_due and not self._sending:
+        if now < self._notice_due and not self._sending_to:
             return None
         self._notice_due = now + NOTICE_EVERY_S
-        is_needed = bool(self._sending) or self._known_index < committed
-        if not is_needed and not self._has_told:
+        is_needed = bool(self._sending_to) or self._locally_needed < committed
+        if not is_needed and not self._has_active_notice:
             return None
-        self._has_told = is_needed  # a final notice cancels the earlier ones
-        receivers = [*self._sending, *([NOBODY] if self._continuing else [])]
-        return b"".join(map(_ID.pack, [self._known_index, *receivers]))
+        self._has_active_notice = is_needed  # a final notice cancels the earlier ones
+        receivers = [*self._sending_to, *([NOBODY] if self._catching_up else [])]
+        return b"".join(map(_UINT64.pack, [self._locally_needed, *receivers]))
 
     def noticed(self, sender: NodeID, payload: bytes, now: float) -> None:
         """Records a notice from another member."""
-        if payload and len(payload) % _ID.size == 0:
-            needed, *receivers = (number for (number,) in _ID.iter_unpack(payload))
+        if payload and len(payload) % _UINT64.size == 0:
+            needed, *receivers = (number for (number,) in _UINT64.iter_unpack(payload))
             self._notices[sender] = _Notice(needed, frozenset(receivers), now + NOTICE_VALID_S)
 
     def _valid_notices(self, now: float) -> list[_Notice]:

@@ -74,20 +74,20 @@ class MemberChanges:
         self._timeout_s = timeout_s
         self._promote_at = 0.0
         self._promotion_waits_for: frozenset[int] = frozenset()
-        """Voters that are down and keep a new member from getting its vote, as last logged."""
+        """The disconnected voters that postpone a promotion. The warning is logged again only if this set changes."""
         self.promotions = 0  # learners promoted while this member was the leader
         self.failed_promotions: Counter[str] = Counter()  # by the error's text
 
-    # Any member
+    # Methods that run on any member
 
     def request(self, change: MemberChange, done: Done, deadline: float | None = None) -> None:
         """Requests a membership change. `done` is called once: when this member or the leader has applied the change,
         or with an error. The change is not proposed after `deadline`, the deadline of the client's RPC."""
         if change.action == MemberChange.ADD and not change.learner:
-            # A leader that runs an older version ignores `voter`, but `learner` and `promote` have the same effect.
+            # A leader that does not know the field `voter` gets the same effect from `learner` and `promote`.
             change.learner = change.promote = change.voter = True
-        latest = self._now() + self._timeout_s
-        self._request(change, done, latest if deadline is None else min(latest, deadline))
+        timeout_at = self._now() + self._timeout_s
+        self._request(change, done, timeout_at if deadline is None else min(timeout_at, deadline))
 
     def _request(self, change: MemberChange, done: Done, deadline: float) -> None:
         driver = self._driver
@@ -101,20 +101,20 @@ class MemberChanges:
             self._call_later(RETRY_S, lambda: self._request(change, done, deadline))
             return
 
-        def answered(payload: bytes | None, problem: Exception | None) -> None:
+        def responded(payload: bytes | None, problem: Exception | None) -> None:
             if problem is not None or payload is None:
                 done(0, errors.OutcomeUnknown())  # the leader may have proposed it, so it is not sent again
                 return
-            answer = MemberChanged.FromString(payload)
-            if answer.error == errors.NotLeader.__name__:  # it had no effect
+            response = MemberChanged.FromString(payload)
+            if response.error == errors.NotLeader.__name__:  # the request had no effect
                 self._call_later(RETRY_S, lambda: self._request(change, done, deadline))
                 return
-            done(answer.ID, _error_named(answer.error))
+            done(response.ID, _error_named(response.error))
 
         left_s = max(0.001, deadline - self._now())
         change.timeout_ms = int(left_s * 1000)
         self._network.request(
-            driver.leader_id, PeerMessage.CHANGE_MEMBERS, change.SerializeToString(), left_s, answered
+            driver.leader_id, PeerMessage.CHANGE_MEMBERS, change.SerializeToString(), left_s, responded
         )
 
     def serve(self, payload: bytes, reply: Callable[[bytes], None]) -> None:
@@ -138,7 +138,7 @@ class MemberChanges:
 
         attempt()
 
-    # The leader
+    # Methods that run on the leader
 
     def _change(
         self, change: MemberChange, done: Done, deadline: float, *, retry: Callable[[], None]
@@ -152,16 +152,16 @@ class MemberChanges:
                 done(member_id, problem)
 
         is_promotion = change.action == MemberChange.PROMOTE
-        ended = self._count_promotion(finished) if is_promotion else finished
+        on_outcome = self._count_promotion(finished) if is_promotion else finished
         try:
             if is_promotion:
-                self._promote(change.ID, ended)
+                self._promote(change.ID, on_outcome)
             elif change.action == MemberChange.REMOVE:
-                self._remove(change.ID, ended)
+                self._remove(change.ID, on_outcome)
             else:
-                self._add(change, ended)
-        except errors.StoreError as refusal:
-            ended(0, refusal)
+                self._add(change, on_outcome)
+        except errors.StoreError as error:
+            on_outcome(0, error)
 
     def _count_promotion(self, done: Done) -> Done:
         """Wraps the callback of a promotion, so that the metrics count how it ended."""
@@ -177,20 +177,20 @@ class MemberChanges:
 
     def _add(self, change: MemberChange, done: Done) -> None:
         conf, urls = self._driver.node.conf, set(change.peerURLs)
-        taken = {url for record in self._state.cluster.members.values() for url in record.member.peerURLs}
+        used_urls = {url for record in self._state.cluster.members.values() for url in record.member.peerURLs}
         replaced = self._state.cluster.members.get(change.replaces)
         is_voter = change.voter or not change.learner
         if change.replaces and replaced is None:
             raise errors.MemberNotFound
-        if urls & taken:
+        if urls & used_urls:
             raise errors.PeerUrlExists
         if not (is_voter or change.read_only) and self._learner_count(conf) >= self._learners_max:
             raise errors.TooManyLearners
         used_ids = self._state.cluster.members.keys() | self._state.cluster.removed
         # etcd would reject a member that was added and removed within this second. Try later timestamps.
-        times = count(int(self._wall_s()))
-        possible = (new_member_id(change.peerURLs, self._token, each) for each in times)
-        member_id = next(each for each in possible if each not in used_ids)
+        timestamps = count(int(self._wall_s()))
+        candidate_ids = (new_member_id(change.peerURLs, self._token, now_s) for now_s in timestamps)
+        member_id = next(candidate for candidate in candidate_ids if candidate not in used_ids)
         record = MemberRecord(
             member=Member(ID=member_id, peerURLs=change.peerURLs),
             promote=change.promote or is_voter,
@@ -198,7 +198,7 @@ class MemberChanges:
             voter=is_voter,
             read_only=change.read_only,
         )
-        self._configure([Change(ChangeKind.ADD_LEARNER, member_id)], [record], member_id, done)
+        self._propose_config([Change(ChangeKind.ADD_LEARNER, member_id)], [record], member_id, done)
 
     def _learner_count(self, conf: ConfState) -> int:
         """Returns the number of learners, excluding members that were added as voters and read-only members."""
@@ -227,7 +227,7 @@ class MemberChanges:
                     not_connected=[f"{node:x}" for node in down],
                 )
                 raise errors.Unhealthy
-        self._configure([Change(ChangeKind.REMOVE, member_id)], [], member_id, done)
+        self._propose_config([Change(ChangeKind.REMOVE, member_id)], [], member_id, done)
 
     def _promote(self, member_id: int, done: Done) -> None:
         conf = self._driver.node.conf
@@ -241,7 +241,7 @@ class MemberChanges:
             self._require_started(conf, joining=True)
         if not self._is_ready(member_id):
             raise errors.LearnerNotReady
-        self._configure([Change(ChangeKind.ADD_VOTER, member_id)], [], member_id, done)
+        self._propose_config([Change(ChangeKind.ADD_VOTER, member_id)], [], member_id, done)
 
     def _require_started(self, conf: ConfState, *, joining: bool = False, without: int = 0) -> None:
         """Raises NotEnoughStarted unless a quorum of the future voters has started. `joining` is true if a started
@@ -252,8 +252,8 @@ class MemberChanges:
             raise errors.NotEnoughStarted
 
     def _disconnected(self, nodes: Sequence[int]) -> list[int]:
-        own = self._driver.member_id
-        return [node for node in nodes if node != own and not self._network.connected(node)]
+        own_id = self._driver.member_id
+        return [node for node in nodes if node != own_id and not self._network.connected(node)]
 
     def _is_ready(self, learner: int, entries_max: int | None = None) -> bool:
         """Returns whether the learner is running and has caught up: to within `entries_max` entries if given, otherwise
@@ -266,7 +266,7 @@ class MemberChanges:
             return progress.recent_active and progress.match + entries_max >= status.commit
         return progress.match >= CAUGHT_UP_SHARE * status.commit
 
-    def _configure(
+    def _propose_config(
         self, changes: Sequence[Change], added: Sequence[MemberRecord], member_id: int, done: Done
     ) -> None:
         def applied(outcome: Outcome) -> None:
@@ -295,12 +295,12 @@ class MemberChanges:
             changes = [Change(ChangeKind.ADD_VOTER, learner)]
             if record.replaces in conf.voters:
                 changes.append(Change(ChangeKind.REMOVE, record.replaces))
-            elif self._must_wait(conf, learner):
+            elif self._must_postpone_promotion(conf, learner):
                 continue
-            self._configure(changes, [], learner, self._count_promotion(_ignore))
+            self._propose_config(changes, [], learner, self._count_promotion(_ignore))
             return
 
-    def _must_wait(self, conf: ConfState, learner: int) -> bool:
+    def _must_postpone_promotion(self, conf: ConfState, learner: int) -> bool:
         """Returns whether the promotion has to wait because a voter is down. If the number of voters is odd, one more
         voter raises the quorum without letting the cluster tolerate more failures."""
         down = self._disconnected(conf.voters) if len(conf.voters) % 2 else []

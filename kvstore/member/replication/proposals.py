@@ -9,9 +9,9 @@ election timeout. Times are monotonic seconds, passed in. Invariants:
   2. Sequence numbers only grow. The state machine applies a batch only if its number is higher than the last one
      applied from the same member (kvstore/member/commands.py), so a resent batch is never applied twice.
   3. A resent batch has the same number of commands in the same order, because the log may contain either copy.
-  4. Once this member's batch s' has been applied from the log, a pending batch s < s' can no longer be applied. Batch s
-     gets a new number and is sent as a new batch. After a snapshot that includes s', it is unknown whether s was
-     applied, so both batches complete with an unknown outcome.
+  4. Once a batch has been applied from the log, this member's pending batches with lower numbers can no longer be
+     applied. They get new numbers and are sent as new batches. If the batch arrives as part of a snapshot instead, it
+     is unknown whether the earlier ones were applied, so it and they complete with an unknown outcome.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ class Proposals:
         all_know_authors: Callable[[], bool],
         report: Callable[[Exception], None],
     ) -> None:
-        """`bytes_max` limits the size of pending writes. Outbox describes `wall_s` and `all_know_authors`. `report`
+        """`bytes_max` limits the size of pending writes. See Outbox for `wall_s` and `all_know_authors`. `report`
         receives exceptions that clients' callbacks raise."""
         self.outbox = Outbox(
             origin=member_id,
@@ -82,7 +82,7 @@ class Proposals:
         self.forwarded: list[bytes] = []
         """Batches of other members that this member, as leader, proposes in the next turn."""
         self.timeout_causes = TimeoutCauses()
-        self.failed = 0
+        self.failed = 0  # the number of commands that _fail() has completed with an error
         self._node = node
         self._transport = transport
         self._member_id = member_id
@@ -94,7 +94,7 @@ class Proposals:
         self._applied_at = 0.0
         """The time at which a batch of this member was last applied."""
 
-    # To the leader
+    # Sending batches to the leader
 
     def send(self) -> None:
         """Proposes what other members have forwarded, and sends this turn's own batches."""
@@ -123,7 +123,7 @@ class Proposals:
             return False
         return True
 
-    def _send_later(self, pending: Pending, now: float) -> None:
+    def _resend(self, pending: Pending, now: float) -> None:
         """Like _send(), for a batch from an earlier turn. First drops the commands whose clients have given up."""
         if self._node.leader_id:
             self.outbox.drop_abandoned(pending)
@@ -133,7 +133,7 @@ class Proposals:
         """Resends all pending batches, which may be lost if the leader or term has changed or progress has stalled."""
         now = self._now()
         for pending in self.outbox.pending():
-            self._send_later(pending, now)
+            self._resend(pending, now)
 
     def tick(self) -> None:
         """Fails the batches that have timed out, and resends those that appear to be lost."""
@@ -142,7 +142,7 @@ class Proposals:
             self._fail(pending, self._timeout(pending) if pending.sent else errors.NoLeader())
         for pending in self.outbox.pending():
             if not pending.sent:
-                self._send_later(pending, now)
+                self._resend(pending, now)
             elif now - max(pending.sent_at, self._applied_at) > self._resend_after_s:
                 self.send_all_again()
                 return
@@ -155,7 +155,7 @@ class Proposals:
             voters=self._node.conf.voters,
         )
 
-    # Applied
+    # Completing batches
 
     def check_own(self, incarnation: int, sequence: int) -> bool:
         """Checks a batch whose origin is this member, and returns whether the batch was proposed since the last start.
@@ -176,7 +176,7 @@ class Proposals:
                 except Exception as error:
                     self.callback_failed(done, error)
         for batch in overtaken:
-            self._send_later(batch, now)
+            self._resend(batch, now)
 
     def snapshot_installed(self, incarnation: int, sequence: int) -> None:
         """Handles a snapshot in which this member's last batch has the given `incarnation` and `sequence`. The snapshot
@@ -205,8 +205,8 @@ class Proposals:
         self._report(problem)
         try:
             done(errors.Internal())
-        except Exception as again:
-            self._report(again)
+        except Exception as second_error:
+            self._report(second_error)
 
 
 @dataclass(slots=True, init=False)
@@ -248,8 +248,8 @@ class Outbox:
         self._all_know_authors = all_know_authors
         self.names_authors = False
         """Whether batches record the authors of their commands."""
-        self._named: list[bytes] = []
-        self._named_until = _NEVER
+        self._cached_authors: list[bytes] = []
+        self._cache_expires_at = _NEVER
         self._authors_command = b""
         """The cached AUTHORS command, reused for TIME_STEP_S while the authors are unchanged."""
         self.origin = origin
@@ -260,7 +260,7 @@ class Outbox:
         self._bytes_max = bytes_max
         self._wall_s = wall_s
         self.next_sequence = 1
-        self.filling: list[tuple[int, bytes]] = []  # the next batch
+        self.filling: list[tuple[int, bytes]] = []  # the (kind, payload) of each command of the next batch
         self._waiters: list[Done] = []
         self._authors: list[bytes] = []
         self._bytes = 0
@@ -288,25 +288,27 @@ class Outbox:
         commands, waiters, authors, size = self.filling, self._waiters, self._authors, self._bytes
         self.filling, self._waiters, self._authors, self._bytes = [], [], [], 0
         if size <= self.batch_bytes_max:
-            return [self._pend(commands, waiters, authors, now)]
+            return [self._add_pending(commands, waiters, authors, now)]
         batches, start, size = [], 0, 0
-        for at, (_, payload) in enumerate(commands):
+        for index, (_, payload) in enumerate(commands):
             if size and size + len(payload) > self.batch_bytes_max:
-                batches.append(self._pend(commands[start:at], waiters[start:at], authors[start:at], now))
-                start, size = at, 0
+                batches.append(
+                    self._add_pending(commands[start:index], waiters[start:index], authors[start:index], now)
+                )
+                start, size = index, 0
             size += len(payload) + COMMAND_SIZE
-        batches.append(self._pend(commands[start:], waiters[start:], authors[start:], now))
+        batches.append(self._add_pending(commands[start:], waiters[start:], authors[start:], now))
         return batches
 
-    def _pend(
+    def _add_pending(
         self, commands: list[tuple[int, bytes]], waiters: list[Done], authors: list[bytes], now: float
     ) -> Pending:
         if not self.names_authors:
             self.names_authors = self._all_know_authors()
         command = b""
         if self.names_authors:
-            if now > self._named_until or authors != self._named:
-                self._named, self._named_until = authors, now + TIME_STEP_S
+            if now > self._cache_expires_at or authors != self._cached_authors:
+                self._cached_authors, self._cache_expires_at = authors, now + TIME_STEP_S
                 self._authors_command = authors_command(authors, int(self._wall_s() * 1000))
             command = self._authors_command
             self.bytes_pending += len(command)
@@ -382,18 +384,18 @@ class Outbox:
     def overdue(self, now: float) -> list[Pending]:
         """Removes and returns every batch whose deadline has passed. Renumbered batches are not in order of their
         deadlines, so this checks all."""
-        late = [batch for batch in self._pending.values() if batch.deadline <= now]
-        for batch in late:
+        expired = [batch for batch in self._pending.values() if batch.deadline <= now]
+        for batch in expired:
             self._take(batch.sequence)
-        return late
+        return expired
 
     def close(self) -> list[Pending]:
         """Removes and returns everything, including commands that are not in a batch yet."""
         self.take_batches(0.0)
-        left = list(self._pending.values())
+        remaining = list(self._pending.values())
         self._pending.clear()
         self.commands_pending = self.bytes_pending = 0
-        return left
+        return remaining
 
 
 def _report_dropped(done: Done, outcome: Outcome) -> None:
@@ -422,18 +424,18 @@ class TimeoutCauses:
         if self._leader_changed_at >= since:
             return errors.LeaderLost()
         if leader_id and leader_id != self_id:
-            cut_off = self._broke(leader_id, since)
+            is_cut_off = self._broke(leader_id, since)
         else:
-            kept = sum(1 for node_id in voters if not self._broke(node_id, since))
-            cut_off = leader_id == self_id and kept <= len(voters) // 2
-        return errors.ConnectionLost() if cut_off else errors.RequestTimeout()
+            connected = sum(1 for node_id in voters if not self._broke(node_id, since))
+            is_cut_off = leader_id == self_id and connected <= len(voters) // 2
+        return errors.ConnectionLost() if is_cut_off else errors.RequestTimeout()
 
     def _broke(self, node_id: int, since: float) -> bool:
         return self._broken_at.get(node_id, _NEVER) >= since
 
 
 @dataclass(slots=True)
-class _Waiter:
+class _ConfigWaiter:
     """Waits for the entry at `index`. If that entry is a joint configuration, `index` becomes 0 when the entry is
     applied. The waiter then waits for the next configuration, which ends the joint configuration."""
 
@@ -447,10 +449,10 @@ class ConfigWaiters:
     """The callers that wait until their change of membership is applied."""
 
     def __init__(self) -> None:
-        self._waiters: list[_Waiter] = []
+        self._waiters: list[_ConfigWaiter] = []
 
     def add(self, index: int, term: int, deadline: float, done: Done) -> None:
-        self._waiters.append(_Waiter(index, term, deadline, done))
+        self._waiters.append(_ConfigWaiter(index, term, deadline, done))
 
     def applied(self, entry: Entry, *, is_joint: bool, is_reverted: bool = False) -> None:
         """Completes the waiters of an applied configuration. `is_joint` is true if a later entry will leave this joint
@@ -465,18 +467,18 @@ class ConfigWaiters:
             elif is_reverted:
                 self._finish(waiter, errors.ChangeUnderWay())  # to be tried again
             else:
-                self._finish(waiter, (0, b""))
+                self._finish(waiter, (0, b""))  # success, without a revision or a response body
 
     def installed(self, index: int) -> None:
         """Fails the waiters up to `index` with OutcomeUnknown, because a snapshot has replaced their entries."""
-        for waiter in [each for each in self._waiters if each.index <= index]:
+        for waiter in [waiter for waiter in self._waiters if waiter.index <= index]:
             self._finish(waiter, errors.OutcomeUnknown())
 
     def expire(self, now: float = float("inf")) -> None:
         """Fails the waiters whose deadline has passed with OutcomeUnknown."""
-        for waiter in [each for each in self._waiters if each.deadline <= now]:
+        for waiter in [waiter for waiter in self._waiters if waiter.deadline <= now]:
             self._finish(waiter, errors.OutcomeUnknown())
 
-    def _finish(self, waiter: _Waiter, outcome: Outcome) -> None:
+    def _finish(self, waiter: _ConfigWaiter, outcome: Outcome) -> None:
         self._waiters.remove(waiter)
         waiter.done(outcome)

@@ -14,12 +14,16 @@ from dataclasses import dataclass, field
 from kvstore import errors
 
 ReadDone = Callable[[errors.StoreError | None], None]
+Waiter = tuple[float, ReadDone]
+"""The deadline and the callback of one read."""
 
 
 @dataclass(slots=True)
 class Round:
+    """One request for a read index. `context` identifies the request, and `index` is None until it is answered."""
+
     context: int
-    waiters: list[tuple[float, ReadDone]]
+    waiters: list[Waiter]
     started: float
     index: int | None = None
 
@@ -33,9 +37,9 @@ class ReadRounds:
     _next_context: int
     retries: int = 0  # rounds that were repeated
     timeouts: int = 0  # reads that got no answer in time
-    joining: list[tuple[float, ReadDone]] = field(default_factory=list)  # wait for the next round
-    _asking: dict[int, Round] = field(default_factory=dict)
-    confirmed: list[Round] = field(default_factory=list)  # wait until their index is applied
+    joining: list[Waiter] = field(default_factory=list)  # the reads that wait for the next round
+    _in_flight: dict[int, Round] = field(default_factory=dict)
+    confirmed: list[Round] = field(default_factory=list)  # the rounds whose index is not applied yet
 
     def add(self, done: ReadDone, now: float) -> None:
         """Adds a read. Calls done(None) once local state has every write acknowledged so far, or done(error) on
@@ -46,18 +50,18 @@ class ReadRounds:
         """Starts a round for the waiting reads, and returns its context."""
         self._next_context += 1
         waiters, self.joining = self.joining, []
-        self._asking[self._next_context] = Round(self._next_context, waiters, now)
+        self._in_flight[self._next_context] = Round(self._next_context, waiters, now)
         return self._next_context
 
     def answered(self, context: int, index: int) -> None:
-        round_ = self._asking.pop(context, None)
+        round_ = self._in_flight.pop(context, None)
         if round_ is not None:
             round_.index = index
             self.confirmed.append(round_)
 
     def failed(self, context: int) -> bool:
         """Moves the reads of a failed round to the next one. Returns False if the round is unknown."""
-        round_ = self._asking.pop(context, None)
+        round_ = self._in_flight.pop(context, None)
         if round_ is None:
             return False
         self.joining = round_.waiters + self.joining
@@ -79,26 +83,31 @@ class ReadRounds:
 
     def overdue(self, now: float) -> list[ReadDone]:
         """Removes and returns the reads whose deadline has passed. Rounds without an answer are repeated."""
-        for context in [c for c, r in self._asking.items() if r.started + self.retry_s <= now]:
+        for context in [
+            context for context, round_ in self._in_flight.items() if round_.started + self.retry_s <= now
+        ]:
             self.failed(context)
-        late: list[ReadDone] = []
-        self.joining, gone = _split(self.joining, now)
-        late += gone
-        for round_ in [*self._asking.values(), *self.confirmed]:
-            round_.waiters, gone = _split(round_.waiters, now)
-            late += gone
-        self.timeouts += len(late)
-        return late
+        expired: list[ReadDone] = []
+        self.joining, overdue = _split_overdue(self.joining, now)
+        expired += overdue
+        for round_ in [*self._in_flight.values(), *self.confirmed]:
+            round_.waiters, overdue = _split_overdue(round_.waiters, now)
+            expired += overdue
+        self.timeouts += len(expired)
+        return expired
 
     def close(self) -> list[ReadDone]:
-        rounds = [*self._asking.values(), *self.confirmed]
-        left = [done for _, done in self.joining] + [d for r in rounds for _, d in r.waiters]
+        """Removes and returns all reads."""
+        rounds = [*self._in_flight.values(), *self.confirmed]
+        remaining = [done for _, done in self.joining] + [
+            done for round_ in rounds for _, done in round_.waiters
+        ]
         self.joining, self.confirmed = [], []
-        self._asking.clear()
-        return left
+        self._in_flight.clear()
+        return remaining
 
 
-def _split(
-    waiters: list[tuple[float, ReadDone]], now: float
-) -> tuple[list[tuple[float, ReadDone]], list[ReadDone]]:
-    return [w for w in waiters if w[0] > now], [done for deadline, done in waiters if deadline <= now]
+def _split_overdue(waiters: list[Waiter], now: float) -> tuple[list[Waiter], list[ReadDone]]:
+    """Returns the waiters that still have time, and the callbacks of the others."""
+    waiting = [(deadline, done) for deadline, done in waiters if deadline > now]
+    return waiting, [done for deadline, done in waiters if deadline <= now]

@@ -77,8 +77,10 @@ def combine_log_and_state(
     if recovered.term(applied) != term:
         base, entries, stored, log_replaced = SnapshotMeta(applied, term, conf), [], Terms(), True
         last = applied
-    before = recovered.hard_state
-    hard_state = HardState(before.term, before.vote, max(applied, min(before.commit, last)))
+    old_hard_state = recovered.hard_state
+    hard_state = HardState(
+        old_hard_state.term, old_hard_state.vote, max(applied, min(old_hard_state.commit, last))
+    )
     start = Start(
         recovered.metadata,
         recovered.incarnation,
@@ -96,7 +98,8 @@ def read_metadata(directory: str, disk: Disk) -> WalMetadata:
     """Reads the ids of the log's member and cluster without changing the log. Raises WalError."""
     newest = max(name for name in disk.list(directory) if name.endswith(".wal"))
     path, replay = os.path.join(directory, newest), Replay()
-    replay.read_segment(path, int(newest[:16], 16), read_file(path, disk), last=True)
+    sequence = int(newest[:16], 16)  # a segment's name begins with its number, in 16 hexadecimal digits
+    replay.read_segment(path, sequence, read_file(path, disk), last=True)
     return replay.finish(path).metadata
 
 
@@ -121,16 +124,19 @@ def recover(
         restart.add(None, start.base, [])
         wal.append(restart)
         return wal, start
-    return wal, replace(start, sizes=[size for size in wal.marks.sizes() if size[0] <= start.applied])
+    return wal, replace(
+        start, sizes=[(index, size) for index, size in wal.marks.sizes() if index <= start.applied]
+    )
 
 
 def write_first_entry(wal: Wal, start: Start, members: Sequence[MemberRecord]) -> Start:
     """Writes a new cluster's first entry: its configuration and its members. Every founding member writes the same
     entry, so it counts as committed. Members that join later receive it like any other."""
     by_id = {record.member.ID: record for record in members}
-    from kvstore.pb.internal_pb2 import ConfigContext  # late: the consensus simulator runs without protobuf
+    # Imported here, because the consensus simulator runs without protobuf.
+    from kvstore.pb.internal_pb2 import ConfigContext
 
-    context = ConfigContext(added=[by_id[each] for each in sorted(by_id)])
+    context = ConfigContext(added=[by_id[member_id] for member_id in sorted(by_id)])
     conf = membership.initial(start.founders)
     data = membership.encode(conf, context.SerializeToString(deterministic=True))
     entry = Entry(1, 1, data, EntryKind.CONFIG)
@@ -143,16 +149,16 @@ def force_new_cluster(wal: Wal, start: Start) -> Start:
     """For --force-new-cluster: appends a configuration with this member as the only voter, and commits the whole log.
     etcd drops the entries that are not known to be committed. They are kept here, because they may have been
     acknowledged to clients."""
-    before = start.hard_state
+    old_hard_state = start.hard_state
     last_index, last_term = start.base.index, start.base.term
     if start.stored.last_index:
         last_index, last_term = start.stored.last_index, start.stored.at(start.stored.last_index)
     if start.entries:
         last_index, last_term = start.entries[-1].index, start.entries[-1].term
-    term = max(before.term, last_term)
+    term = max(old_hard_state.term, last_term)
     conf = membership.initial((start.metadata.member_id,))
     entry = Entry(last_index + 1, term, membership.encode(conf), EntryKind.CONFIG)
-    hard_state = HardState(term, before.vote if term == before.term else 0, entry.index)
+    hard_state = HardState(term, old_hard_state.vote if term == old_hard_state.term else 0, entry.index)
     _write(wal, hard_state, entry)
     return replace(start, hard_state=hard_state, entries=[*start.entries, entry])
 

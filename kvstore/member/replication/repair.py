@@ -125,7 +125,9 @@ async def open_state(
         log.error("the database is damaged and will be replaced", error=reason)
         host.begin_repair()
         try:
-            recover(wal_directory, disk, None, segment_bytes=segment_bytes)[0].close()
+            # Recovering without a state reveals the index after which the log begins.
+            wal, _ = recover(wal_directory, disk, None, segment_bytes=segment_bytes)
+            wal.close()
             base_index = 0
         except StateBehindLog as behind:
             base_index = behind.base_index
@@ -142,30 +144,30 @@ class _Repair:
         self._bad_sources = bad_sources
         self._quorum: set[int] | None = None
         """If the database differs from the others, the IDs of the members whose databases agreed. The set is empty if
-        the leader runs an older version, which does not send these IDs."""
+        the leader runs a version that does not send these IDs."""
         with contextlib.suppress(FileNotFoundError), open(database + DIFFERENT) as file:
             self._quorum = {int(word, 16) for word in file.read().split()}
 
     async def run(self, reason: str) -> None:
         host, database = self._host, self._database
-        shortage: OSError | None = None
+        resource_error: OSError | None = None
         if self._quorum is None:
             try:
                 if self._reaches_log(path := await host.salvage(may_lose=False)):
                     return _install(
                         database, path, "replaced the damaged database from the redundant data in it"
                     )
-            except OSError as error:  # the other sources may need less, and lose nothing either
+            except OSError as error:  # the other lossless sources may need less disk space or memory
                 log.warn("the repair failed", error=str(error))
-                shortage = error
+                resource_error = error
             if not self._base_index:
                 return _install(database, "", "the state is rebuilt from the log")
-        if path := await self._copy():
+        if path := await self._fetch_copy():
             return _install(
                 database, path, "replaced the damaged database by a copy from another member", is_copy=True
             )
-        if shortage is not None:
-            raise shortage
+        if resource_error is not None:
+            raise resource_error
         if self._reaches_log(path := await host.salvage(may_lose=True)):
             os.replace(path, database + WITHOUT_HISTORY)
             raise HistoryCorrupt(reason)
@@ -178,7 +180,7 @@ class _Repair:
             return False
         return bool(path)
 
-    async def _copy(self) -> str:
+    async def _fetch_copy(self) -> str:
         """Returns the path of an intact copy, or "" if there is no other member. Retries indefinitely otherwise."""
         host, rounds = self._host, 0
         while sources := self._sources(await host.other_members()):
@@ -194,7 +196,7 @@ class _Repair:
                 elif self._reaches_log(path):
                     self._bad_sources.discard(member.ID)
                     return path
-            # No member had a good copy, so the only hope is that those with a bad one can repair themselves.
+            # No member had an intact copy. Tell the members with a corrupt one, so that they repair themselves.
             for member in sources:
                 if member.ID in self._bad_sources:
                     await host.report_bad_copy(member)
@@ -232,11 +234,11 @@ def _install(database: str, path: str, message: str, *, is_copy: bool = False) -
 
 
 def _replace(database: str, path: str, *, is_copy: bool = False) -> None:
-    """Replaces the database by the file `path`, or by nothing, and keeps the old file for inspection."""
-    aside = database + REPLACED
-    _delete(aside, database + file_checksum.SUFFIX)
+    """Replaces the database with the file `path`, or deletes it if `path` is "". Keeps the old file for inspection."""
+    kept_path = database + REPLACED
+    _delete(kept_path, database + file_checksum.SUFFIX)
     with contextlib.suppress(FileNotFoundError):
-        os.link(database, aside)
+        os.link(database, kept_path)
     if path:
         snapshot.install(os.path.dirname(database), path, is_copy=is_copy)
     else:

@@ -14,15 +14,17 @@ from typing import Final
 
 from kvstore import log
 from kvstore.member.replication.driver import Driver
-from kvstore.member.replication.member_delays import USUAL_S, MemberDelays
+from kvstore.member.replication.member_delays import BASELINE_WRITE_S, MemberDelays
 
 TIMES_SLOWER: Final = 3.0
 SLOW_INTERVALS: Final = 4
-PAUSE_S: Final = 10.0  # between two transfers
+"""The leader steps down when it has been TIMES_SLOWER times slower than another voter in this many measurements. Each
+measurement below that factor cancels one above it."""
+PAUSE_S: Final = 10.0  # the minimum time between an election or a transfer, and the next transfer
 REMEMBERED_S: Final = 15.0
 """The seconds for which a former leader reports its delay after its first transfer."""
 REMEMBERED_MAX_S: Final = 600.0
-ENTRIES_BEHIND_MAX: Final = 1_000
+ENTRIES_BEHIND_MAX: Final = 1_000  # a voter that lags by more entries is not a candidate
 
 
 class SlowLeader:
@@ -33,7 +35,7 @@ class SlowLeader:
         self._driver = driver
         self._delays = delays
         self._enabled = enabled
-        self._leads_since = math.inf  # or the time of the last transfer attempt
+        self._pause_began_at = math.inf  # when this member became leader or last attempted a transfer
         self._slow_intervals = 0
         self._forget_at = self._remembered_s = 0.0
         self._delay_at_transfer = 0.0
@@ -45,40 +47,40 @@ class SlowLeader:
         if not delays.tick(now, late_s):
             return
         if now >= self._forget_at:
-            delays.told_at_least = 0.0
+            delays.reported_min_s = 0.0
         # Use each value once: a member that has stopped responding may have become as slow as this one.
         others, delays.others = delays.others, {}
         if not self._driver.is_leader or not self._enabled:
-            self._leads_since, self._slow_intervals = math.inf, 0
+            self._pause_began_at, self._slow_intervals = math.inf, 0
             return
-        self._leads_since = min(self._leads_since, now)
+        self._pause_began_at = min(self._pause_began_at, now)
         own = delays.own
         candidates = {node: others[node] for node in self._candidates() if node in others}
-        to = self.successor(own.total, candidates) if candidates else None
-        if now - self._leads_since < PAUSE_S:
+        transferee = self.successor(own.total, candidates) if candidates else None
+        if now - self._pause_began_at < PAUSE_S:
             return
-        if to is None:
+        if transferee is None:
             if TIMES_SLOWER * own.total < self._delay_at_transfer:
                 self._remembered_s = 0.0
             return
         self._remembered_s = min(max(REMEMBERED_S, 2 * self._remembered_s), REMEMBERED_MAX_S)
-        self._leads_since, self._slow_intervals = now, 0
+        self._pause_began_at, self._slow_intervals = now, 0
         self._forget_at = now + self._remembered_s
-        self._delay_at_transfer = delays.told_at_least = own.total
+        self._delay_at_transfer = delays.reported_min_s = own.total
         self.transfers += 1
         log.warn(
             f"transferring leadership because this host is the slowest: disk {1e3 * own.disk:.1f} ms,"
             f" processor {1e3 * own.processor:.1f} ms, network {1e3 * own.network:.1f} ms",
-            transferee=f"{to:x}",
-            its_sum_ms=round(1e3 * others[to], 1),
+            transferee=f"{transferee:x}",
+            its_sum_ms=round(1e3 * others[transferee], 1),
         )
-        self._driver.transfer_leadership(to)
+        self._driver.transfer_leadership(transferee)
 
     def successor(self, own: float, others: Mapping[int, float]) -> int | None:
         """Returns the member that should take over if this member has been significantly slower for SLOW_INTERVALS
         measurements, or None. `own` and `others` are the members' total delays in seconds."""
         best = min(others, key=others.__getitem__)
-        if not own + USUAL_S > TIMES_SLOWER * (others[best] + USUAL_S) or own == math.inf:
+        if not own + BASELINE_WRITE_S > TIMES_SLOWER * (others[best] + BASELINE_WRITE_S) or own == math.inf:
             self._slow_intervals = max(0, self._slow_intervals - 1)
             return None
         self._slow_intervals = min(self._slow_intervals + 1, SLOW_INTERVALS)

@@ -47,11 +47,11 @@ class SnapshotExchange:
         self._transfers = transfers
         self._peers = peers
         self._directory = directory
-        self._numbers = itertools.count(1)
+        self._file_numbers = itertools.count(1)
         self._on_failure = on_failure
         self.replacing = asyncio.Lock()
         """Held while the database file is being replaced, by a snapshot or by a defragmented copy."""
-        self._installed: Callable[[], None] | None = None
+        self._on_installed: Callable[[], None] | None = None
         self._tasks: set[asyncio.Task[object]] = set()
         self._sending: set[asyncio.Task[object]] = set()
 
@@ -86,14 +86,14 @@ class SnapshotExchange:
     async def _deliver(self, message: InstallSnapshot, connect: Connect) -> bool:
         """Sends a snapshot of the current state instead of the one in `message`. Returns whether it arrived."""
         loop, to = asyncio.get_running_loop(), message.to
-        path = os.path.join(self._directory, f"out-{next(self._numbers)}.db")
+        path = os.path.join(self._directory, f"out-{next(self._file_numbers)}.db")
         sent = False
         try:
-            meta, feature_version = await loop.run_in_executor(None, self._make, to, path)
+            meta, feature_version = await loop.run_in_executor(None, self._write_snapshot, to, path)
             hello = self._peers.hello(to, "snapshot")
             hello.level = feature_version
-            whole = InstallSnapshot(message.sender, to, message.term, meta)
-            await self._transfers.send(connect, hello, whole, path)
+            actual_message = InstallSnapshot(message.sender, to, message.term, meta)
+            await self._transfers.send(connect, hello, actual_message, path)
             sent = True
             log.info("sent a snapshot", peer=f"{to:x}", index=meta.index)
         except Exception as error:  # the leader tries again later
@@ -104,7 +104,7 @@ class SnapshotExchange:
             loop.run_in_executor(None, discard, path)
         return sent
 
-    def _make(self, to: int, path: str) -> tuple[SnapshotMeta, int]:
+    def _write_snapshot(self, to: int, path: str) -> tuple[SnapshotMeta, int]:
         """Writes a snapshot to `path`, in a thread. Returns its metadata and the feature version that it requires."""
         index, term, revision = self._machine.database.snapshot_to(path)
         size = os.path.getsize(path)
@@ -118,11 +118,11 @@ class SnapshotExchange:
         driver.snapshots_in_check += 1
         self._start(self._receive(driver, message, path))
 
-    async def _checked(self, message: InstallSnapshot, received: str) -> str:
+    async def _rename_and_check(self, message: InstallSnapshot, received: str) -> str:
         """Returns the new path of a received snapshot, or "" after deleting one that cannot be used."""
         loop, peer = asyncio.get_running_loop(), f"{message.sender:x}"
         # Another snapshot at the same index would have the same name.
-        path = os.path.join(self._directory, f"in-{next(self._numbers)}.db")
+        path = os.path.join(self._directory, f"in-{next(self._file_numbers)}.db")
         try:
             await loop.run_in_executor(None, os.rename, received, path)
             reason = await check_copy(path)
@@ -138,25 +138,26 @@ class SnapshotExchange:
     async def _receive(self, driver: Driver, message: InstallSnapshot, path: str) -> None:
         loop, machine = asyncio.get_running_loop(), self._machine
         try:
-            path = await self._checked(message, path)
+            path = await self._rename_and_check(message, path)
         finally:
             driver.snapshots_in_check -= 1
         if not path:
             return
         try:
             async with self.replacing:
-                self._installed = None
-                # This calls install() if Raft needs the snapshot. An election takes about a second.
+                self._on_installed = None
+                # received_snapshot() calls install() if Raft needs the snapshot. It returns False while there is no
+                # leader, and an election takes about a second.
                 while not driver.received_snapshot(message.meta):  # noqa: ASYNC110
                     await asyncio.sleep(LEADER_POLL_S)
-                if self._installed is None:
+                if self._on_installed is None:  # Raft does not need the snapshot
                     await loop.run_in_executor(None, discard, path)
                     return
                 snapshot = await loop.run_in_executor(None, machine.database.open_snapshot, path)
                 leases = await machine.scheduler.run(load_leases(snapshot.backend.reader, machine.scheduler))
                 former_leases, close_former = machine.lessor, machine.switch_to(snapshot, leases)
                 log.info("installed a snapshot", index=message.meta.index)
-                self._installed()
+                self._on_installed()
             await loop.run_in_executor(None, close_former)
             former_leases.discard()
         except Exception as error:
@@ -165,7 +166,7 @@ class SnapshotExchange:
     def install(self, meta: SnapshotMeta, done: Callable[[], None]) -> None:
         """Called by the driver if Raft needs the snapshot that it was just given. done() is called once the snapshot
         has durably replaced the state."""
-        self._installed = done
+        self._on_installed = done
 
     async def close(self) -> None:
         """Cancels outgoing transfers, and waits for an installation in progress to finish."""

@@ -1,4 +1,4 @@
-"""Compares the members' states periodically, at the cost of one small log entry. This module performs no I/O. Pure.
+"""Compares the members' states periodically, at the cost of one small log entry. Pure.
 
     leader ─ COMPARE(index) ─► all members, which store their state as of exactly that entry
     member ─ STATE(index, sums) ─► leader: the checksums of its tables (state/encoding/checksums.py)
@@ -12,7 +12,7 @@ until a comparison has confirmed the copy. Such a voter sends COPY_STATE instead
 A member is replaced only if a quorum of witnesses agrees without it, so the replacement cannot cost the quorum. If
 voters disagree and there is no such quorum, the leader raises the CORRUPT alarm and changes nothing.
 
-No comparison runs while nothing is written. Members that do not respond, such as those of older versions, are left out.
+No comparison runs while nothing is written. Members that do not respond, or do not support comparisons, are left out.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ REPLACEMENT_S: Final = 600.0
 """A member that is being replaced blocks the next replacement until it responds, for at most this many seconds."""
 UNKNOWN_MEMBER: Final = 0
 """The member ID in a CORRUPT alarm if it is not known which member is wrong, as in etcd."""
-_NUMBER: Final = struct.Struct(">Q")
+_UINT64: Final = struct.Struct(">Q")
 
 
 class Verdict(NamedTuple):
@@ -54,22 +54,25 @@ class Verdict(NamedTuple):
 def judge(states: Mapping[int, object], voters: Collection[int], copies: Collection[int] = ()) -> Verdict:
     """Evaluates the states that some of the members have reported. `copies` are the members whose state is an
     unconfirmed copy."""
-    camps: dict[object, list[int]] = {}
+    voters_by_state: dict[object, list[int]] = {}
     for member_id in sorted(states.keys() & set(voters)):
-        camps.setdefault(states[member_id], []).append(member_id)
-    for right, quorum in camps.items():
-        if 2 * sum(each not in copies for each in quorum) > len(voters) or len(quorum) == len(voters):
+        voters_by_state.setdefault(states[member_id], []).append(member_id)
+    for quorum_state, quorum in voters_by_state.items():
+        witnesses = sum(node not in copies for node in quorum)
+        if 2 * witnesses > len(voters) or len(quorum) == len(voters):
             return Verdict(
-                quorum, sorted(each for each, state in states.items() if state != right), len(camps) > 1
+                quorum,
+                sorted(node for node, state in states.items() if state != quorum_state),
+                len(voters_by_state) > 1,
             )
-    return Verdict([], [], len(camps) > 1)
+    return Verdict([], [], len(voters_by_state) > 1)
 
 
 def raise_corrupt_alarm(driver: Driver, member_id: int) -> None:
     """Proposes the CORRUPT alarm for a member, unless the alarm is already active. If the proposal fails, the next
     check retries."""
     if not any(
-        each.alarm == AlarmType.CORRUPT and each.memberID == member_id for each in driver.machine.alarms
+        alarm.alarm == AlarmType.CORRUPT and alarm.memberID == member_id for alarm in driver.machine.alarms
     ):
         request = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=member_id, alarm=AlarmType.CORRUPT)
         driver.enqueue(*own_command(Kind.ALARM, request.SerializeToString()), _ignore)
@@ -96,11 +99,11 @@ class StateComparison:
         self.every_s = EVERY_S
         self._index = 0  # the index of the last comparison that this member began
         self._reported_index = 0  # the index of the last checksums that this process sent
-        self._due = now() + self.every_s
+        self._due = now() + self.every_s  # when the next comparison begins, or the current one ends
         self._states: dict[int, bytes] | None = None  # by member, while they are collected
         self._copies = set[int]()  # the members among them whose state is an unconfirmed copy
         self._replacing = 0, 0.0  # the member being replaced, and the deadline for its response
-        machine.flushes.on_compared.append(self._stored)
+        machine.flushes.on_compared.append(self._checksums_stored)
 
     def tick(self) -> None:
         now = self._now()
@@ -121,7 +124,7 @@ class StateComparison:
         self._copies = set()
         self._machine.flushes.compare_at(self._index)
         for peer in peers:
-            self._peers.notify(peer, PeerMessage.COMPARE, _NUMBER.pack(self._index))
+            self._peers.notify(peer, PeerMessage.COMPARE, _UINT64.pack(self._index))
         self._driver.enqueue(*NOTHING, _ignore)
 
     def handlers(self) -> dict[int, NoticeHandler]:
@@ -136,9 +139,10 @@ class StateComparison:
         return {kind: partial(self.noticed, kind) for kind in kinds}
 
     def noticed(self, kind: int, from_id: int, payload: bytes) -> None:
-        if len(payload) < _NUMBER.size:
+        """Handles a notice from the module's diagram. Its payload is an index, followed by checksums or member IDs."""
+        if len(payload) < _UINT64.size:
             return
-        (index,), rest = _NUMBER.unpack_from(payload), payload[_NUMBER.size :]
+        (index,), rest = _UINT64.unpack_from(payload), payload[_UINT64.size :]
         if kind == PeerMessage.COMPARE:
             self._machine.flushes.compare_at(index)
         elif kind in (PeerMessage.STATE, PeerMessage.COPY_STATE):
@@ -146,8 +150,8 @@ class StateComparison:
         elif kind == PeerMessage.CONFIRMED:
             if index == self._reported_index:
                 self._machine.database.confirm_copy(index)
-        elif len(rest) % _NUMBER.size == 0:
-            members = [member_id for (member_id,) in _NUMBER.iter_unpack(rest)]
+        elif len(rest) % _UINT64.size == 0:
+            members = [member_id for (member_id,) in _UINT64.iter_unpack(rest)]
             if kind == PeerMessage.REPLACING and members:
                 self._replacing = members[0], self._now() + REPLACEMENT_S
             # A late message must not cause a second replacement of a database that was already replaced.
@@ -158,7 +162,7 @@ class StateComparison:
             ):
                 self._on_different(members)
 
-    def _stored(self, index: int, sums: bytes) -> None:
+    def _checksums_stored(self, index: int, sums: bytes) -> None:
         self._reported_index, is_copy = index, self._machine.database.is_unconfirmed_copy
         if self._driver.is_leader:
             self._collect(self._driver.member_id, index, sums, is_copy=is_copy)
@@ -166,7 +170,7 @@ class StateComparison:
             self._peers.notify(
                 self._driver.leader_id,
                 PeerMessage.COPY_STATE if is_copy else PeerMessage.STATE,
-                _NUMBER.pack(index) + sums,
+                _UINT64.pack(index) + sums,
             )
 
     def _collect(self, member_id: int, index: int, sums: bytes, *, is_copy: bool) -> None:
@@ -178,6 +182,7 @@ class StateComparison:
                 self._conclude(self._states)
 
     def _conclude(self, states: dict[int, bytes]) -> None:
+        """Ends a comparison: confirms the copies that agree with the quorum, and handles any difference."""
         self._states, self._due = None, self._now() + self.every_s
         conf = self._driver.node.conf
         members = membership.members_of(conf)
@@ -187,13 +192,13 @@ class StateComparison:
         index, verdict = self._index, judge(states, conf.voters, self._copies)
         for member_id in sorted(self._copies - set(verdict.outliers)) if verdict.quorum else ():
             if member_id == self._driver.member_id:
-                self.noticed(PeerMessage.CONFIRMED, member_id, _NUMBER.pack(index))
+                self.noticed(PeerMessage.CONFIRMED, member_id, _UINT64.pack(index))
             else:
-                self._peers.notify(member_id, PeerMessage.CONFIRMED, _NUMBER.pack(index))
+                self._peers.notify(member_id, PeerMessage.CONFIRMED, _UINT64.pack(index))
         if len(set(states.values())) < 2:
             return
         self._index = 0  # Compare again, even if nothing is written.
-        checksums = {f"{each:x}": sums.hex() for each, sums in states.items()}
+        checksums = {f"{node:x}": sums.hex() for node, sums in states.items()}
         if verdict.voters_disagree and not verdict.quorum:
             log.error(
                 "the members' data differ, and no quorum of independent voters agrees",
@@ -209,25 +214,26 @@ class StateComparison:
                 members=checksums,
             )
         replacing, until = self._replacing
-        is_busy = replacing in members and replacing not in states and self._now() < until
-        if verdict.outliers and not is_busy:
+        is_replacement_running = replacing in members and replacing not in states and self._now() < until
+        if verdict.outliers and not is_replacement_running:
             self._replace_one(verdict, index)
 
     def _replace_one(self, verdict: Verdict, index: int) -> None:
-        own, conf = self._driver.member_id, self._driver.node.conf
-        if 2 * sum(each == own or self._peers.connected(each) for each in verdict.quorum) <= len(conf.voters):
+        own_id, conf = self._driver.member_id, self._driver.node.conf
+        connected = sum(node == own_id or self._peers.connected(node) for node in verdict.quorum)
+        if 2 * connected <= len(conf.voters):
             return  # One of the witnesses has gone down since it responded.
-        # The leader is replaced first, because its snapshots would spread its wrong state.
-        chosen = min(verdict.outliers, key=lambda each: (each != own, each not in conf.voters))
+        # The leader is replaced first, because its snapshots would spread its wrong state. Other voters come next.
+        chosen = min(verdict.outliers, key=lambda node: (node != own_id, node not in conf.voters))
         self._replacing = chosen, self._now() + REPLACEMENT_S
-        for peer in membership.peers(conf, own):
+        for peer in membership.peers(conf, own_id):
             kind, members = (
                 (PeerMessage.DIFFERENT, verdict.quorum)
                 if peer == chosen
                 else (PeerMessage.REPLACING, [chosen])
             )
-            self._peers.notify(peer, kind, b"".join(map(_NUMBER.pack, (index, *members))))
-        if chosen == own:
+            self._peers.notify(peer, kind, b"".join(map(_UINT64.pack, (index, *members))))
+        if chosen == own_id:
             self._on_different(verdict.quorum)
 
 
