@@ -71,14 +71,14 @@ class Compactor:
         if not self.is_due:
             return False
         keyspace, compaction = self._keyspace, self._compaction
-        meter, write_buffer, records = keyspace.meter, keyspace.write_buffer, keyspace.budget.items
+        meter, write_buffer, records_max = keyspace.meter, keyspace.write_buffer, keyspace.budget.items
         if self._now is not None and self._call_later is not None:
             puts = meter.puts + meter.put_bytes // RECORD_BYTES
-            records = self._rate.due(self._now(), compaction.target - compaction.progress, puts)
-        if records:
-            began, before = meter.clock(), compaction.removed
-            compaction.step(keyspace.store, keyspace.removable_revision, write_buffer.filling, records)
-            meter.compacting(meter.clock() - began, compaction.removed - before, compaction.done)
+            records_max = self._rate.due(self._now(), compaction.target - compaction.progress, puts)
+        if records_max:
+            began, removed_before = meter.clock(), compaction.removed
+            compaction.step(keyspace.store, keyspace.removable_revision, write_buffer.filling, records_max)
+            meter.compacting(meter.clock() - began, compaction.removed - removed_before, compaction.done)
         if compaction.done:
             # The space is reported as freed only after a commit, so request a commit even if the last slice removed
             # nothing.

@@ -34,8 +34,11 @@ HAS_CHECKPOINT: Final = -2
 EXPIRE_AGAIN_S: Final = 3.0
 """If a lease still exists this many seconds after tick() returned it, tick() returns it again."""
 STEP_SHARE: Final = 0.1
+"""The interval between the checkpoints of a lease that is not renewed, as a fraction of its TTL."""
 STEP_MIN_S: Final = 2.0
+"""The minimum number of seconds between two checkpoints of a lease."""
 RENEWED_SHARE: Final = 0.5
+"""A lease that is being renewed gets its first checkpoint when this fraction of its TTL remains."""
 CHECKPOINTS_MAX: Final = 200
 """The maximum number of checkpoints in one log entry. The remaining ones follow CHECKPOINTS_PAUSE_S later."""
 CHECKPOINTS_PAUSE_S: Final = 0.02
@@ -58,7 +61,7 @@ class Lease:
     session: int = 0  # for an announced instance: the stream that holds the lease
     grace_ms: int = 0  # set when that stream has broken; replaces the TTL
     remaining_ms: int = 0  # replicated: the last checkpoint, or 0
-    grant_index: int = 0
+    grant_index: int = 0  # the log index of the grant, which distinguishes leases that reuse an ID
     checkpoint_ms: int = 0  # on the leader: the checkpoint that is logged or being proposed
     clearing: int = 0  # the number of pending proposals to clear the checkpoint
     renewed: bool = False  # a client has renewed the lease, as far as this leader knows
@@ -73,6 +76,7 @@ class Lease:
 
 
 def keys_in_order(lease: Lease, budget: Budget) -> Job[Iterator[bytes]]:
+    """Sorts the keys of a lease in steps."""
     ordered = Sorted(budget.bulk_items)
     for keys in budget.batches(tuple(lease.keys)):  # the garbage collector visits a tuple only once
         ordered.add([(key, key) for key in keys])
@@ -89,7 +93,7 @@ class Lessor:
         self._budget = self._scheduler.budget
         self._leases: dict[int, Lease] = {}
         self.instance_count = 0  # the leases that belong to announced instances
-        self._heap: list[tuple[float, int]] = []
+        self._heap: list[tuple[float, int]] = []  # (Lease.queued, lease ID)
         self.unscheduled: list[int] = []  # on the leader: leases that schedule() will give a deadline
         self.leading = False
         self._starting: list[int] | None = None
@@ -161,7 +165,7 @@ class Lessor:
         return self._leases.get(lease_id)
 
     def keys(self, lease_id: int) -> list[bytes]:
-        """The keys of a lease in order; empty if there is no such lease."""
+        """Returns the sorted keys of a lease, or an empty list if there is no such lease."""
         lease = self._leases.get(lease_id)
         return [] if lease is None else sorted(lease.keys)
 
@@ -222,11 +226,11 @@ class Lessor:
             due = now + lease.span_s
             if lease.grace_ms and lease.deadline is not None:
                 due = min(due, lease.deadline)
-            self._end_at(lease, due)
+            self._set_deadline(lease, due)
             self._checkpoints.schedule(lease)
         self.unscheduled = []
 
-    def _end_at(self, lease: Lease, due: float) -> None:
+    def _set_deadline(self, lease: Lease, due: float) -> None:
         lease.deadline = due
         if lease.queued is None or due < lease.queued:
             lease.queued = due
@@ -241,7 +245,7 @@ class Lessor:
             return
         due = max(since + lease.span_s, now + lease.span_s / 2)
         if due < lease.deadline:
-            self._end_at(lease, due)
+            self._set_deadline(lease, due)
 
     def tick(self, now: float) -> list[int]:
         """Returns the IDs of expired leases, the longest overdue first. An ID is returned again only after
@@ -281,20 +285,20 @@ class Lessor:
         if not self.leading:
             raise errors.NotLeader
         self.schedule(now)
-        found: list[int] = []
+        results: list[int] = []
         for lease_id in lease_ids:
             lease = self._leases.get(lease_id)
             if lease is None or lease.deadline is None:
-                found.append(NO_LEASE)
+                results.append(NO_LEASE)
             elif lease.deadline <= now:
-                found.append(EXPIRED)
+                results.append(EXPIRED)
             elif lease.checkpoint_ms:
-                found.append(HAS_CHECKPOINT)
+                results.append(HAS_CHECKPOINT)
             else:
                 lease.deadline = now + (lease.grace_ms or lease.ttl_ms) / 1000
                 lease.renewed = True
-                found.append(lease.ttl_ms)
-        return found
+                results.append(lease.ttl_ms)
+        return results
 
     def due_checkpoints(self, now: float, count_max: int = CHECKPOINTS_MAX) -> list[tuple[Lease, int]]:
         """Returns (lease, remaining milliseconds) for up to `count_max` checkpoints that should be proposed now."""
@@ -349,7 +353,7 @@ class LeaseCheckpoints:
     def schedule(self, lease: Lease) -> None:
         """Schedules the lease's next checkpoint. Call this whenever the lease gets a new deadline. due() reschedules
         heap entries that turn out to be too early."""
-        due = _due(lease)
+        due = _next_checkpoint_time(lease)
         if due is not None and (lease.checkpoint_at is None or due < lease.checkpoint_at):
             lease.checkpoint_at = due
             heapq.heappush(self.heap, (due, lease.id))
@@ -367,7 +371,7 @@ class LeaseCheckpoints:
             if lease is None or lease.checkpoint_at != queued_at:
                 continue
             lease.checkpoint_at = None
-            due = _due(lease)
+            due = _next_checkpoint_time(lease)
             if due is None or lease.deadline is None or lease.deadline <= now:
                 continue
             if due <= now and not lease.clearing:
@@ -378,7 +382,7 @@ class LeaseCheckpoints:
         return checkpoints
 
 
-def _due(lease: Lease) -> float | None:
+def _next_checkpoint_time(lease: Lease) -> float | None:
     """Returns the time of the lease's next checkpoint, or None if it needs no further checkpoint."""
     if lease.deadline is None or lease.session:
         return None

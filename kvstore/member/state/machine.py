@@ -208,8 +208,9 @@ class StateMachine:
         if batch_id <= self._batches.get(origin, (0, 0)):
             self._applied(index, term)
             return None
-        self._broken = True  # until this returns, so that nothing is stored after an exception
+        self._broken = True  # until this method returns, so that nothing is stored after an exception
         began = self.meter.clock()
+        # The first batch that does not come from etcd's log marks the takeover from etcd.
         if origin != ETCD_ORIGIN and ETCD_ORIGIN in self._batches:
             del self._batches[ETCD_ORIGIN]
             self._write_buffer.filling.operations[META, tables.batch_key(ETCD_ORIGIN)] = None
@@ -251,6 +252,7 @@ class StateMachine:
         self._applied(index, term)
 
     def _record_version_of(self, records: Iterable[MemberRecord]) -> None:
+        """Records the feature version that read-only members require, if `records` contains such a member."""
         if any(record.read_only for record in records):
             self._applier.record_feature_version(READ_ONLY_VERSION)
 
@@ -497,6 +499,8 @@ class StateMachine:
         return self._write_buffer.record_bytes
 
     def _deleted(self, deleted: Deleted) -> None:
+        """Passes a large deletion to the watch hub, and pins the preceding revision until the hub has read the
+        events."""
         keyspace = self.keyspace
         if self.hub.listening:
             view, records = ReadView(keyspace, deleted.revision - 1), keyspace.tombstones(deleted)

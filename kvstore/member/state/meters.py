@@ -36,7 +36,7 @@ class StateMeter:
         self.slow_applies = 0
         self.apply_seconds = defaultdict[tuple[int, bool], Histogram](lambda: Histogram(REQUEST_SECONDS))
         """Apply latency by command kind and by whether the command succeeded."""
-        self.range_seconds = Histogram(REQUEST_SECONDS), Histogram(REQUEST_SECONDS)  # refused, answered
+        self.range_seconds = Histogram(REQUEST_SECONDS), Histogram(REQUEST_SECONDS)  # failed, succeeded
         self.commit_seconds = Histogram(DISK_SECONDS)
         self.snapshot_seconds = Histogram(LONG_SECONDS)
         self.hash_seconds = Histogram(HASH_SECONDS)  # HashKV

@@ -105,9 +105,9 @@ class Applier:
         self._space = space
         self.feature_version = feature_version
         self._commands: Sequence[tuple[int, bytes]] = ()
-        """The commands of the current entry."""
+        """The commands of the current entry, as (kind, payload)."""
         self._refused_kinds: list[int] = []
-        self._signed_kinds: list[int] = []
+        self._authorized_kinds: list[int] = []
         """The kinds of the commands in the current entry that are wrapped with a user's identity."""
         self._outcomes: list[Outcome] = []
         self._revision_before = 0
@@ -140,9 +140,9 @@ class Applier:
         """Wraps a handler so that it also records the feature version that readers of this state must support."""
 
         def apply(payload: bytes) -> Body | Job[Body]:
-            reply = effect(payload)
+            body = effect(payload)
             self.record_feature_version(feature_version)
-            return reply
+            return body
 
         return apply
 
@@ -168,11 +168,11 @@ class Applier:
         budget = self._keyspace.budget
         budget.renew()
         if self._running is not None:
-            done = len(self._outcomes)
-            if not self._advance(self._commands[done][0], self._running):
+            applied_count = len(self._outcomes)
+            if not self._advance(self._commands[applied_count][0], self._running):
                 return None
-        done = len(self._outcomes)
-        return self._apply(self._commands[done : done + budget.items])
+        applied_count = len(self._outcomes)
+        return self._apply(self._commands[applied_count : applied_count + budget.items])
 
     def _apply(self, commands: Sequence[tuple[int, bytes]]) -> list[Outcome] | None:
         """Applies the commands in one loop, because a method call per command would add a third to the cost of a put.
@@ -190,7 +190,7 @@ class Applier:
                     raise errors.NoUserName  # the proposer did not know yet that authentication is enabled
                 body = effect(payload)
             except errors.StoreError as refusal:
-                self._refused(kind, refusal)
+                self._record_rejection(kind, refusal)
             else:
                 if isinstance(body, (bytes, Late)):
                     outcomes.append((keyspace.end(), body))
@@ -206,27 +206,29 @@ class Applier:
         self._running = running
         try:
             next(running)
-        except StopIteration as end:
-            self._outcomes.append((self._keyspace.end(), end.value))
+        except StopIteration as finished:
+            self._outcomes.append((self._keyspace.end(), finished.value))
         except errors.StoreError as refusal:
-            self._refused(kind, refusal)
+            self._record_rejection(kind, refusal)
         else:
             return False
         self._running = None
         return True
 
-    def _refused(self, kind: int, refusal: errors.StoreError) -> None:
+    def _record_rejection(self, kind: int, refusal: errors.StoreError) -> None:
         assert not self._keyspace.changing, f"{Kind(kind).name} failed after it had written: {refusal!r}"
-        self._refused_kinds.append(self._signed_kinds[-1] if kind in SIGNED and self._signed_kinds else kind)
+        self._refused_kinds.append(
+            self._authorized_kinds[-1] if kind in SIGNED and self._authorized_kinds else kind
+        )
         self._outcomes.append(refusal)
 
     def measured(self, seconds: float) -> None:
         """Records the time that the current entry took, divided equally among its commands."""
         meter, refused = self._meter, self._refused_kinds
         kinds = [kind for kind, _ in self._commands]
-        if self._signed_kinds:
-            kinds = [kind for kind in kinds if kind not in SIGNED] + self._signed_kinds
-            self._signed_kinds = []
+        if self._authorized_kinds:
+            kinds = [kind for kind in kinds if kind not in SIGNED] + self._authorized_kinds
+            self._authorized_kinds = []
         if not kinds:
             return
         seconds_per_command = meter.command_s = seconds / len(kinds)
@@ -251,7 +253,7 @@ class Applier:
         """Applies a command that carries a user's identity. The identity is ignored if authentication is now
         disabled."""
         command = AuthorizedCommand.FromString(payload)
-        self._signed_kinds.append(command.kind)
+        self._authorized_kinds.append(command.kind)
         effect = self._effects.get(command.kind)
         if effect is None:
             raise UnknownCommand(command.kind, self._lease_commands.index)
@@ -274,7 +276,7 @@ class Applier:
         if not payload or revision == before:
             return
         filling = self._write_buffer.filling
-        if payload[AT_MS_BYTES] == AUTHORS_COUNTS_TAG:
+        if payload[AT_MS_BYTES] == AUTHORS_COUNTS_TAG:  # the entry has several authors
             payload = self._count_revisions(payload)
         elif filling.named_to == before and filling.authors[-1] == payload:
             filling.named_to = revision  # same author as the previous entry
@@ -293,7 +295,7 @@ class Applier:
             after = before
             for outcome in self._outcomes[at : at + count]:
                 if isinstance(outcome, tuple):
-                    after = outcome[0]
+                    after = outcome[0]  # the revision after the command
             counts.append(after - before)
             before, at = after, at + count
         authors.counts[:] = counts
@@ -332,9 +334,9 @@ class Applier:
         Activating NONE does nothing."""
         request = AlarmRequest.FromString(payload)
         matching = [
-            each
-            for each in self._alarms
-            if request.memberID in (0, each.memberID) and request.alarm in (AlarmType.NONE, each.alarm)
+            active
+            for active in self._alarms
+            if request.memberID in (0, active.memberID) and request.alarm in (AlarmType.NONE, active.alarm)
         ]
         operations = self._write_buffer.filling.operations
         if request.action == AlarmRequest.ACTIVATE:
@@ -343,14 +345,14 @@ class Applier:
             alarm = AlarmMember(memberID=request.memberID, alarm=request.alarm)
             if alarm not in self._alarms:
                 self._alarms.append(alarm)
-                self._alarms.sort(key=lambda each: (each.alarm, each.memberID))
+                self._alarms.sort(key=lambda active: (active.alarm, active.memberID))
                 operations[ALARMS, ALARM.pack(alarm.alarm, alarm.memberID)] = b""
             matching = [alarm]
             self._alarms_changed()
         elif request.action == AlarmRequest.DEACTIVATE:
-            for each in matching:
-                self._alarms.remove(each)
-                operations[ALARMS, ALARM.pack(each.alarm, each.memberID)] = None
+            for active in matching:
+                self._alarms.remove(active)
+                operations[ALARMS, ALARM.pack(active.alarm, active.memberID)] = None
             self._alarms_changed()
         return AlarmResponse(alarms=matching).SerializeToString()
 

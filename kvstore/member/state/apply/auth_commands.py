@@ -31,7 +31,7 @@ from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.authpb_pb2 import Permission, Role, User
 from kvstore.pb.internal_pb2 import TokenGrant, UserRecord
 
-_KINDS = (Permission.READ, Permission.WRITE, Permission.READWRITE)
+_PERMISSION_TYPES = (Permission.READ, Permission.WRITE, Permission.READWRITE)
 
 
 class AuthCommands:
@@ -114,7 +114,7 @@ class AuthCommands:
         user = User(name=request.name.encode())
         user.options.no_password = no_password
         if not no_password:
-            user.password = _hash(request.hashedPassword)
+            user.password = _decode_password_hash(request.hashedPassword)
         record = self._auth.users[request.name] = UserRecord(user=user)
         record.changed_revision = self._auth.revision + 1
         return self._user_changed(request.name)
@@ -123,7 +123,7 @@ class AuthCommands:
         name = pb.AuthUserDeleteRequest.FromString(payload).name
         if self._auth.enabled and name == ROOT:
             raise errors.InvalidAuthManagement
-        self._user(name)
+        self._user(name)  # raises UserNotFound
         del self._auth.users[name]
         return self._user_changed(name)
 
@@ -132,7 +132,7 @@ class AuthCommands:
         request = pb.AuthUserChangePasswordRequest.FromString(payload)
         record = self._user(request.name)
         if not record.user.options.no_password:
-            record.user.password = _hash(request.hashedPassword)
+            record.user.password = _decode_password_hash(request.hashedPassword)
         record.changed_revision = self._auth.revision + 1
         return self._user_changed(request.name)
 
@@ -179,7 +179,7 @@ class AuthCommands:
         name = pb.AuthRoleDeleteRequest.FromString(payload).role
         if self._auth.enabled and name == ROOT:
             raise errors.InvalidAuthManagement
-        self._role(name)
+        self._role(name)  # raises RoleNotFound
         del self._auth.roles[name]
         for user_name, record in self._auth.users.items():
             if name in record.user.roles:
@@ -189,15 +189,15 @@ class AuthCommands:
 
     def _role_grant_permission(self, payload: bytes) -> bytes:
         request = pb.AuthRoleGrantPermissionRequest.FromString(payload)
-        if not request.HasField("perm") or request.perm.permType not in _KINDS:
+        if not request.HasField("perm") or request.perm.permType not in _PERMISSION_TYPES:
             raise errors.NoPermissionGiven
         granted = request.perm
         if not granted.key or (granted.range_end not in (b"", b"\0") and granted.range_end <= granted.key):
             raise errors.InvalidAuthManagement
         role = self._role(request.name)
-        permissions = [each for each in role.keyPermission if not _same_keys(each, granted)]
+        permissions = [permission for permission in role.keyPermission if not _same_keys(permission, granted)]
         permissions.append(granted)
-        permissions.sort(key=lambda each: (each.key, each.range_end))
+        permissions.sort(key=lambda permission: (permission.key, permission.range_end))
         del role.keyPermission[:]
         role.keyPermission.extend(permissions)
         return self._role_changed(request.name)
@@ -205,8 +205,8 @@ class AuthCommands:
     def _role_revoke_permission(self, payload: bytes) -> bytes:
         request = pb.AuthRoleRevokePermissionRequest.FromString(payload)
         role = self._role(request.role)
-        named = Permission(key=request.key, range_end=request.range_end)
-        kept = [each for each in role.keyPermission if not _same_keys(each, named)]
+        revoked = Permission(key=request.key, range_end=request.range_end)
+        kept = [permission for permission in role.keyPermission if not _same_keys(permission, revoked)]
         if len(kept) == len(role.keyPermission):
             raise errors.PermissionNotGranted
         del role.keyPermission[:]
@@ -258,7 +258,7 @@ def _same_keys(one: Permission, other: Permission) -> bool:
     return one.key == other.key and one.range_end == other.range_end
 
 
-def _hash(text: str) -> bytes:
+def _decode_password_hash(text: str) -> bytes:
     """Decodes a base64 password hash, which the proposing member has validated. If decoding fails, returns b"", which
     matches no password."""
     try:

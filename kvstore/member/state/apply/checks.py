@@ -60,12 +60,12 @@ def check_txn(request: pb.TxnRequest, max_ops: int) -> None:
     by the length of its parent's longest list."""
     _check_shape(request, max_ops)
     for ops in _branches(request):
-        if len(ops) > 1 or (ops and ops[0].HasField("request_txn")):  # one operation writes no key twice
-            _writes_of(ops)
+        if len(ops) > 1 or (ops and ops[0].HasField("request_txn")):  # a single write cannot be a duplicate
+            _writes_of(ops)  # raises DuplicateKey
 
 
 def is_read_only(request: pb.TxnRequest) -> bool:
-    """Whether there are only ranges at the top level. A nested transaction counts as a write, as in etcd."""
+    """Returns whether both branches contain only ranges. A nested transaction counts as a write, as in etcd."""
     for ops in _branches(request):
         for op in ops:
             if not op.HasField("request_range"):
@@ -99,34 +99,34 @@ def plain_write_cost(payload: bytes, max_ops: int) -> int | None:
     at, size = 0, len(payload)
     if size > PLAIN_BYTES_MAX:
         return None
-    compares = highest = 0
-    writes = False
+    compare_count = cost_max = 0
+    has_writes = False
     try:
-        while at < size and payload[at] == COMPARE and compares < max_ops:
+        while at < size and payload[at] == COMPARE and compare_count < max_ops:
             _, _, _, _, at = plain_compare(payload, at)
-            compares += 1
+            compare_count += 1
         for branch in (SUCCESS, FAILURE):
-            gets = cost = 0
+            get_count = cost = 0
             written: list[bytes] = []
-            while at < size and payload[at] == branch and gets + len(written) < max_ops:
+            while at < size and payload[at] == branch and get_count + len(written) < max_ops:
                 kind, key, value, _, at = plain_operation(payload, at)
                 if kind == GET:
-                    gets += 1
+                    get_count += 1
                     continue
                 written.append(key)
                 if kind == PUT:
                     cost += PUT_COST_BYTES + len(key) + len(value)
-            if gets > PLAIN_GETS_MAX:
+            if get_count > PLAIN_GETS_MAX:
                 return None
             if written:
-                writes = True
+                has_writes = True
                 if len(written) > 1 and len(set(written)) < len(written):
                     return None
-                if cost > highest:
-                    highest = cost
+                if cost > cost_max:
+                    cost_max = cost
     except NotPlain:
         return None
-    return highest if writes and at == size else None
+    return cost_max if has_writes and at == size else None
 
 
 def _branches(request: pb.TxnRequest) -> tuple[Sequence[pb.RequestOp], Sequence[pb.RequestOp]]:
@@ -175,7 +175,7 @@ def _writes_of(ops: Iterable[pb.RequestOp]) -> _Writes:
     etcd allows that case, and writes the key twice in one revision.
     """
     put_by: dict[bytes, int] = {}  # key -> index of the operation
-    deletes: list[tuple[int, bytes, bytes | None]] = []
+    deletes: list[tuple[int, bytes, bytes | None]] = []  # (index of the operation, start, end)
     for op_index, op in enumerate(ops):
         writes = _writes_of_one(op)
         for key in writes.puts:

@@ -58,11 +58,11 @@ def _number_of(latest: Latest | None, target: int) -> int:
     return latest.create_revision if target == _CREATE else latest.lease
 
 
-def is_plain_true(latest: Latest | None, target: int, result: int, wanted: int | bytes) -> bool:
+def is_plain_true(latest: Latest | None, target: int, result: int, operand: int | bytes) -> bool:
     """Returns whether a comparison decoded by plain_compare() is true for the newest version of its key."""
     if target != _VALUE:
-        return _holds(result, _number_of(latest, target), wanted)
-    return latest is not None and latest.version > 0 and _holds(result, ranges.value_of(latest), wanted)
+        return _holds(result, _number_of(latest, target), operand)
+    return latest is not None and latest.version > 0 and _holds(result, ranges.value_of(latest), operand)
 
 
 _FIELDS: Final[dict[int, str]] = {
@@ -78,14 +78,12 @@ _FIELDS: Final[dict[int, str]] = {
 def _is_true_in_range(keyspace: Keyspace, view: ReadView, compare: Compare, marks: bool) -> Job[bool]:
     """Whether the compare is true for every key of a range. An empty range is treated like a missing key."""
     start, end = key_range(compare.key, compare.range_end)
-    known = ComparedRange.FromString(compare.SerializeToString())
-    unchecked: bytes | None = start
-    is_long = 0 < known.revision <= view.revision
+    mark = ComparedRange.FromString(compare.SerializeToString())
+    unchecked: bytes | None = start  # the first key that is not known to pass, or None if all keys pass
+    is_long = 0 < mark.revision <= view.revision
     if is_long:
-        unchecked = known.rest or None
-        if not (
-            yield from _is_still_true(keyspace, view, compare, (start, unchecked or end), known.revision)
-        ):
+        unchecked = mark.rest or None
+        if not (yield from _is_still_true(keyspace, view, compare, (start, unchecked or end), mark.revision)):
             return False
     field_of, holds, operand = _comparison(compare)
     for page in view.pages(unchecked, end) if unchecked is not None else ():
@@ -100,8 +98,11 @@ def _is_true_in_range(keyspace: Keyspace, view: ReadView, compare: Compare, mark
         compare.MergeFromString(
             ComparedRange(revision=view.revision, rest=unchecked or b"").SerializeToString()
         )
-    if unchecked is not None or _is_true_of(compare, None):
-        return unchecked is None
+    if unchecked is not None:
+        return False
+    if _is_true_of(compare, None):
+        return True
+    # No key failed, but the comparison is false for a missing key. It is therefore true only if the range has a key.
     for page in view.pages(start, end, 1, bulk=True):
         if page.count:
             return True

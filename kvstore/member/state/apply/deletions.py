@@ -19,6 +19,7 @@ from kvstore.pb.etcdserverpb_pb2 import DeleteRangeRequest
 from kvstore.shared.scheduler import Container, Job
 
 PREPARED_MAX: Final = 256
+"""The maximum number of deletions that are prepared at a time. The oldest is dropped to make room."""
 KEPT_S: Final = 30.0
 """The number of seconds for which a prepared deletion waits for its log entry, which may never arrive."""
 
@@ -57,9 +58,9 @@ class Preparation:
             self._scan = self._scan_lease() if self.selection.lease else self._scan_range()
 
     def _scan_range(self) -> Job[None]:
-        at: bytes | None = self.selection.start
-        while at is not None:
-            keys, records, at = self._keyspace.existing(at, self.selection.end)
+        next_key: bytes | None = self.selection.start
+        while next_key is not None:
+            keys, records, next_key = self._keyspace.existing(next_key, self.selection.end)
             self.tombstones.append(keys, records)
             yield
 
@@ -92,7 +93,7 @@ class Preparation:
 
     def step(self) -> None:
         if self._scan is not None:
-            if next(self._scan, True):
+            if next(self._scan, True):  # a running scan yields None
                 self._scan = None
             return
         for _ in range(min(self._keyspace.budget.items, len(self._written))):
@@ -104,10 +105,10 @@ class Preparation:
             if self._keyspace.budget.should_yield():
                 return
 
-    def shares_keys_with(self, placed: Tombstones) -> bool:
-        """Returns whether the selection may overlap the tombstones in `placed`. False positives are possible."""
+    def shares_keys_with(self, deleted: Tombstones) -> bool:
+        """Returns whether the selection may overlap the tombstones in `deleted`. False positives are possible."""
         start, end, lease = self.selection
-        return lease in placed.lease_counts if lease else overlap((start, end), placed.key_range)
+        return lease in deleted.lease_counts if lease else overlap((start, end), deleted.key_range)
 
 
 class Deletions:
@@ -217,7 +218,7 @@ class Deletions:
     def _detach(self, tombstones: Tombstones) -> Job[None]:
         """Detaches the deleted keys from their leases. If a lease loses all of its keys, they are dropped together, not
         one by one."""
-        some_stay = False
+        some_lease_keeps_keys = False
         emptied: list[Container] = []
         for lease_id, count in tombstones.lease_counts.items():
             # Yield before emptying a lease, not after: a revoked lease must not be visible without its keys.
@@ -228,9 +229,9 @@ class Deletions:
                 emptied.append(lease.keys)
                 lease.keys = {}
             else:
-                some_stay = True
+                some_lease_keeps_keys = True
         self._keyspace.scheduler.free(emptied)
-        for block in tombstones.blocks if some_stay else ():
+        for block in tombstones.blocks if some_lease_keeps_keys else ():
             for key, lease_id in block.leases.items():
                 self._lessor.detach(lease_id, key)
             if block.leases:

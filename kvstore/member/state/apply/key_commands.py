@@ -141,7 +141,7 @@ class KeyCommands:
             if deleted is None:
                 return b""
             return LateDelete(deleted) if request.prev_kv else delete_response(deleted.size)
-        self.keyspace.budget.charge(self.keyspace.budget.items // 8)  # it may have visited deleted keys
+        self.keyspace.budget.charge(self.keyspace.budget.items // 8)  # the scan may have visited deleted keys
         self.keyspace.delete(keys, records)
         for key, lease in zip(keys, map(lease_of, records)):
             if lease:
@@ -153,8 +153,8 @@ class KeyCommands:
         keyspace, count = self.keyspace, len(keys)
         if self.copy_bytes_left > 0:
             return self.copied(delete_response(count, [record[KV_AT:] for record in records]))
-        first = keyspace.change_count - count
-        return LateDelete(Deleted(keyspace.read_revision, first, count, (keys[0], keys[-1] + b"\0")))
+        first_sub = keyspace.change_count - count
+        return LateDelete(Deleted(keyspace.read_revision, first_sub, count, (keys[0], keys[-1] + b"\0")))
 
     def _move_to_lease(self, key: bytes, old_lease: int, lease: int) -> None:
         """Detaches the key from its old lease and attaches it to another one. 0 stands for no lease."""

@@ -78,11 +78,11 @@ class LeaseCommands:
         request = LeaseExpire.FromString(payload)
         if request.term == self.term:
             sessions = request.sessions or [0] * len(request.IDs)
-            grants = request.grant_indexes or [0] * len(request.IDs)
-            expired = zip(request.IDs, sessions, grants, strict=True)
-            for lease_id, session, grant in expired:
+            grant_indexes = request.grant_indexes or [0] * len(request.IDs)
+            expired = zip(request.IDs, sessions, grant_indexes, strict=True)
+            for lease_id, session, grant_index in expired:
                 lease = self._lessor.get(lease_id)
-                if lease is not None and lease.session == session and grant in (0, lease.grant_index):
+                if lease is not None and lease.session == session and grant_index in (0, lease.grant_index):
                     yield from self._end_lease(lease_id)
                     self._keyspace.end()  # each lease gets a separate revision
                 if self._keyspace.budget.should_yield():
@@ -111,12 +111,12 @@ class LeaseCommands:
         db_key = lease_place(lease_id)
         keys = sorted(lease.keys) if len(lease.keys) <= self._keyspace.budget.items else []
         records = self._keyspace.newest(keys) if keys else []
-        if len(records) < len(lease.keys):
+        if len(records) < len(lease.keys):  # the keys are too many or too large for one step
             yield from self._keys.deletions.apply(Selection(lease=lease_id))
         elif keys:
             self._keyspace.delete(keys, records)
-            attached = [(LEASE_KEYS, place_of_name(db_key, key, SHORT_MAX)) for key in keys]
-            self._write_buffer.filling.operations.update(dict.fromkeys(attached))
+            attachments = [(LEASE_KEYS, place_of_name(db_key, key, SHORT_MAX)) for key in keys]
+            self._write_buffer.filling.operations.update(dict.fromkeys(attachments))  # None deletes
         self._write_buffer.filling.operations[LEASES, db_key] = None
         self._lessor.revoke(lease_id)
         self._meter.leases_revoked += 1

@@ -21,18 +21,19 @@ from kvstore.member.state.mvcc.ranges import Parts
 from kvstore.pb.etcdserverpb_pb2 import RangeRequest
 from kvstore.shared.scheduler import Job
 
-SUCCEEDED: Final = b"\x10\x01"
+SUCCEEDED: Final = b"\x10\x01"  # TxnResponse.succeeded = true
 # The tags of the fields of ResponseOp.
 RANGE_RESPONSE: Final = b"\x0a"
 PUT_RESPONSE: Final = b"\x12"
 DELETE_RESPONSE: Final = b"\x1a"
 TXN_RESPONSE: Final = b"\x22"
-_HEADER: Final = b"\x0a"
-_HEADER_REVISION: Final = b"\x18"
-_RESPONSES: Final = b"\x1a"
-_PREV_KV: Final = b"\x12"
-_DELETED: Final = b"\x10"
-_PREV_KVS: Final = b"\x1a"
+# The tags of other fields.
+_HEADER: Final = b"\x0a"  # `header` in every response
+_HEADER_REVISION: Final = b"\x18"  # ResponseHeader.revision
+_RESPONSES: Final = b"\x1a"  # TxnResponse.responses
+_PREV_KV: Final = b"\x12"  # PutResponse.prev_kv
+_DELETED: Final = b"\x10"  # DeleteRangeResponse.deleted
+_PREV_KVS: Final = b"\x1a"  # DeleteRangeResponse.prev_kvs
 
 
 class Late:
@@ -80,7 +81,7 @@ class LatePut(Late):
         previous = keyspace.get(self.key, self.revision - 1)
         assert previous is not None, "a version that is pinned has been removed"
         keyspace.meter.response_bytes += len(previous)
-        yield from ()
+        yield from ()  # makes this method a generator
         return [put_response(bytes(previous))]
 
 
@@ -111,7 +112,7 @@ class LateDelete(Late):
 class LateOperation(Late):
     """An operation of a transaction whose response has not been read yet."""
 
-    kind: bytes
+    kind: bytes  # the tag in ResponseOp, such as RANGE_RESPONSE
     header_revision: int  # 0 for a nested transaction, whose header is empty
     body: Late
 
@@ -152,12 +153,12 @@ def put_response(previous: bytes) -> bytes:
 
 def delete_response(count: int, previous: Sequence[bytes] = ()) -> bytes:
     """Encodes a DeleteRangeResponse without its header. `previous` holds encoded KeyValues."""
-    counted = _DELETED + varint(count) if count else b""
-    return counted + b"".join([field(_PREV_KVS, kv) for kv in previous]) if previous else counted
+    count_field = _DELETED + varint(count) if count else b""
+    return count_field + b"".join([field(_PREV_KVS, kv) for kv in previous]) if previous else count_field
 
 
 def txn_response(parts: list[Body]) -> Body:
-    """Returns a TxnResponse without its header, which is encoded if all of its parts are."""
+    """Returns a TxnResponse without its header: as bytes if all parts are encoded, and as a LateTxn otherwise."""
     encoded = [part for part in parts if isinstance(part, bytes)]
     return b"".join(encoded) if len(encoded) == len(parts) else LateTxn(parts)
 
@@ -174,8 +175,8 @@ def operation(kind: bytes, revision: int, body: Body) -> Body:
 def encoded_operation(kind: bytes, revision: int, body: bytes) -> bytes:
     """Like operation(), for a body that is already encoded."""
     if revision and not body:
-        number = varint(revision)
-        return _WITHOUT_BODY[kind][len(number)] + number
+        revision_varint = varint(revision)
+        return _WITHOUT_BODY[kind][len(revision_varint)] + revision_varint
     return field(_RESPONSES, field(kind, _header(revision) + body))
 
 

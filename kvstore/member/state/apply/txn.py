@@ -54,7 +54,7 @@ from kvstore.member.state.storage.write_buffer import Latest
 from kvstore.pb.etcdserverpb_pb2 import RangeRequest, TxnRequest
 from kvstore.shared.scheduler import Job
 
-FEW: Final = 4
+LARGE_READS_MAX: Final = 4
 """The maximum number of operations in one step when each of them might read a large value."""
 
 
@@ -109,12 +109,12 @@ def _run_plain(writer: KeyCommands, payload: bytes) -> bytes:
         raise NotPlain
     succeeded, budget = True, keyspace.budget
     current: dict[bytes, Latest | None] = {}  # the keys that have been looked up, until they are written
-    compares = 0
+    compare_count = 0
     while at < size and payload[at] == COMPARE:
-        if compares >= budget.items:
+        if compare_count >= budget.items:
             raise NotPlain
         key, target, result, operand, at = plain_compare(payload, at)
-        compares += 1
+        compare_count += 1
         if succeeded:
             if current and budget.bytes_left <= 0:
                 raise NotPlain
@@ -124,7 +124,7 @@ def _run_plain(writer: KeyCommands, payload: bytes) -> bytes:
     if not succeeded:
         branch = FAILURE
         at = end_of_branch(payload, at, SUCCESS)
-    steps: list[tuple[int, bytes, bytes, int]] = []
+    steps: list[tuple[int, bytes, bytes, int]] = []  # (kind, key, value, lease)
     while at < size and payload[at] == branch:
         if len(steps) >= budget.items:
             raise NotPlain
@@ -134,19 +134,21 @@ def _run_plain(writer: KeyCommands, payload: bytes) -> bytes:
         at = end_of_branch(payload, at, FAILURE)
     if at != size:
         raise NotPlain
-    if len(steps) > FEW:
+    if len(steps) > LARGE_READS_MAX:
         kinds = [step[0] for step in steps]
-        if kinds.count(GET) > FEW or (kinds.count(DELETE) > FEW and keyspace.store.has_large_values()):
+        if kinds.count(GET) > LARGE_READS_MAX or (
+            kinds.count(DELETE) > LARGE_READS_MAX and keyspace.store.has_large_values()
+        ):
             raise NotPlain
     # The previous versions are read before the first write, because they may be too large for one step.
-    bytes_end = budget.bytes_left - budget.bytes_max
+    bytes_left_min = budget.bytes_left - budget.bytes_max
     for kind, key, _, lease in steps:
         if lease and not writer.lease_exists(lease):
             raise errors.LeaseNotFound
         if kind == GET and writer.copy_bytes_left <= 0:
             raise NotPlain
         if kind == PUT and key not in current:
-            if len(current) >= FEW and budget.bytes_left <= bytes_end:
+            if len(current) >= LARGE_READS_MAX and budget.bytes_left <= bytes_left_min:
                 raise NotPlain
             current[key] = keyspace.current(key)
     parts = [SUCCEEDED] if succeeded else []
@@ -173,7 +175,7 @@ def _run_general(writer: KeyCommands, request: TxnRequest) -> Job[Body]:
     keyspace = writer.keyspace
     path = yield from decide(keyspace, request, keyspace.revision)
     steps = list(path.operations())
-    _check(writer, steps)
+    _check_operations(writer, steps)
     if keyspace.quotas is not None:
         yield from keyspace.quotas.admit_txn(keyspace, steps)
     write_count = sum([kind != "request_range" for kind, _ in steps])
@@ -227,7 +229,7 @@ def _late_range(request: RangeRequest, revision: int, last_sub: int) -> LateRang
     return LateRange(request, revision, last_sub)
 
 
-def _check(writer: KeyCommands, steps: Sequence[tuple[str, Any]]) -> None:
+def _check_operations(writer: KeyCommands, steps: Sequence[tuple[str, Any]]) -> None:
     """Checks all operations that will run, except against quotas. Raises a StoreError."""
     keyspace = writer.keyspace
     for kind, step in steps:

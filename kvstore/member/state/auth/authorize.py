@@ -39,11 +39,11 @@ BY_KEYS: Final[dict[int, type[Message]]] = {
 
 def authorize(access: Access, lessor: Lessor, request: Message) -> None:
     """Raises PermissionDenied unless the user may make the request."""
-    if not _may(access, lessor, request):
+    if not _is_allowed(access, lessor, request):
         raise errors.PermissionDenied
 
 
-def _may(access: Access, lessor: Lessor, request: Message) -> bool:
+def _is_allowed(access: Access, lessor: Lessor, request: Message) -> bool:
     if access.is_root:
         return True
     rule = _RULES.get(type(request))
@@ -61,10 +61,10 @@ def authorize_command(auth: AuthStore, lessor: Lessor, command: AuthorizedComman
         raise errors.AuthStoreOld
     if access.is_root:
         return
-    kind = BY_KEYS.get(command.kind)
-    if kind is None:
+    request_type = BY_KEYS.get(command.kind)
+    if request_type is None:
         raise errors.PermissionDenied
-    authorize(access, lessor, kind.FromString(command.payload))
+    authorize(access, lessor, request_type.FromString(command.payload))
 
 
 def authorize_as_etcd(auth: AuthStore, lessor: Lessor, command: AuthorizedCommand) -> None:
@@ -88,18 +88,18 @@ def authorize_as_etcd(auth: AuthStore, lessor: Lessor, command: AuthorizedComman
     if access.is_root or not isinstance(request, pb.TxnRequest):
         authorize(access, lessor, request)
         return
-    may = _may_compare(access, request)
+    is_allowed = _may_compare(access, request)
     for operation in (*request.success, *request.failure):
         name = operation.WhichOneof("request")
         if name == "request_put":
-            may = may and access.may_write(operation.request_put.key)
+            is_allowed = is_allowed and access.may_write(operation.request_put.key)
         elif name not in (None, "request_txn"):
-            may = may and _may(access, lessor, getattr(operation, name))
-    if not may:
+            is_allowed = is_allowed and _is_allowed(access, lessor, getattr(operation, name))
+    if not is_allowed:
         raise errors.PermissionDenied
 
 
-def _writes_keys_of(access: Access, lessor: Lessor, lease_id: int) -> bool:
+def _may_write_lease_keys(access: Access, lessor: Lessor, lease_id: int) -> bool:
     """Returns whether the user may write all keys of the lease. This is required because revoking a lease deletes its
     keys, and a newly attached key shares their lifetime."""
     lease = lessor.get(lease_id)
@@ -124,25 +124,25 @@ def _covers(permitted: KeyRanges, lease: Lease) -> bool:
     )
 
 
-def _put(access: Access, lessor: Lessor, request: pb.PutRequest) -> bool:
+def _may_put(access: Access, lessor: Lessor, request: pb.PutRequest) -> bool:
     return (
         access.may_write(request.key)
         and (not request.prev_kv or access.may_read(request.key))
-        and (not request.lease or _writes_keys_of(access, lessor, request.lease))
+        and (not request.lease or _may_write_lease_keys(access, lessor, request.lease))
     )
 
 
-def _delete(access: Access, lessor: Lessor, request: pb.DeleteRangeRequest) -> bool:
+def _may_delete(access: Access, lessor: Lessor, request: pb.DeleteRangeRequest) -> bool:
     keys = request.key, request.range_end
     return access.may_write(*keys) and (not request.prev_kv or access.may_read(*keys))
 
 
-def _txn(access: Access, lessor: Lessor, request: pb.TxnRequest) -> bool:
+def _may_run_txn(access: Access, lessor: Lessor, request: pb.TxnRequest) -> bool:
     if not _may_compare(access, request):
         return False
     for operation in (*request.success, *request.failure):
         kind = operation.WhichOneof("request")
-        if kind is not None and not _may(access, lessor, getattr(operation, kind)):
+        if kind is not None and not _is_allowed(access, lessor, getattr(operation, kind)):
             return False
     return True
 
@@ -151,28 +151,28 @@ def _may_compare(access: Access, request: pb.TxnRequest) -> bool:
     return all(access.may_read(compare.key, compare.range_end) for compare in request.compare)
 
 
-def _lease_time(access: Access, lessor: Lessor, request: pb.LeaseTimeToLiveRequest) -> bool:
+def _may_get_lease_ttl(access: Access, lessor: Lessor, request: pb.LeaseTimeToLiveRequest) -> bool:
     lease = lessor.get(request.ID)
     return not request.keys or lease is None or may_read_keys_of(access, lease)
 
 
-def _join_queue(access: Access, lessor: Lessor, request: LockRequest | CampaignRequest) -> bool:
+def _may_join_queue(access: Access, lessor: Lessor, request: LockRequest | CampaignRequest) -> bool:
     """Checks a lock or campaign request, which writes one key under the prefix `name`/ and reads all other keys
     there."""
     queue = prefix_range(request.name + b"/")
     return (
         access.reads.cover(*queue)
         and access.writes.cover(*queue)
-        and (not request.lease or _writes_keys_of(access, lessor, request.lease))
+        and (not request.lease or _may_write_lease_keys(access, lessor, request.lease))
     )
 
 
-def _use_leader_key(access: Access, lessor: Lessor, request: ProclaimRequest | ResignRequest) -> bool:
+def _may_use_leader_key(access: Access, lessor: Lessor, request: ProclaimRequest | ResignRequest) -> bool:
     """Proclaim and Resign read the leader's key, and then write it."""
     return access.may_read(request.leader.key) and access.may_write(request.leader.key)
 
 
-def _list_changes(access: Access, lessor: Lessor, request: ChangesListRequest) -> bool:
+def _may_list_changes(access: Access, lessor: Lessor, request: ChangesListRequest) -> bool:
     """With `only_readable`, permission to read part of the range is enough, because the service searches only that
     part."""
     if request.only_readable:
@@ -185,32 +185,32 @@ _RULES: Final[dict[type[Message], Callable[[Access, Lessor, Any], bool]]] = {
         (pb.RangeRequest, HintsRequest),
         lambda access, lessor, request: access.may_read(request.key, request.range_end),
     ),
-    ChangesListRequest: _list_changes,
+    ChangesListRequest: _may_list_changes,
     ChangesVersionsRequest: lambda access, lessor, request: access.may_read(request.key),
     pb.WatchCreateRequest: lambda access, lessor, request: access.may_read(
         request.key or b"\0", request.range_end
     ),
-    pb.PutRequest: _put,
+    pb.PutRequest: _may_put,
     Announce: lambda access, lessor, request: (
-        access.may_write(request.key) and _writes_keys_of(access, lessor, request.lease_id)
+        access.may_write(request.key) and _may_write_lease_keys(access, lessor, request.lease_id)
     ),
-    pb.DeleteRangeRequest: _delete,
-    pb.TxnRequest: _txn,
+    pb.DeleteRangeRequest: _may_delete,
+    pb.TxnRequest: _may_run_txn,
     pb.LeaseGrantRequest: lambda access, lessor, request: True,  # allowed to every authenticated user
     **dict.fromkeys(
         (pb.LeaseRevokeRequest, pb.LeaseKeepAliveRequest),
-        lambda access, lessor, request: _writes_keys_of(access, lessor, request.ID),
+        lambda access, lessor, request: _may_write_lease_keys(access, lessor, request.ID),
     ),
-    pb.LeaseTimeToLiveRequest: _lease_time,
+    pb.LeaseTimeToLiveRequest: _may_get_lease_ttl,
     pb.AlarmRequest: lambda access, lessor, request: request.action == pb.AlarmRequest.GET,
     pb.AuthUserGetRequest: lambda access, lessor, request: request.name == access.user,
     pb.AuthRoleGetRequest: lambda access, lessor, request: request.role in access.roles,
-    LockRequest: _join_queue,
+    LockRequest: _may_join_queue,
     UnlockRequest: lambda access, lessor, request: access.may_write(request.key),
-    CampaignRequest: _join_queue,
+    CampaignRequest: _may_join_queue,
     LeaderRequest: lambda access, lessor, request: access.reads.cover(*prefix_range(request.name + b"/")),
-    ProclaimRequest: _use_leader_key,
-    ResignRequest: _use_leader_key,
+    ProclaimRequest: _may_use_leader_key,
+    ResignRequest: _may_use_leader_key,
     QuotaGetRequest: lambda access, lessor, request: access.reads.cover(*prefix_range(request.prefix)),
 }
 """The permission rule for each request type that users other than root may send."""

@@ -21,8 +21,8 @@ ROOT: Final = "root"
 """Name of the user that must exist, and of the role that permits everything."""
 STATE_KEY: Final = b"state"
 STATE: Final = struct.Struct(">BQQ")  # enabled, revision, ended_revision
-_USER, _ROLE = b"u", b"r"
-_SHORT_MAX = 480
+_USER, _ROLE = b"u", b"r"  # prefixes of LMDB keys
+_SHORT_MAX = 480  # a name with more bytes is hashed to fit into an LMDB key
 
 
 class Identity(NamedTuple):
@@ -37,9 +37,9 @@ class Access:
 
     __slots__ = ("is_root", "reads", "roles", "user", "writes")
 
-    def __init__(self, user: str, names: Iterable[str], roles: dict[str, Role]) -> None:
+    def __init__(self, user: str, role_names: Iterable[str], roles: dict[str, Role]) -> None:
         self.user = user
-        self.roles = frozenset(names)
+        self.roles = frozenset(role_names)
         self.is_root = ROOT in self.roles
         reads: list[KeyRange] = []
         writes: list[KeyRange] = []
@@ -94,7 +94,7 @@ class AuthStore:
         self.forget_accesses()
 
     def access(self, user: str) -> Access | None:
-        """The user's permissions; None if there is no such user."""
+        """Returns the user's permissions, or None if there is no such user."""
         access = self._accesses.get(user)
         if access is None:
             record = self.users.get(user)
@@ -118,8 +118,10 @@ class AuthStore:
 
 
 def user_place(name: str) -> bytes:
+    """Returns the LMDB key of a user's record."""
     return place_of_name(_USER, name.encode(), _SHORT_MAX)
 
 
 def role_place(name: str) -> bytes:
+    """Returns the LMDB key of a role's record."""
     return place_of_name(_ROLE, name.encode(), _SHORT_MAX)

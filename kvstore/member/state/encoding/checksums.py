@@ -1,22 +1,26 @@
 """Checksums of the data in LMDB, which detect corruption before it reaches clients. The storage process also imports
 this module, so it depends only on the standard library, lmdb and zlib-ng.
 
-Each record in the table `keys` ends with a check of CHECK_SIZE bytes, chosen so that the CRC-32 of record and check is
-0. The CRC-32 of any concatenation of such records is 0 as well, so one computation verifies an entire range. The check
-is encoded as a protobuf field that KeyValue does not have, so kvstore versions without checks can still read and
-replace the records.
+A *check* protects one record. It is a trailer of CHECK_SIZE bytes, chosen so that the CRC-32 of the record followed by
+its check is 0. Each record in the table `keys` ends with its check. The CRC-32 of any concatenation of such records is
+0 as well, so one computation verifies an entire range. The check is encoded as a protobuf field that KeyValue does not
+have, so releases that predate checks can still read and replace the records.
 
-The table `checks` holds the CRC-32 of every version in the history, so that older versions are verified too. It uses
-the same positions as the history, so it also reveals a missing version.
+The table `checks` holds the CRC-32 of every record in the history, so that superseded versions of a key are verified
+too. It has the same LMDB keys as the history, so it also reveals a missing record.
 
-For each table except `checks`, the meta table holds the sum of the checksums of all entries. The sum also reveals an
-entry that is missing or stale because a page of LMDB's own structure is corrupt. The sum for `keys` covers only what
-clients can see of existing keys, so it is equal on all members with the same state. The sums cover whole
-records, even if they are split (large_records.py), so the "sum" of the table `bodies` is just its size in bytes.
+A *sum* protects one table. For each table except `checks`, the meta table holds the sum of the Adler-32 checksums of
+all entries. The sum also reveals an entry that is missing or stale because a page of LMDB's own structure is corrupt.
+Two tables are special:
+
+- The sum for `keys` covers only the KeyValues of existing keys, so it is equal on all members with the same state.
+- The table `bodies` holds parts of split records (large_records.py), which the sums of `keys` and `history` already
+  cover. Its size in bytes is stored in place of a sum.
 
     check := 0x7D (field 15, fixed32) | u32 (little-endian)
-    b"sums" -> number of tables u8 | per table, the sum of the Adler-32 of its entries (except this one) u64 |
-               the value of b"applied" when the sums were written
+    sums  := number of tables u8 | one sum u64 per table | the value of APPLIED_KEY when the sums were written
+
+The sums are stored under SUMS_KEY in the meta table, whose own sum excludes that entry.
 """
 
 from __future__ import annotations
@@ -45,7 +49,7 @@ CHECK_SIZE = 5
 SUMS_KEY, APPLIED_KEY, FEATURE_VERSION_KEY = b"sums", b"applied", b"level"
 SUM_MASK = (1 << 64) - 1
 _CHECK = struct.Struct("<BI")
-_TAG = b"\x7d"
+_TAG = b"\x7d"  # the protobuf tag of a check
 _TO_ZERO = 0x6DD90A9D
 """If any bytes are followed by (their CRC-32 XOR this number) in little-endian order, the CRC-32 of the whole is 0."""
 
@@ -53,23 +57,26 @@ _TO_ZERO = 0x6DD90A9D
 class Damaged(lmdb.CorruptedError):
     """The database is corrupt: its contents differ from what was written."""
 
-    def __init__(self, what: str) -> None:
-        super().__init__(f"MDB_CORRUPTED: {what}")
+    def __init__(self, problem: str) -> None:
+        super().__init__(f"MDB_CORRUPTED: {problem}")
 
 
 def checks_of(versions: Iterable[tuple[Buffer, Buffer]]) -> Iterator[bytes]:
     """Returns the checks of history entries, each given as its position and the remainder of its record."""
     positions, remainders = zip(*versions)
+    # For each entry, this is the CRC-32 of position + remainder + _TAG. map() keeps the loop in C.
     crcs = map(crc32, repeat(_TAG), map(crc32, remainders, map(crc32, positions)))
     return map(_CHECK.pack, repeat(_TAG[0]), map(_TO_ZERO.__xor__, crcs))
 
 
 def with_check(record: Buffer) -> bytes:
+    """Returns the record followed by its check."""
     return b"".join((record, *checks_of([(b"", record)])))
 
 
 def has_check(stored: Buffer) -> bool:
-    return not crc32(stored) and stored[-CHECK_SIZE] == _TAG[0]
+    """Returns whether a stored record ends with a valid check."""
+    return crc32(stored) == 0 and stored[-CHECK_SIZE] == _TAG[0]
 
 
 def sum_of(items: Iterable[tuple[Buffer, Buffer]]) -> int:
@@ -78,8 +85,9 @@ def sum_of(items: Iterable[tuple[Buffer, Buffer]]) -> int:
 
 
 def sum_of_newest(items: Iterable[tuple[Buffer, Buffer]], end: int | None = -CHECK_SIZE) -> int:
-    """Returns the checksum sum of entries in the table `keys` that are not buckets. Only the fields that clients can
-    see are included. Pass None as `end` if the records have no checks."""
+    """Returns the checksum sum of entries in the table `keys`, none of which may be a bucket. Tombstones and record
+    headers are left out, because clients cannot see them. `end` is the offset at which each KeyValue ends: by default
+    before the check, or None for records without checks."""
     return sum(
         [adler32(record[KV_AT:end], adler32(db_key)) for db_key, record in items if not record[FLAGS_AT]]
     )
@@ -88,7 +96,7 @@ def sum_of_newest(items: Iterable[tuple[Buffer, Buffer]], end: int | None = -CHE
 def sum_of_keys(items: Sequence[tuple[Buffer, Buffer]]) -> tuple[int, int]:
     """Returns the checksum sum of entries in the table `keys`, and the number of records that have no check."""
     has_buckets = any(map(is_bucket, [db_key for db_key, _ in items]))
-    if not has_buckets and not crc32(b"".join([stored for _, stored in items])):
+    if not has_buckets and crc32(b"".join([stored for _, stored in items])) == 0:  # all have valid checks
         return sum_of_newest(items), 0
     total = unchecked = 0
     for db_key, value in items:
@@ -107,21 +115,23 @@ def load_sums(txn: Any, tables: list[Any]) -> list[int]:
 
 
 def store_sums(txn: Any, tables: list[Any], sums: list[int]) -> None:
-    position = txn.get(APPLIED_KEY, default=b"", db=tables[META])
-    encoded = struct.pack(f">B{len(sums)}Q", len(sums), *[each & SUM_MASK for each in sums])
-    txn.put(SUMS_KEY, encoded + position, db=tables[META])
+    applied = txn.get(APPLIED_KEY, default=b"", db=tables[META])
+    encoded = struct.pack(f">B{len(sums)}Q", len(sums), *[table_sum & SUM_MASK for table_sum in sums])
+    txn.put(SUMS_KEY, encoded + applied, db=tables[META])
 
 
 def decode_sums(stored: Buffer) -> tuple[list[int], Buffer]:
-    """Returns the sums, and the applied position at which they were computed."""
-    end = 1 + 8 * stored[0]
-    if end > len(stored):
+    """Returns the sums, and the value that APPLIED_KEY had when they were written."""
+    table_count = stored[0]
+    sums_end = 1 + 8 * table_count
+    if sums_end > len(stored):
         raise Damaged("the table checksums are truncated")
-    return list(struct.unpack(f">{stored[0]}Q", stored[1:end])), stored[end:]
+    return list(struct.unpack(f">{table_count}Q", stored[1:sums_end])), stored[sums_end:]
 
 
 def all_records_have_checksums(txn: Any, tables: list[Any]) -> bool:
-    """Returns whether the database was last written by a version that adds checks, so that every record has one."""
+    """Returns whether the database was last written by a release that adds checks, so that every record has one. An
+    earlier release advances APPLIED_KEY without updating the copy that is stored with the sums."""
     stored = txn.get(SUMS_KEY, db=tables[META])
-    position = txn.get(APPLIED_KEY, default=b"", db=tables[META])
-    return stored is not None and decode_sums(stored)[1] == position
+    applied = txn.get(APPLIED_KEY, default=b"", db=tables[META])
+    return stored is not None and decode_sums(stored)[1] == applied

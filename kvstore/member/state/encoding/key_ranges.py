@@ -33,7 +33,7 @@ def overlap(one: KeyRange, other: KeyRange) -> bool:
 
 
 def prefix_range(prefix: bytes) -> KeyRange:
-    """All keys with this prefix."""
+    """Returns the range of all keys with this prefix."""
     kept = prefix.rstrip(b"\xff")
     return prefix, kept[:-1] + bytes((kept[-1] + 1,)) if kept else None
 
@@ -44,15 +44,15 @@ class KeyRanges:
     def __init__(self, ranges: Iterable[KeyRange]) -> None:
         self._starts: list[bytes] = []
         self._ends: list[bytes | None] = []
-        for start, end in sorted(ranges, key=lambda each: each[0]):
+        for start, end in sorted(ranges, key=lambda bounds: bounds[0]):
             if end is not None and end <= start:
                 continue  # an empty range
             if self._starts:
-                last = self._ends[-1]
-                if last is None:
+                last_end = self._ends[-1]
+                if last_end is None:
                     break
-                if start <= last:
-                    self._ends[-1] = None if end is None else max(last, end)
+                if start <= last_end:
+                    self._ends[-1] = None if end is None else max(last_end, end)
                     continue
             self._starts.append(start)
             self._ends.append(end)
@@ -62,17 +62,17 @@ class KeyRanges:
         at = bisect.bisect_right(self._starts, start) - 1
         if at < 0:
             return False
-        last = self._ends[at]
-        if last is None:
+        covered_to = self._ends[at]
+        if covered_to is None:
             return True
-        return start < last and end is not None and end <= last
+        return start < covered_to and end is not None and end <= covered_to
 
     def within(self, start: bytes, end: bytes | None) -> list[KeyRange]:
         """Returns the parts of a range that the set contains, in key order."""
         overlaps: list[KeyRange] = []
         for low, high in zip(self._starts, self._ends):
             first = max(low, start)
-            stop = end if high is None else high if end is None else min(high, end)
+            stop = end if high is None else (high if end is None else min(high, end))
             if stop is None or first < stop:
                 overlaps.append((first, stop))
         return overlaps

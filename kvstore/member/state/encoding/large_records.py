@@ -23,6 +23,7 @@ from kvstore.member.state.encoding.records import (
     KEYS,
     KV_AT,
     META,
+    POSITION_SIZE,
     SHORT_MAX,
     Buffer,
     key_of,
@@ -38,6 +39,9 @@ SPLIT_VERSION = 7
 """The feature version of format 2. Records are split only in a database that has recorded it, so a release that would
 misread them refuses to open the file."""
 _SPLIT = 0x80
+"""The bit of the depth byte that marks a head."""
+_HISTORY_DEPTH_AT = DEPTH_AT - POSITION_SIZE
+"""The offset of the depth byte in a value of `history`, which lacks the position."""
 WHOLE_BYTES_MAX = 2_000
 """The size of the largest record that is never split."""
 _PAGE_BYTES, _PAGE_HEADER_BYTES = 4096, 16
@@ -54,9 +58,9 @@ def _head_size(record: bytes, size: int) -> int:
     key_size = len(key_of(record))
     if key_size > SHORT_MAX:
         return 0
-    least = KV_AT + key_size + _NUMBERS_BYTES
-    pages, excess = divmod(_PAGE_HEADER_BYTES + size - least, _PAGE_BYTES)
-    return least + excess if pages and excess <= _EXCESS_BYTES_MAX else least
+    head_min = KV_AT + key_size + _NUMBERS_BYTES
+    pages, excess = divmod(_PAGE_HEADER_BYTES + size - head_min, _PAGE_BYTES)
+    return head_min + excess if pages and excess <= _EXCESS_BYTES_MAX else head_min
 
 
 def append_split(txn: Any, tables: list[Any], records: Iterable[bytes], trailer: int = 0) -> tuple[int, int]:
@@ -66,27 +70,31 @@ def append_split(txn: Any, tables: list[Any], records: Iterable[bytes], trailer:
     history, bodies = txn.cursor(tables[HISTORY]), txn.cursor(tables[BODIES])
     count = body_bytes = 0
     for record in records:
-        position, size = record[:12], len(record) - trailer
-        at = _head_size(record, size)
-        if history.put(
-            position, _toggle_mark(record[12:at], DEPTH_AT - 12) if at else record[12:size], append=True
-        ):
+        position, size = record[:POSITION_SIZE], len(record) - trailer
+        head_size = _head_size(record, size)
+        if head_size:
+            value = _toggle_mark(record[POSITION_SIZE:head_size], _HISTORY_DEPTH_AT)
+        else:
+            value = record[POSITION_SIZE:size]
+        if history.put(position, value, append=True):
             count += 1
-            if at:
-                bodies.put(position, memoryview(record)[at:size], append=True)
-                body_bytes += size - at
+            if head_size:
+                bodies.put(position, memoryview(record)[head_size:size], append=True)
+                body_bytes += size - head_size
     return count, body_bytes
 
 
 def split_newest(db_key: bytes, stored: bytes) -> bytes:
     """Returns the value to store in `keys`, given a whole record with its check, or a bucket."""
-    at = _head_size(stored, len(stored) - CHECK_SIZE) if len(db_key) <= SHORT_MAX else 0
-    return with_check(_toggle_mark(stored[:at], DEPTH_AT) + stored[-CHECK_SIZE:]) if at else stored
+    head_size = _head_size(stored, len(stored) - CHECK_SIZE) if len(db_key) <= SHORT_MAX else 0
+    return (
+        with_check(_toggle_mark(stored[:head_size], DEPTH_AT) + stored[-CHECK_SIZE:]) if head_size else stored
+    )
 
 
 def _is_head(rest: Buffer) -> bool:
     """Returns whether a value in `history` is the head of a split record."""
-    return len(rest) > DEPTH_AT - 12 and rest[DEPTH_AT - 12] >= _SPLIT
+    return len(rest) > _HISTORY_DEPTH_AT and rest[_HISTORY_DEPTH_AT] >= _SPLIT
 
 
 class Bodies:
@@ -103,7 +111,7 @@ class Bodies:
         if not _is_head(rest):
             return rest, 0
         body = self._txn.pop(position, db=self._table) or b""
-        return _toggle_mark(rest, DEPTH_AT - 12) + body, len(body)
+        return _toggle_mark(rest, _HISTORY_DEPTH_AT) + body, len(body)
 
     def _body(self, position: Buffer) -> Any:
         """Returns the body of the record at a position, or b"" if there is none."""
@@ -114,7 +122,7 @@ class Bodies:
         position, rest = entry
         if not _is_head(rest):
             return entry
-        return position, b"".join((_toggle_mark(bytes(rest), DEPTH_AT - 12), self._body(position)))
+        return position, b"".join((_toggle_mark(bytes(rest), _HISTORY_DEPTH_AT), self._body(position)))
 
     def version_size(self, entry: tuple[Any, Any]) -> int:
         """Returns the size of the whole value for an entry of `history`."""
@@ -127,18 +135,18 @@ class Bodies:
         if len(stored) <= KV_AT or stored[DEPTH_AT] < _SPLIT or len(db_key) > SHORT_MAX or crc32(stored):
             return entry
         head, check = bytes(stored[: -2 * CHECK_SIZE]), stored[-2 * CHECK_SIZE : -CHECK_SIZE]
-        return db_key, b"".join((_toggle_mark(head, DEPTH_AT), self._body(head[:12]), check))
+        return db_key, b"".join((_toggle_mark(head, DEPTH_AT), self._body(head[:POSITION_SIZE]), check))
 
 
-def whole_entries(txn: Any, tables: list[Any], number: int, start: bytes = b"") -> Iterator[tuple[Any, Any]]:
+def whole_entries(txn: Any, tables: list[Any], table: int, start: bytes = b"") -> Iterator[tuple[Any, Any]]:
     """Returns the entries of any table from the key `start` on, with split records joined."""
-    cursor = txn.cursor(tables[number])
+    cursor = txn.cursor(tables[table])
     if not cursor.set_range(start):
         return iter(())
     entries: Iterator[tuple[Any, Any]] = cursor.iternext()
-    if number not in (HISTORY, KEYS) or (bodies := bodies_in(txn, tables)) is None:
+    if table not in (HISTORY, KEYS) or (bodies := bodies_in(txn, tables)) is None:
         return entries
-    return map(bodies.newest if number == KEYS else bodies.version, entries)
+    return map(bodies.newest if table == KEYS else bodies.version, entries)
 
 
 def bodies_in(txn: Any, tables: list[Any]) -> Bodies | None:

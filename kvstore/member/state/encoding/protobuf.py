@@ -4,14 +4,17 @@ cost of a request. Common requests are decoded here, and responses and events ar
 The decoders return None, or raise NotPlain, for any request that is unusual, malformed or not canonically encoded. The
 caller then falls back to the protobuf library. A request is decoded by the member that receives it, and again by each
 member that applies it.
+
+A "plain" request is one that these decoders support. They decode length prefixes inline, to save a call: if the first
+byte is above 0x7F, they add the second byte shifted by 7 bits and subtract the continuation bit (0x80).
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-_SMALL_END: Final = 0x1000
-_SMALL: Final[list[bytes | None]] = [None] * _SMALL_END
+_CACHED_VARINT_COUNT: Final = 0x1000
+_CACHED_VARINTS: Final[list[bytes | None]] = [None] * _CACHED_VARINT_COUNT
 """A cache of the varints of small numbers, filled on first use."""
 CONTINUED: Final = [bytes((low | 0x80,)) for low in range(0x80)]
 """Maps the low 7 bits of a varint to a byte with the continuation bit set."""
@@ -19,7 +22,7 @@ CONTINUED: Final = [bytes((low | 0x80,)) for low in range(0x80)]
 _KEY: Final = 0x0A
 _VALUE: Final = 0x12
 _LEASE: Final = 0x18
-_SERIALIZABLE: Final = b"\x38\x01"  # of a RangeRequest
+_SERIALIZABLE: Final = b"\x38\x01"  # RangeRequest.serializable = true
 PLAIN_BYTES_MAX: Final = 512 << 10
 """The size in bytes of the largest transaction that the fast path decodes, which it does in a single step."""
 _PART_BYTES_MAX: Final = 0x3FFF
@@ -33,19 +36,20 @@ GET: Final = 0x0A
 PUT: Final = 0x12
 DELETE: Final = 0x1A
 """Kinds of operations: the tags of RequestOp's fields 1 to 3."""
-_RESULT, _TARGET, _COMPARED = 0x08, 0x10, 0x1A  # Compare's fields 1 to 3
-_WANTED: Final = b"\x20\x28\x30\x3a\x40"  # the tags of Compare's fields 4 to 8, by target
+_RESULT, _TARGET, _COMPARE_KEY = 0x08, 0x10, 0x1A  # Compare's fields 1 to 3
+_OPERAND_TAGS: Final = b"\x20\x28\x30\x3a\x40"  # the tags of Compare's fields 4 to 8, by target
+_RESULT_MAX: Final = 3  # Compare.NOT_EQUAL
 _TARGET_VALUE: Final = 3  # the only target that is not a number
 
 
 def varint(value: int) -> bytes:
     """Encodes a varint. Negative numbers take ten bytes, as in protobuf's int64."""
-    if 0 <= value < _SMALL_END:
-        cached = _SMALL[value]
+    if 0 <= value < _CACHED_VARINT_COUNT:
+        cached = _CACHED_VARINTS[value]
         if cached is None:
-            cached = _SMALL[value] = _encoded(value)
+            cached = _CACHED_VARINTS[value] = _encoded(value)
         return cached
-    if 0 < value < _SMALL_END << 14:  # most revisions, versions and lengths
+    if 0 < value < _CACHED_VARINT_COUNT << 14:  # most revisions, versions and lengths
         return CONTINUED[value & 0x7F] + varint(value >> 7)
     return _encoded(value if value >= 0 else value + (1 << 64))
 
@@ -73,14 +77,14 @@ def last_varint(encoded: bytes, at: int) -> int:
 
 
 def field(tag: bytes, content: bytes) -> bytes:
-    """A length-delimited field."""
+    """Encodes a length-delimited field."""
     return b"".join((tag, varint(len(content)), content))
 
 
 class _PairHeads(dict[int, bytes]):
     def __missing__(self, size: int) -> bytes:
         prefix = b"\x12" + varint(size)
-        if size < _SMALL_END:
+        if size < _CACHED_VARINT_COUNT:
             self[size] = prefix
         return prefix
 
@@ -94,25 +98,26 @@ def plain_put(payload: bytes) -> tuple[bytes, bytes, int] | None:
     no other field except an optional lease, which defaults to 0. Takes half as long as protobuf, or a tenth as long
     when protobuf's code is not in the CPU caches."""
     try:
-        at = payload[1] + 2
-        length, start = payload[at + 1], at + 2
+        # The layout is _KEY, length, key, _VALUE, length, value, and optionally _LEASE, lease.
+        key_end = payload[1] + 2
+        length, start = payload[key_end + 1], key_end + 2
         if length > 0x7F:
             length += (payload[start] << 7) - 0x80
             start += 1
             if length > 0x3FFF:
                 length += (payload[start] << 14) - 0x4000  # 2 MiB or more if a fourth byte follows
                 start += 1
-        if payload[0] != _KEY or payload[at] != _VALUE or not 2 < at < 0x82 or length > 0x1F_FFFF:
+        if payload[0] != _KEY or payload[key_end] != _VALUE or not 2 < key_end < 0x82 or length > 0x1F_FFFF:
             return None
         end = start + length
         if end == len(payload):
-            return payload[2:at], payload[start:], 0
+            return payload[2:key_end], payload[start:], 0
         if payload[end] != _LEASE:
             return None
     except IndexError:
         return None
     lease = last_varint(payload, end + 1)
-    return None if lease < 0 else (payload[2:at], payload[start:end], lease)
+    return None if lease < 0 else (payload[2:key_end], payload[start:end], lease)
 
 
 def plain_get(payload: bytes) -> tuple[bytes, bool] | None:
@@ -120,10 +125,10 @@ def plain_get(payload: bytes) -> tuple[bytes, bool] | None:
     size = len(payload)
     if size < 3 or payload[0] != _KEY:
         return None
-    end = payload[1] + 2
-    if not 2 < end < 0x82 or (size != end and payload[end:] != _SERIALIZABLE):
+    key_end = payload[1] + 2
+    if not 2 < key_end < 0x82 or (size != key_end and payload[key_end:] != _SERIALIZABLE):
         return None
-    return payload[2:end], size != end
+    return payload[2:key_end], size != key_end
 
 
 class NotPlain(Exception):
@@ -150,28 +155,28 @@ def plain_compare(payload: bytes, at: int) -> tuple[bytes, int, int, int | bytes
             target = payload[at + 1]
             at += 2
         start = at + 2
-        stop = start + payload[at + 1]
+        key_end = start + payload[at + 1]
         if (
-            payload[at] != _COMPARED
-            or payload[stop] != _WANTED[target]
-            or result > 3
-            or not start < stop < start + 0x80
+            payload[at] != _COMPARE_KEY
+            or payload[key_end] != _OPERAND_TAGS[target]
+            or result > _RESULT_MAX
+            or not start < key_end < start + 0x80
         ):
             raise NotPlain
-        key = payload[start:stop]
+        key = payload[start:key_end]
         if target == _TARGET_VALUE:
-            length, start = payload[stop + 1], stop + 2
+            length, start = payload[key_end + 1], key_end + 2
             if length > 0x7F:
                 length += (payload[start] << 7) - 0x80
                 start += 1
             if start + length != end:
                 raise NotPlain
             return key, target, result, payload[start:end], end
-        operand = payload[stop + 1]
+        operand = payload[key_end + 1]
     except IndexError:
         raise NotPlain from None
-    if operand > 0x7F or stop + 2 != end:
-        operand = last_varint(payload[stop + 1 : end], 0)
+    if operand > 0x7F or key_end + 2 != end:
+        operand = last_varint(payload[key_end + 1 : end], 0)
         if operand < 0:
             raise NotPlain
     return key, target, result, operand, end

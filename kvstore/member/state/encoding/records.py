@@ -1,7 +1,10 @@
 """The format of a key and its versions in LMDB. Standard library only, because the storage process imports it too.
 
-    record  := own 12 | previous 12 | anchor 12 | depth u8 | flags u8 | encoded mvccpb.KeyValue
-    own, previous, anchor := revision main u64 | sub u32      (big-endian, so bytes compare as revisions do)
+    record  := position 12 | previous 12 | anchor 12 | depth u8 | flags u8 | encoded mvccpb.KeyValue
+    position, previous, anchor := revision u64 | sub-revision u32   (big-endian, so bytes compare as revisions do)
+
+A position identifies one version in the history. The sub-revision numbers the changes within a revision, which etcd
+calls the main revision.
 
 `previous` is the position of the key's previous version, twelve zero bytes for the first. `depth` counts versions
 modulo ANCHOR_EVERY, and `anchor` is the position of the nearest earlier version with depth 0. To find the newest
@@ -43,12 +46,14 @@ TABLES = (
 REVISION = struct.Struct(">QI")
 NO_REVISION = bytes(REVISION.size)
 SUB_MAX = 0xFFFF_FFFF
+POSITION_SIZE: Final = 12
+# The offsets of a record's fields.
 PREVIOUS_AT: Final = 12
 ANCHOR_AT: Final = 24
 DEPTH_AT: Final = 36
 FLAGS_AT: Final = 37
 KV_AT: Final = 38
-TOMBSTONE = 1
+TOMBSTONE = 1  # the only flag, so a record is a tombstone if record[FLAGS_AT] is not 0
 ANCHOR_EVERY = 64
 BATCH_RECORDS = 500
 """The number of records that a child process stores or checks per LMDB call. Larger batches only use more memory."""
@@ -56,6 +61,7 @@ DEPTH_AND_FLAGS = [[bytes((depth, flags)) for flags in (0, TOMBSTONE)] for depth
 _KEY_TAG: Final = 0x0A
 
 SHORT_MAX: Final = 500
+"""The length in bytes of the longest key that is not stored in a bucket."""
 _LENGTH = struct.Struct(">I")
 
 
@@ -65,6 +71,7 @@ def bound(revision: int, last_sub: int = SUB_MAX) -> bytes:
 
 
 def main_of(record: Buffer) -> int:
+    """Returns the revision of a record or position, without the sub-revision."""
     return int.from_bytes(record[:8], "big")
 
 
@@ -82,19 +89,19 @@ def key_of(record: Buffer) -> bytes:
 
 
 def version_at(record: Buffer, highest: bytes, fetch: Callable[[bytes], Buffer | None]) -> Buffer | None:
-    """The newest version at or below `highest`, starting from the key's newest `record`, or None.
+    """Returns the newest version at or below position `highest`, starting from the key's newest `record`, or None.
 
     fetch(position) returns a complete record, or None if compaction has removed it. The caller has checked that
     `highest` is not below the compaction point.
     """
     version: Buffer | None = record
-    while version is not None and bytes(version[:12]) > highest:
-        step = bytes(version[ANCHOR_AT:DEPTH_AT])
-        if step <= highest:
-            step = bytes(version[PREVIOUS_AT:ANCHOR_AT])
-            if step == NO_REVISION:
+    while version is not None and bytes(version[:POSITION_SIZE]) > highest:
+        earlier = bytes(version[ANCHOR_AT:DEPTH_AT])
+        if earlier <= highest:
+            earlier = bytes(version[PREVIOUS_AT:ANCHOR_AT])
+            if earlier == NO_REVISION:
                 return None
-        version = fetch(step)
+        version = fetch(earlier)
     return version
 
 
@@ -103,6 +110,7 @@ class LongKeys(Exception):
 
 
 def place_of(key: bytes) -> bytes:
+    """Returns the LMDB key under which `key` is stored: the key itself, or the key of its bucket."""
     return key if len(key) <= SHORT_MAX else key[:SHORT_MAX] + b"\0"
 
 
@@ -117,12 +125,12 @@ def place_of_name(kind: bytes, name: bytes, short_max: int) -> bytes:
     return kind + name[: short_max - 31] + hashlib.sha256(name).digest()
 
 
-def is_bucket(place: Buffer) -> bool:
-    return len(place) > SHORT_MAX
+def is_bucket(db_key: Buffer) -> bool:
+    return len(db_key) > SHORT_MAX
 
 
 def records_in(bucket: Buffer) -> Iterator[Buffer]:
-    """The records in key order, as slices of `bucket`."""
+    """Yields the records in key order, as slices of `bucket`."""
     at, end = 0, len(bucket)
     while at < end:
         (size,) = _LENGTH.unpack_from(bucket, at)
@@ -155,7 +163,7 @@ def changed(bucket: Buffer, changes: Mapping[bytes, Buffer | None]) -> bytes:
 
 
 def joined(records: Iterable[Buffer]) -> bytes:
-    """A bucket of these records, which are in key order."""
+    """Encodes records, which must be in key order, as a bucket."""
     parts: list[Buffer] = []
     for record in records:
         parts += _LENGTH.pack(len(record)), record

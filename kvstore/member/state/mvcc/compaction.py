@@ -19,6 +19,7 @@ from kvstore.member.state.encoding.records import (
     ANCHOR_AT,
     FLAGS_AT,
     NO_REVISION,
+    POSITION_SIZE,
     PREVIOUS_AT,
     REVISION,
     bound,
@@ -34,6 +35,7 @@ SLICE_EVERY_S: Final = 0.005
 RATE_FACTOR_MAX: Final = 4
 """A compaction that is falling behind runs at most this many times as fast."""
 DONE_WITHIN_S: Final = 10.0
+"""A compaction speeds up if its remaining work would take more than this many seconds."""
 IDLE_S: Final = 1.0  # after this long without a slice, the next slice counts as the start of a compaction
 DROPS_PER_MEMTABLE: Final = 20_000
 """The maximum number of removals per memtable. More would make the storage process's transaction too long."""
@@ -65,17 +67,17 @@ class Compaction:
         reachable = min(self.target, committed_revision)
         return not self.done and self._position <= bound(reachable) and len(into.drops) < DROPS_PER_MEMTABLE
 
-    def step(self, store: Reader, committed_revision: int, into: MemTable, most: int) -> None:
-        """Visits at most `most` records, and adds their removals to a memtable."""
+    def step(self, store: Reader, committed_revision: int, into: MemTable, records_max: int) -> None:
+        """Visits at most `records_max` records, and adds their removals to a memtable."""
         if not self.ready(committed_revision, into):
             return
         reachable = min(self.target, committed_revision)
-        versions = store.history_slice(self._position, most + 1, most * RECORD_BYTES)
+        versions = store.history_slice(self._position, records_max + 1, records_max * RECORD_BYTES)
         count = bisect_left(versions, (REVISION.pack(reachable + 1, 0), b""))
         has_more = count == len(versions) and (
-            count > most or sum([len(rest) for _, rest in versions]) >= most * RECORD_BYTES
+            count > records_max or sum([len(rest) for _, rest in versions]) >= records_max * RECORD_BYTES
         )
-        del versions[min(count, most) :]
+        del versions[min(count, records_max) :]
         self.hashes.visited(versions)
         self._remove(versions, into)
         if has_more:
@@ -87,16 +89,16 @@ class Compaction:
             self.progress = reachable
             self.done = reachable >= self.target
 
-    def _remove(self, some: list[tuple[bytes, bytes]], into: MemTable) -> None:
+    def _remove(self, versions: list[tuple[bytes, bytes]], into: MemTable) -> None:
         """Adds the removals for history entries, each given as its position and the remainder of its record."""
-        for own, rest in some:
-            previous = rest[PREVIOUS_AT - 12 : ANCHOR_AT - 12]
+        for position, rest in versions:
+            previous = rest[PREVIOUS_AT - POSITION_SIZE : ANCHOR_AT - POSITION_SIZE]
             if previous != NO_REVISION:
                 self.removed += 1
                 into.drops.append(previous)
-            if rest[FLAGS_AT - 12] and int.from_bytes(own[:8], "big") < self.target:
-                into.drops.append(own)
-                into.forgets.append((key_of(own + rest), own))
+            if rest[FLAGS_AT - POSITION_SIZE] and int.from_bytes(position[:8], "big") < self.target:
+                into.drops.append(position)
+                into.forgets.append((key_of(position + rest), position))
 
 
 class CompactionRate:

@@ -20,6 +20,7 @@ from kvstore.pb.mvccpb_pb2 import KeyValue
 
 SEGMENT_KEYS: Final = 128
 FENCES_MAX: Final = 1 << 16
+"""With more fences than this, all counts are discarded to limit memory use."""
 PAST_COUNTS_MAX: Final = 4
 
 Look = Callable[[bytes, bytes | None], Iterable[tuple[bytes, bool]]]
@@ -36,6 +37,7 @@ class KeyCounts:
         self._counts: dict[bytes, int] = {}  # known counts, by the fence where the segment starts
 
     def added(self, key: bytes) -> None:
+        """Updates the counts for a new key."""
         fence = self._fences[bisect_right(self._fences, key) - 1]
         if fence in self._counts:
             self._counts[fence] += 1
@@ -44,10 +46,10 @@ class KeyCounts:
         """Updates the counts for deleted keys, which must be sorted."""
         fences, at = self._fences, 0
         while at < len(keys):
-            following = bisect_right(fences, keys[at])
-            end = bisect_left(keys, fences[following], at) if following < len(fences) else len(keys)
-            if fences[following - 1] in self._counts:
-                self._counts[fences[following - 1]] -= end - at
+            next_segment = bisect_right(fences, keys[at])
+            end = bisect_left(keys, fences[next_segment], at) if next_segment < len(fences) else len(keys)
+            if fences[next_segment - 1] in self._counts:
+                self._counts[fences[next_segment - 1]] -= end - at
             at = end
 
     def copy(self) -> KeyCounts:
@@ -58,61 +60,62 @@ class KeyCounts:
     def learn(self, start: bytes, end: bytes | None, look: Look, keys_max: int) -> bytes | None:
         """Visits the next `keys_max` keys outside of known segments. Returns the key at which to continue, or None at
         the end of the range."""
-        at, left = start, keys_max
-        number = bisect_right(self._fences, at) - 1
-        while left > 0:
-            following = self._fences[number + 1] if number + 1 < len(self._fences) else None
-            upto = following if end is None or (following is not None and following < end) else end
-            if self._fences[number] in self._counts:
-                number += 1
+        at, keys_left = start, keys_max
+        segment = bisect_right(self._fences, at) - 1
+        while keys_left > 0:
+            next_fence = self._fences[segment + 1] if segment + 1 < len(self._fences) else None
+            stop = next_fence if end is None or (next_fence is not None and next_fence < end) else end
+            if self._fences[segment] in self._counts:
+                segment += 1
             else:
-                visited = list(islice(look(at, upto), left + 1))
-                if len(visited) > left:
-                    upto = visited.pop()[0]
-                left -= len(visited)
-                if len(visited) > 2 * self._segment_keys:  # even if few of them exist
-                    self._count_unknown(at, upto, (key for key, is_there in visited if is_there), -1)
-                number = bisect_right(self._fences, upto) - 1 if upto is not None else 0
-            if upto is None or upto == end:
+                visited = list(islice(look(at, stop), keys_left + 1))
+                if len(visited) > keys_left:
+                    stop = visited.pop()[0]
+                keys_left -= len(visited)
+                if len(visited) > 2 * self._segment_keys:  # cache the count even if most keys are deleted
+                    self._count_unknown(at, stop, (key for key, exists in visited if exists), cache_above=-1)
+                segment = bisect_right(self._fences, stop) - 1 if stop is not None else 0
+            if stop is None or stop == end:
                 return None
-            at = upto
+            at = stop
         return at
 
     def count(self, start: bytes, end: bytes | None, look: Look) -> int:
+        """Returns the number of keys with start <= key < end. `look` is called for the parts whose count is unknown."""
         if end is not None and start >= end:
             return 0
         if len(self._fences) > self._fences_max:
             self._fences, self._counts = [b""], {}
         total, at = 0, start
         while True:
-            number = bisect_right(self._fences, at) - 1
-            fence = self._fences[number]
-            following = self._fences[number + 1] if number + 1 < len(self._fences) else None
-            known = self._counts.get(fence) if at == fence else None
-            if known is not None and (end is None or (following is not None and following <= end)):
-                total += known
-                upto = following
+            segment = bisect_right(self._fences, at) - 1
+            fence = self._fences[segment]
+            next_fence = self._fences[segment + 1] if segment + 1 < len(self._fences) else None
+            cached = self._counts.get(fence) if at == fence else None
+            if cached is not None and (end is None or (next_fence is not None and next_fence <= end)):
+                total += cached
+                stop = next_fence
             else:
-                upto = following if end is None or (following is not None and following < end) else end
-                keys = (key for key, exists in look(at, upto) if exists)
-                total += self._count_unknown(at, upto, keys, 2 * self._segment_keys)
-            if upto is None or upto == end:
+                stop = next_fence if end is None or (next_fence is not None and next_fence < end) else end
+                keys = (key for key, exists in look(at, stop) if exists)
+                total += self._count_unknown(at, stop, keys, 2 * self._segment_keys)
+            if stop is None or stop == end:
                 return total
-            at = upto
+            at = stop
 
-    def _count_unknown(self, start: bytes, end: bytes | None, keys: Iterable[bytes], known_above: int) -> int:
-        """Counts the keys from `start` to `end` within one unknown segment. If there are more than `known_above` keys,
+    def _count_unknown(self, start: bytes, end: bytes | None, keys: Iterable[bytes], cache_above: int) -> int:
+        """Counts the keys from `start` to `end` within one unknown segment. If there are more than `cache_above` keys,
         the range is divided into known segments. Smaller ranges are not cached, because recounting them is fast."""
         fences, count = [start], 0
         for key in keys:
             if count and count % self._segment_keys == 0:
                 fences.append(key)
             count += 1
-        if count <= known_above:
+        if count <= cache_above:
             return count
-        outer = self._fences[bisect_right(self._fences, start) - 1]
-        self._counts.pop(outer, None)  # the parts on both sides are unknown
-        if start != outer:
+        enclosing_fence = self._fences[bisect_right(self._fences, start) - 1]
+        self._counts.pop(enclosing_fence, None)  # the parts on both sides are unknown
+        if start != enclosing_fence:
             insort(self._fences, start)
         for fence in fences[1:]:
             insort(self._fences, fence)

@@ -25,6 +25,7 @@ from kvstore.member.state.encoding.records import (
     FLAGS_AT,
     KV_AT,
     NO_REVISION,
+    POSITION_SIZE,
     PREVIOUS_AT,
     REVISION,
     SUB_MAX,
@@ -46,16 +47,18 @@ from kvstore.shared.scheduler import Scheduler, blocking_scheduler
 # the change is a delete.
 Listener = Callable[[int, bytes, bytes, bytes | None, bool], None]
 SAMPLED_KEYS: Final = 4
+"""The number of keys that estimated_bytes() measures."""
 _pack: Final = REVISION.pack
-_NEVER: Final = 3 * NO_REVISION + DEPTH_AND_FLAGS[0][TOMBSTONE]
+_PLACEHOLDER_TOMBSTONE: Final = 3 * NO_REVISION + DEPTH_AND_FLAGS[0][TOMBSTONE]
+"""Stands in for the version of a key at a revision at which the key had none."""
 
 
 class Deleted(NamedTuple):
     """The position of a deletion's tombstones in the history, and a range that contains all their keys."""
 
     revision: int
-    first: int  # sub-revision
-    size: int
+    first: int  # the sub-revision of the first tombstone
+    size: int  # the number of tombstones
     keys: KeyRange
 
 
@@ -94,7 +97,7 @@ class Keyspace:
         self._counts: KeyCounts | None = None  # created by the first count
         self._past_counts = PastCounts()
         self._sub = 0  # sub-revision of the current command's next change
-        self._hides = False  # a suspended command has changed something
+        self._hides_changes = False  # a suspended command has changed something
 
     # Writing: any number of put() and delete(), then end()
 
@@ -140,6 +143,7 @@ class Keyspace:
         return Deleted(tombstones.revision, tombstones.first, tombstones.count, tombstones.key_range)
 
     def _removed(self, keys: list[bytes], size_between: Callable[[int, int], int]) -> None:
+        """Accounts for deleted keys. Quotas.delete() describes `size_between`."""
         self._sub += len(keys)
         self.key_count -= len(keys)
         if self._counts is not None:
@@ -159,15 +163,15 @@ class Keyspace:
 
     @property
     def read_revision(self) -> int:
-        return self.revision + 1 if self._sub and not self._hides else self.revision
+        return self.revision + 1 if self._sub and not self._hides_changes else self.revision
 
     def suspend(self) -> None:
         """Hides the current command's changes until resume(), so that other readers see the state before the
         command."""
-        self._hides = self._sub > 0
+        self._hides_changes = self._sub > 0
 
     def resume(self) -> None:
-        self._hides = False
+        self._hides_changes = False
 
     def end(self) -> int:
         """Ends a command and returns the revision after it."""
@@ -209,7 +213,8 @@ class Keyspace:
         return self.store.size_of(key) if buffered is None else len(buffered.record)
 
     def current(self, key: bytes) -> Latest | None:
-        """The newest version, which may be a tombstone (version 0)."""
+        """Returns the newest version of a key, which may be a tombstone (version 0), or None if the key has no
+        record."""
         buffered = self.write_buffer.latest(key)
         if buffered is not None:
             return buffered
@@ -222,7 +227,7 @@ class Keyspace:
     def get(self, key: bytes, revision: int | None = None, last_sub: int = SUB_MAX) -> Buffer | None:
         """Returns the encoded KeyValue of a key at a revision (None: the newest), or None if the key does not exist.
         The revision's changes after the sub-revision `last_sub` are not seen."""
-        if self._hides and revision is None:
+        if self._hides_changes and revision is None:
             revision = self.revision
         buffered = self.write_buffer.latest(key)
         record: Buffer | None = self.store.latest(key) if buffered is None else buffered.record
@@ -236,9 +241,9 @@ class Keyspace:
     def as_of(self, record: Buffer, highest: bytes) -> Buffer:
         """Returns the version at or below position `highest`, starting from the key's newest record. Returns a
         tombstone if the key did not exist then."""
-        if bytes(record[:12]) <= highest:
+        if bytes(record[:POSITION_SIZE]) <= highest:
             return record
-        return version_at(record, highest, self.version) or _NEVER
+        return version_at(record, highest, self.version) or _PLACEHOLDER_TOMBSTONE
 
     def counts_at(self, revision: int) -> KeyCounts:
         """Returns the key counts at a revision. The counts of a recent revision are derived from the current counts."""
@@ -249,9 +254,11 @@ class Keyspace:
         cached = self._past_counts.get(revision)
         if cached is not None:
             return cached
-        later, is_cut = take(self.history(revision + 1), self.budget.bulk_items, 2 * self.budget.bytes_max)
+        later, is_too_long = take(
+            self.history(revision + 1), self.budget.bulk_items, 2 * self.budget.bytes_max
+        )
         return self._past_counts.derive(
-            revision, KeyCounts() if is_cut else self._counts, [] if is_cut else later
+            revision, KeyCounts() if is_too_long else self._counts, [] if is_too_long else later
         )
 
     def is_newest(self, revision: int) -> bool:
@@ -290,7 +297,7 @@ class Keyspace:
         return any(size > bounds.bytes_max for size in accumulate(sizes)) or next(newest, None) is not None
 
     def version(self, position: bytes) -> bytes | None:
-        """The record at a position; None if it has been removed."""
+        """Returns the record at a position, or None if compaction has removed it."""
         if int.from_bytes(position[:8], "big") > self.committed_revision:
             return self.write_buffer.version(position)
         return self.store.version(position)
@@ -300,8 +307,8 @@ class Keyspace:
         compaction will remove, and the changes of a suspended command."""
         position = _pack(revision, sub)
         if revision <= self.committed_revision:
-            for own, rest in self.store.history(position):
-                yield b"".join((own, rest))
+            for stored_position, rest in self.store.history(position):
+                yield b"".join((stored_position, rest))
         yield from self.write_buffer.history(position)
 
     def changes(self, after: bytes, pinned_revision: int) -> Iterator[tuple[list[bytes], bool]]:
@@ -309,16 +316,16 @@ class Keyspace:
         records, and whether more may follow. Writes may happen between items."""
         highest, has_more = bound(pinned_revision), True
         while has_more:
-            following = (int.from_bytes(after, "big") + 1).to_bytes(REVISION.size, "big")
+            next_position = (int.from_bytes(after, "big") + 1).to_bytes(REVISION.size, "big")
             records, has_more = take(
-                self.history(*REVISION.unpack(following)), self.budget.items, self.budget.bytes_max
+                self.history(*REVISION.unpack(next_position)), self.budget.items, self.budget.bytes_max
             )
-            while records and records[-1][:12] > highest:
+            while records and records[-1][:POSITION_SIZE] > highest:
                 records.pop()
                 has_more = False
             yield records, has_more
             if has_more:
-                after = records[-1][:12]
+                after = records[-1][:POSITION_SIZE]
 
     def tombstones(self, deleted: Deleted) -> Iterator[bytes]:
         """Yields the tombstones of a deletion. The preceding revision must be pinned. Writes may happen between
@@ -345,11 +352,11 @@ class Keyspace:
     def newest_in(
         self, start: bytes, end: bytes | None, *, to_count: bool = False
     ) -> Iterator[tuple[bytes, Buffer]]:
-        """(key, newest record) in order, including tombstones, merged from the write buffer and the store."""
-        upper = self.write_buffer.items(start, end)
-        above = next(upper, None)
+        """Yields (key, newest record) in order, including tombstones, merged from the write buffer and the store."""
+        buffered = self.write_buffer.items(start, end)
+        next_buffered = next(buffered, None)
         stored = self.store.keys(start, end, to_count=to_count)
-        return stored if above is None else _merged(above, upper, stored)
+        return stored if next_buffered is None else _merged(next_buffered, buffered, stored)
 
 
 def take(records: Iterable[bytes], count_max: int, bytes_max: int) -> tuple[list[bytes], bool]:
@@ -365,21 +372,21 @@ def take(records: Iterable[bytes], count_max: int, bytes_max: int) -> tuple[list
 
 
 def _merged(
-    above: tuple[bytes, Buffer] | None,
-    upper: Iterator[tuple[bytes, Buffer]],
+    next_buffered: tuple[bytes, Buffer] | None,
+    buffered: Iterator[tuple[bytes, Buffer]],
     stored: Iterator[tuple[bytes, Buffer]],
 ) -> Iterator[tuple[bytes, Buffer]]:
-    """Merges write buffer items with stored items. For equal keys, the buffered item wins. `above` is the first
-    buffered item, and `upper` yields the others."""
+    """Merges write buffer items with stored items. For equal keys, the buffered item wins. `next_buffered` is the first
+    buffered item, and `buffered` yields the others."""
     for key, record in stored:
-        while above is not None and above[0] < key:
-            yield above
-            above = next(upper, None)
-        if above is not None and above[0] == key:
-            yield above
-            above = next(upper, None)
+        while next_buffered is not None and next_buffered[0] < key:
+            yield next_buffered
+            next_buffered = next(buffered, None)
+        if next_buffered is not None and next_buffered[0] == key:
+            yield next_buffered
+            next_buffered = next(buffered, None)
         else:
             yield key, record
-    if above is not None:
-        yield above
-        yield from upper
+    if next_buffered is not None:
+        yield next_buffered
+        yield from buffered

@@ -12,13 +12,14 @@ from operator import itemgetter
 from typing import Final, NamedTuple
 
 from kvstore import errors
-from kvstore.member.state.encoding.records import FLAGS_AT, bound, main_of
+from kvstore.member.state.encoding.records import FLAGS_AT, POSITION_SIZE, bound, main_of
 from kvstore.member.state.mvcc.keyspace import Keyspace
 from kvstore.member.state.mvcc.read_view import ReadView
 from kvstore.shared.crc import crc32
 from kvstore.shared.scheduler import Job
 
 KEPT_MAX: Final = 10
+"""The number of recent compactions whose hashes are kept."""
 
 
 class KvHash(NamedTuple):
@@ -31,7 +32,8 @@ class KvHash(NamedTuple):
 
 @dataclass(slots=True)
 class Begun:
-    """A running hash of the versions up to a compaction revision. `last` is the position of the last hashed version."""
+    """A running hash of the versions up to a compaction revision. `end` is the highest position to hash, and `last` is
+    the position of the last hashed version."""
 
     compact_revision: int
     revision: int
@@ -59,11 +61,13 @@ class CompactedHashes:
             first, end = (bisect_right(versions, at, key=itemgetter(0)) for at in (running.last, running.end))
             new = versions[first:end]
             if new:
-                hashed = b"".join([part for own, rest in new for part in (own, rest[FLAGS_AT - 12 :])])
+                hashed = b"".join(
+                    [part for position, rest in new for part in (position, rest[FLAGS_AT - POSITION_SIZE :])]
+                )
                 running.value, running.last = crc32(hashed, running.value), new[-1][0]
 
     def get(self, revision: int) -> Begun | None:
-        return next((each for each in self._begun if each.revision == revision), None)
+        return next((running for running in self._begun if running.revision == revision), None)
 
 
 def hash_versions(keyspace: Keyspace, revision: int = 0, begun: Begun | None = None) -> Job[KvHash]:
@@ -77,9 +81,10 @@ def hash_versions(keyspace: Keyspace, revision: int = 0, begun: Begun | None = N
     revision = revision or keyspace.revision
     compact_revision = keyspace.compact_revision if begun is None else begun.compact_revision
     last, value = (bound(compact_revision), 0) if begun is None else (begun.last, begun.value)
+    # A partial hash may have stopped inside a revision, so the revision before that one is pinned.
     with ReadView(keyspace, main_of(last) - (begun is not None)):
         for records, has_more in keyspace.changes(last, revision):
-            hashed = [part for record in records for part in (record[:12], record[FLAGS_AT:])]
+            hashed = [part for record in records for part in (record[:POSITION_SIZE], record[FLAGS_AT:])]
             value = crc32(b"".join(hashed), value)
             if has_more:
                 yield

@@ -98,7 +98,7 @@ class Quotas:
                 record.used_bytes,
                 record.used_keys,
             )
-        self._arrange()
+        self._rebuild_order()
 
     def __len__(self) -> int:
         return len(self._order)
@@ -124,24 +124,27 @@ class Quotas:
     # Changes of quotas
 
     def put_in(self, quota: Quota) -> None:
+        """Adds or replaces a quota."""
         self._by_prefix[quota.prefix] = quota
         self._changed[quota.prefix] = None
-        self._arrange()
+        self._rebuild_order()
 
     def take_out(self, quota: Quota) -> None:
         del self._by_prefix[quota.prefix]
         self._changed.pop(quota.prefix, None)
-        self._arrange()
+        self._rebuild_order()
 
-    def _arrange(self) -> None:
+    def _rebuild_order(self) -> None:
+        """Sorts the prefixes, links each quota to the one that encloses it, and recomputes `rated`."""
         self._order = sorted(self._by_prefix)
         self.rated = 0
-        quota: Quota | None = None
-        for each in self.all():
-            while quota is not None and not each.prefix.startswith(quota.prefix):
-                quota = quota.outer
-            each.outer, quota = quota, each
-            self.rated += each.qps_max > 0
+        outer: Quota | None = None
+        for quota in self.all():
+            while outer is not None and not quota.prefix.startswith(outer.prefix):
+                outer = outer.outer
+            quota.outer = outer
+            outer = quota  # the first candidate to enclose the next quota
+            self.rated += quota.qps_max > 0
 
     def take_changed(self) -> Iterator[tuple[bytes, bytes]]:
         """Yields (prefix, encoded record) for each quota whose limits or usage changed since the last call."""
@@ -161,15 +164,18 @@ class Quotas:
         keys[start:stop]. Keys under the same quotas are counted together."""
         at = 0
         while at < len(keys):
-            quota, following = self.innermost(keys[at]), bisect_right(self._order, keys[at])
-            end = bisect_left(keys, self._order[following], at) if following < len(self._order) else len(keys)
+            quota, next_quota = self.innermost(keys[at]), bisect_right(self._order, keys[at])
+            end = (
+                bisect_left(keys, self._order[next_quota], at) if next_quota < len(self._order) else len(keys)
+            )
             if quota is not None:
-                beyond = prefix_range(quota.prefix)[1]
-                end = end if beyond is None else bisect_left(keys, beyond, at, end)
+                prefix_end = prefix_range(quota.prefix)[1]
+                end = end if prefix_end is None else bisect_left(keys, prefix_end, at, end)
                 self._count(quota, at - end, -size_between(at, end))
             at = end
 
     def _count(self, quota: Quota | None, keys: int, size: int) -> None:
+        """Adds `keys` keys and `size` bytes to the usage of a quota and of all quotas that enclose it."""
         if not keys and not size:
             return
         while quota is not None:
@@ -194,7 +200,7 @@ class Quotas:
         """Raises PrefixQuotaExceeded if the transaction would exceed a quota. `steps` contains the name and request of
         each operation. Only the net result counts, so a transaction may free space for its own puts. No two operations
         write the same key, except deletes (apply/checks.py)."""
-        grown: dict[bytes, tuple[int, int]] = {}
+        grown: dict[bytes, tuple[int, int]] = {}  # prefix -> (added keys, added bytes)
         for kind, put in steps:
             if kind == "request_put" and not put.ignore_value and self.innermost(put.key):
                 self._grow(grown, put.key, *growth(put.key, len(put.value), keyspace.current(put.key)))
@@ -202,7 +208,7 @@ class Quotas:
                     yield
         if not any(self._by_prefix[prefix].exceeded(*grown[prefix]) for prefix in grown):
             return
-        for keys, records in _doomed(keyspace, steps):
+        for keys, records in _keys_to_delete(keyspace, steps):
             for key, record in zip(keys, records, strict=True):
                 self._grow(grown, key, -1, -size_of(record))
             yield
@@ -219,13 +225,13 @@ class Quotas:
             quota = quota.outer
 
 
-def _doomed(
+def _keys_to_delete(
     keyspace: Keyspace, steps: Iterable[tuple[str, Any]]
 ) -> Iterator[tuple[list[bytes], list[bytes]]]:
     """Yields batches of the keys that the steps delete, with their newest records. Each key appears once."""
     deleted = [key_range(step.key, step.range_end) for kind, step in steps if kind == "request_delete_range"]
     visited_to = b""
-    for start, end in sorted(deleted, key=lambda each: each[0]):
+    for start, end in sorted(deleted, key=lambda bounds: bounds[0]):
         at: bytes | None = max(start, visited_to)
         while at is not None and (end is None or at < end):
             keys, records, at = keyspace.existing(at, end)
@@ -236,6 +242,7 @@ def _doomed(
 
 
 def _refuse(quota: Quota, violation: tuple[str, str] | None) -> None:
+    """Counts and raises a violation that Quota.exceeded() returned. Does nothing for None."""
     if violation is not None:
         limit, reason = violation
         quota.refused[limit] += 1
@@ -261,4 +268,5 @@ def pair_size(kv: Buffer | None) -> int:
 
 
 def shown(prefix: bytes) -> str:
+    """Quotes a prefix for an error message."""
     return '"' + prefix.decode("utf-8", "backslashreplace") + '"'

@@ -1,11 +1,12 @@
 """Serves range requests: selects, sorts and limits the pairs, and assembles the response from stored bytes.
 
-Visible quirks of etcd are kept (server/etcdserver/txn/range.go):
+The following behavior matches etcd, even where it is surprising (server/etcdserver/txn/range.go):
   - count includes all keys in the range, regardless of limit and revision filters;
   - a sort target other than KEY without an order sorts ascending, but only the first limit+1 keys in key order;
-  - with a sort order or a filter all keys are read, then filtered, sorted and limited. `more` refers to the result.
-A negative revision means the newest revision. In a transaction, it is treated as compacted, with one exception
-(txn.py).
+  - with a sort order or a filter all keys are read, then filtered, sorted and limited. `more` then says whether
+    the limit cut off pairs that passed the filters.
+A negative revision means the newest revision. In a transaction, it is treated as compacted, except for -1 before
+the first compaction (apply/txn.py).
 """
 
 from __future__ import annotations
@@ -24,8 +25,9 @@ from kvstore.pb.mvccpb_pb2 import KeyValue
 from kvstore.shared.scheduler import Budget, Job, run_to_end
 from kvstore.shared.sorting import Sorted
 
-_MORE, _COUNT = b"\x18\x01", b"\x20"
-_COUNT_OF_ONE: Final = b"\x20\x01"
+_MORE: Final = b"\x18\x01"  # RangeResponse.more = true
+_COUNT_TAG: Final = b"\x20"  # the tag of RangeResponse.count
+_COUNT_OF_ONE: Final = b"\x20\x01"  # RangeResponse.count = 1
 SORTED_PAIR_BYTES: Final = 200
 """The bytes of memory that Python objects add to each pair that is being sorted."""
 _SORT_BY: Final[dict[int, Callable[[KeyValue], Any]]] = {
@@ -40,15 +42,17 @@ _SORT_BY: Final[dict[int, Callable[[KeyValue], Any]]] = {
 def answer(
     keyspace: Keyspace, request: RangeRequest, pinned_revision: int | None = None, last_sub: int = SUB_MAX
 ) -> bytes:
-    """Returns the encoded RangeResponse without its header. `pinned_revision` is treated as the newest. See
-    ReadView for `last_sub`. Raises Compacted or FutureRevision."""
+    """Returns the encoded RangeResponse without its header. If `pinned_revision` is given, a request for the newest
+    revision reads at that revision. See ReadView for `last_sub`. Raises Compacted or FutureRevision."""
     if request.range_end:
         return b"".join(run_to_end(read(keyspace, request, pinned_revision, last_sub)))
     kv = keyspace.get(request.key, _revision(keyspace, request, pinned_revision), last_sub)
     if kv is None:
         return b""
-    if request.count_only or (is_filtered(request) and not _passes(request, KeyValue.FromString(bytes(kv)))):
-        return _tail(False, 1)
+    if request.count_only or (
+        is_filtered(request) and not _passes_filters(request, KeyValue.FromString(bytes(kv)))
+    ):
+        return _COUNT_OF_ONE
     return _without_values(_single_kv_response(kv)) if request.keys_only else _single_kv_response(kv)
 
 
@@ -78,9 +82,11 @@ def read(
     start, end = key_range(request.key, request.range_end)
     with ReadView(keyspace, _revision(keyspace, request, pinned_revision), last_sub) as view:
         if request.count_only:
-            return [_tail(False, (yield from view.count(start, end)))]
-        if _is_plain(request) and not (page := view.page(start, end, bulk=True)).has_more:  # the common case
-            response = b"".join([*page.fields, _tail(False, page.count)])
+            return [_more_and_count(more=False, count=(yield from view.count(start, end)))]
+        if (
+            _has_no_options(request) and not (page := view.page(start, end, bulk=True)).has_more
+        ):  # the common case
+            response = b"".join([*page.fields, _more_and_count(more=False, count=page.count)])
             keyspace.meter.response_bytes += len(response)
             return [response]
         collector, has_more = Collector(request, keyspace.budget), False
@@ -88,7 +94,8 @@ def read(
             for page in view.pages(start, end, collector.keys_max, bulk=collector.is_bulk):
                 keyspace.meter.response_bytes += collector.add(page)
                 has_more = page.has_more
-                if has_more and not 0 < collector.keys_max <= collector.seen:
+                has_enough = 0 < collector.keys_max <= collector.seen
+                if has_more and not has_enough:
                     yield
             count = (yield from view.count(start, end)) if has_more else collector.seen
             return (yield from collector.response(count))
@@ -97,8 +104,8 @@ def read(
                 keyspace.scheduler.free(list(collector.runs))
 
 
-def _is_plain(request: RangeRequest) -> bool:
-    """Whether the request is for all pairs, unsorted and complete."""
+def _has_no_options(request: RangeRequest) -> bool:
+    """Returns whether the request has no limit, sorting or filter, and wants the values too."""
     return not (
         request.limit
         or request.keys_only
@@ -126,41 +133,44 @@ class Collector:
         self._is_filtered = is_filtered(request)
         order, target, limit = request.sort_order, request.sort_target, request.limit
         if order == RangeRequest.ASCEND and target == RangeRequest.KEY:
-            order = RangeRequest.NONE  # the order in which they are read
-        all_are_wanted = bool(order) or self._is_filtered
+            order = RangeRequest.NONE  # keys are read in this order anyway
+        must_read_all = bool(order) or self._is_filtered
         is_sorted = bool(order or target)
-        self._by = _SORT_BY[target] if is_sorted else None
-        self._chosen = Sorted(
+        self._sort_key = _SORT_BY[target] if is_sorted else None
+        self._sorter = Sorted(
             budget.bulk_items, descending=order == RangeRequest.DESCEND, limit=max(0, limit)
         )
-        self.runs = self._chosen.runs
-        self._parts: Parts = []  # the parts of the response; filled last if pairs are sorted
-        self._passed = 0
+        self.runs = self._sorter.runs
+        """The sorted runs of pairs, which the caller frees in steps."""
+        self._parts: Parts = []  # the parts of the response; a sorted range fills them only in response()
+        self._matched_count = 0  # the number of pairs that have passed the filters
         self._read_bytes = self._sorted_bytes = 0
         self.seen = 0
-        self.keys_max = 0 if limit <= 0 or all_are_wanted else limit + is_sorted
+        """The number of pairs read so far."""
+        self.keys_max = 0 if limit <= 0 or must_read_all else (limit + 1 if is_sorted else limit)
         """The number of keys to read, or 0 for all."""
         self.is_bulk = not (is_sorted or self._is_filtered or request.keys_only)
+        """Whether pages are copied without parsing, and may therefore be larger."""
 
     def add(self, page: Page) -> int:
         """Copies the pairs of a page, and returns an estimate of the bytes of memory that this has added."""
         self.seen += page.count
         encoded, request, limit = b"".join(page.fields), self._request, self._request.limit
-        if self._by is None and not self._is_filtered:
-            self._passed = self.seen
+        if self._sort_key is None and not self._is_filtered:
+            self._matched_count = self.seen
             self._parts.append(_without_values(encoded) if request.keys_only else encoded)
             return len(self._parts[-1])
-        chosen = list(zip(page.pairs(), page.encoded_pairs, strict=True))
+        matched = list(zip(page.pairs(), page.encoded_pairs, strict=True))
         if self._is_filtered:
-            chosen = [(pair, kv) for pair, kv in chosen if _passes(request, pair)]
-        before, self._passed = self._passed, self._passed + len(chosen)
-        if self._by is not None:
-            by = self._by
-            self._chosen.add([(by(pair), bytes(kv)) for pair, kv in chosen])
+            matched = [(pair, kv) for pair, kv in matched if _passes_filters(request, pair)]
+        matched_before, self._matched_count = self._matched_count, self._matched_count + len(matched)
+        if self._sort_key is not None:
+            sort_key = self._sort_key
+            self._sorter.add([(sort_key(pair), bytes(kv)) for pair, kv in matched])
             return self._sorted_growth(len(encoded))
-        if limit <= 0 or before < limit:
-            kvs = [kv for _, kv in chosen]
-            self._parts.append(self._encoded(kvs if limit <= 0 else kvs[: limit - before]))
+        if limit <= 0 or matched_before < limit:
+            kvs = [kv for _, kv in matched]
+            self._parts.append(self._encode_pairs(kvs if limit <= 0 else kvs[: limit - matched_before]))
             return len(self._parts[-1])
         return 0
 
@@ -168,38 +178,39 @@ class Collector:
         """Estimates how many bytes the sorted pairs have grown by, from their number and the mean size of all pairs
         read."""
         self._read_bytes += read_bytes
+        # When sorting by value, the sort key is a second copy of the value.
         copies = 2 if self._request.sort_target == RangeRequest.VALUE else 1
         pair_bytes = SORTED_PAIR_BYTES + copies * self._read_bytes // max(1, self.seen)
-        before, self._sorted_bytes = self._sorted_bytes, pair_bytes * sum(map(len, self._chosen.runs))
+        before, self._sorted_bytes = self._sorted_bytes, pair_bytes * sum(map(len, self._sorter.runs))
         return self._sorted_bytes - before
 
-    def _encoded(self, kvs: Iterable[Buffer]) -> bytes:
+    def _encode_pairs(self, kvs: Iterable[Buffer]) -> bytes:
         fields = [part for kv in kvs for part in (PAIR_HEADS[len(kv)], kv)]
         return pairs(fields, keys_only=self._request.keys_only)
 
     def response(self, count: int) -> Job[Parts]:
         """Returns the encoded response. `count` is the number of keys in the range."""
         parts = self._parts
-        if self._by is not None:
-            chosen, has_more = self._chosen.items(), True
+        if self._sort_key is not None:
+            sorted_kvs, has_more = self._sorter.items(), True
             while has_more:
-                kvs, has_more = take(chosen, self._budget.items, self._budget.bytes_max)
-                parts.append(self._encoded(kvs))
+                kvs, has_more = take(sorted_kvs, self._budget.items, self._budget.bytes_max)
+                parts.append(self._encode_pairs(kvs))
                 if has_more:
                     yield
-        total = self._passed if self._by is not None or self._is_filtered else count
-        parts.append(_tail(0 < self._request.limit < total, count))
+        matched_count = self._matched_count if self._sort_key is not None or self._is_filtered else count
+        parts.append(_more_and_count(more=0 < self._request.limit < matched_count, count=count))
         return parts
 
 
 def pairs(fields: Sequence[Buffer], *, keys_only: bool) -> bytes:
-    """The fields of a Page, as a part of a RangeResponse."""
+    """Joins the fields of a Page into the encoded `kvs` of a RangeResponse."""
     encoded = b"".join(fields)
     return _without_values(encoded) if keys_only else encoded
 
 
 def value_of(latest: Latest | None) -> bytes:
-    """The value of a key's newest version."""
+    """Returns the value of a key's newest version, or an empty value if the key does not exist."""
     return KeyValue.FromString(latest.record[KV_AT:]).value if latest is not None else b""
 
 
@@ -212,12 +223,13 @@ def is_filtered(request: RangeRequest) -> bool:
     )
 
 
-def _tail(more: bool, count: int) -> bytes:
-    counted = _COUNT + varint(count) if count else b""
+def _more_and_count(more: bool, count: int) -> bytes:
+    """Encodes the fields `more` and `count`, with which a RangeResponse ends."""
+    counted = _COUNT_TAG + varint(count) if count else b""
     return _MORE + counted if more else counted
 
 
-def _passes(request: RangeRequest, pair: KeyValue) -> bool:
+def _passes_filters(request: RangeRequest, pair: KeyValue) -> bool:
     """Whether the pair passes the revision filters."""
     low_mod, high_mod = request.min_mod_revision, request.max_mod_revision
     low_create, high_create = request.min_create_revision, request.max_create_revision

@@ -15,7 +15,7 @@ from kvstore.pb.etcdserverpb_pb2 import RangeResponse
 from kvstore.pb.mvccpb_pb2 import KeyValue
 from kvstore.shared.scheduler import Job
 
-_SHORT_RANGE_SHARE: Final = 8
+_PAGES_PER_STEP: Final = 8
 """Every page is charged one eighth of a step's budget, because even an empty page may have visited many deleted
 keys."""
 
@@ -95,7 +95,7 @@ class ReadView:
         next_key: bytes | None = start
         count = 0
         while next_key is not None and not 0 < limit <= count:
-            page = self.page(next_key, end, limit and limit - count, bulk=bulk)
+            page = self.page(next_key, end, limit - count if limit else 0, bulk=bulk)
             next_key, count = page.next_key, count + page.count
             yield page
 
@@ -104,7 +104,7 @@ class ReadView:
         larger: it can be copied within a step, but not parsed."""
         budget = self._keyspace.budget
         bounds = Bounds(budget.bulk_items if bulk else budget.items, budget.bytes_max)
-        budget.charge(budget.items // _SHORT_RANGE_SHARE)
+        budget.charge(budget.items // _PAGES_PER_STEP)
         if len(start) <= SHORT_MAX:
             try:
                 page = self._stored_page(start, end, limit, bounds)
@@ -117,7 +117,7 @@ class ReadView:
     def _stored_page(self, start: bytes, end: bytes | None, limit: int, bounds: Bounds) -> Page | None:
         """The fast path: copies a page from LMDB and merges in the unflushed changes. Returns None if the range has too
         many unflushed changes."""
-        keyspace, highest = self._keyspace, self._highest(self.revision)
+        keyspace, highest = self._keyspace, self._last_visible_position(self.revision)
         unflushed_max = keyspace.budget.bulk_items // 4
         unflushed: list[tuple[bytes, Buffer]] = list(
             islice(keyspace.write_buffer.items(start, end), unflushed_max + 1)
@@ -137,7 +137,8 @@ class ReadView:
         return Page(pairs.fields, pairs.rest)
 
     def _merged_page(self, start: bytes, end: bytes | None, limit: int, bounds: Bounds) -> Page:
-        keyspace, highest = self._keyspace, self._highest(self.revision)
+        """The general path: merges the write buffer with LMDB key by key."""
+        keyspace, highest = self._keyspace, self._last_visible_position(self.revision)
         fields: list[Buffer] = []
         bytes_left, newest = bounds.bytes_max, keyspace.newest_in(start, end)
         for key, record in islice(newest, bounds.keys_max):
@@ -166,11 +167,15 @@ class ReadView:
             yield from self._prepare_count(start, end, follows_writes=True)
         if not keyspace.is_newest(self.revision):
             yield from self._prepare_count(start, end, follows_writes=False)
-        return keyspace.counts_at(self.revision).count(start, end, partial(self._look, self.revision))
+        return keyspace.counts_at(self.revision).count(
+            start, end, partial(self._keys_and_existence, self.revision)
+        )
 
     def _prepare_count(self, start: bytes, end: bytes | None, *, follows_writes: bool) -> Job[None]:
+        """Fills the cached counts of a range in steps, so that counting it takes one short step. With `follows_writes`,
+        it fills the counts of the newest revision instead of those of the view's revision."""
         keyspace = self._keyspace
-        # LMDB's binding touches every page of a large value.
+        # Visit fewer keys per step if values are large, because LMDB's binding touches every page of a value.
         keys_max = max(1, keyspace.budget.bulk_items // (6 if keyspace.store.has_large_values() else 2))
         next_key: bytes | None = start
         while (
@@ -178,18 +183,20 @@ class ReadView:
         ):
             revision = keyspace.read_revision if follows_writes else self.revision
             next_key = keyspace.counts_at(revision).learn(
-                next_key, end, partial(self._look, revision), keys_max
+                next_key, end, partial(self._keys_and_existence, revision), keys_max
             )
             if next_key is not None:
                 yield
 
-    def _look(self, revision: int, start: bytes, end: bytes | None) -> Iterator[tuple[bytes, bool]]:
+    def _keys_and_existence(
+        self, revision: int, start: bytes, end: bytes | None
+    ) -> Iterator[tuple[bytes, bool]]:
         """Yields each key and whether it exists at a revision, without copying large values."""
-        keyspace, highest = self._keyspace, self._highest(revision)
+        keyspace, highest = self._keyspace, self._last_visible_position(revision)
         for key, record in keyspace.newest_in(start, end, to_count=True):
             yield key, not (record if highest is None else keyspace.as_of(record, highest))[FLAGS_AT]
 
-    def _highest(self, revision: int) -> bytes | None:
+    def _last_visible_position(self, revision: int) -> bytes | None:
         """Returns the last visible position of a revision, or None if every key's newest version is visible."""
         is_newest = self._last_sub == SUB_MAX and self._keyspace.is_newest(revision)
         return None if is_newest else bound(revision, self._last_sub)

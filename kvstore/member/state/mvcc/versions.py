@@ -14,6 +14,7 @@ from kvstore.member.state.encoding.records import (
     FLAGS_AT,
     KV_AT,
     NO_REVISION,
+    POSITION_SIZE,
     REVISION,
 )
 from kvstore.member.state.storage.write_buffer import Latest
@@ -23,7 +24,7 @@ _DEPTH_MASK: Final = ANCHOR_EVERY - 1
 _pack: Final = REVISION.pack
 # Creates a named tuple without calling its Python constructor: 0.12 us instead of 0.23.
 _new: Final = tuple.__new__
-_FIRST: Final = NO_REVISION + NO_REVISION + DEPTH_AND_FLAGS[0][0]
+_FIRST_VERSION_LINKS: Final = NO_REVISION + NO_REVISION + DEPTH_AND_FLAGS[0][0]
 # The tags of KeyValue's fields, in the order in which protobuf writes them.
 _KEY: Final = b"\x0a"
 _CREATE_REVISION: Final = b"\x10"
@@ -40,35 +41,48 @@ class VersionEncoder:
     """Builds the record of a put from the previous version, without protobuf, because every put needs one."""
 
     def __init__(self) -> None:
-        self._high_of, self._high = -1, b""  # cached varint bytes that 128 consecutive revisions share
+        # 128 consecutive revisions differ only in the first byte of their varints, so the other bytes are cached.
+        self._high_bits, self._high_bits_varint = -1, b""
 
     def next_version(
         self, main: int, sub: int, key: bytes, value: bytes, lease: int, before: Latest | None
     ) -> Latest:
-        if main >> 7 != self._high_of:
-            self._high_of = main >> 7
-            self._high = varint(self._high_of)
-        mod = CONTINUED[main & 0x7F] + self._high if main > 0x7F else varint(main)
+        if main >> 7 != self._high_bits:
+            self._high_bits = main >> 7
+            self._high_bits_varint = varint(self._high_bits)
+        mod_varint = CONTINUED[main & 0x7F] + self._high_bits_varint if main > 0x7F else varint(main)
         if before is None:
-            links = _FIRST
+            links = _FIRST_VERSION_LINKS
             is_new = True
         else:
-            old, create, version, _, head = before
-            depth, own = old[DEPTH_AT], old[:12]
-            anchor = old[ANCHOR_AT:DEPTH_AT] if depth else own
-            links = own + anchor + DEPTH_AND_FLAGS[depth + 1 & _DEPTH_MASK][0]
+            old_record, create_revision, version, _, head = before
+            depth, old_position = old_record[DEPTH_AT], old_record[:POSITION_SIZE]
+            anchor = old_record[ANCHOR_AT:DEPTH_AT] if depth else old_position
+            links = old_position + anchor + DEPTH_AND_FLAGS[depth + 1 & _DEPTH_MASK][0]
             is_new = not version
         if is_new:
-            create, version = main, 1
-            head = b"".join((_KEY, varint(len(key)), key, _CREATE_REVISION, mod, _MOD_REVISION))
+            create_revision, version = main, 1
+            head = b"".join((_KEY, varint(len(key)), key, _CREATE_REVISION, mod_varint, _MOD_REVISION))
         else:
             version += 1
         # Copy the value only once, because it may be large.
         value_head = _VALUE + varint(len(value)) if value else b""
-        tail = _LEASE + varint(lease) if lease else b""
-        number = varint(version)
-        record = b"".join((_pack(main, sub), links, head, mod, _VERSION, number, value_head, value, tail))
-        return _new(Latest, (record, create, version, lease, head))
+        lease_field = _LEASE + varint(lease) if lease else b""
+        version_varint = varint(version)
+        record = b"".join(
+            (
+                _pack(main, sub),
+                links,
+                head,
+                mod_varint,
+                _VERSION,
+                version_varint,
+                value_head,
+                value,
+                lease_field,
+            )
+        )
+        return _new(Latest, (record, create_revision, version, lease, head))
 
 
 def lease_of(record: bytes) -> int:
@@ -80,11 +94,12 @@ def lease_of(record: bytes) -> int:
 
 
 def decoded(record: bytes) -> Latest:
+    """Parses a stored record into a Latest."""
     if record[FLAGS_AT]:
         return Latest(record, 0, 0, 0, b"")
     kv = KeyValue.FromString(record[KV_AT:])
     create, key_size = kv.create_revision, len(kv.key)
-    numbers = (key_size.bit_length() + 6) // 7 + (create.bit_length() + 6) // 7  # size of their varints
+    varint_bytes = (key_size.bit_length() + 6) // 7 + (create.bit_length() + 6) // 7
     return Latest(
-        record, create, kv.version, kv.lease, record[KV_AT : KV_AT + len(_TAGS) + key_size + numbers]
+        record, create, kv.version, kv.lease, record[KV_AT : KV_AT + len(_TAGS) + key_size + varint_bytes]
     )

@@ -39,6 +39,7 @@ SLOW_START_MS: Final = 10_000
 CLOSE_TIMEOUT_S: Final = 60.0
 ALIVE_CHECK_S: Final = 1.0
 Committed = Callable[[int], None]
+"""Receives the number of the frame that was committed."""
 Failed = Callable[[Exception], None]
 CallSoon = Callable[[Callable[[], None]], object]
 Encode = Callable[[], bytes]
@@ -144,15 +145,15 @@ class ProcessBackend:
             raise
         self._frames: queue.SimpleQueue[Encode | None] = queue.SimpleQueue()
         self._replies: queue.SimpleQueue[int | Exception] = queue.SimpleQueue()
-        self._under_way = False
+        self._is_committing = False
         self._broken = False
         self._closed = False
-        self._worker = threading.Thread(target=self._talk, name="storage", daemon=True)
+        self._worker = threading.Thread(target=self._exchange_frames, name="storage", daemon=True)
         self._worker.start()
 
     def submit(self, encode: Encode) -> None:
-        assert not self._under_way, "a frame is under way already"
-        self._under_way = True
+        assert not self._is_committing, "a frame is under way already"
+        self._is_committing = True
         self._frames.put(encode)
 
     def poll(self) -> None:
@@ -162,7 +163,7 @@ class ProcessBackend:
             self._report(self._replies.get_nowait())
 
     def drain(self) -> None:
-        if self._under_way:
+        if self._is_committing:
             self._report(self._replies.get())
         if self._broken:
             raise StorageFailed("the storage process failed")
@@ -180,14 +181,14 @@ class ProcessBackend:
         self._env.close()
 
     def _report(self, reply: int | Exception) -> None:
-        self._under_way = False
+        self._is_committing = False
         if isinstance(reply, Exception):
             self._broken = True
             self._failed(reply)
         else:
             self._committed(reply)
 
-    def _talk(self) -> None:
+    def _exchange_frames(self) -> None:
         """Runs on the thread: encodes and sends a frame, and receives its reply. Regularly checks that the process is
         alive."""
         while True:
@@ -196,7 +197,8 @@ class ProcessBackend:
             except queue.Empty:
                 if self._process.popen.poll() is None:
                     continue
-                encode = bytes  # sending an empty frame fails and reports the error
+                # The process has exited. Sending it an empty frame fails, which reports the error.
+                encode = bytes
             if encode is None:
                 return
             try:
@@ -219,9 +221,9 @@ class ProcessBackend:
     def _await_open(self) -> None:
         """Waits until the storage process has checked and opened the database. On a slow disk, this may take minutes
         for a file that was just copied."""
-        reply = select.poll()
-        reply.register(self._channel, select.POLLIN)
-        while not reply.poll(SLOW_START_MS):
+        poller = select.poll()
+        poller.register(self._channel, select.POLLIN)
+        while not poller.poll(SLOW_START_MS):
             log.warn("waiting for the disk to open the database", database=self._path)
         self._reply()
 
@@ -242,17 +244,17 @@ def _start(path: str, options: BackendOptions) -> tuple[socket.socket, ChildProc
         is_intact = file_checksum.is_unchanged(path)
     except Damaged as error:
         raise DatabaseDamaged(f"{path}: {error}") from None
-    near, far = socket.socketpair()
-    with far:
+    member_end, child_end = socket.socketpair()
+    with child_end:
         arguments = (
-            str(far.fileno()),
+            str(child_end.fileno()),
             path,
             str(options.map_bytes),
             str(int(options.sync)),
             str(int(is_intact)),
         )
-        descriptors = (far.fileno(), *options.inherit_fds)
-        return near, ChildProcess(
+        descriptors = (child_end.fileno(), *options.inherit_fds)
+        return member_end, ChildProcess(
             commit.__module__, *arguments, pass_fds=descriptors, is_service=True, is_minimal=True
         )
 
@@ -272,20 +274,20 @@ def _read_reply(channel: socket.socket, path: str) -> int:
             log.info(text, percent=int(number), database=path)
     except (EOFError, ConnectionError):
         text = "the storage process exited"
-    if status != DAMAGED and (full := is_full(os.path.dirname(path))):
-        text = os.strerror(full)
-    kind = DatabaseDamaged if status == DAMAGED else StorageFailed
-    raise kind(text if path in text else f"{path}: {text}")
+    if status != DAMAGED and (error_number := is_full(os.path.dirname(path))):
+        text = os.strerror(error_number)
+    error_type = DatabaseDamaged if status == DAMAGED else StorageFailed
+    raise error_type(text if path in text else f"{path}: {text}")
 
 
 def _read(channel: socket.socket, size: int) -> bytes:
-    parts = b""
-    while len(parts) < size:
-        more = channel.recv(size - len(parts))
-        if not more:
+    received = b""
+    while len(received) < size:
+        chunk = channel.recv(size - len(received))
+        if not chunk:
             raise EOFError
-        parts += more
-    return parts
+        received += chunk
+    return received
 
 
 def open_backend(

@@ -65,7 +65,7 @@ class ChangeLog:
         self._limits = limits
         newest = reader.last_below(CHANGES, b"\xff")
         self._logged_bytes = 0 if newest is None else ChangedKeys.FromString(newest[1]).logged_bytes
-        """Written by pack(), which runs on another thread."""
+        """The total bytes logged so far. pack() updates this on another thread."""
 
     def pack(self, memtable: MemTable) -> None:
         """Adds the segments for a memtable's changes to `memtable.operations`. Must be called once per memtable, in
@@ -93,14 +93,14 @@ class ChangeLog:
         """Removes segments that are beyond the limits, up to about `changes_max` changes in total."""
         if not memtable.authors:
             return
-        newest = at_ms_of(memtable.authors[-1])
+        newest_ms = at_ms_of(memtable.authors[-1])
         remaining = changes_max
         for position, stored in self.reader.table(CHANGES):
             piece = ChangedKeys.FromString(stored)
             if remaining <= 0:
                 return
             remaining -= len(piece.keys) + EXCLUDED_RUN  # the constant also limits the number of segments
-            is_old = max(_times(piece), default=0) < newest - self._limits.retention_ms
+            is_old = max(_times(piece), default=0) < newest_ms - self._limits.retention_ms
             if not is_old and self._logged_bytes - piece.logged_bytes < self._limits.bytes_max:
                 return
             memtable.operations[CHANGES, position] = None
@@ -136,7 +136,7 @@ class Piece:
     def __init__(self, stored: ChangedKeys, end: bytes) -> None:
         self._stored = stored
         self._end = REVISION.unpack(end)
-        self._known: dict[int, Authors] = {}
+        self._parsed_authors: dict[int, Authors] = {}
 
     @property
     def first(self) -> bytes:
@@ -193,9 +193,9 @@ class Piece:
         if entry < 0:
             return 0, UNKNOWN
         author_index = stored.author_places[entry]
-        if author_index not in self._known:
-            self._known[author_index] = Authors.FromString(stored.authors[author_index])
-        authors, offset = self._known[author_index], revision - stored.revisions[entry]
+        if author_index not in self._parsed_authors:
+            self._parsed_authors[author_index] = Authors.FromString(stored.authors[author_index])
+        authors, offset = self._parsed_authors[author_index], revision - stored.revisions[entry]
         for author, count in zip(authors.authors, authors.counts or (offset + 1,)):
             if offset < count:
                 return authors.at_ms, author
@@ -221,14 +221,18 @@ def _without_excluded(
 ) -> tuple[list[int], list[bytes]]:
     """Returns the first revisions and authors of log entries, without the authors who changed only excluded keys."""
     joined = list(piece.joined)
-    needed = {
+    logged_entries = {
         bisect_right(revisions, piece.revision + index - bisect_right(joined, index)) - 1
         for index, key in enumerate(piece.keys)
         if key
     }
     # Each omitted run becomes one entry without authors, so that the run is not attributed to the previous author.
-    kept = [entry for entry in range(len(revisions)) if entry in needed or entry - 1 in needed]
-    return [revisions[at] for at in kept], [authors[at] if at in needed else NO_AUTHORS for at in kept]
+    kept = [
+        entry for entry in range(len(revisions)) if entry in logged_entries or entry - 1 in logged_entries
+    ]
+    return [revisions[at] for at in kept], [
+        authors[at] if at in logged_entries else NO_AUTHORS for at in kept
+    ]
 
 
 def _times(stored: ChangedKeys) -> list[int]:
@@ -236,7 +240,7 @@ def _times(stored: ChangedKeys) -> list[int]:
 
 
 def at_ms_of(payload: bytes) -> int:
-    """The time in an encoded Authors."""
+    """Returns the Unix time in milliseconds from an encoded Authors, without parsing the rest."""
     return int.from_bytes(payload[1:AT_MS_BYTES], "little")
 
 
@@ -244,19 +248,26 @@ def packed(memtable: MemTable, start: int, stop: int, excluded: tuple[bytes, ...
     """Packs the changes [start, stop) of a memtable into a segment."""
     records, keys = memtable.records, memtable.changed[start:stop]
     revision, sub = REVISION.unpack_from(records[start])
-    last = main_of(records[stop - 1])
+    last_revision = main_of(records[stop - 1])
     piece = ChangedKeys(revision=revision, sub=sub)
-    if last - revision + 1 < len(keys):
-        heads = [record[:8] for record in records[start:stop]]
-        piece.joined.extend([index for index in range(1, len(heads)) if heads[index] == heads[index - 1]])
+    if last_revision - revision + 1 < len(keys):
+        # `joined` lists the changes that have the same revision as their predecessor.
+        revision_prefixes = [record[:8] for record in records[start:stop]]
+        piece.joined.extend(
+            [
+                index
+                for index in range(1, len(revision_prefixes))
+                if revision_prefixes[index] == revision_prefixes[index - 1]
+            ]
+        )
     if memtable.deleted:
         first, end = bisect_left(memtable.deleted, start), bisect_left(memtable.deleted, stop)
         piece.deleted.extend([index - start for index in memtable.deleted[first:end]])
     piece.keys.extend([b"" if key.startswith(excluded) else key for key in keys] if excluded else keys)
     first = max(0, bisect_right(memtable.author_revisions, revision) - 1)
-    end = bisect_right(memtable.author_revisions, last)
+    end = bisect_right(memtable.author_revisions, last_revision)
     revisions, authors = memtable.author_revisions[first:end], memtable.authors[first:end]
-    if memtable.named_to < last:
+    if memtable.named_to < last_revision:
         revisions.append(memtable.named_to + 1)
         authors.append(NO_AUTHORS)
     if excluded:

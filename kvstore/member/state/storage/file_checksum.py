@@ -27,7 +27,7 @@ from kvstore.shared.crc import crc32
 SUFFIX: Final = ".crc32"
 """The filename suffix of the checksum file."""
 FIRST_PAGES_BYTES: Final = 2 * 4096
-_DIGITS: Final = 8
+_DIGITS: Final = 8  # the hexadecimal digits of one CRC-32
 BUFFER_BYTES: Final = 256 << 10
 PART_BYTES: Final = 16 << 20
 STOP_MAX_S: Final = 5.0
@@ -58,9 +58,9 @@ def is_unchanged(path: str) -> bool:
 
 
 def _checksum_of(path: str, limit_s: float) -> str:
-    """The CRC-32 of the first pages and of each part, in hexadecimal digits. Raises OSError."""
+    """Returns the CRC-32 of the first pages and of each part, concatenated in hexadecimal. Raises OSError."""
     began = monotonic()
-    due, checksums = began + PROGRESS_EVERY_S, []
+    report_at, checksums = began + PROGRESS_EVERY_S, []
     with open(path, "rb", buffering=0) as file, ThreadPoolExecutor(os.cpu_count()) as pool:
         size = os.fstat(file.fileno()).st_size
         checksums.append(f"{crc32(os.pread(file.fileno(), FIRST_PAGES_BYTES, 0)):08x}")
@@ -74,10 +74,10 @@ def _checksum_of(path: str, limit_s: float) -> str:
 
         for part in pool.map(checksum_of_part, range(0, size, PART_BYTES)):
             checksums.append(part)
-            if monotonic() > due:
-                if due > began + limit_s:
+            if monotonic() > report_at:
+                if report_at > began + limit_s:
                     raise TimeoutError
-                due += PROGRESS_EVERY_S
+                report_at += PROGRESS_EVERY_S
                 log.info(
                     "reading the database",
                     percent=100 * (len(checksums) - 1) * PART_BYTES // size,

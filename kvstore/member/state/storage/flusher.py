@@ -151,21 +151,21 @@ class Storage:
     def is_flushed(self) -> bool:
         """Whether everything applied is in LMDB."""
         write_buffer = self.write_buffer
-        is_last = write_buffer.memtables[0] is write_buffer.filling
-        return is_last and write_buffer.filling.empty and not self.is_committing
+        has_one_memtable = write_buffer.memtables[0] is write_buffer.filling
+        return has_one_memtable and write_buffer.filling.empty and not self.is_committing
 
     def flush(self) -> None:
         """Starts to commit the first memtable, unless a commit is under way."""
         if self.is_committing:
             return
         assert not self.is_suspended, "the commit would be missing from the defragmented copy"
-        first = self.write_buffer.numbered(self.write_buffer.memtables[0].number)
-        if first[-1] is self.write_buffer.filling:
+        memtables = self.write_buffer.numbered(self.write_buffer.memtables[0].number)
+        if memtables[-1] is self.write_buffer.filling:
             self.seal()
         self.write_buffer.waiting_since = None
         self.is_committing = True
         self._committing_since = self._meter.clock()
-        self.backend.submit(partial(_encoded, first, self.change_log))
+        self.backend.submit(partial(_encoded, memtables, self.change_log))
 
     def seal(self) -> None:
         """Closes the current memtable and starts another."""
@@ -178,9 +178,9 @@ class Storage:
         self.is_committing = False
         self._meter.commit_seconds.observe(self._meter.clock() - self._committing_since)
         self._renew_reader(number)
-        spent = self.write_buffer.drop_first(number)
-        self._on_committed(spent[-1])
-        self._scheduler.free([container for memtable in spent for container in memtable.containers()])
+        stored = self.write_buffer.drop_first(number)
+        self._on_committed(stored[-1])
+        self._scheduler.free([container for memtable in stored for container in memtable.containers()])
 
     def _renew_reader(self, number: int) -> None:
         """Renews the read transaction, and periodically releases the memory of the pages that were read."""

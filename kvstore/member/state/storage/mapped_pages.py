@@ -27,12 +27,13 @@ def unmap(path: str) -> None:
     memory at the same address would be discarded."""
     import ctypes  # imported lazily, because an idle member does not need it
 
-    advise = ctypes.CDLL(None).madvise
-    advise.argtypes = ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int
+    madvise = ctypes.CDLL(None).madvise
+    madvise.argtypes = ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int
     name, size = os.fsencode(os.path.realpath(path)), os.path.getsize(path)
     with open("/proc/self/maps", "rb") as file:
         maps = [line.rstrip(b"\n").split(None, 5) for line in file]
+    # A line has the fields: address range, permissions, offset, device, inode and path.
     for addresses in [fields[0] for fields in maps if fields[5:] == [name] and fields[1] == b"r--s"]:
-        start, end = (int(each, 16) for each in addresses.split(b"-"))
+        start, end = (int(address, 16) for address in addresses.split(b"-"))
         for at in range(start, min(end, start + size), STEP_BYTES):
-            advise(at, min(STEP_BYTES, end - at), _MADV_DONTNEED)
+            madvise(at, min(STEP_BYTES, end - at), _MADV_DONTNEED)

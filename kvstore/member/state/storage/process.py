@@ -7,11 +7,13 @@ is closed, after the current batch. It keeps the inherited descriptors open, inc
 second member can open the directory before the process has exited.
 
     frame := number u64 | counts 4 x u32 | lengths u32 * | records | drops 12 * | forgets | operations
-    forget    := key length u32 | own 12 | key                     removes the key if its record is still at `own`
+    forget    := key length u32 | position 12 | key                removes the key if its record is still there
     operation := table u8 | key length u32 | value length u32 (ABSENT: delete) | key | value
     reply := status u8 | number u64 | text length u32 | text
              OK: frame `number` is committed, or the database is open if `number` is 0
              WORKING: the database is being checked, and `number` is the progress in percent
+
+Drops are the positions of the versions that compaction removes, and forgets are the deleted keys that it removes.
 
 A batch usually consists of one frame. On the socket, each batch is preceded by its length as a u64. Tests and
 simulations call commit() in their own process (backend.py), so they write the same bytes.
@@ -49,6 +51,7 @@ from kvstore.member.state.encoding.records import (
     FLAGS_AT,
     HISTORY,
     KEYS,
+    POSITION_SIZE,
     SHORT_MAX,
     TABLES,
     Buffer,
@@ -178,8 +181,8 @@ def encode_frame(
     parts.append(struct.pack(f">{len(records)}I", *map(len, records)))
     parts += records
     parts += drops
-    for key, own in forgets:
-        parts += (FORGET.pack(len(key), own), key)
+    for key, position in forgets:
+        parts += (FORGET.pack(len(key), position), key)
     for (table, key), value in operations.items():
         size = ABSENT if value is None else len(value)
         parts += (OPERATION.pack(table, len(key), size), key, value or b"")
@@ -201,17 +204,17 @@ def commit(env: Any, tables: list[Any], frames: memoryview) -> int:
 
 def _store(txn: Any, tables: list[Any], frame: memoryview, sums: list[int]) -> int:
     """Stores the first frame, updates the table checksums in `sums`, and returns the offset at which the frame ends."""
-    _, records, drops, forgets, operations = HEAD.unpack_from(frame)
-    sizes = struct.unpack_from(f">{records}I", frame, HEAD.size)
-    drops_at = HEAD.size + 4 * records + sum(sizes)
-    at = drops_at + 12 * drops
-    gone: dict[bytes, bytes] = {}
-    for _ in range(forgets):
-        size, own = FORGET.unpack_from(frame, at)
+    _, record_count, drop_count, forget_count, operation_count = HEAD.unpack_from(frame)
+    sizes = struct.unpack_from(f">{record_count}I", frame, HEAD.size)
+    drops_at = HEAD.size + 4 * record_count + sum(sizes)
+    at = drops_at + POSITION_SIZE * drop_count
+    forgets_by_key: dict[bytes, bytes] = {}
+    for _ in range(forget_count):
+        size, position = FORGET.unpack_from(frame, at)
         at += FORGET.size
-        gone[bytes(frame[at : at + size])] = own
+        forgets_by_key[bytes(frame[at : at + size])] = position
         at += size
-    for _ in range(operations):  # before the records, because an operation may enable format 2
+    for _ in range(operation_count):  # before the records, because an operation may enable format 2
         table, key_size, value_size = OPERATION.unpack_from(frame, at)
         at += OPERATION.size
         key = frame[at : at + key_size]
@@ -228,22 +231,24 @@ def _store(txn: Any, tables: list[Any], frame: memoryview, sums: list[int]) -> i
         raise BadFrame(f"frame of {len(frame)} bytes, {at} expected")
     splits = max(sizes, default=0) > WHOLE_BYTES_MAX and may_split(txn, tables)
     latest = _store_history(txn, tables, frame, sizes, sums, splits=splits)
-    sums[KEYS] += store_latest(txn, tables[KEYS], latest, gone, bodies_in(txn, tables), splits=splits)
-    _drop(txn, tables, frame[drops_at : drops_at + 12 * drops], sums)
+    sums[KEYS] += store_latest(
+        txn, tables[KEYS], latest, forgets_by_key, bodies_in(txn, tables), splits=splits
+    )
+    _drop(txn, tables, frame[drops_at : drops_at + POSITION_SIZE * drop_count], sums)
     return int(at)
 
 
 def _drop(txn: Any, tables: list[Any], positions: memoryview, sums: list[int]) -> None:
     """Removes compacted versions from the history."""
     bodies = bodies_in(txn, tables)
-    for at in range(0, len(positions), 12):
-        own = positions[at : at + 12]
-        rest = txn.pop(own, db=tables[HISTORY])
+    for at in range(0, len(positions), POSITION_SIZE):
+        position = positions[at : at + POSITION_SIZE]
+        rest = txn.pop(position, db=tables[HISTORY])
         if rest is not None and bodies is not None:
-            rest, body_bytes = bodies.remove(own, rest)
+            rest, body_bytes = bodies.remove(position, rest)
             sums[BODIES] -= body_bytes
-        sums[HISTORY] -= _sum_of_one(own, rest)
-        txn.delete(own, db=tables[CHECKS])
+        sums[HISTORY] -= _sum_of_one(position, rest)
+        txn.delete(position, db=tables[CHECKS])
 
 
 def _sum_of_one(key: Buffer, value: Buffer | None) -> int:
@@ -267,8 +272,8 @@ def serve(channel: int, path: str, *, map_bytes: int, sync: bool, is_whole: bool
     env = open_environment(path, map_bytes=map_bytes, sync=sync)
     env.reader_check()  # else the reader entries of a killed member would prevent reuse of pages
 
-    def progress(what: str, percent: int) -> None:
-        text = what.encode()
+    def progress(activity: str, percent: int) -> None:
+        text = activity.encode()
         _send(channel, REPLY.pack(WORKING, percent, len(text)) + text)
 
     tables = open_tables(env, create=True, is_whole=is_whole, progress=progress)
@@ -297,7 +302,8 @@ def serve(channel: int, path: str, *, map_bytes: int, sync: bool, is_whole: bool
 
 
 def main() -> None:
-    """argv: the socket's descriptor, database path, map size in bytes, 1 to sync, 1 to skip the initial check."""
+    """Runs the storage process. The arguments are the socket's descriptor, the database's path, the map size in bytes,
+    1 to sync commits, and 1 to skip the initial check."""
     channel, path, map_bytes, sync, is_whole = sys.argv[1:6]
     _lower_priority()
     try:
@@ -335,7 +341,8 @@ def _store_history(
     per_batch = LARGE_BATCH_RECORDS if splits else BATCH_RECORDS
     for first in range(0, count, per_batch):
         batch_sizes = sizes[first : first + per_batch]
-        # One unpack call for the batch is several times faster than slicing each record.
+        # One unpack call for the batch is several times faster than slicing each record. In the result,
+        # positions alternate with the remainders of the records.
         parts = struct.Struct("".join([f"12s{size - 12}s" for size in batch_sizes])).unpack_from(frame, at)
         at += sum(batch_sizes)
         items = list(zip(parts[::2], parts[1::2]))
@@ -351,9 +358,9 @@ def _store_history(
             checks.putmulti(zip(parts[::2], batch_checks), append=True)
             sums[HISTORY] += sum_of(items)
             continue
-        for own, rest in items:  # not above the highest revision: this frame was stored before
-            if next(whole_entries(txn, tables, HISTORY, own), None) != (own, rest):
-                raise BadFrame(f"revision {own.hex()} is below the highest stored and differs from it")
+        for position, rest in items:  # nothing was appended, so this frame must have been stored before
+            if next(whole_entries(txn, tables, HISTORY, position), None) != (position, rest):
+                raise BadFrame(f"revision {position.hex()} is below the highest stored and differs from it")
     return latest
 
 
@@ -361,26 +368,26 @@ def store_latest(
     txn: Any,
     table: Any,
     latest: dict[bytes, bytes],
-    gone: dict[bytes, bytes],
+    forgets_by_key: dict[bytes, bytes],
     bodies: Bodies | None = None,
     *,
     splits: bool = False,
 ) -> int:
-    """Stores the newest records, which include their checksums, and removes the compacted tombstones in `gone`. Returns
-    the amount to add to the table's checksum. `bodies` is required if the database has split records. `splits` says
-    that the history has split the large records in `latest`."""
+    """Stores the newest records, which include their checksums, and removes compacted tombstones. `forgets_by_key` maps
+    their keys to their positions. Returns the amount to add to the table's checksum. `bodies` is required if the
+    database has split records. `splits` says that the history has split the large records in `latest`."""
     buckets: dict[bytes, dict[bytes, Buffer | None]] = {}
-    short: list[bytes] = []
+    short_keys: list[bytes] = []
     total = 0
     for key in sorted(latest):
         if len(key) <= SHORT_MAX:
-            short.append(key)
+            short_keys.append(key)
         else:
             total += sum_of_newest([(place_of(key), latest[key])])
             buckets.setdefault(place_of(key), {})[key] = latest[key]
     cursor = txn.cursor(table)
-    for at in range(0, len(short), BATCH_RECORDS):
-        keys = short[at : at + BATCH_RECORDS]
+    for at in range(0, len(short_keys), BATCH_RECORDS):
+        keys = short_keys[at : at + BATCH_RECORDS]
         items = [(key, latest[key]) for key in keys]
         replaced = cursor.getmulti(keys)
         total += sum_of_newest(items) - sum_of_newest(
@@ -392,14 +399,14 @@ def store_latest(
             for key in keys:
                 txn.delete(key, db=table)
         cursor.putmulti([(key, split_newest(key, stored)) for key, stored in items] if splits else items)
-    for key, own in gone.items():  # tombstones do not count towards the sum
+    for key, position in forgets_by_key.items():  # tombstones do not count towards the sum
         if key in latest:
             continue
         db_key = place_of(key)
         stored: Buffer | None = txn.get(db_key, db=table)
         if stored is not None and is_bucket(db_key):
             stored = find(stored, key)
-        if stored is None or stored[:12] != own:
+        if stored is None or stored[:POSITION_SIZE] != position:
             continue
         if is_bucket(db_key):
             buckets.setdefault(db_key, {})[key] = None
@@ -421,12 +428,12 @@ def store_latest(
 def _receive(channel: int, size: int) -> bytearray | None:
     """Receives exactly `size` bytes. Returns None if the socket is closed first."""
     buffer = bytearray(size)
-    view, got = memoryview(buffer), 0
-    while got < size:
-        count = os.readv(channel, [view[got:]])
+    view, received = memoryview(buffer), 0
+    while received < size:
+        count = os.readv(channel, [view[received:]])
         if not count:
             return None
-        got += count
+        received += count
     return buffer
 
 

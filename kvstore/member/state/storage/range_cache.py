@@ -23,10 +23,10 @@ RECENT_MAX: Final = 64
 PAIR_OVERHEAD_BYTES: Final = 160  # memory for one pair, besides the bytes of its KeyValue
 
 
-class _Kept:
-    """All existing keys with start <= key < end (None: no end)."""
+class _CachedRange:
+    """A cache entry: all existing keys with start <= key < end. An `end` of None means no upper bound."""
 
-    __slots__ = ("end", "fields", "kept_bytes", "keys", "kv_bytes", "start")
+    __slots__ = ("end", "fields", "keys", "kv_bytes", "memory_bytes", "start")
 
     def __init__(self, start: bytes, end: bytes | None, pairs: Pairs) -> None:
         self.start = start
@@ -34,7 +34,7 @@ class _Kept:
         self.keys = pairs.keys.copy()
         self.fields = pairs.fields.copy()
         self.kv_bytes = sum(map(len, pairs.fields))
-        self.kept_bytes = self.kv_bytes + PAIR_OVERHEAD_BYTES * len(self.keys)
+        self.memory_bytes = self.kv_bytes + PAIR_OVERHEAD_BYTES * len(self.keys)
 
     def find(self, start: bytes, end: bytes | None, limit: int, bounds: Bounds) -> Pairs | None:
         """Returns the requested pairs, or None if they are not all cached or exceed the bounds. `start` must be inside
@@ -57,19 +57,19 @@ class RangeCache:
     """A least-recently-used cache of ranges that were read from LMDB."""
 
     def __init__(self) -> None:
-        self._kept: list[_Kept] = []  # the most recently used last
+        self._ranges: list[_CachedRange] = []  # the most recently used last
         self._recent: deque[bytes] = deque(maxlen=RECENT_MAX)
         """The start keys of ranges that were read recently, used to recognize a second read."""
 
     def find(self, start: bytes, end: bytes | None, limit: int, bounds: Bounds) -> Pairs | None:
-        """As Reader.first(), but None if the range is not in the cache. The caller may change the result."""
-        for kept in reversed(self._kept):
-            if kept.start <= start and (kept.end is None or start < kept.end):
-                pairs = kept.find(start, end, limit, bounds)
+        """Like Reader.first(), but returns None if the range is not in the cache. The caller may change the result."""
+        for cached in reversed(self._ranges):
+            if cached.start <= start and (cached.end is None or start < cached.end):
+                pairs = cached.find(start, end, limit, bounds)
                 if pairs is not None:
-                    if kept is not self._kept[-1]:
-                        self._kept.remove(kept)
-                        self._kept.append(kept)
+                    if cached is not self._ranges[-1]:
+                        self._ranges.remove(cached)
+                        self._ranges.append(cached)
                     return pairs
         return None
 
@@ -81,17 +81,19 @@ class RangeCache:
         if start not in self._recent:
             self._recent.append(start)
             return
-        kept = _Kept(start, end if pairs.rest is None else pairs.rest, pairs)
-        if kept.kept_bytes > CACHE_BYTES:
+        cached = _CachedRange(start, end if pairs.rest is None else pairs.rest, pairs)
+        if cached.memory_bytes > CACHE_BYTES:
             return
-        self._kept = [each for each in self._kept if each.start != start]
-        self._kept.append(kept)
-        while len(self._kept) > RANGES_MAX or sum(each.kept_bytes for each in self._kept) > CACHE_BYTES:
-            del self._kept[0]
+        self._ranges = [other for other in self._ranges if other.start != start]
+        self._ranges.append(cached)
+        while (
+            len(self._ranges) > RANGES_MAX or sum(other.memory_bytes for other in self._ranges) > CACHE_BYTES
+        ):
+            del self._ranges[0]
 
     def clear(self) -> None:
         """Empties the cache, because LMDB has newer data. Recently read ranges are cached again on their next read."""
-        self._kept.clear()
+        self._ranges.clear()
 
 
 @dataclass(slots=True, eq=False)
@@ -120,14 +122,14 @@ class Pairs:
             if self.rest is not None and key >= self.rest:
                 break
             at = bisect_left(self.keys, key)
-            is_known = at < len(self.keys) and self.keys[at] == key
+            is_present = at < len(self.keys) and self.keys[at] == key
             if record[FLAGS_AT]:
-                if is_known:
+                if is_present:
                     del self.keys[at], self.fields[2 * at : 2 * at + 2]
                 continue
             kv = record[KV_AT:]
-            self.fields[2 * at : 2 * (at + is_known)] = PAIR_HEADS[len(kv)], kv
-            if not is_known:
+            self.fields[2 * at : 2 * (at + is_present)] = PAIR_HEADS[len(kv)], kv
+            if not is_present:
                 self.keys.insert(at, key)
         if len(self.keys) >= limit:
             self.cut(limit)

@@ -3,8 +3,9 @@
 Returned views point into the memory map and are valid until renew(), so callers must copy what they keep. The
 transaction is renewed after every commit, because an old one would prevent LMDB from reusing pages.
 
-Keys and their versions are verified when they are read (encoding/checksums.py). Reading a corrupt record raises
-Damaged. Large records are joined as they are read (encoding/large_records.py).
+Keys and their versions are verified when they are read (encoding/checksums.py). The CRC-32 of intact records with
+their checks is 0. Reading a corrupt record raises Damaged. Large records are joined as they are read
+(encoding/large_records.py).
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from kvstore.member.state.encoding.records import (
     HISTORY,
     KEYS,
     KV_AT,
+    POSITION_SIZE,
     SHORT_MAX,
     Buffer,
     LongKeys,
@@ -48,7 +50,7 @@ _CHECKED_TOGETHER_BYTES: Final = 64 << 10
 _LARGE_BYTES: Final = 4 << 10
 _FIRST_BATCH: Final = 8
 _BATCH_MAX: Final = 128
-_FEW_PAGES: Final = 128
+_OVERFLOW_PAGES_PER_STEP: Final = 128
 Entries = Iterator[tuple[bytes, bytes]]
 Item = TypeVar("Item", bound=tuple[Buffer, Buffer])
 
@@ -76,7 +78,7 @@ class Reader:
         self._history, self._checks = tables[HISTORY], tables[CHECKS]
         self._key_stat: dict[str, int] | None = None
         self._cache = RangeCache()  # caches reads of _copying
-        self._gap = b"", b""  # there is no key between these two
+        self._gap = b"", b""  # the last two neighboring keys that _check_gap() verified
         self._bodies: Bodies | None = bodies_in(self._txn, tables)
         self._copying_bodies: Bodies | None = bodies_in(self._copying, tables)
 
@@ -100,7 +102,7 @@ class Reader:
         self._copying.abort()
 
     def latest(self, key: bytes) -> bytes | None:
-        """The key's newest record, which may be a tombstone. Raises Damaged."""
+        """Returns the key's newest record, which may be a tombstone. Raises Damaged."""
         if len(key) <= SHORT_MAX:
             stored: bytes | None = self._copying.get(key, None, self._keys)
             if stored is None:
@@ -109,7 +111,8 @@ class Reader:
                 return None
             if self._copying_bodies is not None:
                 stored = self._copying_bodies.newest((key, stored))[1]
-            record = stored[:-CHECK_SIZE] if stored and not crc32(stored) else bytes(self._whole(stored))
+            record = stored[:-CHECK_SIZE] if stored and not crc32(stored) else bytes(self._verified(stored))
+            # The key follows its tag and its length, which takes two bytes above 0x7F.
             if not record.startswith(key, KV_AT + 2 + (len(key) > 0x7F)):
                 raise Damaged(f"the entry for {key!r} holds a different key")
             return record
@@ -122,7 +125,7 @@ class Reader:
         stored = self._txn.get(place_of(key), b"", self._keys)
         if self._bodies is None or len(key) > SHORT_MAX:
             return len(stored)
-        return 12 + self._bodies.version_size((stored[:12], stored[12:]))
+        return POSITION_SIZE + self._bodies.version_size((stored[:POSITION_SIZE], stored[POSITION_SIZE:]))
 
     def latest_of(self, keys: list[bytes]) -> dict[bytes, bytes]:
         """Returns latest() for each of the keys, which must all exist."""
@@ -149,25 +152,25 @@ class Reader:
         before, after = b"", b"\xff" * SHORT_MAX
         has_next = cursor.set_range(key)
         if has_next:
-            after = _checked_place(*cursor.item())
+            after = _verified_db_key(*cursor.item())
         if cursor.prev() if has_next else cursor.last():
-            before = _checked_place(*cursor.item())
+            before = _verified_db_key(*cursor.item())
         if not before < key < after:
             raise Damaged(f"the keys around {key!r} are out of order")
         self._gap = before, after
 
-    def _whole(self, stored: Buffer) -> Buffer:
+    def _verified(self, stored: Buffer) -> Buffer:
         """Verifies a stored record, and returns it without its checksum. Raises Damaged."""
         if stored and not crc32(stored):
             return stored[:-CHECK_SIZE]
         if all_records_have_checksums(self._txn, self._tables):
-            raise Damaged(f"the newest version of {_name(stored)} does not match its checksum")
+            raise Damaged(f"the newest version of {_describe_key(stored)} does not match its checksum")
         return stored  # written by a release that stored no checksums
 
     def _records(self, bucket: Buffer) -> dict[bytes, Buffer]:
         """Returns the bucket's records by key, without their checksums. Raises Damaged."""
         try:
-            records = {key_of(record): self._whole(record) for record in records_in(bucket)}
+            records = {key_of(record): self._verified(record) for record in records_in(bucket)}
         except (IndexError, ValueError, struct.error):
             records = {}
         if not records:
@@ -175,7 +178,7 @@ class Reader:
         return records
 
     def version(self, position: bytes) -> bytes | None:
-        """The complete record at this revision and sub-revision. Raises Damaged."""
+        """Returns the complete record at a position, or None if there is none. Raises Damaged."""
         rest, check = self._txn.get(position, db=self._history), self._txn.get(position, db=self._checks)
         if rest is None and check is None:
             return None
@@ -198,14 +201,14 @@ class Reader:
         # Work in batches, because a range may have a million keys.
         while items := self._batch(stored, batch, _CHECKED_TOGETHER_BYTES):
             size = sum(map(len, map(_RECORD_OF, items)))
-            verified = self._whole_items(items, size, to_count)
+            verified = self._verified_items(items, size, to_count)
             if is_bucket(items[0][0]):  # the first bucket may have keys before the start
                 verified = [item for item in verified if item[0] >= start]
             if end is not None and verified and verified[-1][0] >= end:
                 count = bisect_left(verified, end, key=_KEY_OF)
                 yield from verified[:count]
                 following = place_of(verified[count][0])
-                _checked_place(*next(item for item in items if item[0] == following))
+                _verified_db_key(*next(item for item in items if item[0] == following))
                 return
             yield from verified
             batch = max(1, min(2 * batch, _BATCH_MAX, _CHECKED_TOGETHER_BYTES * len(items) // (size + 1)))
@@ -214,7 +217,7 @@ class Reader:
         """Joins the split records among entries of the key table, which must be read through `_copying`."""
         return entries if self._copying_bodies is None else map(self._copying_bodies.newest, entries)
 
-    def _whole_items(
+    def _verified_items(
         self, items: list[tuple[Buffer, Buffer]], size: int, to_count: bool
     ) -> list[tuple[bytes, Buffer]]:
         """Verifies stored entries, and returns (key, record without its checksum) for each. `size` is the total size of
@@ -230,7 +233,7 @@ class Reader:
             elif to_count and len(record) > _LARGE_BYTES:
                 verified.append((bytes(db_key), record[:-CHECK_SIZE]))
             else:
-                verified.append((bytes(db_key), self._whole(record)))
+                verified.append((bytes(db_key), self._verified(record)))
         return verified
 
     def first(
@@ -267,19 +270,19 @@ class Reader:
         cursor = self._copying.cursor(self._keys)
         if not cursor.set_range(start):
             return pairs
-        visits, bytes_left = bounds.keys_max, bounds.bytes_max
+        visits_left, bytes_left = bounds.keys_max, bounds.bytes_max
         stored, batch = self._joined(cursor.iternext()), _FIRST_BATCH
-        while visits and (not limit or len(pairs.keys) < limit):
-            batch_size = min(batch, visits, limit - len(pairs.keys) if limit else batch)
+        while visits_left and (not limit or len(pairs.keys) < limit):
+            batch_size = min(batch, visits_left, limit - len(pairs.keys) if limit else batch)
             # Each operation below processes the entire batch, which is faster than a loop over its records.
             items: list[tuple[bytes, bytes]] = self._batch(stored, batch_size, bytes_left)
             if not items:
                 return pairs
-            visits -= len(items)
+            visits_left -= len(items)
             is_last = end is not None and items[-1][0] >= end
             if is_last:
                 count = bisect_left(items, (end, b""))
-                _checked_place(*items[count])
+                _verified_db_key(*items[count])
                 items = items[:count]
             keys: list[bytes] = list(map(_KEY_OF, items))
             if keys and max(map(len, keys)) > SHORT_MAX:
@@ -287,9 +290,11 @@ class Reader:
             records: list[Buffer] = list(map(_RECORD_OF, items))
             kv_of, concatenated = _STORED_KV_OF, b"".join(records)
             # A record begins with its position. Most keys have not changed since the revision that is read.
-            is_changed = highest is not None and max(map(_RECORD_OF, items), default=b"")[:12] > highest
+            is_changed = (
+                highest is not None and max(map(_RECORD_OF, items), default=b"")[:POSITION_SIZE] > highest
+            )
             if is_changed or not all(records) or crc32(concatenated):
-                records, kv_of = list(map(self._whole, records)), _KV_OF
+                records, kv_of = list(map(self._verified, records)), _KV_OF
                 if highest is not None:
                     records = [as_of(record, highest) for record in records]
             if any(map(_FLAGS_OF, records)):
@@ -298,8 +303,8 @@ class Reader:
             kvs = list(map(kv_of, records))
             pairs.extend(keys, kvs)
             if len(concatenated) >= bytes_left and keys:
-                fitting = bisect_left(list(accumulate(map(len, kvs))), bytes_left) + 1
-                pairs.cut(len(pairs.keys) - max(0, len(keys) - fitting))
+                fitting_count = bisect_left(list(accumulate(map(len, kvs))), bytes_left) + 1
+                pairs.cut(len(pairs.keys) - max(0, len(keys) - fitting_count))
                 return pairs
             if is_last:
                 return pairs
@@ -315,7 +320,7 @@ class Reader:
 
     def history(self, position: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yields (position, rest of the record) in ascending order, starting at `position`. Raises Damaged."""
-        versions, checks = self._from(HISTORY, position), self._from(CHECKS, position)
+        versions, checks = self._entries_from(HISTORY, position), self._entries_from(CHECKS, position)
         batch = _FIRST_BATCH
         while entries := self._versions(versions, checks, batch, _CHECKED_TOGETHER_BYTES):
             yield from entries
@@ -323,22 +328,26 @@ class Reader:
 
     def history_slice(self, position: bytes, count_max: int, bytes_max: int) -> list[tuple[bytes, bytes]]:
         """Returns the leading entries of history(), up to and including the one that reaches a limit."""
-        versions, checks = self._from(HISTORY, position), self._from(CHECKS, position)
+        versions, checks = self._entries_from(HISTORY, position), self._entries_from(CHECKS, position)
         return self._versions(versions, checks, count_max, bytes_max)
 
     def _versions(
         self, versions: Entries, checks: Entries, count_max: int, bytes_max: int
     ) -> list[tuple[bytes, bytes]]:
         entries = _batch(versions, count_max, bytes_max)
-        listed = list(islice(checks, len(entries) or 1))
-        parts = [part for (own, rest), (_, check) in zip(entries, listed) for part in (own, rest, check)]
-        if list(map(_KEY_OF, entries)) != list(map(_KEY_OF, listed)) or crc32(b"".join(parts)):
+        check_entries = list(islice(checks, len(entries) or 1))
+        parts = [
+            part
+            for (position, rest), (_, check) in zip(entries, check_entries)
+            for part in (position, rest, check)
+        ]
+        if list(map(_KEY_OF, entries)) != list(map(_KEY_OF, check_entries)) or crc32(b"".join(parts)):
             raise Damaged(
-                f"the history from {(entries or listed)[0][0].hex()} on does not match its checksum"
+                f"the history from {(entries or check_entries)[0][0].hex()} on does not match its checksum"
             )
         return entries
 
-    def _from(self, table: int, start: bytes) -> Entries:
+    def _entries_from(self, table: int, start: bytes) -> Entries:
         """Returns the entries of a table, starting at the key `start`."""
         return whole_entries(self._copying, self._tables, table, start)
 
@@ -376,18 +385,18 @@ class Reader:
                 yield bytes(key), bytes(value)
 
     def last_below(self, table: int, key: bytes) -> tuple[bytes, bytes] | None:
-        """The last (key, value) below a key."""
+        """Returns the last (key, value) below a key."""
         cursor = self._txn.cursor(self._tables[table])
         found = cursor.prev() if cursor.set_range(key) else cursor.last()
         return (bytes(cursor.key()), bytes(cursor.value())) if found else None
 
     def places(self) -> int:
-        """The number of LMDB keys in the key table, which include deleted keys."""
+        """Returns the number of LMDB keys in the key table, which include deleted keys."""
         return self._stat_of_keys()["entries"]
 
     def has_large_values(self) -> bool:
         """Returns whether the large values take too many pages to read in one step."""
-        return self._stat_of_keys()["overflow_pages"] > _FEW_PAGES
+        return self._stat_of_keys()["overflow_pages"] > _OVERFLOW_PAGES_PER_STEP
 
     def _stat_of_keys(self) -> dict[str, int]:
         if self._key_stat is None:
@@ -398,7 +407,7 @@ class Reader:
         return self._key_stat
 
     def _batch(self, stored: Iterator[Item], count_max: int, bytes_max: int) -> list[Item]:
-        """The next entries of the key table."""
+        """Returns the next entries of the key table. `bytes_max` applies only if the table has large values."""
         if self.has_large_values():
             return _batch(stored, count_max, bytes_max)
         return list(islice(stored, count_max))
@@ -414,16 +423,16 @@ class Reader:
         LMDB stores each value above 2 KiB in dedicated overflow pages and wastes half a page on average, whereas bbolt
         stores two or more values together. Half a page per value is therefore subtracted, up to a quarter of the
         overflow pages. The bodies of split records count with their exact size."""
-        page = self.env.stat()["psize"]
+        page_bytes = self.env.stat()["psize"]
         used, stored = 2.0, 2  # the meta pages
         for number, table in enumerate(self._tables):
             stat = self._txn.stat(table)
-            small, large = stat["branch_pages"] + stat["leaf_pages"], stat["overflow_pages"]
-            stored += small + large
+            tree_pages, overflow_pages = stat["branch_pages"] + stat["leaf_pages"], stat["overflow_pages"]
+            stored += tree_pages + overflow_pages
             if number not in (KEYS, CHANGES, CHECKS, BODIES):
-                used += small + large - min(large / 4, stat["entries"] / 2)
+                used += tree_pages + overflow_pages - min(overflow_pages / 4, stat["entries"] / 2)
         body_bytes = 0 if self._bodies is None else load_sums(self._txn, self._tables)[BODIES]
-        return Sizes(int(used * page) + body_bytes, stored * page)
+        return Sizes(int(used * page_bytes) + body_bytes, stored * page_bytes)
 
 
 def _batch(stored: Iterator[Item], count_max: int, bytes_max: int) -> list[Item]:
@@ -437,16 +446,16 @@ def _batch(stored: Iterator[Item], count_max: int, bytes_max: int) -> list[Item]
     return items
 
 
-def _checked_place(db_key: Buffer, stored: Buffer) -> bytes:
+def _verified_db_key(db_key: Buffer, stored: Buffer) -> bytes:
     """Returns the LMDB key of an entry in the table `keys`. Raises Damaged if its record holds a different key."""
     db_key = bytes(db_key)
-    start = KV_AT + 2 + (len(db_key) > 0x7F)
+    start = KV_AT + 2 + (len(db_key) > 0x7F)  # after the key's tag and its length of one or two bytes
     if bytes(stored[start : start + len(db_key)]) != db_key and len(db_key) != SHORT_MAX + 1:
         raise Damaged(f"the entry for {db_key!r} holds a different key")
     return db_key
 
 
-def _name(stored: Buffer) -> str:
+def _describe_key(stored: Buffer) -> str:
     try:
         return repr(key_of(stored))
     except (ValueError, IndexError):

@@ -36,11 +36,13 @@ def repack(database: str, target: str) -> None:
     with closing(open_environment(target, map_bytes=MAP_BYTES, sync=True)) as copy:
         tables = open_tables(copy, create=True, is_whole=True)
         with closing(open_environment(database, map_bytes=MAP_BYTES, sync=False, read_only=True)) as source:
-            originals = open_tables(source, create=False)
-            with source.begin() as reading:
-                splits = may_split(reading, originals)
+            source_tables = open_tables(source, create=False)
+            with source.begin() as source_txn:
+                splits = may_split(source_txn, source_tables)
                 body_bytes = sum(
-                    _append(whole_entries(reading, originals, number), copy, tables, number, splits=splits)
+                    _append(
+                        whole_entries(source_txn, source_tables, number), copy, tables, number, splits=splits
+                    )
                     for number in range(BODIES)
                 )
         with copy.begin(write=True) as txn:
@@ -54,7 +56,7 @@ def _append(entries: Iterator[Entry], env: Any, tables: list[Any], number: int, 
     if splits and number == KEYS:
         entries = ((db_key, split_newest(db_key, stored)) for db_key, stored in entries)
     total = 0
-    while batch := list(_of_one_commit(entries)):
+    while batch := list(_entries_for_one_commit(entries)):
         with env.begin(write=True) as txn:
             if splits and number == HISTORY:
                 added, body_bytes = append_split(txn, tables, map(b"".join, batch))
@@ -66,7 +68,7 @@ def _append(entries: Iterator[Entry], env: Any, tables: list[Any], number: int, 
     return total
 
 
-def _of_one_commit(entries: Iterator[Entry]) -> Iterator[Entry]:
+def _entries_for_one_commit(entries: Iterator[Entry]) -> Iterator[Entry]:
     size = 0
     for entry in entries:
         yield entry

@@ -40,6 +40,7 @@ from kvstore.member.state.encoding.records import (
     KV_AT,
     LEASE_KEYS,
     META,
+    POSITION_SIZE,
     TABLES,
     is_bucket,
     key_of,
@@ -52,7 +53,7 @@ from kvstore.pb.mvccpb_pb2 import KeyValue
 from kvstore.shared.crc import crc32
 
 MAP_BYTES: Final = 1 << 40
-MADE_AGAIN: Final = {HISTORY, KEYS, LEASE_KEYS}
+REBUILDABLE_TABLES: Final = {HISTORY, KEYS, LEASE_KEYS}
 COMMIT_BYTES: Final = 4 << 20
 """The maximum size of one transaction, which LMDB holds in memory."""
 _UNREADABLE: Final = (*DAMAGE, lmdb.BadValsizeError, ValueError, IndexError, DecodeError)
@@ -68,61 +69,62 @@ def salvage(damaged: str, target: str, *, may_lose: bool) -> bool:
     source = open_environment(damaged, map_bytes=MAP_BYTES, sync=False, read_only=True)
     new = open_environment(target, map_bytes=MAP_BYTES, sync=False)
     tables = open_tables(new, create=True)
-    damaged_tables = [_opened(source, name) for name in TABLES]
+    damaged_tables = [_open_table_or_none(source, name) for name in TABLES]
     if damaged_tables[BODIES] is None:
         del damaged_tables[BODIES]
     with source.begin() as txn:
         expected = load_sums(txn, damaged_tables)
         sums = [
             # CHECKS is rebuilt on open, and the bodies are copied as parts of their records.
-            0 if number in (CHECKS, BODIES) else _copied(txn, damaged_tables, new, tables, number)
+            0 if number in (CHECKS, BODIES) else _copy_table(txn, damaged_tables, new, tables, number)
             for number in range(len(TABLES))
         ]
     lost = {number for number in range(BODIES) if sums[number] != expected[number]}
-    if not lost <= (MADE_AGAIN | {CHANGES} if may_lose else MADE_AGAIN) or {HISTORY, KEYS} <= lost:
+    expendable = REBUILDABLE_TABLES | {CHANGES} if may_lose else REBUILDABLE_TABLES
+    if not lost <= expendable or {HISTORY, KEYS} <= lost:
         raise Damaged(f"lost: {', '.join(TABLES[number].decode() for number in sorted(lost))}")
-    left_out = {CHANGES} & lost if may_lose else set()
+    dropped = {CHANGES} & lost if may_lose else set()
     if HISTORY in lost:
         sums[HISTORY] = _add_newest(new, tables)
         if may_lose and sums[HISTORY] != expected[HISTORY]:
-            left_out.add(HISTORY)
+            dropped.add(HISTORY)
     if KEYS in lost:
         _clear(new, tables[KEYS])
         sums[KEYS] = _for_each_batch(new, tables[HISTORY], partial(_store_newest, tables))
     if LEASE_KEYS in lost:
         _clear(new, tables[LEASE_KEYS])
         sums[LEASE_KEYS] = _for_each_batch(new, tables[KEYS], partial(_attach, tables))
-    if HISTORY in left_out:
+    if HISTORY in dropped:
         sums[HISTORY], sums[META] = _compact(new, tables)
-    if CHANGES in left_out:
+    if CHANGES in dropped:
         _clear(new, tables[CHANGES])
         sums[CHANGES] = 0
-    if any(sums[number] != expected[number] for number in lost - left_out):
+    if any(sums[number] != expected[number] for number in lost - dropped):
         raise Damaged("the recoverable data does not add up to the stored checksums")
     with new.begin(write=True) as txn:
         store_sums(txn, tables, sums)
     new.sync(True)
     new.close()
     os.unlink(target + "-lock")
-    return bool(left_out)
+    return bool(dropped)
 
 
-def _opened(source: Any, name: bytes) -> Any:
+def _open_table_or_none(source: Any, name: bytes) -> Any:
     try:
         return source.open_db(name, create=False)
     except lmdb.Error:
         return None
 
 
-def _copied(reading: Any, originals: list[Any], new: Any, tables: list[Any], number: int) -> int:
+def _copy_table(source_txn: Any, source_tables: list[Any], new: Any, tables: list[Any], number: int) -> int:
     """Copies the readable part of a table. Returns the table's checksum, or -1 if the table is corrupt."""
     total = 0
-    if originals[number] is None:
+    if source_tables[number] is None:
         return -1
 
     def items() -> Iterator[tuple[bytes, bytes]]:
         nonlocal total
-        for db_key, stored in whole_entries(reading, originals, number):
+        for db_key, stored in whole_entries(source_txn, source_tables, number):
             if number == KEYS:
                 if len(stored) > WHOLE_BYTES_MAX and not is_bucket(db_key):
                     stored = corrected(stored)
@@ -185,12 +187,12 @@ def corrected(stored: bytes) -> bytes:
     error = crc32(stored)
     if not error:
         return stored
-    steps = [crc32(bytes((byte,)), 0xFFFF_FFFF) ^ 0xFFFF_FFFF for byte in range(256)]
-    undo = {step >> 24: (step, byte) for byte, step in enumerate(steps)}
+    crc_table = [crc32(bytes((byte,)), 0xFFFF_FFFF) ^ 0xFFFF_FFFF for byte in range(256)]
+    by_top_byte = {table_entry >> 24: (table_entry, byte) for byte, table_entry in enumerate(crc_table)}
     candidates = []
     for at in reversed(range(len(stored))):
-        step, byte = undo[error >> 24]
-        error = (error ^ step) << 8 | byte
+        table_entry, byte = by_top_byte[error >> 24]
+        error = (error ^ table_entry) << 8 | byte
         if error < 256:
             candidates.append((error.bit_count(), at, error))
     if not candidates:
@@ -205,7 +207,7 @@ def _add_newest(env: Any, tables: list[Any]) -> int:
 
     def add(txn: Any, batch: Entries) -> int:
         for record in _newest_records(batch):
-            txn.put(record[:12], record[12:], db=tables[HISTORY])
+            txn.put(record[:POSITION_SIZE], record[POSITION_SIZE:], db=tables[HISTORY])
         return 0
 
     _for_each_batch(env, tables[KEYS], add)
@@ -226,7 +228,7 @@ def _compact(env: Any, tables: list[Any]) -> tuple[int, int]:
 
 def _store_newest(tables: list[Any], txn: Any, history: Entries) -> int:
     """Stores entries of the history as the newest versions. Returns the change of the key table's checksum."""
-    records = [own + rest for own, rest in history]
+    records = [position + rest for position, rest in history]
     return store_latest(txn, tables[KEYS], {key_of(record): with_check(record) for record in records}, {})
 
 

@@ -63,7 +63,7 @@ def read_feature_version(path: str) -> int:
 
 
 def read_applied(path: str) -> Applied:
-    """The index, term and revision of a snapshot file. Raises BadSnapshot."""
+    """Returns the index, term and revision of a snapshot file. Raises BadSnapshot."""
     stored = read_meta(path, APPLIED_KEY)
     if stored is not None and len(stored) != APPLIED.size:
         raise BadSnapshot(f"{path}: the applied position has {len(stored)} bytes, expected {APPLIED.size}")
@@ -71,12 +71,12 @@ def read_applied(path: str) -> Applied:
 
 
 def read_meta(path: str, key: bytes) -> bytes | None:
-    """A value in a snapshot's meta table. Raises BadSnapshot."""
+    """Returns a value from a snapshot's meta table. Raises BadSnapshot."""
     return read_value(path, META, key)
 
 
 def read_value(path: str, number: int, key: bytes) -> bytes | None:
-    """A value in any table. Raises BadSnapshot, and NoTables if the table is missing."""
+    """Returns a value from any table. Raises BadSnapshot, and NoTables if the table is missing."""
     try:
         with (
             lmdb.Environment(path, subdir=False, readonly=True, lock=False, max_dbs=len(TABLES)) as env,
@@ -88,7 +88,7 @@ def read_value(path: str, number: int, key: bytes) -> bytes | None:
     except lmdb.NotFoundError as error:
         raise NoTables(f"{path}: {error}") from error
     except (lmdb.MemoryError, lmdb.DiskError):
-        raise  # says nothing about the file
+        raise  # these errors do not mean that the file is corrupt
     except lmdb.Error as error:
         raise BadSnapshot(f"{path}: {error}") from error
 
@@ -98,7 +98,7 @@ def install(directory: str, path: str, *, is_copy: bool = True) -> None:
     LMDB's lock file is deleted, and created again when the database is opened. Raises BadSnapshot, UnknownState.
 
     `is_copy` means that the file comes from another member, in which case the database is marked as UNCONFIRMED."""
-    read_applied(path)
+    read_applied(path)  # raises BadSnapshot
     known_feature_version(read_meta(path, FEATURE_VERSION_KEY), "the snapshot")
     descriptor = os.open(path, os.O_RDONLY)
     try:
@@ -122,6 +122,6 @@ def install(directory: str, path: str, *, is_copy: bool = True) -> None:
 
 def discard(path: str) -> None:
     """Deletes a copy of the database and its side files, if they exist. Blocks."""
-    for each in (path + file_checksum.SUFFIX, path + "-lock", path):
+    for file_path in (path + file_checksum.SUFFIX, path + "-lock", path):
         with contextlib.suppress(OSError):
-            delete(each)
+            delete(file_path)

@@ -16,7 +16,7 @@
                 b"u" + name -> kvstore.internal.UserRecord
                 b"r" + name -> authpb.Role
     quotas      prefix -> kvstore.internal.QuotaRecord, including usage                  (mvcc/quotas.py)
-    changes     revision u64 | sub u32 of the first -> kvstore.internal.ChangedKeys      (change_log.py)
+    changes     revision u64 | sub u32 (first change) -> kvstore.internal.ChangedKeys    (change_log.py)
 
 All tables except `changes` are also held in memory, and are read from LMDB only at startup.
 """
@@ -50,9 +50,9 @@ batch_key = partial(struct.Struct(">7sQ").pack, BATCHES_PREFIX)
 CONF_KEY: Final = b"conf"
 KEY_COUNT_KEY: Final = b"keys"
 REMOVED_PREFIX: Final = b"removed"
-APPLIED: Final = struct.Struct(">QQQQQ")
-BATCH_MARK: Final = struct.Struct(">QQ")
-ALARM: Final = struct.Struct(">IQ")
+APPLIED: Final = struct.Struct(">QQQQQ")  # the fields of Applied
+BATCH_MARK: Final = struct.Struct(">QQ")  # incarnation, sequence
+ALARM: Final = struct.Struct(">IQ")  # alarm type, member ID
 ID: Final = struct.Struct(">Q")
 _MASK: Final = (1 << 64) - 1
 
@@ -64,7 +64,7 @@ class Applied(NamedTuple):
     term: int = 0
     revision: int = 1
     compact_revision: int = 0
-    compacted_to: int = 0
+    compacted_to: int = 0  # the revision that physical compaction has reached
 
 
 class Tables(Protocol):
@@ -108,6 +108,7 @@ def comparable_sums(store: Tables) -> bytes:
     """Returns the checksums of the tables that are equal on all members with the same state, regardless of
     compaction."""
     stored = store.get(META, SUMS_KEY) or b""
+    # One byte holds the number of tables, and each sum takes eight (encoding/checksums.py).
     return b"".join(stored[1 + 8 * number : 9 + 8 * number] for number in (KEYS, LEASES, LEASE_KEYS, QUOTAS))
 
 
@@ -116,6 +117,7 @@ def removed_key(member_id: int) -> bytes:
 
 
 def lease_place(lease_id: int) -> bytes:
+    """Returns the LMDB key of a lease. Lease IDs may be negative."""
     return ID.pack(lease_id & _MASK)
 
 

@@ -18,6 +18,7 @@ from kvstore.member.state.encoding.records import (
     DEPTH_AND_FLAGS,
     DEPTH_AT,
     KV_AT,
+    POSITION_SIZE,
     REVISION,
     TOMBSTONE,
 )
@@ -26,22 +27,26 @@ from kvstore.shared.scheduler import Container
 
 KEY_OVERHEAD_BYTES: Final = 160
 """The memory overhead per key, in bytes."""
-_KEY, _MOD_REVISION = b"\x0a", b"\x18"
-_AFTER: Final = [DEPTH_AND_FLAGS[(depth + 1) % ANCHOR_EVERY][TOMBSTONE] for depth in range(ANCHOR_EVERY)]
+_KEY, _MOD_REVISION = b"\x0a", b"\x18"  # the tags of these fields in KeyValue
+_TOMBSTONE_DEPTH_AND_FLAGS: Final = [
+    DEPTH_AND_FLAGS[(depth + 1) % ANCHOR_EVERY][TOMBSTONE] for depth in range(ANCHOR_EVERY)
+]
 """The depth and flags of a tombstone, indexed by the depth of the previous version."""
 
 
 def links_after(old: bytes) -> bytes:
     """Returns the bytes between the position and the KeyValue of a tombstone that replaces the record `old`."""
-    own, depth = old[:12], old[DEPTH_AT]
-    return b"".join((own, old[ANCHOR_AT:DEPTH_AT] if depth else own, _AFTER[depth]))
+    previous, depth = old[:POSITION_SIZE], old[DEPTH_AT]
+    return b"".join(
+        (previous, old[ANCHOR_AT:DEPTH_AT] if depth else previous, _TOMBSTONE_DEPTH_AND_FLAGS[depth])
+    )
 
 
 def tombstones_of(keys: list[bytes], links: list[bytes], revision: int, first: int) -> list[bytes]:
     """Builds the tombstone records of the keys, with sub-revisions starting at `first`."""
-    mod, pack = _MOD_REVISION + varint(revision), REVISION.pack
+    mod_revision_field, pack = _MOD_REVISION + varint(revision), REVISION.pack
     return [
-        b"".join((pack(revision, sub), link, field(_KEY, key), mod))
+        b"".join((pack(revision, sub), link, field(_KEY, key), mod_revision_field))
         for sub, link, key in zip(count(first), links, keys)
     ]
 
@@ -75,7 +80,7 @@ class Tombstones:
         self.key_bytes = 0
         self.lease_counts: dict[int, int] = {}  # lease -> how many of the keys it has
         self.revision = 0
-        self.first = 0  # sub-revision
+        self.first = 0  # the sub-revision of the first tombstone
 
     def append(self, keys: list[bytes], records: list[bytes]) -> None:
         """Appends sorted `keys` that are greater than all existing keys. `records` has the newest record of each key,
@@ -142,19 +147,19 @@ class Tombstones:
         return self.key_bytes + self.count * KEY_OVERHEAD_BYTES
 
     def get(self, key: bytes) -> bytes | None:
-        number = bisect_right(self._fences, key) - 1
-        if number < 0:
+        block_index = bisect_right(self._fences, key) - 1
+        if block_index < 0:
             return None
-        block = self.blocks[number]
+        block = self.blocks[block_index]
         at = bisect_left(block.keys, key)
         if at == len(block.keys) or block.keys[at] != key:
             return None
-        sub = self.first + self._starts[number] + at
+        sub = self.first + self._starts[block_index] + at
         return tombstones_of([key], [block.links[at]], self.revision, sub)[0]
 
     def keys(self, start: bytes, end: bytes | None) -> Iterator[bytes]:
-        for number in range(max(0, bisect_right(self._fences, start) - 1), len(self.blocks)):
-            keys = self.blocks[number].keys
+        for block_index in range(max(0, bisect_right(self._fences, start) - 1), len(self.blocks)):
+            keys = self.blocks[block_index].keys
             stop = len(keys) if end is None else bisect_left(keys, end)
             for at in range(bisect_left(keys, start), stop):
                 yield keys[at]
@@ -173,23 +178,23 @@ class Tombstones:
         keys: list[bytes] = []
         links: list[bytes] = []
         leases: dict[bytes, int] = {}
-        for number in range(bisect_right(self._starts, start) - 1, len(self.blocks)):
-            block, before = self.blocks[number], self._starts[number]
-            if before >= stop:
+        for block_index in range(bisect_right(self._starts, start) - 1, len(self.blocks)):
+            block, block_start = self.blocks[block_index], self._starts[block_index]
+            if block_start >= stop:
                 break
-            block_keys = block.keys[max(0, start - before) : stop - before]
+            block_keys = block.keys[max(0, start - block_start) : stop - block_start]
             keys += block_keys
-            links += block.links[max(0, start - before) : stop - before]
+            links += block.links[max(0, start - block_start) : stop - block_start]
             if block.leases:
                 leases.update([(key, block.leases[key]) for key in block_keys if key in block.leases])
         return keys, tombstones_of(keys, links, self.revision, self.first + start), leases
 
     def records(self, start: int) -> Iterator[bytes]:
         """Yields the tombstone records, starting at index `start`."""
-        for block, before in zip(self.blocks, self._starts):
-            for at in range(max(0, start - before), len(block.keys)):
+        for block, block_start in zip(self.blocks, self._starts):
+            for at in range(max(0, start - block_start), len(block.keys)):
                 yield tombstones_of(
-                    [block.keys[at]], [block.links[at]], self.revision, self.first + before + at
+                    [block.keys[at]], [block.links[at]], self.revision, self.first + block_start + at
                 )[0]
 
     def containers(self) -> list[Container]:

@@ -58,44 +58,48 @@ def check_database(env: Any, tables: list[Any], progress: Progress | None = None
     """Reads the entire database and compares it with the stored sums. Adds the checks that are missing because an older
     version wrote the records. Raises Damaged."""
     # No sum covers LMDB's free list, and the only way to read that list is to copy the database.
-    with open(os.devnull, "wb") as nowhere:
+    with open(os.devnull, "wb") as devnull:
         try:
-            env.copyfd(nowhere.fileno(), compact=True)
+            env.copyfd(devnull.fileno(), compact=True)
         except lmdb.Error as error:
             if isinstance(error, lmdb.MemoryError) or os.strerror(errno.EAGAIN) in str(error):
                 raise MemoryError from None  # the copy needs a buffer and a thread
             raise Damaged(f"the database cannot be copied: {error}") from None
     with env.begin() as txn:
         try:
-            computed, unchecked, has_all = _sums_of_all(txn, tables, env.info()["last_pgno"], progress)
+            computed, unchecked, is_checks_table_complete = _sums_of_all(
+                txn, tables, env.info()["last_pgno"], progress
+            )
         except (lmdb.BadValsizeError, IndexError, ValueError, struct.error) as error:
             raise Damaged(f"an entry has an impossible size: {error}") from None
-        stored = txn.get(SUMS_KEY, db=tables[META])
-        position = txn.get(APPLIED_KEY, default=b"", db=tables[META])
-    if stored is not None:
-        computed[META] -= sum_of([(SUMS_KEY, stored)])
-        expected, before = decode_sums(stored)
-        damaged = _different(computed, expected)
+        stored_sums = txn.get(SUMS_KEY, db=tables[META])
+        applied = txn.get(APPLIED_KEY, default=b"", db=tables[META])
+    if stored_sums is not None:
+        computed[META] -= sum_of([(SUMS_KEY, stored_sums)])
+        expected, applied_at_sums = decode_sums(stored_sums)
+        damaged = _mismatched_tables(computed, expected)
         if not damaged and not unchecked:
-            if len(expected) < len(tables):  # written by an older version, or _add_checks() was interrupted
+            if len(expected) < len(
+                tables
+            ):  # written by an older version, or _add_missing_checks() was interrupted
                 with env.begin(write=True) as txn:
                     store_sums(txn, tables, computed)
-            if not has_all:
-                _list_checks(env, tables, progress)
+            if not is_checks_table_complete:
+                _rebuild_checks_table(env, tables, progress)
             return
-        if position == before:
+        if applied == applied_at_sums:
             raise Damaged("what is stored differs from what was written")
-        moved = sum_of([(APPLIED_KEY, position)]) - sum_of([(APPLIED_KEY, before)])
-        as_before = [*computed[:META], computed[META] - moved, *computed[META + 1 :]]
-        if expected and not _different(as_before, expected):
+        applied_difference = sum_of([(APPLIED_KEY, applied)]) - sum_of([(APPLIED_KEY, applied_at_sums)])
+        with_earlier_applied = [*computed[:META], computed[META] - applied_difference, *computed[META + 1 :]]
+        if expected and not _mismatched_tables(with_earlier_applied, expected):
             # Either only the position is corrupt, or a version without checks has applied entries that changed nothing
             # else. Restore the earlier position: the log still has the entries after it.
-            computed = as_before
+            computed = with_earlier_applied
             with env.begin(write=True) as txn:
-                txn.put(APPLIED_KEY, before, db=tables[META])
+                txn.put(APPLIED_KEY, applied_at_sums, db=tables[META])
     if any(computed):
-        _add_checks(env, tables, computed, progress, some_have=stored is not None)
-        _list_checks(env, tables, progress)
+        _add_missing_checks(env, tables, computed, progress, may_have_checks=stored_sums is not None)
+        _rebuild_checks_table(env, tables, progress)
 
 
 def check_table(txn: Any, tables: list[Any], number: int, computed: int | None = None) -> None:
@@ -112,7 +116,7 @@ def check_table(txn: Any, tables: list[Any], number: int, computed: int | None =
         raise Damaged(f"the table {TABLES[number].decode()} does not match its checksum")
 
 
-def _different(computed: list[int], expected: list[int]) -> list[int]:
+def _mismatched_tables(computed: list[int], expected: list[int]) -> list[int]:
     """Returns the numbers of the tables whose sums differ. `expected` is shorter if an earlier version with fewer
     tables wrote it."""
     return [number for number, (one, other) in enumerate(zip(computed, expected)) if (one - other) & SUM_MASK]
@@ -125,46 +129,49 @@ def _sums_of_all(
     lookups. Returns the sums, the number of records without a check, and whether the table `checks` is complete."""
     sums, unchecked, done = [0] * len(tables), 0, 0
     checks = txn.cursor(tables[CHECKS]).iternext()
-    has_all = True
+    is_complete = True
     stats = [txn.stat(table) for table in tables]
-    pages = sum(each["branch_pages"] + each["leaf_pages"] + each["overflow_pages"] for each in stats)
+    pages = sum(
+        table_stat["branch_pages"] + table_stat["leaf_pages"] + table_stat["overflow_pages"]
+        for table_stat in stats
+    )
     if pages > last_page:  # no sum covers LMDB's page counters, but the quota depends on them
         raise Damaged(f"the tables claim {pages} pages, and the file has only {last_page}")
     has_bodies = len(tables) > BODIES and stats[BODIES]["entries"]
-    total_entries = sum(each["entries"] for each in stats)
-    due = monotonic() + PROGRESS_EVERY_S
+    total_entries = sum(table_stat["entries"] for table_stat in stats)
+    report_at = monotonic() + PROGRESS_EVERY_S
     for number, (table, stat) in enumerate(zip(tables, stats)):
-        seek, remaining = txn.cursor(table), stat["entries"]
+        lookup_cursor, remaining = txn.cursor(table), stat["entries"]
         items = whole_entries(txn, tables, number)
         # Read large values in smaller batches, to limit memory use.
         is_large = stat["overflow_pages"] or (number in (HISTORY, KEYS) and has_bodies)
         batch_size = 8 if is_large else BATCH_RECORDS
         while batch := list(islice(items, batch_size)):
             if number == KEYS:
-                total, without = sum_of_keys(batch)
+                total, batch_unchecked = sum_of_keys(batch)
                 sums[number] += total
-                unchecked += without
+                unchecked += batch_unchecked
             elif number == BODIES:
                 sums[number] += sum([len(body) for _, body in batch])
             elif number != CHECKS:
                 sums[number] += sum_of(batch)
-            if number == HISTORY and has_all:
+            if number == HISTORY and is_complete:
                 positions = [db_key for db_key, _ in batch]
-                has_all = list(zip(positions, checks_of(batch))) == list(islice(checks, len(batch)))
+                is_complete = list(zip(positions, checks_of(batch))) == list(islice(checks, len(batch)))
             remaining -= len(batch)
             done += len(batch)
-            if remaining < 0 or not all(map(seek.set_key, [db_key for db_key, _ in batch])):
+            if remaining < 0 or not all(map(lookup_cursor.set_key, [db_key for db_key, _ in batch])):
                 raise Damaged("entries cannot be found by their keys")
-            if monotonic() > due:
-                due = monotonic() + PROGRESS_EVERY_S
+            if monotonic() > report_at:
+                report_at = monotonic() + PROGRESS_EVERY_S
                 if progress is not None:
                     progress("checking the database", 100 * done // total_entries)
         if remaining:
             raise Damaged(f"{remaining} entries are missing")
-    return sums, unchecked, has_all and next(checks, None) is None
+    return sums, unchecked, is_complete and next(checks, None) is None
 
 
-def _list_checks(env: Any, tables: list[Any], progress: Progress | None) -> None:
+def _rebuild_checks_table(env: Any, tables: list[Any], progress: Progress | None) -> None:
     """Rebuilds the table `checks`, in small transactions to limit memory use."""
     with env.begin(write=True) as txn:
         txn.drop(tables[CHECKS], delete=False)
@@ -186,21 +193,21 @@ def _list_checks(env: Any, tables: list[Any], progress: Progress | None) -> None
                 )
 
 
-def _add_checks(
-    env: Any, tables: list[Any], sums: list[int], progress: Progress | None, *, some_have: bool
+def _add_missing_checks(
+    env: Any, tables: list[Any], sums: list[int], progress: Progress | None, *, may_have_checks: bool
 ) -> None:
     """Adds the missing checks to the table `keys`, in small transactions to limit memory use. If the process is killed,
-    the work resumes at the next start. `some_have` means that some records may already have a check, because a version
-    without checks has written to a database with checks, or an earlier call was interrupted."""
+    the work resumes at the next start. `may_have_checks` means that some records may already have a check, because a
+    release without checks has written to a database with checks, or an earlier call was interrupted."""
 
     def checked(record: Buffer) -> Buffer:
         if not has_check(record):
             return with_check(record)
-        if not some_have:
+        if not may_have_checks:
             raise Damaged("the sums of the tables are missing")
         return record
 
-    done, due, db_key = 0, monotonic() + PROGRESS_EVERY_S, b""
+    done, report_at, db_key = 0, monotonic() + PROGRESS_EVERY_S, b""
     while True:
         with env.begin(write=True) as txn:
             txn.put(SUMS_KEY, b"\0", db=tables[META])  # no sums, so all_records_have_checksums() is false
@@ -208,9 +215,12 @@ def _add_checks(
             batch, size = [], 0
             if cursor.set_range(db_key):
                 for db_key, stored in cursor.iternext():
-                    is_many = is_bucket(db_key)
+                    holds_bucket = is_bucket(db_key)
                     batch.append(
-                        (db_key, joined(map(checked, records_in(stored))) if is_many else checked(stored))
+                        (
+                            db_key,
+                            joined(map(checked, records_in(stored))) if holds_bucket else checked(stored),
+                        )
                     )
                     size += len(stored)
                     if size > _COMMIT_BYTES_MAX:
@@ -221,8 +231,8 @@ def _add_checks(
             cursor.putmulti(batch)
             db_key += b"\0"
             done += len(batch)
-            if monotonic() > due:
-                due = monotonic() + PROGRESS_EVERY_S
+            if monotonic() > report_at:
+                report_at = monotonic() + PROGRESS_EVERY_S
                 if progress is not None:
                     progress(
                         "adding checksums to the database", 100 * done // txn.stat(tables[KEYS])["entries"]

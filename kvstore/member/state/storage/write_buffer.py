@@ -19,11 +19,13 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+from kvstore.member.state.encoding.records import POSITION_SIZE
 from kvstore.member.state.storage.tombstones import Tombstones
 from kvstore.shared.scheduler import Container
 
 RECORD_OVERHEAD_BYTES: Final = 256  # memory for one record in dictionaries and lists, besides its bytes
 INSERT_ONE_BY_ONE_MAX: Final = 64
+"""Up to this many new keys are inserted into the sorted list individually. More are added by sorting."""
 FLUSH_SIZE: Final = 5_000
 """The number of changes that triggers an immediate flush. Encoding that many takes 2 ms."""
 FLUSH_BYTES: Final = 16 << 20
@@ -35,6 +37,7 @@ URGENT_FLUSH_AFTER_S: Final = 0.1
 by hundreds of unflushed keys, or a membership change. A membership change is urgent because a restarted member consults
 the member table before it replays the log, to reject a peer that has lost its data directory."""
 JITTER_MIN: Final = 0.6
+"""The lowest value of WriteBuffer.jitter."""
 
 
 NO_AUTHORS: Final = b""
@@ -73,7 +76,7 @@ class MemTable:
     record_bytes: int = 0
     # For the change log (change_log.py).
     changed: list[bytes] = field(default_factory=list)  # the key of each record
-    deleted: array[int] = field(default_factory=lambda: array("I"))  # which records are tombstones
+    deleted: array[int] = field(default_factory=lambda: array("I"))  # the indexes of tombstones
     authors: list[bytes] = field(default_factory=list)
     """The encoded kvstore.internal.Authors of each log entry that has authors."""
     author_revisions: list[int] = field(default_factory=list)  # the first revision of each item in `authors`
@@ -125,17 +128,18 @@ class MemTable:
         self.named_to = revision
 
     def keys(self, start: bytes, end: bytes | None) -> Iterator[bytes] | None:
-        """The keys in `latest` with start <= key < end, in order; None if there are none. Sorted on first use."""
-        ordered, fresh = self._sorted, self._unsorted
-        if fresh:
-            if len(fresh) <= INSERT_ONE_BY_ONE_MAX:
-                for key in fresh:
+        """Returns the keys in `latest` with start <= key < end in order, or None if there are none. New keys are sorted
+        on demand."""
+        ordered, unsorted = self._sorted, self._unsorted
+        if unsorted:
+            if len(unsorted) <= INSERT_ONE_BY_ONE_MAX:
+                for key in unsorted:
                     bisect.insort(ordered, key)
             else:
-                fresh.sort()
-                come_last = not ordered or ordered[-1] < fresh[0]
-                ordered += fresh
-                if not come_last:
+                unsorted.sort()
+                stays_sorted = not ordered or ordered[-1] < unsorted[0]
+                ordered += unsorted
+                if not stays_sorted:
                     ordered.sort()
             self._unsorted = []
         low = bisect.bisect_left(ordered, start)
@@ -150,7 +154,7 @@ class MemTable:
 
     def containers(self) -> list[Container]:
         """Returns what Scheduler.free() should empty after the commit."""
-        own: list[Container] = [
+        containers: list[Container] = [
             self.records,
             self.changed,
             self._sorted,
@@ -158,7 +162,7 @@ class MemTable:
             self.latest,
             self.operations,
         ]
-        return own if self.tombstones is None else own + self.tombstones.containers()
+        return containers if self.tombstones is None else containers + self.tombstones.containers()
 
     @property
     def size(self) -> int:
@@ -189,16 +193,16 @@ class WriteBuffer:
     def is_due(self, now: float | None, urgent: bool = False) -> bool:
         """Returns whether the first memtable is large or old enough to be flushed. `now` is in monotonic seconds; if it
         is None, any change is due immediately."""
-        first = self.filling
-        if self.memtables[0] is not first:
-            return not self.is_partial or self.memtables[0].number != first.number
-        if first.empty or self.is_partial:
+        filling = self.filling
+        if self.memtables[0] is not filling:
+            return not self.is_partial or self.memtables[0].number != filling.number
+        if filling.empty or self.is_partial:
             return False
         jitter = self.jitter
         if (
             now is None
-            or first.size >= FLUSH_SIZE * jitter
-            or first.record_bytes >= self._flush_bytes * jitter
+            or filling.size >= FLUSH_SIZE * jitter
+            or filling.record_bytes >= self._flush_bytes * jitter
         ):
             return True
         if self.waiting_since is None:
@@ -219,11 +223,12 @@ class WriteBuffer:
         records."""
         full = self.filling
         if len(full.records) >= records_max:
-            full.keys(b"", b"")  # sorts them
+            full.keys(b"", b"")  # sorts the memtable's keys as a side effect
             self.filling = MemTable(full.number)
             self.memtables.append(self.filling)
 
     def add(self, tombstones: Tombstones) -> None:
+        """Starts a memtable with the same number for the tombstones of a large deletion."""
         self.filling = MemTable(self.filling.number, tombstones)
         self.memtables.append(self.filling)
 
@@ -257,13 +262,13 @@ class WriteBuffer:
     def items(self, start: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes]]:
         """Yields (key, newest record) in key order. The iterator is valid until the next write. It is lazy, so that
         reading the start of a long range does not visit the remainder."""
-        sources = [keys for part in self.memtables if (keys := part.keys(start, end)) is not None]
+        sources = [keys for memtable in self.memtables if (keys := memtable.keys(start, end)) is not None]
         sources += [tombstones.keys(start, end) for tombstones in self._tombstones()]
         ordered: Iterable[bytes] = sources[0] if len(sources) == 1 else heapq.merge(*sources)
-        before = None
+        previous_key = None
         for key in ordered:
-            if key != before:
-                before = key
+            if key != previous_key:
+                previous_key = key
                 latest = self.latest(key)
                 assert latest is not None, "a listed key has no record"
                 yield key, latest.record
@@ -274,7 +279,7 @@ class WriteBuffer:
             if tombstones is not None and (at := tombstones.below(position)) < tombstones.count:
                 record = tombstones.between(at, at + 1)[1][0]
                 return record if record.startswith(position) else None
-            if records and records[-1][:12] >= position:
+            if records and records[-1][:POSITION_SIZE] >= position:
                 return memtable.version(position)
         return None
 
@@ -283,7 +288,7 @@ class WriteBuffer:
             tombstones, records = memtable.tombstones, memtable.records
             if tombstones is not None:
                 yield from tombstones.records(tombstones.below(position))
-            if records and records[-1][:12] >= position:
+            if records and records[-1][:POSITION_SIZE] >= position:
                 for at in range(bisect.bisect_left(records, position), len(records)):
                     yield records[at]
 
@@ -292,13 +297,13 @@ class WriteBuffer:
 
     @property
     def record_count(self) -> int:
-        deleted = sum([each.count for each in self._tombstones()])
-        return deleted + sum([len(each.records) for each in self.memtables])
+        deleted = sum([tombstones.count for tombstones in self._tombstones()])
+        return deleted + sum([len(memtable.records) for memtable in self.memtables])
 
     @property
     def record_bytes(self) -> int:
-        deleted = sum([each.record_bytes for each in self._tombstones()])
-        return deleted + sum([each.record_bytes for each in self.memtables])
+        deleted = sum([tombstones.record_bytes for tombstones in self._tombstones()])
+        return deleted + sum([memtable.record_bytes for memtable in self.memtables])
 
     @property
     def byte_count(self) -> int:

@@ -29,7 +29,7 @@ from typing import Final, Protocol
 
 from kvstore.member.state.encoding.key_ranges import KeyRange, overlap
 from kvstore.member.state.encoding.protobuf import varint
-from kvstore.member.state.encoding.records import FLAGS_AT, KV_AT, REVISION, key_of, main_of
+from kvstore.member.state.encoding.records import FLAGS_AT, KV_AT, POSITION_SIZE, REVISION, key_of, main_of
 from kvstore.member.state.watch.index import Events, Group, WatchIndex
 from kvstore.shared.scheduler import Budget, Job
 
@@ -125,15 +125,15 @@ class WatchHub:
         self._budget = budget or Budget()
         self._revision_bytes_max = revision_bytes_max
         self._live = WatchIndex()
-        self._touched: dict[Group, None] = {}
-        self._deletions: deque[LargeDeletion] = (
-            deque()
-        )  # deletions with events that are still to be collected
-        self._deliveries: deque[_Delivery] = deque()  # of live events, the oldest first
-        self._behind: dict[Watcher, None] = {}  # those behind and not parked, the next one to serve first
+        self._touched: dict[Group, None] = {}  # the groups that have new events for deliver()
+        self._deletions: deque[LargeDeletion] = deque()
+        """The deletions whose events have not all been collected yet."""
+        self._deliveries: deque[_Delivery] = deque()  # the deliveries of live events, oldest first
+        self._behind: dict[Watcher, None] = {}
+        """The watchers that are behind and not parked, in the order in which they will be served."""
         self._behind_index = WatchIndex()
         self._catching_up: Job[None] | None = None
-        self._joined: _Encoded | None = None
+        self._last_encoded: _Encoded | None = None
         """The last events that were delivered from history, cached with their encoding."""
         self.event_count = 0
         self.is_idle = True
@@ -164,6 +164,7 @@ class WatchHub:
             prev_kv=prev_kv,
             sink=sink,
         )
+        # A partially applied revision counts as past (invariant 4).
         if watcher.next_revision > current_revision + self._history.changing:
             self._go_live(watcher)
         else:
@@ -195,7 +196,7 @@ class WatchHub:
             and not watcher.behind
             and watcher.next_revision <= self._history.revision + 1
             and (group is None or (not group.pending and watcher.next_revision > group.handed_over))
-            and (group is None or self._awaited(group) is None)
+            and (group is None or self._awaited_deletion(group) is None)
         )
 
     def next_revision(self, watcher: Watcher) -> int:
@@ -217,7 +218,9 @@ class WatchHub:
     def pending_count(self) -> int:
         """Events that are not delivered yet, counted once for each watcher."""
         collected = sum(_count(group.pending) * len(group.watchers) for group in self._touched)
-        return collected + sum(each.encoded.count * len(each.watchers) for each in self._deliveries)
+        return collected + sum(
+            delivery.encoded.count * len(delivery.watchers) for delivery in self._deliveries
+        )
 
     @property
     def behind_count(self) -> int:
@@ -229,7 +232,7 @@ class WatchHub:
         """Called for each written version while the hub is listening. `kv` and `prev` are encoded KeyValues."""
         encoded: dict[bool, bytes] = {}
         for group in self._live.groups_of(key):
-            awaited = self._awaited(group) if self._deletions else None
+            awaited = self._awaited_deletion(group) if self._deletions else None
             events = group.pending if awaited is None else awaited.waiting.setdefault(group, [])
             self._collect(group, events, revision, kv, prev if group.prev_kv else None, deleted, encoded)
             if group.pending:
@@ -246,7 +249,7 @@ class WatchHub:
         soon."""
         touched, self._touched = self._touched, {}
         for group in touched:
-            awaited = self._awaited(group) if self._deletions else None
+            awaited = self._awaited_deletion(group) if self._deletions else None
             if awaited is not None:
                 awaited.waiting.setdefault(group, [])
             elif group.pending:
@@ -272,14 +275,14 @@ class WatchHub:
         if self._behind:
             self._budget.renew()
             self._catching_up = self._catching_up or self._catch_up()
-            if next(self._catching_up, True):
+            if next(self._catching_up, True):  # a running job yields None
                 self._catching_up = None
         self._update_idle()
         return self.has_backlog
 
     def _update_idle(self) -> None:
         if not self._behind:
-            self._catching_up = self._joined = None
+            self._catching_up = self._last_encoded = None
         self.is_idle = not (self._touched or self._deletions or self._deliveries or self._behind)
 
     def replaced(self, history: History, revision_before: int) -> None:
@@ -331,20 +334,20 @@ class WatchHub:
         if not events or events[-1][0] != revision:
             events.append((revision, event, 1, len(event)))
             return
-        _, before, count, size = events[-1]
+        _, last_fields, count, size = events[-1]
         size += len(event)
         if group.prev_kv and size > self._revision_bytes_max:
             while events and events[-1][0] == revision:
                 events.pop()
-            events.append((revision, b"", 0, size))
-        elif len(before) + len(event) <= MERGED_BYTES_MAX:
-            events[-1] = revision, before + event, count + 1, size
+            events.append((revision, b"", 0, size))  # marks the revision as too large
+        elif len(last_fields) + len(event) <= MERGED_BYTES_MAX:
+            events[-1] = revision, last_fields + event, count + 1, size
         else:
             events.append((revision, event, 1, size))
 
     # Large deletions
 
-    def _awaited(self, group: Group) -> LargeDeletion | None:
+    def _awaited_deletion(self, group: Group) -> LargeDeletion | None:
         """Returns the last pending large deletion that may have events for the group."""
         for deletion in reversed(self._deletions):
             if overlap(deletion.keys, group.keys):
@@ -408,9 +411,9 @@ class WatchHub:
             events = [event for event in events if event[0] >= first]
             if not events:
                 return 0
-        if self._joined is None or self._joined.events != events:
-            self._joined = _Encoded(events, self._budget.bytes_max)
-        encoded = self._joined
+        if self._last_encoded is None or self._last_encoded.events != events:
+            self._last_encoded = _Encoded(events, self._budget.bytes_max)
+        encoded = self._last_encoded
         if encoded.too_large:
             earlier = [event for event in events if event[0] < encoded.too_large]
             watcher.next_revision = first
@@ -446,6 +449,7 @@ class WatchHub:
                     yield
 
     def _serve(self, watcher: Watcher, reading: _Slice) -> None:
+        """Delivers a slice of history to one watcher. The watcher becomes live if it has caught up."""
         if not watcher.sink.ready(watcher):
             self._park(watcher)
             return
@@ -468,7 +472,7 @@ class WatchHub:
             ):
                 return True
             if budget.is_exhausted:
-                reading.position = record[:12]
+                reading.position = record[:POSITION_SIZE]
                 return False
             size = len(record)
             encoded: dict[bool, bytes] = {}
@@ -483,6 +487,8 @@ class WatchHub:
         return True
 
     def _refuse(self, watcher: Watcher, compact_revision: int) -> None:
+        """Cancels a watcher whose history is compacted. If its sink is full, the watcher is parked until it can be
+        notified."""
         if not watcher.sink.ready(watcher):
             self._park(watcher)
             return
@@ -508,6 +514,7 @@ class WatchHub:
         self._behind.pop(watcher, None)
 
     def _leave(self, watcher: Watcher) -> None:
+        """Removes the watcher from the index of its current state."""
         if watcher.behind:
             self._behind_index.remove(watcher)
             self._behind.pop(watcher, None)
@@ -526,7 +533,7 @@ class _Encoded:
     def __init__(self, events: Events, joined_max: int) -> None:
         self.events = events
         self.count = _count(events)
-        parts = [event[1] for event in events]
+        parts = [event[1] for event in events]  # the encoded fields
         self.too_large = 0 if all(parts) else events[parts.index(b"")][0]
         """The first revision whose events were discarded, or 0."""
         self.size = sum(map(len, parts))
@@ -551,18 +558,19 @@ class _Slice:
     """A run of complete revisions from the history, with the events of each group that is behind."""
 
     def __init__(self, first: int) -> None:
-        self.position = REVISION.pack(first, 0)  # of the next record to read
+        self.position = REVISION.pack(first, 0)  # the position of the next record to read
         self.last = first - 1  # the last revision that was begun
         self.records = self.size = 0
         self.events: dict[Group, Events] = {}
 
 
 def _count(events: Events) -> int:
+    """Returns the total of the event counts in `events`."""
     return sum([event[2] for event in events])
 
 
 def _encode(kv: bytes, prev: bytes | None, deleted: bool) -> bytes:
-    """An encoded `events` field of a WatchResponse."""
+    """Encodes one event as an `events` field of a WatchResponse."""
     parts: Iterable[bytes] = (_DELETE if deleted else b"", _KV, varint(len(kv)), kv)
     if prev is not None:
         parts = (*parts, _PREV_KV, varint(len(prev)), prev)

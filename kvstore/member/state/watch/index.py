@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from kvstore.member.state.watch.hub import Watcher
 
 BLOCK: Final = 32
+"""A block is split when it has more than twice this many ranges."""
 Events = list[tuple[int, bytes, int, int]]
 """A list of (revision, encoded `events` fields, event count, bytes of the revision's events so far), in ascending
 order. An item without events stands for a revision that was too large."""
@@ -43,6 +44,7 @@ class Group:
 
 
 Groups = dict[tuple[bool, bool, bool], Group]
+"""The groups of one range, by (no_put, no_delete, prev_kv)."""
 
 
 class _Block:
@@ -66,7 +68,7 @@ class WatchIndex:
         self.watcher_count = 0
 
     def add(self, watcher: Watcher) -> None:
-        table, table_key = self._place(watcher)
+        table, table_key = self._table_of(watcher)
         groups = table.get(table_key)
         if groups is None:
             groups = table[table_key] = {}
@@ -80,7 +82,7 @@ class WatchIndex:
         self.watcher_count += 1
 
     def remove(self, watcher: Watcher) -> None:
-        table, table_key = self._place(watcher)
+        table, table_key = self._table_of(watcher)
         group = watcher.group
         assert group is not None, "the watcher is in no group here"
         del group.watchers[watcher]
@@ -112,7 +114,7 @@ class WatchIndex:
         for group in self.groups():
             yield from group.watchers
 
-    def _place(self, watcher: Watcher) -> tuple[dict[Any, Groups], bytes | KeyRange]:
+    def _table_of(self, watcher: Watcher) -> tuple[dict[Any, Groups], bytes | KeyRange]:
         """Returns the table that holds the groups of this watcher's range, and the key of those groups in the table."""
         key, range_end = watcher.key, watcher.range_end
         if not range_end:
@@ -127,7 +129,7 @@ class WatchIndex:
         if not isinstance(table_key, bytes):
             self._change_block(table_key)
         elif table is not self._single and len(table) < 2:  # the first or last prefix of this length
-            self._prefixes = {length: each for length, each in self._prefixes.items() if each}
+            self._prefixes = {length: by_prefix for length, by_prefix in self._prefixes.items() if by_prefix}
             self._lengths = sorted(self._prefixes)
 
     def _ranges_of(self, key: bytes) -> Iterator[Group]:
@@ -139,12 +141,12 @@ class WatchIndex:
                     if start <= key and (not end or key < end):
                         yield from self._ranges[start, end or None].values()
 
-    def _change_block(self, place: KeyRange) -> None:
+    def _change_block(self, keys: KeyRange) -> None:
         """Adds a range to its block, or removes it."""
-        blocks, entry = self._blocks, (place[0], place[1] or b"")
+        blocks, entry = self._blocks, (keys[0], keys[1] or b"")
         at = max(0, bisect.bisect_right(blocks, entry, key=lambda block: block.ranges[0]) - 1)
         ranges = blocks[at].ranges if blocks else []
-        if place in self._ranges:
+        if keys in self._ranges:
             bisect.insort(ranges, entry)
         else:
             ranges.remove(entry)
