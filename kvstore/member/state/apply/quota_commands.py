@@ -58,7 +58,7 @@ class QuotaCommands:
         keyspace, prefix = self._keyspace, quota.prefix
         if counted.revision and counted.revision >= keyspace.compact_revision:
             yield from _add_changes(keyspace, prefix, counted)
-        else:  # proposed by an older version, or the counted revision is compacted
+        else:  # proposed by 0.1.0, or the counted revision is compacted
             counted = yield from count(keyspace, prefix)
         quota.used_keys, quota.used_bytes = counted.keys, counted.bytes
         return self._set_limits(quota, limits)

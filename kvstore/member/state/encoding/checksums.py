@@ -4,7 +4,7 @@ this module, so it depends only on the standard library, lmdb and zlib-ng.
 A *check* protects one record. It is a trailer of CHECK_SIZE bytes, chosen so that the CRC-32 of the record followed by
 its check is 0. Each record in the table `keys` ends with its check. The CRC-32 of any concatenation of such records is
 0 as well, so one computation verifies an entire range. The check is encoded as a protobuf field that KeyValue does not
-have, so releases that predate checks can still read and replace the records.
+have, so 0.1.0, which has no checks, can still read and replace the records.
 
 The table `checks` holds the CRC-32 of every record in the history, so that superseded versions of a key are verified
 too. It has the same LMDB keys as the history, so it also reveals a missing record.
@@ -130,8 +130,8 @@ def decode_sums(stored: Buffer) -> tuple[list[int], Buffer]:
 
 
 def all_records_have_checksums(txn: Any, tables: list[Any]) -> bool:
-    """Returns whether the database was last written by a release that adds checks, so that every record has one. An
-    earlier release advances APPLIED_KEY without updating the copy that is stored with the sums."""
+    """Returns whether the database was last written by a release that adds checks, so that every record has one. 0.1.0
+    advances APPLIED_KEY without updating the copy that is stored with the sums."""
     stored = txn.get(SUMS_KEY, db=tables[META])
     applied = txn.get(APPLIED_KEY, default=b"", db=tables[META])
     return stored is not None and decode_sums(stored)[1] == applied

@@ -165,7 +165,7 @@ class Reader:
             return stored[:-CHECK_SIZE]
         if all_records_have_checksums(self._txn, self._tables):
             raise Damaged(f"the newest version of {_describe_key(stored)} does not match its checksum")
-        return stored  # written by a release that stored no checksums
+        return stored  # written by 0.1.0, which stored no checksums
 
     def _records(self, bucket: Buffer) -> dict[bytes, Buffer]:
         """Returns the bucket's records by key, without their checksums. Raises Damaged."""

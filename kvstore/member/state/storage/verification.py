@@ -1,4 +1,4 @@
-"""Verifies a whole database against its checksums, and adds the checksums that older versions did not write. The
+"""Verifies a whole database against its checksums, and adds the checksums that 0.1.0 did not write. The
 storage process imports this module."""
 
 from __future__ import annotations
@@ -55,8 +55,8 @@ PROGRESS_EVERY_S = 1.0
 
 
 def check_database(env: Any, tables: list[Any], progress: Progress | None = None) -> None:
-    """Reads the entire database and compares it with the stored sums. Adds the checks that are missing because an older
-    version wrote the records. Raises Damaged."""
+    """Reads the entire database and compares it with the stored sums. Adds the checks that are missing because 0.1.0
+    wrote the records. Raises Damaged."""
     # No sum covers LMDB's free list, and the only way to read that list is to copy the database.
     with open(os.devnull, "wb") as devnull:
         try:
@@ -79,9 +79,8 @@ def check_database(env: Any, tables: list[Any], progress: Progress | None = None
         expected, applied_at_sums = decode_sums(stored_sums)
         damaged = _mismatched_tables(computed, expected)
         if not damaged and not unchecked:
-            if len(expected) < len(
-                tables
-            ):  # written by an older version, or _add_missing_checks() was interrupted
+            # Sums are missing if a release with fewer tables wrote them, or if _add_missing_checks() was interrupted.
+            if len(expected) < len(tables):
                 with env.begin(write=True) as txn:
                     store_sums(txn, tables, computed)
             if not is_checks_table_complete:
@@ -92,7 +91,7 @@ def check_database(env: Any, tables: list[Any], progress: Progress | None = None
         applied_difference = sum_of([(APPLIED_KEY, applied)]) - sum_of([(APPLIED_KEY, applied_at_sums)])
         with_earlier_applied = [*computed[:META], computed[META] - applied_difference, *computed[META + 1 :]]
         if expected and not _mismatched_tables(with_earlier_applied, expected):
-            # Either only the position is corrupt, or a version without checks has applied entries that changed nothing
+            # Either only the position is corrupt, or 0.1.0 has applied entries that changed nothing
             # else. Restore the earlier position: the log still has the entries after it.
             computed = with_earlier_applied
             with env.begin(write=True) as txn:
@@ -106,7 +105,7 @@ def check_table(txn: Any, tables: list[Any], number: int, computed: int | None =
     """Raises Damaged if a table does not match its stored sum. The table must not be `keys`, `checks` or `bodies`. A
     caller that has read the whole table passes its sum as `computed`, to avoid a second pass.
 
-    Nothing is checked if a release without checksums may have written last, because the sums are then stale."""
+    Nothing is checked if 0.1.0 may have written last, because the sums are then stale."""
     if not all_records_have_checksums(txn, tables) and not may_split(txn, tables):
         return
     if computed is None:
@@ -197,8 +196,8 @@ def _add_missing_checks(
     env: Any, tables: list[Any], sums: list[int], progress: Progress | None, *, may_have_checks: bool
 ) -> None:
     """Adds the missing checks to the table `keys`, in small transactions to limit memory use. If the process is killed,
-    the work resumes at the next start. `may_have_checks` means that some records may already have a check, because a
-    release without checks has written to a database with checks, or an earlier call was interrupted."""
+    the work resumes at the next start. `may_have_checks` means that some records may already have a check, because
+    0.1.0 has written to a database with checks, or an earlier call was interrupted."""
 
     def checked(record: Buffer) -> Buffer:
         if not has_check(record):
