@@ -83,9 +83,8 @@ def read(
     with ReadView(keyspace, _revision(keyspace, request, pinned_revision), last_sub) as view:
         if request.count_only:
             return [_more_and_count(more=False, count=(yield from view.count(start, end)))]
-        if (
-            _has_no_options(request) and not (page := view.page(start, end, bulk=True)).has_more
-        ):  # the common case
+        # In the common case, the whole range fits into one page.
+        if _has_no_options(request) and not (page := view.page(start, end, bulk=True)).has_more:
             response = b"".join([*page.fields, _more_and_count(more=False, count=page.count)])
             keyspace.meter.response_bytes += len(response)
             return [response]
