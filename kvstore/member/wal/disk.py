@@ -7,6 +7,7 @@ succeeds.
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import os
 from collections.abc import Sequence
@@ -15,6 +16,7 @@ from typing import Final, Protocol
 from kvstore.shared import disk_sync
 
 _BUFFERS_MAX: Final = 1024  # IOV_MAX
+_READ_BYTES_MAX: Final = 64 << 20  # per system call
 _DSYNC: Final[int] = getattr(os, "RWF_DSYNC", 0)
 
 
@@ -57,7 +59,7 @@ class RealDisk:
     def read(self, handle: int, *, offset: int, size: int) -> bytes:
         parts: list[bytes] = []
         while size > 0:
-            part = os.pread(handle, min(size, 1 << 26), offset)
+            part = os.pread(handle, min(size, _READ_BYTES_MAX), offset)
             if not part:
                 break
             parts.append(part)
@@ -98,7 +100,7 @@ def _write_all(handle: int, buffers: Sequence[bytes], offset: int, flags: int) -
     while written < total:
         count = os.pwritev(handle, [rest[written:]], offset + written, flags)
         if count == 0:
-            raise OSError(5, "write made no progress")
+            raise OSError(errno.EIO, "write made no progress")
         written += count
 
 
@@ -135,7 +137,7 @@ class Disk(Protocol):
         """Writes all buffers, one after another. After an error, any part of them may have been written."""
 
     def write_durably(self, handle: int, buffers: Sequence[bytes], *, offset: int) -> None:
-        """Does write() and fdatasync()."""
+        """Has the same effect as write() followed by fdatasync()."""
 
     def preallocate(self, handle: int, size: int) -> None:
         """Makes the file `size` bytes long and allocates its blocks. Unwritten parts read as zeros."""

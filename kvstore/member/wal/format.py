@@ -37,16 +37,17 @@ HEADER: Final = struct.Struct(">4sIQII")
 ALIGNMENT: Final = 8
 PAYLOAD_BYTES_MAX: Final = (1 << 32) - ALIGNMENT
 
-RECORD: Final = struct.Struct(">BI")
+RECORD: Final = struct.Struct(">BI")  # type, length of the body
 _ENTRY: Final = struct.Struct(">BIQQB")  # type, length, index, term, kind; data follows
-_ENTRY_BODY: Final = struct.Struct(">QQB")
+_ENTRY_BODY: Final = struct.Struct(">QQB")  # index, term, kind
 ENTRY_ID: Final = struct.Struct(">QQ")  # index and term, with which an entry's body begins
-_SEGMENT: Final = struct.Struct(">QQQQI")
-_METADATA: Final = struct.Struct(">QQQQ")
-_BOOT: Final = struct.Struct(">Q")
-_HARD_STATE: Final = struct.Struct(">QQQ")
-_SNAPSHOT: Final = struct.Struct(">QQ")
-_HEADER_CRC_AT: Final = HEADER.size - 4
+_SEGMENT: Final = struct.Struct(">QQQQI")  # the fields of SegmentHeader
+_METADATA: Final = struct.Struct(">QQQQ")  # the fields of WalMetadata
+_BOOT: Final = struct.Struct(">Q")  # incarnation
+_HARD_STATE: Final = struct.Struct(">QQQ")  # term, vote, commit
+_SNAPSHOT: Final = struct.Struct(">QQ")  # index, term; the conf state follows
+_CRC_BYTES: Final = 4
+_HEADER_CRC_AT: Final = HEADER.size - _CRC_BYTES
 _KINDS: Final = {int(kind): kind for kind in EntryKind}
 
 # Record types. These numbers are on disk: never reuse one.
@@ -110,6 +111,8 @@ Record = SegmentHeader | WalMetadata | Boot | HardState | ConfState | SnapshotMe
 
 @dataclass(slots=True)
 class Frame:
+    """A decoded frame whose checksums have been verified."""
+
     number: int
     chain: int
     payload: bytes
@@ -125,8 +128,8 @@ def salt_of(metadata: WalMetadata) -> int:
 
 
 def encode_preamble(sequence: int, salt: int) -> bytes:
-    body = PREAMBLE.pack(SEGMENT_MAGIC, sequence, salt, 0)[:-4]
-    return body + crc32(body).to_bytes(4, "big")
+    body = PREAMBLE.pack(SEGMENT_MAGIC, sequence, salt, 0)[:-_CRC_BYTES]
+    return body + crc32(body).to_bytes(_CRC_BYTES, "big")
 
 
 def decode_preamble(data: bytes) -> tuple[int, int]:
@@ -136,7 +139,7 @@ def decode_preamble(data: bytes) -> tuple[int, int]:
     magic, sequence, salt, crc = PREAMBLE.unpack_from(data)
     if magic != SEGMENT_MAGIC:
         raise DecodeError("not a segment of this format")
-    if crc != crc32(data[: PREAMBLE.size - 4]):
+    if crc != crc32(data[: PREAMBLE.size - _CRC_BYTES]):
         raise DecodeError("preamble fails its CRC")
     return sequence, salt
 
@@ -145,32 +148,34 @@ def encode_record(record: Record) -> bytes:
     if isinstance(record, Entry):
         return b"".join(encode_entries([record]))
     if isinstance(record, HardState):
-        return _framed(HARD_STATE, _HARD_STATE.pack(record.term, record.vote, record.commit))
+        return _with_record_header(HARD_STATE, _HARD_STATE.pack(record.term, record.vote, record.commit))
     if isinstance(record, SnapshotMeta):
         conf = encode_conf_state(record.conf_state)
-        return _framed(SNAPSHOT, _SNAPSHOT.pack(record.index, record.term) + conf)
+        return _with_record_header(SNAPSHOT, _SNAPSHOT.pack(record.index, record.term) + conf)
     if isinstance(record, ConfState):
-        return _framed(CONF_STATE, encode_conf_state(record))
+        return _with_record_header(CONF_STATE, encode_conf_state(record))
     if isinstance(record, Boot):
-        return _framed(BOOT, _BOOT.pack(record.incarnation))
+        return _with_record_header(BOOT, _BOOT.pack(record.incarnation))
     if isinstance(record, WalMetadata):
         body = _METADATA.pack(record.cluster_id, record.member_id, record.data_id, record.created_ms)
-        return _framed(METADATA, body)
+        return _with_record_header(METADATA, body)
     base = record.base_index, record.base_term
-    return _framed(SEGMENT, _SEGMENT.pack(record.sequence, record.size_bytes, *base, record.chain))
+    return _with_record_header(
+        SEGMENT, _SEGMENT.pack(record.sequence, record.size_bytes, *base, record.chain)
+    )
 
 
-def _framed(kind: int, body: bytes) -> bytes:
+def _with_record_header(kind: int, body: bytes) -> bytes:
     return RECORD.pack(kind, len(body)) + body
 
 
 def encode_entries(entries: Sequence[Entry]) -> list[bytes]:
     """Returns buffers to write one after another. Entry data is included by reference, not copied."""
     parts: list[bytes] = []
-    pack, add, fixed = _ENTRY.pack, parts.append, _ENTRY_BODY.size
+    pack, add, fixed_bytes = _ENTRY.pack, parts.append, _ENTRY_BODY.size
     for entry in entries:
         data = entry.data
-        add(pack(ENTRY, fixed + len(data), entry.index, entry.term, entry.kind))
+        add(pack(ENTRY, fixed_bytes + len(data), entry.index, entry.term, entry.kind))
         add(data)
     return parts
 
@@ -181,7 +186,7 @@ def encode_frame(payload: bytes, *, number: int, chain: int, salt: int) -> tuple
         raise ValueError(f"frame of {len(payload)} bytes is larger than {PAYLOAD_BYTES_MAX}")
     chain = crc32(payload, chain)
     head = HEADER.pack(FRAME_MAGIC, len(payload), number, chain, 0)[:_HEADER_CRC_AT]
-    buffers = [head + crc32(head, salt).to_bytes(4, "big"), payload]
+    buffers = [head + crc32(head, salt).to_bytes(_CRC_BYTES, "big"), payload]
     padding = -len(payload) % ALIGNMENT
     if padding:
         buffers.append(bytes(padding))
@@ -225,7 +230,10 @@ def decode_frame(data: bytes, offset: int, *, number: int | None, chain: int, sa
 def size_of_frame(data: bytes, offset: int, salt: int) -> int:
     """Returns the size of the frame at `offset`, which may extend beyond `data`, or 0 without a valid header."""
     header = _decode_header(data, offset, salt)
-    return 0 if header is None else frame_size(header[0])
+    if header is None:
+        return 0
+    payload_bytes, _, _ = header
+    return frame_size(payload_bytes)
 
 
 def find_later_frame(data: bytes, offset: int, *, number: int, salt: int) -> int | None:
@@ -235,8 +243,10 @@ def find_later_frame(data: bytes, offset: int, *, number: int, salt: int) -> int
     while at >= 0:
         if at % ALIGNMENT == 0:
             header = _decode_header(data, at, salt)
-            if header is not None and header[1] > number:
-                return at
+            if header is not None:
+                _, later_number, _ = header
+                if later_number > number:
+                    return at
         at = data.find(FRAME_MAGIC, at + 1)
     return None
 
@@ -293,8 +303,8 @@ class Mark:
 
     first: int  # the lowest index of its entries
     path: str
-    offset: int
-    number: int
+    offset: int  # the frame's position in the file at `path`
+    number: int  # the frame number
     chain: int  # the chain value of the previous frame
 
 

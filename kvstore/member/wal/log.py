@@ -46,6 +46,7 @@ __all__ = ["Batch", "Recovered", "Wal", "WalCorrupt", "WalError", "WalFailed", "
 
 SEGMENT_BYTES: Final = 16 << 20
 TRUNCATE_STEP_BYTES: Final = 1 << 20
+_MARKS_PER_SEGMENT: Final = 64  # the density of the sparse index (see Marks)
 _SEGMENT_NAME: Final = re.compile(r"[0-9a-f]{16}\.wal")
 _LEFTOVER_NAME: Final = re.compile(r"[0-9a-f]{16}\.wal\.tmp")
 
@@ -71,7 +72,7 @@ class Batch:
     def __init__(self) -> None:
         self.hard_state: HardState | None = None
         self.parts: list[bytes] = []  # encoded records
-        self.size = 0  # of parts, in bytes
+        self.size = 0  # the total size of `parts`, in bytes
         # For each submission: its snapshot, the first and last index of its entries (0 if it has none), and the term of
         # its last entry.
         self.spans: list[tuple[SnapshotMeta | None, int, int, int]] = []
@@ -115,25 +116,25 @@ class Wal:
 
     def __init__(self, directory: str, disk: Disk, segment_bytes: int, state: Recovered) -> None:
         self.directory = directory
-        self.sealed = True  # no acknowledged data in the last frame; see seal()
+        self.sealed = True  # whether the last frame is free of acknowledged data; see seal()
         self._disk = disk
         self._segment_bytes = segment_bytes
-        # The state written so far, without its entries: base_index@base_term is the last entry of the log.
+        # The state written so far, without its entries: base_index and base_term identify the log's last entry.
         self._state = replace(
             state, base_index=state.last_index, base_term=state.last_term, entries=[], stored=Terms()
         )
         self._salt = salt_of(state.metadata)
         self._files: list[_SegmentFile] = []  # oldest first; the last one is written to
         self._released: list[str] = []  # paths of released segments that still take disk space
-        self._handle = -1  # of the last segment
-        self._lock = -1
-        self._offset = 0  # of the next frame in the last segment
-        self._capacity = 0  # bytes of the last segment
-        self._number = 1  # of the next frame
-        self._chain = 0  # of the last frame
+        self._handle = -1  # the open file of the last segment
+        self._lock = -1  # the handle that holds the directory's lock
+        self._offset = 0  # the position of the next frame in the last segment
+        self._capacity = 0  # the size of the last segment, in bytes
+        self._number = 1  # the number of the next frame
+        self._chain = 0  # the chain value of the last frame
         self._failure: WalFailed | None = None
         self.written_bytes = 0
-        self.marks = Marks(segment_bytes // 64)
+        self.marks = Marks(segment_bytes // _MARKS_PER_SEGMENT)
 
     @staticmethod
     def exists(directory: str, disk: Disk) -> bool:
@@ -175,10 +176,10 @@ class Wal:
         lock = -1
         try:
             lock = _lock(directory, disk)
-            replay, files = Replay(applied, Marks(segment_bytes // 64)), list[_SegmentFile]()
+            replay, files = Replay(applied, Marks(segment_bytes // _MARKS_PER_SEGMENT)), list[_SegmentFile]()
             segments = _segments(directory, disk)
             for name in segments:
-                path, sequence = os.path.join(directory, name), int(name[:16], 16)
+                path, sequence = os.path.join(directory, name), int(name.removesuffix(".wal"), 16)
                 replay.read_segment(path, sequence, read_file(path, disk), last=name == segments[-1])
                 files.append(_SegmentFile(path, sequence, replay.highest_index))
             state = replay.finish(files[-1].path if files else directory)
@@ -203,7 +204,7 @@ class Wal:
         return self._state.incarnation
 
     def read(self, wanted: StoredEntries) -> Callable[[], list[Entry]]:
-        """Returns a function that reads entries, see read_entries(). It may be called in another thread."""
+        """Returns a function that reads the entries with read_entries(). Any thread may call the function."""
         mark, disk, salt = self.marks.find(wanted.first), self._disk, self._salt
         return lambda: read_entries(disk, mark, salt, wanted) if mark is not None else []
 
@@ -219,8 +220,8 @@ class Wal:
     def append(self, batch: Batch) -> None:
         """Writes the batch as one frame, so its entries and its hard state become durable together or not at all."""
         state = self._state
-        head = encode_record(batch.hard_state) if batch.hard_state is not None else b""
-        last_index, last_term, highest, first_index = state.base_index, state.base_term, 0, 0
+        hard_state_record = encode_record(batch.hard_state) if batch.hard_state is not None else b""
+        last_index, last_term, highest_index, first_index = state.base_index, state.base_term, 0, 0
         for snapshot, first, last, term in batch.spans:
             if snapshot is not None:
                 last_index, last_term = snapshot.index, snapshot.term
@@ -228,14 +229,14 @@ class Wal:
             if first:
                 assert 0 < first <= last_index + 1, f"entry {first} cannot follow {last_index}@{last_term}"
                 last_index, last_term = last, term
-                highest = max(highest, last)
+                highest_index = max(highest_index, last)
                 first_index = min(first_index or first, first)
-        self._write(b"".join([head, *batch.parts]), first_index)
+        self._write(b"".join([hard_state_record, *batch.parts]), first_index)
         state.base_index, state.base_term = last_index, last_term
         state.hard_state = batch.hard_state or state.hard_state
-        for span in batch.spans:
-            state.snapshot = span[0] or state.snapshot
-        self._files[-1].highest_index = max(self._files[-1].highest_index, highest)
+        for snapshot, _, _, _ in batch.spans:
+            state.snapshot = snapshot or state.snapshot
+        self._files[-1].highest_index = max(self._files[-1].highest_index, highest_index)
         self.sealed = False
 
     def seal(self, hard_state: HardState | None = None) -> None:

@@ -1,4 +1,4 @@
-"""Encoding and decoding of raft messages: one struct for each kind, followed by entry data as it is. Pure.
+"""Encodes and decodes Raft messages: one struct per kind, followed by unmodified entry data. No I/O.
 
     message := kind u8 | term u64 | fields of that kind                                   (big-endian)
     AppendEntries ends with: (term u64 | entry kind u8 | length u32 | data) * count
@@ -26,15 +26,17 @@ from raft.types import ConfState, SnapshotMeta
 PROTOCOL: Final = 1
 U64_MAX: Final = (1 << 64) - 1
 
-# Message kinds. The other kinds are in _PLAIN. These numbers are on the wire: never reuse one.
+# Message kinds. The other kinds are in _FIXED_SIZE. These numbers are on the wire: never reuse one.
 APPEND_ENTRIES: Final = 5
 APPEND_RESPONSE: Final = 6
 INSTALL_SNAPSHOT: Final = 10
 
+# Each message struct begins with the kind and the term. The comments name the remaining fields.
 _APPEND: Final = struct.Struct(">BQQQQI")  # prev_index, prev_term, commit, count
-_ENTRY: Final = struct.Struct(">QBI")
 _APPEND_RESPONSE: Final = struct.Struct(">BQQBQQ")  # index, reject, hint_index, hint_term
 _SNAPSHOT: Final = struct.Struct(">BQQQI")  # meta's index and term, length of the conf state
+
+_ENTRY: Final = struct.Struct(">QBI")  # an entry in AppendEntries: term, entry kind, length of the data
 _KINDS: Final = {int(kind): kind for kind in EntryKind}
 
 
@@ -58,7 +60,9 @@ def decode_conf_state(data: bytes) -> ConfState:
     groups: list[tuple[int, ...]] = []
     for name in ("voters", "voters_outgoing", "learners", "learners_next"):
         ids = fields.get(name)
-        if not isinstance(ids, list) or not all(type(each) is int and 0 < each <= U64_MAX for each in ids):
+        if not isinstance(ids, list) or not all(
+            type(node_id) is int and 0 < node_id <= U64_MAX for node_id in ids
+        ):
             raise ValueError(f"not a conf state: {name}")
         groups.append(tuple(ids))
     voters, outgoing, learners, learners_next = groups
@@ -91,16 +95,19 @@ def _encode_append(message: messages.AppendEntries, parts: list[bytes]) -> int:
     return size
 
 
-def _encode_snapshot(m: messages.InstallSnapshot) -> bytes:
-    conf = encode_conf_state(m.meta.conf_state)
-    return _SNAPSHOT.pack(INSTALL_SNAPSHOT, m.term, m.meta.index, m.meta.term, len(conf)) + conf
+def _encode_snapshot(message: messages.InstallSnapshot) -> bytes:
+    conf = encode_conf_state(message.meta.conf_state)
+    head = _SNAPSHOT.pack(INSTALL_SNAPSHOT, message.term, message.meta.index, message.meta.term, len(conf))
+    return head + conf
 
 
-def _encode_append_response(m: messages.AppendResponse) -> bytes:
-    return _APPEND_RESPONSE.pack(APPEND_RESPONSE, m.term, m.index, m.reject, m.hint_index, m.hint_term)
+def _encode_append_response(message: messages.AppendResponse) -> bytes:
+    return _APPEND_RESPONSE.pack(
+        APPEND_RESPONSE, message.term, message.index, message.reject, message.hint_index, message.hint_term
+    )
 
 
-_PLAIN: Final[dict[int, tuple[type, struct.Struct, str]]] = {
+_FIXED_SIZE: Final[dict[int, tuple[type, struct.Struct, str]]] = {
     1: (messages.PreVoteRequest, struct.Struct(">BQQQx"), "term last_index last_term"),
     2: (messages.PreVoteResponse, struct.Struct(">BQB"), "term granted"),
     3: (messages.VoteRequest, struct.Struct(">BQQQB"), "term last_index last_term force"),
@@ -115,12 +122,17 @@ _PLAIN: Final[dict[int, tuple[type, struct.Struct, str]]] = {
 """The class, struct and field names of each fixed-size message kind. A trailing byte in the struct is a boolean."""
 
 
-def _plain_encoder(kind: int, form: struct.Struct, names: list[str]) -> Callable[[messages.Message], bytes]:
-    return lambda message: form.pack(kind, *[getattr(message, name) for name in names])
+def _fixed_size_encoder(
+    kind: int, layout: struct.Struct, names: list[str]
+) -> Callable[[messages.Message], bytes]:
+    return lambda message: layout.pack(kind, *[getattr(message, name) for name in names])
 
 
 _ENCODERS: Final[dict[type, Callable[..., bytes]]] = {
-    **{each: _plain_encoder(kind, form, names.split()) for kind, (each, form, names) in _PLAIN.items()},
+    **{
+        message_class: _fixed_size_encoder(kind, layout, names.split())
+        for kind, (message_class, layout, names) in _FIXED_SIZE.items()
+    },
     messages.AppendResponse: _encode_append_response,
     messages.InstallSnapshot: _encode_snapshot,
 }
@@ -133,29 +145,30 @@ def decode_message(data: bytes, start: int, end: int, *, sender: int, to: int) -
     decoder = _DECODERS.get(data[start])
     if decoder is not None:
         return decoder(data, start, end, sender, to)
-    if data[start] not in _PLAIN:
+    if data[start] not in _FIXED_SIZE:
         raise PeerProtocolError(f"unknown message kind {data[start]}")
-    kind, form, _ = _PLAIN[data[start]]
-    values: list[int] = list(_fields(form, data, start, end))
-    if form.format.endswith("B"):
-        values[-1] = _flag(values[-1])
-    message: messages.Message = kind(sender, to, *values)
+    message_class, layout, _ = _FIXED_SIZE[data[start]]
+    values: list[int] = list(_unpack_fields(layout, data, start, end))
+    if layout.format.endswith("B"):
+        values[-1] = _decode_flag(values[-1])
+    message: messages.Message = message_class(sender, to, *values)
     return message
 
 
-def _fields(form: struct.Struct, data: bytes, start: int, end: int) -> tuple[int, ...]:
-    if end - start != form.size:
-        raise PeerProtocolError(f"message kind {data[start]} has {end - start} bytes, not {form.size}")
-    return form.unpack_from(data, start)[1:]
+def _unpack_fields(layout: struct.Struct, data: bytes, start: int, end: int) -> tuple[int, ...]:
+    """Returns the fields of a fixed-size message that follow its kind. Raises PeerProtocolError."""
+    if end - start != layout.size:
+        raise PeerProtocolError(f"message kind {data[start]} has {end - start} bytes, not {layout.size}")
+    return layout.unpack_from(data, start)[1:]
 
 
-def _flag(value: int) -> bool:
+def _decode_flag(value: int) -> bool:
     if value > 1:
         raise PeerProtocolError(f"flag has the value {value}")
     return value == 1
 
 
-def _append_entries(data: bytes, start: int, end: int, sender: int, to: int) -> messages.Message:
+def _decode_append(data: bytes, start: int, end: int, sender: int, to: int) -> messages.Message:
     at = start + _APPEND.size
     if at > end:
         raise PeerProtocolError("AppendEntries is truncated")
@@ -165,21 +178,21 @@ def _append_entries(data: bytes, start: int, end: int, sender: int, to: int) -> 
     if prev_index + count > U64_MAX:
         raise PeerProtocolError(f"{count} entries after index {prev_index}")
     entries: list[Entry] = []
-    unpack, head, kinds, least_term = _ENTRY.unpack_from, _ENTRY.size, _KINDS, prev_term
+    unpack, header_size, kinds, min_term = _ENTRY.unpack_from, _ENTRY.size, _KINDS, prev_term
     for index in range(prev_index + 1, prev_index + 1 + count):
-        if at + head > end:
+        if at + header_size > end:
             raise PeerProtocolError("entry header is truncated")
         entry_term, kind, size = unpack(data, at)
-        at += head
+        at += header_size
         if at + size > end:
             raise PeerProtocolError("entry data is truncated")
         if kind not in kinds:
             raise PeerProtocolError(f"unknown entry kind {kind}")
-        if not least_term <= entry_term <= term:
+        if not min_term <= entry_term <= term:
             raise PeerProtocolError(
-                f"entry {index} has term {entry_term}, which is not between {least_term} and {term}"
+                f"entry {index} has term {entry_term}, which is not between {min_term} and {term}"
             )
-        least_term = entry_term
+        min_term = entry_term
         entries.append(Entry(index, entry_term, data[at : at + size], kinds[kind]))
         at += size
     if at != end:
@@ -187,15 +200,15 @@ def _append_entries(data: bytes, start: int, end: int, sender: int, to: int) -> 
     return messages.AppendEntries(sender, to, term, prev_index, prev_term, entries, commit)
 
 
-def _append_response(data: bytes, start: int, end: int, sender: int, to: int) -> messages.Message:
-    term, index, reject, hint_index, hint_term = _fields(_APPEND_RESPONSE, data, start, end)
-    if _flag(reject):
+def _decode_append_response(data: bytes, start: int, end: int, sender: int, to: int) -> messages.Message:
+    term, index, reject, hint_index, hint_term = _unpack_fields(_APPEND_RESPONSE, data, start, end)
+    if _decode_flag(reject):
         return messages.AppendResponse(sender, to, term, index, True, hint_index, hint_term)
     # Some released versions set hint_index to 1 in a successful response, so the field is reserved there.
     return messages.AppendResponse(sender, to, term, index)
 
 
-def _install_snapshot(data: bytes, start: int, end: int, sender: int, to: int) -> messages.Message:
+def _decode_snapshot(data: bytes, start: int, end: int, sender: int, to: int) -> messages.Message:
     at = start + _SNAPSHOT.size
     if at > end:
         raise PeerProtocolError("InstallSnapshot is truncated")
@@ -210,7 +223,7 @@ def _install_snapshot(data: bytes, start: int, end: int, sender: int, to: int) -
 
 
 _DECODERS: Final[dict[int, Callable[[bytes, int, int, int, int], messages.Message]]] = {
-    APPEND_ENTRIES: _append_entries,
-    APPEND_RESPONSE: _append_response,
-    INSTALL_SNAPSHOT: _install_snapshot,
+    APPEND_ENTRIES: _decode_append,
+    APPEND_RESPONSE: _decode_append_response,
+    INSTALL_SNAPSHOT: _decode_snapshot,
 }

@@ -91,14 +91,14 @@ class Replay:
         self.marks = marks or Marks()
         self._applied = applied
         self.state: Recovered | None = None
-        self.number = 0  # of the next frame
-        self.chain = 0  # of the last frame
+        self.number = 0  # the number of the next frame
+        self.chain = 0  # the chain value of the last frame
         self.end = 0  # offset after the last frame, in the last segment read
         self.torn_bytes = 0
         self.highest_index = 0  # the highest index in the last segment read, including replaced entries
         self._sequence = 0
         self._salt = 0
-        self._damage: WalCorrupt | None = None  # found at the end of the last segment read
+        self._tail_error: WalCorrupt | None = None  # for an invalid frame that ends the last segment read
 
     def read_segment(self, path: str, sequence: int, data: bytes, *, last: bool) -> None:
         self.highest_index = 0
@@ -108,14 +108,14 @@ class Replay:
         while any(data[self.end : self.end + HEADER.size]) or data.count(0, self.end) < len(data) - self.end:
             try:
                 frame = decode_frame(data, self.end, number=self.number, chain=self.chain, salt=self._salt)
-            except DecodeError as damage:
-                self._end_at_damage(path, data, damage, last=last)
+            except DecodeError as error:
+                self._end_at_invalid_frame(path, data, error, last=last)
                 self.torn_bytes = len(data.rstrip(b"\x00")) - self.end
                 return
             try:
                 self._apply(frame.records)
-            except DecodeError as damage:
-                raise WalCorrupt(path, self.end, str(damage)) from None
+            except DecodeError as error:
+                raise WalCorrupt(path, self.end, str(error)) from None
             first = min((record.index for record in frame.records if isinstance(record, Entry)), default=0)
             if first:
                 self.marks.add(first, path, self.end, self.number, self.chain)
@@ -138,22 +138,23 @@ class Replay:
             raise WalCorrupt(path, 0, f"segment {sequence} follows segment {self._sequence}")
         offset = 0
         try:
-            written, salt = decode_preamble(data)
-            if written != sequence:
-                raise DecodeError(f"segment {written} has the file name of segment {sequence}")
+            stored_sequence, salt = decode_preamble(data)
+            if stored_sequence != sequence:
+                raise DecodeError(f"segment {stored_sequence} has the file name of segment {sequence}")
             offset = PREAMBLE.size
             number = None if self.state is None else self.number
             frame = decode_frame(data, offset, number=number, chain=0, salt=salt)
             self._apply_header(frame.records, sequence, len(data))
-        except DecodeError as damage:
+        except DecodeError as error:
             # If the previous segment ended in an invalid frame, report that frame, which was synced before this segment
             # began.
-            raise (self._damage or WalCorrupt(path, offset, str(damage))) from None
-        self._sequence, self._salt, self._damage, self.torn_bytes = sequence, salt, None, 0
+            raise (self._tail_error or WalCorrupt(path, offset, str(error))) from None
+        self._sequence, self._salt, self._tail_error, self.torn_bytes = sequence, salt, None, 0
         self.number, self.chain, self.end = frame.number + 1, frame.chain, frame.end
 
     def _apply_header(self, records: list[Record], sequence: int, size: int) -> None:
-        if len(records) not in (5, 6):
+        """Checks the records of a segment's first frame (see header_records()). Raises DecodeError."""
+        if len(records) not in (5, 6):  # the sixth record, a snapshot, is optional
             raise DecodeError("not a segment's first frame")
         header, metadata, boot, hard_state, conf_state, *rest = records
         snapshot = rest[0] if rest else None
@@ -183,14 +184,14 @@ class Replay:
         ):
             raise DecodeError("the segment does not continue the one before")
 
-    def _end_at_damage(self, path: str, data: bytes, damage: DecodeError, *, last: bool) -> None:
+    def _end_at_invalid_frame(self, path: str, data: bytes, error: DecodeError, *, last: bool) -> None:
         """Handles an invalid frame, and raises WalCorrupt if a later frame exists. If the segment is not the last, the
         next segment's header decides whether data was lost."""
-        self._damage = WalCorrupt(path, self.end, str(damage))
+        self._tail_error = WalCorrupt(path, self.end, str(error))
         if last:
             later = find_later_frame(data, self.end, number=self.number, salt=self._salt)
             if later is not None:
-                raise WalCorrupt(path, self.end, f"{damage}; the frame at byte {later} was written after it")
+                raise WalCorrupt(path, self.end, f"{error}; the frame at byte {later} was written after it")
 
     def _apply(self, records: list[Record]) -> None:
         state = self.state
@@ -237,7 +238,7 @@ class Replay:
 
 
 class FrameReader:
-    """Reads frames one after another, also while the log is written."""
+    """Reads frames in order. The log may be written concurrently."""
 
     def __init__(
         self, read: Callable[[int, int], bytes], offset: int, number: int, chain: int, salt: int
@@ -274,7 +275,10 @@ def read_entries(disk: Disk, mark: Mark, salt: int, wanted: StoredEntries) -> li
     try:
         reader = FrameReader(
             lambda offset, size: disk.read(handle, offset=offset, size=size),
-            *(mark.offset, mark.number, mark.chain, salt),
+            mark.offset,
+            mark.number,
+            mark.chain,
+            salt,
         )
         while frames := reader.read():
             for record in (record for frame in frames for record in frame.records):

@@ -33,6 +33,7 @@ from raft import Entry, EntryKind, HardState, Ready, StoredEntries
 
 IDLE_S: Final = 0.05
 DIRECT_WRITE_BYTES_MAX: Final = 64 << 10
+"""The largest direct write. A direct write is a frame that the event loop writes itself, without the thread."""
 DIRECT_WRITE_COMMANDS_MAX: Final = 8
 """More commands in one frame mean that the event loop is busy, and should keep working during the sync."""
 DIRECT_WRITE_LATENCY_MAX_S: Final = 0.002
@@ -45,6 +46,9 @@ RELEASE_EVERY_FRAMES: Final = 16
 """Under constant load, one step of deleting old segments runs after this many frames."""
 FRAME_BYTES_TARGET: Final = 8 << 20
 """A frame that has reached this size takes no further submission."""
+
+_AFTER: Final = 1
+"""The position of the field `after` in the tuples of WalWriter._deferred."""
 
 Post = Callable[..., object]
 """`post(function, argument)` calls the function on the event loop. It is loop.call_soon_threadsafe, except in
@@ -109,10 +113,10 @@ class WalWriter:
         self._write_lock = threading.Lock()  # guards the Wal and the fields from here to disk_seconds
         self._slow_writes = 0  # the number of consecutive slow frames
         self._written_at = 0.0
-        self._thread_sleeps = False  # the thread waits for the queue without a timeout
+        self._thread_sleeps = False  # whether the thread waits for the queue without a timeout
         self._release_index = 0  # 0: nothing to release
         self._frames_since_release = 0
-        self._written_hard_state = 0  # submission whose hard state was written last
+        self._written_hard_state = 0  # the number of the submission whose hard state was written last
         self.sync_seconds = Histogram(DISK_SECONDS)  # write and sync of each frame
         self.disk_seconds = Histogram(DISK_SECONDS)  # the same, without the thread's wait for the GIL
         self._closed = False
@@ -167,7 +171,7 @@ class WalWriter:
             self._persisted_number = number
             if self._thread_sleeps:
                 self._thread_sleeps = False
-                self._queue.put(0)  # wakes the thread, which seals the log after idle_s
+                self._queue.put(0)  # releases nothing, but wakes the thread, which seals the log after idle_s
         except Exception as error:
             self._fail(error)
             return False
@@ -187,10 +191,10 @@ class WalWriter:
 
     def read(self, wanted: StoredEntries, done: Callable[[list[Entry]], None]) -> None:
         """Reads entries in a thread, as read_now() does, and calls done() on the event loop."""
-        work = threading.Thread(
+        thread = threading.Thread(
             target=lambda: self._report(done, self.read_now(wanted)), name="wal-reader", daemon=True
         )
-        work.start()
+        thread.start()
 
     def read_now(self, wanted: StoredEntries) -> list[Entry]:
         """Returns about 1 MiB of the first entries of `wanted`, or an empty list if the log lacks them. This blocks."""
@@ -276,10 +280,10 @@ class WalWriter:
 
     def _process(self, items: list[_Item]) -> bool:
         """Writes the submissions in `items` as one frame. Returns False if the writer has been asked to close."""
-        number, release, frame = 0, 0, Batch()
+        number, release_index, frame = 0, 0, Batch()
         for item in items:
             if isinstance(item, int):
-                release = max(release, item)
+                release_index = max(release_index, item)
             elif item is not None:
                 number = item.number
                 if item.batch is not None:
@@ -288,13 +292,13 @@ class WalWriter:
                     frame.extend(item.batch)
         try:
             if frame.parts or frame.hard_state is not None:
-                before = sleeps()
+                sleeps_before = sleeps()
                 took_s = self._append(number, frame)
-                self.disk_seconds.observe(max(0.0, took_s - gil_wait_s(before)))
-            if number > self._persisted_number:  # else a direct write has already reported a higher one
+                self.disk_seconds.observe(max(0.0, took_s - gil_wait_s(sleeps_before)))
+            if number > self._persisted_number:  # otherwise a direct write has already reported a higher one
                 self._report(self._on_persisted, number)
                 self._persisted_number = number
-            self._release_index = max(self._release_index, release)
+            self._release_index = max(self._release_index, release_index)
             self._release_step()
         except Exception as error:
             self._fail(error)
@@ -329,7 +333,7 @@ class WalWriter:
         """Returns the newest deferred hard state that is safe to write: its commit index refers only to entries up to
         submission `reached`. Returns None if there is no such hard state, or if a newer one is already written."""
         newest: HardState | None = None
-        while self._deferred and self._deferred[0][1] <= reached:
+        while self._deferred and self._deferred[0][_AFTER] <= reached:
             number, _, hard_state = self._deferred.popleft()
             if number > self._written_hard_state:
                 newest, self._written_hard_state = hard_state, number
