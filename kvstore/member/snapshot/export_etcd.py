@@ -52,26 +52,30 @@ Bucket = tuple[bytes, Iterable[tuple[bytes, bytes]]]
 Version = tuple[Buffer, Buffer]
 """A version's position in the history, and the rest of its record."""
 RUN_BYTES = 56 << 10
+"""A run (see History) ends when its records reach this size."""
 RUN_SLACK_VERSIONS = 16
 """A run may exceed RUN_BYTES by this many versions."""
 _VIEWS_ABOVE_BYTES = 1 << 10
 """The average record size in a run above which records are read as views, which is then cheaper than copying them."""
 # In the history table, the revision is the key, and the fields after it are the value.
 _REVISION_BYTES = REVISION.size
-_flags_of = itemgetter(FLAGS_AT - _REVISION_BYTES)
+_MAIN_REVISION_BYTES = 8  # the sub-revision follows the main revision
+_TOMBSTONE_SUFFIX = b"t"  # etcd appends this to the key of a deletion
+_flags_of = itemgetter(FLAGS_AT - _REVISION_BYTES)  # not 0 for a tombstone
 _value_of = itemgetter(slice(KV_AT - _REVISION_BYTES, None))
-_MORE_BYTES = ELEMENT_BYTES + schema.REVISION_BYTES - (KV_AT - _REVISION_BYTES)
+_LEAF_OVERHEAD_BYTES = ELEMENT_BYTES + schema.REVISION_BYTES - (KV_AT - _REVISION_BYTES)
 """The extra bytes that a version takes in a leaf page, compared with its history record. A tombstone takes fewer."""
 
 
 def layout(reader: Reader, history: History) -> Layout:
     """Returns the layout of the file to be written, without reading the keys yet."""
-    return Layout(_others(reader, history.applied), schema.KEY, history.leaf_sizes, schema.REVISION_BYTES + 1)
+    key_bytes_max = schema.REVISION_BYTES + len(_TOMBSTONE_SUFFIX)
+    return Layout(_other_buckets(reader, history.applied), schema.KEY, history.leaf_sizes, key_bytes_max)
 
 
 def buckets(reader: Reader, history: History) -> Iterator[Bucket]:
     """Yields (name, items) of every bucket. Buckets and items are in key order, and items are read lazily."""
-    others = dict(_others(reader, history.applied))
+    others = dict(_other_buckets(reader, history.applied))
     for name in sorted((*others, schema.KEY)):
         yield name, others[name] if name in others else history.items()
 
@@ -83,7 +87,7 @@ def verify_exported(reader: Reader, history_sum: int | None) -> None:
     reader.verify(HISTORY, history_sum)
 
 
-def _others(reader: Reader, applied: tables.Applied) -> Iterator[Bucket]:
+def _other_buckets(reader: Reader, applied: tables.Applied) -> Iterator[Bucket]:
     """Yields all buckets except the key bucket."""
     yield schema.ALARM, _alarms(reader)
     auth, roles, accounts = users.to_etcd(reader)
@@ -126,6 +130,7 @@ class History:
         self._plan(sizes)
 
     def _plan(self, sizes: Iterator[int]) -> None:
+        """Divides the versions into runs, given the size of each version."""
         count = size = 0
         while batch := list(islice(sizes, 8 * RUN_SLACK_VERSIONS)):
             # Small versions are summed in one batch, which is faster.
@@ -142,7 +147,7 @@ class History:
 
     def _add_run(self, count: int, size: int) -> None:
         self._counts.append(count)
-        self.leaf_sizes.append(HEADER.size + size + _MORE_BYTES * count)
+        self.leaf_sizes.append(HEADER.size + size + _LEAF_OVERHEAD_BYTES * count)
 
     def runs(self) -> Iterator[Run]:
         """Yields etcd's keys and values for each run. Views are valid only during the reader's transaction."""
@@ -166,7 +171,8 @@ class History:
             total += sum_of(run)
             yield run
             if run:
-                position = bytes(run[-1][0]) + b"\0"
+                last_position, _ = run[-1]
+                position = bytes(last_position) + b"\0"  # the lowest key after last_position
         self.checksum = total
 
 
@@ -179,7 +185,7 @@ def _encode(versions: Sequence[Version]) -> Run:
     if any(map(_flags_of, records)):
         for at, record in enumerate(records):
             if _flags_of(record):
-                keys[at] += b"t"
+                keys[at] += _TOMBSTONE_SUFFIX
                 values[at] = KeyValue(key=key_of(b"".join((revisions[at], record)))).SerializeToString()
     return keys, values
 
@@ -189,10 +195,12 @@ def _etcd_revisions(revisions: Sequence[Buffer]) -> list[bytes]:
     sub-revision. The bytes are copied column by column, which is faster than one revision at a time."""
     count, joined = len(revisions), b"".join(revisions)
     encoded = bytearray(schema.REVISION_BYTES * count)
-    encoded[8 :: schema.REVISION_BYTES] = b"_" * count
+    encoded[_MAIN_REVISION_BYTES :: schema.REVISION_BYTES] = b"_" * count
     for column in range(_REVISION_BYTES):
-        to = column if column < 8 else column + schema.REVISION_BYTES - _REVISION_BYTES
-        encoded[to :: schema.REVISION_BYTES] = joined[column::_REVISION_BYTES]
+        etcd_column = (
+            column if column < _MAIN_REVISION_BYTES else column + schema.REVISION_BYTES - _REVISION_BYTES
+        )
+        encoded[etcd_column :: schema.REVISION_BYTES] = joined[column::_REVISION_BYTES]
     return list(struct.unpack(f"{schema.REVISION_BYTES}s" * count, encoded))
 
 
@@ -200,9 +208,10 @@ def _is_readable(reader: Reader, compact_revision: int, version: Version) -> boo
     """Whether a version is readable at the compaction point or above. At exactly that revision a tombstone is kept too,
     for watches that start there."""
     revision, fields = version
-    if int.from_bytes(revision[:8], "big") > compact_revision:
+    main_revision = int.from_bytes(revision[:_MAIN_REVISION_BYTES], "big")
+    if main_revision > compact_revision:
         return True
-    if fields[FLAGS_AT - _REVISION_BYTES] and int.from_bytes(revision[:8], "big") < compact_revision:
+    if fields[FLAGS_AT - _REVISION_BYTES] and main_revision < compact_revision:
         return False
     latest = reader.latest(key_of(b"".join((revision, fields))))
     if latest is None:
@@ -212,7 +221,9 @@ def _is_readable(reader: Reader, compact_revision: int, version: Version) -> boo
 
 
 def _alarms(reader: Reader) -> Iterator[tuple[bytes, bytes]]:
-    alarms = (AlarmMember(memberID=a.memberID, alarm=a.alarm) for a in tables.load_alarms(reader))
+    alarms = (
+        AlarmMember(memberID=stored.memberID, alarm=stored.alarm) for stored in tables.load_alarms(reader)
+    )
     return iter(sorted((alarm.SerializeToString(), b"") for alarm in alarms))
 
 
@@ -220,7 +231,7 @@ def _leases(reader: Reader) -> Iterator[tuple[bytes, bytes]]:
     for key, value in reader.table(LEASES):
         record = LeaseRecord.FromString(value)
         record.remaining_ms = record.grant_index = 0
-        lease = Lease(ID=record.ID, TTL=-(-record.ttl_ms // 1000))
+        lease = Lease(ID=record.ID, TTL=-(-record.ttl_ms // 1000))  # in seconds, rounded up
         if record != LeaseRecord(ID=lease.ID, ttl_ms=lease.TTL * 1000):
             # This field keeps the TTL in milliseconds, and the data that an announcer needs to resume the lease.
             lease.kvstore = record.SerializeToString()

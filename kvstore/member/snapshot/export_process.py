@@ -8,6 +8,8 @@ member exits.
     argv: snapshot DATABASE MAP_BYTES  ->  its size as NUMBER; the PLACE of each block in the spool file (stdin);
                                            the SHA-256 digest of all blocks
           hash     DATABASE MAP_BYTES  ->  the hash as NUMBER
+
+The results on the right are written to stdout. NUMBER and PLACE are the structs in spool.py.
 """
 
 from __future__ import annotations
@@ -60,7 +62,8 @@ def run(
             planned.write(writer.write, history.runs())
             digest, history_sum = writer.close(), history.checksum
         finally:
-            # A digest would make corrupt data look intact. After a failure, this shows whether the data is corrupt.
+            # Verify before sending the digest, which would make corrupt data look intact. If the export has failed,
+            # the verification shows whether corruption was the cause.
             if verify:
                 verify_exported(reader, history_sum)
         answer(digest)
@@ -70,19 +73,20 @@ def save(database: str, map_bytes: int, path: str, *, verify: bool = True) -> No
     """Writes the snapshot of a stopped member to a new file, and syncs it. Raises Damaged if the database is corrupt.
     Without `verify`, the data is not checked, and the file gets no digest."""
     with open(path, "xb", buffering=0) as file:
-        answers = [b""]
+        last_output = b""  # the digest, once run() has returned
 
-        def answer(data: bytes) -> None:
-            answers[0] = data
+        def keep_last(data: bytes) -> None:
+            nonlocal last_output
+            last_output = data
 
-        run(["snapshot", database, str(map_bytes)], file.fileno(), answer, verify=verify)
+        run(["snapshot", database, str(map_bytes)], file.fileno(), keep_last, verify=verify)
         if verify:
             file.seek(0, os.SEEK_END)
-            file.write(answers[0])
+            file.write(last_output)
         disk_sync.fsync(file.fileno())
 
 
-def _abort_in_time() -> None:
+def _install_abort_timer() -> None:
     """Installs a timer that raises Aborted in the main thread when the member has exited or TIMEOUT_S has passed."""
     parent, deadline = os.getppid(), time.monotonic() + TIMEOUT_S
 
@@ -101,7 +105,7 @@ def _abort_in_time() -> None:
 def main() -> None:
     os.nice(NICENESS)
     gc.disable()  # this process creates no cycles, and collecting would take a third of its time
-    _abort_in_time()
+    _install_abort_timer()
     try:
         run(sys.argv[1:], sys.stdin.fileno(), lambda data: os.write(sys.stdout.fileno(), data))
     except Exception as error:  # the member reads one line from stderr

@@ -15,7 +15,7 @@ from kvstore.member.large_files import free
 from kvstore.member.snapshot.spool import BLOCK_BYTES, NUMBER, PLACE, SpoolReader
 from kvstore.member.state.storage.backend import DATABASE
 
-_KEEP_MEMORY = {"MALLOC_MMAP_THRESHOLD_": str(32 << 20), "MALLOC_TRIM_THRESHOLD_": str(64 << 20)}
+_MALLOC_ENVIRONMENT = {"MALLOC_MMAP_THRESHOLD_": str(32 << 20), "MALLOC_TRIM_THRESHOLD_": str(64 << 20)}
 """Makes glibc reuse freed blocks. By default it unmaps each block and maps the next one, which takes a tenth of the
 export's time."""
 _MODULE = "kvstore.member.snapshot.export_process"
@@ -39,37 +39,39 @@ class Snapshot:
         except OSError as error:
             raise ExportFailed(str(error)) from None
         self._reader = SpoolReader(self._file.fileno())
-        self._answers: asyncio.Queue[bytes | ExportFailed] = asyncio.Queue()
+        self._messages: asyncio.Queue[bytes | ExportFailed] = asyncio.Queue()
+        """The child's output in order: the size, the place of each block, and the digest."""
 
     async def make(self) -> None:
         """Runs the child process to completion. If it fails, the reading methods raise ExportFailed."""
         try:
             async with self._exporter.process("snapshot", stdin=self._file.fileno()) as output:
                 size = await output.readexactly(NUMBER.size)
-                self._answers.put_nowait(size)
+                self._messages.put_nowait(size)
                 for _ in range(0, NUMBER.unpack(size)[0], BLOCK_BYTES):
-                    self._answers.put_nowait(await output.readexactly(PLACE.size))
-                self._answers.put_nowait(await output.readexactly(_DIGEST_BYTES))
+                    self._messages.put_nowait(await output.readexactly(PLACE.size))
+                self._messages.put_nowait(await output.readexactly(_DIGEST_BYTES))
         except ExportFailed as error:
-            self._answers.put_nowait(error)
+            self._messages.put_nowait(error)
         except Exception as error:
-            self._answers.put_nowait(ExportFailed(repr(error)))  # otherwise the reader would wait forever
+            self._messages.put_nowait(ExportFailed(repr(error)))  # otherwise the reader would wait forever
             raise
 
     async def size(self) -> int:
         """Returns the snapshot's size in bytes, excluding the digest. Call this first."""
-        return int(NUMBER.unpack(await self._answer())[0])
+        return int(NUMBER.unpack(await self._next_message())[0])
 
     async def read(self, parts: Sequence[memoryview]) -> None:
         """Reads the next block, of at most BLOCK_BYTES, into `parts`. Disk reads happen in a thread."""
-        place = PLACE.unpack(await self._answer())[0]
+        place = PLACE.unpack(await self._next_message())[0]
         if self._reader.read_cached(place, parts):
             return
         reading = asyncio.get_running_loop().run_in_executor(None, self._reader.read, place, parts)
         try:
             await asyncio.wait((reading,))
         finally:
-            if not reading.done():  # cancelled: the file is closed next
+            if not reading.done():
+                # This task was cancelled. The thread must finish before the file is closed.
                 await asyncio.wait((reading,))
         try:
             reading.result()
@@ -78,13 +80,13 @@ class Snapshot:
 
     async def digest(self) -> bytes:
         """Returns the SHA-256 digest of all blocks. Call this last."""
-        return await self._answer()
+        return await self._next_message()
 
-    async def _answer(self) -> bytes:
-        answer = await self._answers.get()
-        if isinstance(answer, ExportFailed):
-            raise answer
-        return answer
+    async def _next_message(self) -> bytes:
+        message = await self._messages.get()
+        if isinstance(message, ExportFailed):
+            raise message
+        return message
 
     def close(self) -> None:
         """Closes the file immediately, and frees its space in a thread."""
@@ -97,7 +99,7 @@ class Snapshot:
 class Exporter:
     """Starts the child process, and waits for it without blocking the member."""
 
-    database_dir: str  # with the member's LMDB files
+    database_dir: str  # contains the member's LMDB files
     directory: str  # for temporary files
     map_bytes: int
     on_unreadable: Callable[[], None]  # called when the child process finds corruption
@@ -117,7 +119,9 @@ class Exporter:
         early."""
         arguments = kind, os.path.join(self.database_dir, DATABASE), str(self.map_bytes)
         try:
-            async with ChildProcess(_MODULE, *arguments, stdin=stdin, environment=_KEEP_MEMORY) as child:
+            async with ChildProcess(
+                _MODULE, *arguments, stdin=stdin, environment=_MALLOC_ENVIRONMENT
+            ) as child:
                 try:
                     yield child.output
                 except asyncio.IncompleteReadError:
@@ -131,7 +135,10 @@ class Exporter:
                     "the member's database is corrupt; use another member, or retry after this one has repaired "
                     f"itself ({error})"
                 ) from None
-            for full in map(os.strerror, (errno.ENOSPC, errno.EDQUOT)):
-                if full in str(error):  # say whose disk is full, because the client's may have free space
-                    raise ExportFailed(f"{full} on the member's machine, in {self.directory}") from None
+            for disk_full_text in map(os.strerror, (errno.ENOSPC, errno.EDQUOT)):
+                if disk_full_text in str(error):
+                    # Say whose disk is full, because the client's may have free space.
+                    raise ExportFailed(
+                        f"{disk_full_text} on the member's machine, in {self.directory}"
+                    ) from None
             raise ExportFailed(str(error)) from None

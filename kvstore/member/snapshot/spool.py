@@ -17,9 +17,11 @@ from collections.abc import Callable, Sequence
 BLOCK_BYTES = 256 << 10
 """The member reads and sends one block per event-loop iteration. With 1 MiB blocks, concurrent puts take 50% longer."""
 NUMBER = struct.Struct("<Q")
+"""The message that carries a snapshot's size or a hash."""
 PLACE = struct.Struct("<I")
 """The message with which the writer announces a block: its position in the file, in units of BLOCK_BYTES."""
 _JOINED_BYTES_MAX = 128 << 10
+"""The parts of a write up to this total size are joined before they are split into blocks."""
 
 Buffer = bytes | memoryview
 
@@ -37,10 +39,10 @@ class SpoolWriter:
         self._hashing = threading.Thread(target=self._hash, daemon=True)
         self._hashing.start()
         self._parts: list[Buffer] = []
-        self._size = 0  # of _parts, below BLOCK_BYTES
-        self._unread: deque[int] = deque()  # places, in the order of the blocks
-        self._free: list[int] = []
-        self._read = 0  # the number of blocks that had been read at the last check
+        self._size = 0  # the total size of _parts; always below BLOCK_BYTES
+        self._unread_places: deque[int] = deque()  # places, in the order of the blocks
+        self._free_places: list[int] = []
+        self._blocks_read = 0  # the number of blocks that had been read at the last check
 
     def write(self, parts: Sequence[Buffer], size: int) -> None:
         """Appends `parts`, whose total size is `size` bytes. The buffers must stay valid until close()."""
@@ -83,12 +85,12 @@ class SpoolWriter:
         self._announce(PLACE.pack(place))
 
     def _next_place(self) -> int:
-        read = os.lseek(self._descriptor, 0, os.SEEK_CUR)
-        for _ in range(read - self._read):
-            self._free.append(self._unread.popleft())
-        self._read = read
-        place = self._free.pop() if self._free else len(self._unread)
-        self._unread.append(place)
+        blocks_read = os.lseek(self._descriptor, 0, os.SEEK_CUR)
+        for _ in range(blocks_read - self._blocks_read):
+            self._free_places.append(self._unread_places.popleft())
+        self._blocks_read = blocks_read
+        place = self._free_places.pop() if self._free_places else len(self._unread_places)
+        self._unread_places.append(place)
         return place
 
 
@@ -97,7 +99,7 @@ class SpoolReader:
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
-        self._read = 0
+        self._blocks_read = 0
 
     def read(self, place: int, parts: Sequence[memoryview]) -> None:
         """Reads the next block into the buffers `parts`, in order. Raises OSError if the block cannot be read
@@ -106,7 +108,7 @@ class SpoolReader:
         count = os.preadv(self._descriptor, parts, place * BLOCK_BYTES)
         if count != size:
             raise OSError(f"{count} of {size} bytes could be read")
-        self._next()
+        self._mark_block_read()
 
     def read_cached(self, place: int, parts: Sequence[memoryview]) -> bool:
         """Reads like read() if the block is in the page cache. Returns whether the block was read."""
@@ -118,9 +120,9 @@ class SpoolReader:
             return False
         if count != sum(map(len, parts)):
             return False
-        self._next()
+        self._mark_block_read()
         return True
 
-    def _next(self) -> None:
-        self._read += 1
-        os.lseek(self._descriptor, self._read, os.SEEK_SET)
+    def _mark_block_read(self) -> None:
+        self._blocks_read += 1
+        os.lseek(self._descriptor, self._blocks_read, os.SEEK_SET)

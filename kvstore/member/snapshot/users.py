@@ -51,7 +51,7 @@ def from_etcd(
     """Converts the items of etcd's three buckets. Raises BadDatabase."""
     result, stored = Users(), dict(state)
     result.enabled = stored.get(schema.AUTH_ENABLED) == _ON
-    revision = int.from_bytes(stored.get(schema.AUTH_REVISION, b"\1"), "big")
+    revision = int.from_bytes(stored.get(schema.AUTH_REVISION, b"\1"), "big")  # 1 if it is not stored
     for key, value in roles:
         role = Role.FromString(value)
         result.roles.append(_name(key, role.name))
