@@ -1,4 +1,4 @@
-"""Schedules automatic compaction (--auto-compaction-mode, --auto-compaction-retention). Pure: `now` is in seconds.
+"""Schedules automatic compaction (--auto-compaction-mode, --auto-compaction-retention). `now` is in seconds.
 
 revision   every five minutes; keeps the newest `retention` revisions
 periodic   once per retention period, but at least every hour; keeps the revisions of the last `retention` seconds
@@ -10,6 +10,7 @@ from collections import deque
 from typing import Final
 
 REVISION_INTERVAL_S: Final = 300.0
+PERIODIC_INTERVAL_MAX_S: Final = 3600.0
 SAMPLES_PER_INTERVAL: Final = 10
 
 
@@ -20,7 +21,9 @@ class AutoCompaction:
         """`mode` is "off", "periodic" (`retention` is in seconds) or "revision" (`retention` is in revisions)."""
         self._mode = mode
         self._retention = retention
-        self._interval_s = REVISION_INTERVAL_S if mode == "revision" else min(retention, 3600.0)
+        self._interval_s = (
+            REVISION_INTERVAL_S if mode == "revision" else min(retention, PERIODIC_INTERVAL_MAX_S)
+        )
         self._due = now + self._interval_s
         self._samples: deque[tuple[float, int]] = deque()  # (time, revision at that time), oldest first
 
@@ -36,8 +39,12 @@ class AutoCompaction:
         if self._mode == "revision":
             target = revision - int(self._retention)
         else:
-            old = [sample for at, sample in self._samples if at <= now - self._retention]
-            target = old[-1] if old else 0
+            old_revisions = [
+                sampled_revision
+                for sampled_at, sampled_revision in self._samples
+                if sampled_at <= now - self._retention
+            ]
+            target = old_revisions[-1] if old_revisions else 0
         return target if target > 0 else None
 
     def _sample(self, now: float, revision: int) -> None:

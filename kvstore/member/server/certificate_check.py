@@ -19,7 +19,7 @@ INTERVAL_S: Final = 5.0
 
 
 class CertificateCheck:
-    """Checks the files of each side on the thread that does that side's handshakes."""
+    """Checks the client and the peer certificate files, each on the thread that does their TLS handshakes."""
 
     def __init__(self, acceptors: Sequence[TlsAcceptor]) -> None:
         self._acceptors = acceptors

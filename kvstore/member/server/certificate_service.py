@@ -32,11 +32,11 @@ class CertificateService:
         return {"/kvstore.v1.Certificates/Status": status}
 
     def _enforce(self) -> None:
-        found = revocations(self._context.auth.roles)
-        if found != self._revocations:
-            self._revocations = found
+        current = revocations(self._context.auth.roles)
+        if current != self._revocations:
+            self._revocations = current
             for acceptor in self._acceptors:
-                acceptor.revoke(found)
+                acceptor.revoke(current)
 
     def _status(self, call: UnaryCall, request: pb.CertificatesStatusRequest) -> None:
         def respond(reading: asyncio.Future[list[pb.TlsSide]]) -> None:

@@ -23,7 +23,8 @@ from kvstore.member.state.mvcc.kv_hash import KvHash, hash_versions
 from kvstore.shared.scheduler import Job
 
 HASH_TIMEOUT_S = 30.0
-_REQUEST, _RESPONSE = struct.Struct(">Q"), struct.Struct(">IQ")
+_REQUEST = struct.Struct(">Q")  # revision
+_RESPONSE = struct.Struct(">IQ")  # hash, compaction revision
 
 
 def compute_hash(machine: StateMachine, revision: int, done: Callable[[KvHash | None], None]) -> None:
@@ -42,10 +43,13 @@ def compute_hash(machine: StateMachine, revision: int, done: Callable[[KvHash | 
 def corrupt_members(hashes: Mapping[int, KvHash], voters: Collection[int]) -> list[int]:
     """Returns the members whose hash differs from that of a quorum of voters, or [UNKNOWN_MEMBER] if voters differ and
     no quorum agrees. Only members with the voters' most common compaction revision are compared."""
-    revision_counts = Counter(each.compact_revision for member, each in hashes.items() if member in voters)
-    revision = max(revision_counts, key=lambda each: (revision_counts[each], each), default=0)
+    revision_counts = Counter(
+        kv_hash.compact_revision for member, kv_hash in hashes.items() if member in voters
+    )
+    revision = max(revision_counts, key=lambda candidate: (revision_counts[candidate], candidate), default=0)
     verdict = judge(
-        {member: each.value for member, each in hashes.items() if each.compact_revision == revision}, voters
+        {member: kv_hash.value for member, kv_hash in hashes.items() if kv_hash.compact_revision == revision},
+        voters,
     )
     return [UNKNOWN_MEMBER] if verdict.voters_disagree and not verdict.quorum else verdict.outliers
 
@@ -86,7 +90,7 @@ class CorruptionCheck:
     def _raise_alarms(self, hashes: dict[int, KvHash]) -> None:
         self._is_running = False
         for member in corrupt_members(hashes, self.driver.node.conf.voters):
-            checksums = {f"{each:x}": f"{result.value:08x}" for each, result in hashes.items()}
+            checksums = {f"{member_id:x}": f"{result.value:08x}" for member_id, result in hashes.items()}
             log.error("found corruption", members=checksums, corrupt=f"{member:x}")
             if self.driver.is_leader:
                 raise_corrupt_alarm(self.driver, member)
@@ -104,7 +108,7 @@ def collect_hashes(
     hashes: dict[int, KvHash] = {}
     pending = set(peers.peer_ids)
 
-    def hashed_here(result: KvHash | None) -> None:
+    def on_local_hash(result: KvHash | None) -> None:
         if result is None:
             done({})
             return
@@ -115,7 +119,7 @@ def collect_hashes(
             ask(peer)
 
     def ask(peer: int) -> None:
-        def answered(payload: bytes | None, error: Exception | None) -> None:
+        def on_response(payload: bytes | None, error: Exception | None) -> None:
             pending.discard(peer)
             if payload and len(payload) == _RESPONSE.size:
                 value, compact_revision = _RESPONSE.unpack(payload)
@@ -123,6 +127,6 @@ def collect_hashes(
             if not pending:
                 done(hashes)
 
-        peers.request(peer, PeerMessage.HASH_KV, _REQUEST.pack(revision), HASH_TIMEOUT_S, answered)
+        peers.request(peer, PeerMessage.HASH_KV, _REQUEST.pack(revision), HASH_TIMEOUT_S, on_response)
 
-    compute_hash(machine, revision, hashed_here)
+    compute_hash(machine, revision, on_local_hash)

@@ -29,15 +29,15 @@ class Cutover:
     def __init__(self, data_dir: str, context: Context) -> None:
         self._file = SuccessorFile(data_dir)
         self._context = context
-        self._ending: asyncio.Future[list[None]] | None = None
+        self._switching: asyncio.Future[list[None]] | None = None
 
     def methods(self) -> Methods:
         return {
-            "/kvstore.Cluster/Cutover": self._context.unary(pb.AlarmRequest, self._asked),
+            "/kvstore.Cluster/Cutover": self._context.unary(pb.AlarmRequest, self._handle_cutover),
             "/kvstore.Cluster/Successor": StreamMethod(partial(SuccessorStream, self._file)),
         }
 
-    def _asked(self, call: UnaryCall, request: pb.AlarmRequest) -> None:
+    def _handle_cutover(self, call: UnaryCall, request: pb.AlarmRequest) -> None:
         """Raises or clears READONLY, or raises CUTOVER. Maintenance/Alarm is not used for that, because a retried
         request may be forwarded to etcd, which crashes on an alarm that it does not know.
 
@@ -45,7 +45,7 @@ class Cutover:
         context = self._context
         if request.action == pb.AlarmRequest.GET:
             if self._file.exists():
-                asyncio.get_running_loop().create_task(self._try(call))
+                asyncio.get_running_loop().create_task(self._probe_successor(call))
             else:
                 context.reply(call, pb.AlarmResponse())
         elif request.alarm == pb.AlarmType.READONLY:
@@ -56,7 +56,7 @@ class Cutover:
             call.fail(Status.INVALID_ARGUMENT, "kvstore: a cutover only changes READONLY or raises CUTOVER")
 
     def _cut_over(self, call: UnaryCall, request: pb.AlarmRequest) -> None:
-        if not any(each.alarm == pb.AlarmType.READONLY for each in self._context.machine.alarms):
+        if not any(raised.alarm == pb.AlarmType.READONLY for raised in self._context.machine.alarms):
             text = "the alarm READONLY is not raised, so the successor may lack writes"
             call.fail(Status.FAILED_PRECONDITION, f"kvstore: {text}")
         elif not self._file.exists():
@@ -64,11 +64,12 @@ class Cutover:
         else:
             change_alarm(self._context, call, request)
 
-    async def _try(self, call: UnaryCall) -> None:
+    async def _probe_successor(self, call: UnaryCall) -> None:
         try:
             if (connected := await gateway_to(self._file.endpoints()).connect()) is None:
                 raise OSError("does not accept connections")
-            connected[1].close()
+            _, writer = connected
+            writer.close()
             self._context.reply(call, pb.AlarmResponse(alarms=[pb.AlarmMember(alarm="CUTOVER")]))
         except (OSError, ValueError) as error:
             call.fail(Status.FAILED_PRECONDITION, f"kvstore: the address in {self._file.path}: {error}")
@@ -76,22 +77,22 @@ class Cutover:
     def begin(self, servers: Sequence[Server], http: HttpServer) -> None:
         """Starts to watch for the alarm. Call it once the member serves clients."""
 
-        def look() -> None:
-            if self._context.machine.is_cut_over and self._ending is None:
+        def check_alarm() -> None:
+            if self._context.machine.is_cut_over and self._switching is None:
                 log.warn(
                     "another cluster has taken over: forwarding all clients to it", successor=self._file.path
                 )
-                self._ending = asyncio.gather(
+                self._switching = asyncio.gather(
                     *(
-                        server.switch_protocol(partial(self._forwarding, server.is_secure), GRACE_S)
+                        server.switch_protocol(partial(self._forwarding_protocol, server.is_secure), GRACE_S)
                         for server in servers
                     ),
                     http.close(),
                 )
 
-        self._context.driver.on_turn.append(look)
+        self._context.driver.on_turn.append(check_alarm)
 
-    def _forwarding(self, is_secure: bool) -> asyncio.Protocol:
+    def _forwarding_protocol(self, is_secure: bool) -> asyncio.Protocol:
         return asyncio.StreamReaderProtocol(asyncio.StreamReader(), partial(self._forward, is_secure))
 
     async def _forward(

@@ -98,12 +98,12 @@ class Defragmenter:
                 replacement = await loop.run_in_executor(
                     None, machine.database.open_defragmented, path, machine.durable_index
                 )
-                close_former = machine.switch_to_defragmented(replacement)
+                close_old_database = machine.switch_to_defragmented(replacement)
                 bytes_after = os.path.getsize(machine.database.path)
             finally:
                 machine.storage.is_suspended = False
                 machine.wake()
-        await loop.run_in_executor(None, close_former)
+        await loop.run_in_executor(None, close_old_database)
         took_s = loop.time() - began
         machine.meter.defragment_seconds.observe(took_s)
         log.info("defragmented the database", bytes=bytes_after, took=f"{took_s:.3f}s")

@@ -35,32 +35,34 @@ REMOVED_TEXT = (
 
 RESTARTED = "_KVSTORE_RESTARTED"
 """The environment variable that a member sets when it restarts itself."""
-_REPLACE = (
+_REPLACE_MEMBER = (
     "replace this member, with a new data directory. If it is the only one, save the contents of its database "
     "(`kvctl snapshot save FILE --data-dir DIR`), and restore that snapshot into a new data directory"
 )
-_AGAIN = "and start the member again: nothing that it acknowledged is lost"
-_WAYS_OUT = {
-    os.strerror(errno.ENOSPC): f"make room on the disk, {_AGAIN}",
-    os.strerror(errno.EDQUOT): f"make room, or raise the quota of this user on the disk, {_AGAIN}",
-    os.strerror(errno.ENOMEM): f"raise the member's memory limit, {_AGAIN}",
-    "out of memory": f"raise the member's memory limit, {_AGAIN}",
-    os.strerror(
-        errno.EMFILE
-    ): f"raise the limit of open files (`ulimit -n`, or LimitNOFILE= of the unit), {_AGAIN}",
-    os.strerror(errno.ENFILE): f"raise the limit of open files of this machine (fs.file-max), {_AGAIN}",
-    os.strerror(
-        errno.EACCES
-    ): f"give the data directory to the user that kvstore runs as (`chown -R {os.geteuid()}`), {_AGAIN}",
-    os.strerror(
-        errno.EROFS
-    ): "the file system is mounted read-only, which Linux also does after a disk error "
-    f"(check `dmesg`): make it writable, {_AGAIN}",
-    os.strerror(
-        errno.EIO
-    ): "the disk is failing (check `dmesg`): copy the data directory to another disk, and start the "
-    f"member there. Only if it cannot be copied, {_REPLACE}",
-    "write-ahead log is corrupt": _REPLACE,
+_THEN_RESTART = "and start the member again: nothing that it acknowledged is lost"
+_ADVICE = {
+    os.strerror(errno.ENOSPC): f"make room on the disk, {_THEN_RESTART}",
+    os.strerror(errno.EDQUOT): f"make room, or raise the quota of this user on the disk, {_THEN_RESTART}",
+    os.strerror(errno.ENOMEM): f"raise the member's memory limit, {_THEN_RESTART}",
+    "out of memory": f"raise the member's memory limit, {_THEN_RESTART}",
+    os.strerror(errno.EMFILE): (
+        f"raise the limit of open files (`ulimit -n`, or LimitNOFILE= of the unit), {_THEN_RESTART}"
+    ),
+    os.strerror(errno.ENFILE): (
+        f"raise the limit of open files of this machine (fs.file-max), {_THEN_RESTART}"
+    ),
+    os.strerror(errno.EACCES): (
+        f"give the data directory to the user that kvstore runs as (`chown -R {os.geteuid()}`), {_THEN_RESTART}"
+    ),
+    os.strerror(errno.EROFS): (
+        "the file system is mounted read-only, which Linux also does after a disk error "
+        f"(check `dmesg`): make it writable, {_THEN_RESTART}"
+    ),
+    os.strerror(errno.EIO): (
+        "the disk is failing (check `dmesg`): copy the data directory to another disk, and start the "
+        f"member there. Only if it cannot be copied, {_REPLACE_MEMBER}"
+    ),
+    "write-ahead log is corrupt": _REPLACE_MEMBER,
     "MDB_MAP_FULL": "start the member with a larger --quota-backend-bytes",
     "MDB_": "the database is corrupt: replace this member, with a new data directory. If it is the only one, restore "
     "the last snapshot there (`kvctl snapshot restore`)",
@@ -93,9 +95,10 @@ def without_one_time_actions(config: Config, environment: Mapping[str, str]) -> 
 
 def with_way_out(reason: str) -> str:
     """Appends advice for the operator to the message of a known disk or file error."""
+    # The advice about files does not apply to an error from services.bind().
     if reason.startswith("listen "):
         return reason
-    return next((f"{reason}; {advice}" for part, advice in _WAYS_OUT.items() if part in reason), reason)
+    return next((f"{reason}; {advice}" for part, advice in _ADVICE.items() if part in reason), reason)
 
 
 class MemberFailed(Exception):
@@ -148,6 +151,7 @@ def start_again(reason: str) -> None:
 
 
 def storage_failed(database: str, problem: Exception) -> None:
+    """Handles a failure of the storage: restarts the member if the database is corrupt, and otherwise exits."""
     if isinstance(problem, DatabaseDamaged):
         repair.mark(database, repair.UNWRITABLE)
         start_again(str(problem))
@@ -196,7 +200,8 @@ def fail_with(problem: Exception) -> None:
     more than one request: if the member continued, its data could diverge from that of the other members."""
     if isinstance(problem, FromNewerMember | OlderDataDirectory):
         fail(str(problem))
-    if isinstance(problem, (*DAMAGE, DatabaseDamaged, BadSnapshot)):  # the last two: in a received snapshot
+    # DatabaseDamaged and BadSnapshot report corruption in a snapshot that this member has received.
+    if isinstance(problem, (*DAMAGE, DatabaseDamaged, BadSnapshot)):
         start_again(str(problem))
     if isinstance(problem, lmdb.Error):
         fail(f"database: {problem}")

@@ -89,9 +89,10 @@ GARBAGE_THRESHOLDS = (2_000, 2, 0)
 """Triggers a full collection after about 12,000 new objects. The collection takes 1 ms, because older objects are
 frozen."""
 THAW_EVERY_S = 86_400.0
+"""Frozen objects are unfrozen this often (see spare_survivors())."""
 STOP_GRACE_S = 0.5  # for RPCs in progress when the member stops
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
-PORTS_TIMEOUT_S = 10.0
+PORTS_TIMEOUT_S = 10.0  # how long to wait for a stopping etcd to release its ports
 Sockets = tuple[list[socket.socket], list[socket.socket], list[socket.socket]]
 """The listening sockets for peers, clients and metrics."""
 
@@ -153,7 +154,8 @@ class MemberServer:
         self._given_data_dir = config.data_dir  # etcd's directory, if this member replaces an etcd member
         self._loop = asyncio.get_running_loop()
         self._random = random.Random(random.SystemRandom().getrandbits(128))
-        self._ended: asyncio.Future[int] = self._loop.create_future()
+        self._stop_signal: asyncio.Future[int] = self._loop.create_future()
+        """Resolves to the number of the signal that stops the member, or to 0 if the cluster has removed it."""
         self._tick_timer: asyncio.TimerHandle | None = None
         self._watchdog = Watchdog()
 
@@ -228,16 +230,17 @@ class MemberServer:
         seeds: list[Member] = []
         if not self.machine.cluster.conf and not start.entries and predecessor is None:
             # This member is joining and has no data yet. It needs the other members' addresses to respond to them.
-            seeds = list((await bootstrap.ask_cluster(config, self._peer_dialing))[0].members)
+            welcomes = await bootstrap.ask_cluster(config, self._peer_dialing)
+            seeds = list(welcomes[0].members)
         self._build_replica(wal, start, seeds, directory, bad_sources)
         self._archiving = self._open_archive(directory, start)
-        if trace := os.environ.get("KVSTORE_TRACE"):
-            self._start_tracing(trace)
+        if trace_path := os.environ.get("KVSTORE_TRACE"):
+            self._start_tracing(trace_path)
         if predecessor is not None:
             await predecessor.follow(self._replica.driver)
         peer_sockets, client_sockets, metrics_sockets = self._sockets or await self._bind_after_etcd()
-        schemes = [url.scheme == "https" for url in config.listen_peer_urls]
-        await self._replica.transport.start(sockets=list(zip(peer_sockets, schemes)))
+        uses_tls = [url.scheme == "https" for url in config.listen_peer_urls]
+        await self._replica.transport.start(sockets=list(zip(peer_sockets, uses_tls)))
         await self._serve_clients(client_sockets, metrics_sockets, predecessor)
         if predecessor is None:
             self._start_ticking()
@@ -267,9 +270,9 @@ class MemberServer:
         config = self.config
         listen_at = partial(bind, reuse_port=config.socket_reuse_port, listens=listens)
         client_sockets = [
-            listen_at(first)
+            listen_at(first_url)
             for urls in (config.listen_client_urls, config.listen_client_http_urls)
-            for first, *_ in by_address(urls)
+            for first_url, *_ in by_address(urls)
         ]
         metrics_sockets = [listen_at(url) for url in config.listen_metrics_urls]
         # Founding members probe one another first. A refused connection fails fast, whereas a listening socket that is
@@ -296,16 +299,16 @@ class MemberServer:
         from kvstore.transport.tls.dialing import Dialing
         from kvstore.transport.tls.reloader import open_side
 
-        listened = (*config.listen_client_urls, *config.listen_client_http_urls)
-        listened += tuple(url for url in config.listen_metrics_urls if url.is_secure)
-        clients = open_side(config.client_tls, path, listened)
-        peers = open_side(config.peer_tls, path, config.listen_peer_urls)
-        self._client_acceptor = TlsAcceptor(clients) if clients is not None else None
-        self._peer_acceptor = TlsAcceptor(peers) if peers is not None else None
-        self._peer_dialing = Dialing(peers) if peers is not None else None
+        client_urls = (*config.listen_client_urls, *config.listen_client_http_urls)
+        client_urls += tuple(url for url in config.listen_metrics_urls if url.is_secure)
+        client_reloader = open_side(config.client_tls, path, client_urls)
+        peer_reloader = open_side(config.peer_tls, path, config.listen_peer_urls)
+        self._client_acceptor = TlsAcceptor(client_reloader) if client_reloader is not None else None
+        self._peer_acceptor = TlsAcceptor(peer_reloader) if peer_reloader is not None else None
+        self._peer_dialing = Dialing(peer_reloader) if peer_reloader is not None else None
 
     def _acceptors(self) -> list[TlsAcceptor]:
-        return [each for each in (self._client_acceptor, self._peer_acceptor) if each is not None]
+        return [acceptor for acceptor in (self._client_acceptor, self._peer_acceptor) if acceptor is not None]
 
     def _rebuild_state(self, directory: DataDir, disk: Disk) -> None:
         """Handles a missing member/snap, which operators delete to purge a corrupt etcd member.
@@ -321,10 +324,10 @@ class MemberServer:
             log.warn("member/snap is missing: recreating it")
             return
         wal.close()
-        aside = directory.set_state_aside()
+        old_state_path = directory.set_state_aside()
         log.warn(
             "member/snap was removed: the state is rebuilt from the log",
-            old_state=aside,
+            old_state=old_state_path,
             entries=len(start.entries),
         )
 
@@ -366,7 +369,7 @@ class MemberServer:
             directory=directory,
             bad_sources=bad_sources,
             publisher=self._publisher,
-            on_removed=self._removed,
+            on_removed=self._on_removed,
             entropy=self._random,
             tokens=self._tokens,
             certificate_check=self._certificate_check,
@@ -497,9 +500,9 @@ class MemberServer:
 
     # Ticking
 
-    def _schedule_tick(self, last: float) -> None:
+    def _schedule_tick(self, previous_due: float) -> None:
         interval = self.config.heartbeat_interval_ms / 1000
-        due = max(last + interval, self._loop.time() + interval / 2)
+        due = max(previous_due + interval, self._loop.time() + interval / 2)
         self._tick_timer = self._loop.call_at(due, fatal.call_or_fail, lambda: self._tick(due))
 
     def _tick(self, due: float) -> None:
@@ -508,8 +511,8 @@ class MemberServer:
         replica.member.tick(self._loop.time() - due)
         # The collector counts allocations minus deallocations, and counts a long list as one object. Without an
         # explicit collection, a later collection could have to visit very many objects in a single pause.
-        makes_lists = self.machine.storage.write_buffer.is_partial or not self.machine.deletions.is_idle
-        if makes_lists or len(gc.get_objects(0)) > 2 * GARBAGE_THRESHOLDS[0]:
+        builds_long_lists = self.machine.storage.write_buffer.is_partial or not self.machine.deletions.is_idle
+        if builds_long_lists or len(gc.get_objects(0)) > 2 * GARBAGE_THRESHOLDS[0]:
             gc.collect()
         replica.leaderless.tick()
         self._tokens.tick()
@@ -532,25 +535,25 @@ class MemberServer:
 
     # Stopping
 
-    def _removed(self) -> None:
+    def _on_removed(self) -> None:
         """Stops this member because the cluster has removed it. Its ID is never reused."""
-        if not self._ended.done():
+        if not self._stop_signal.done():
             log.error("server error", error=fatal.REMOVED_TEXT)
-            self._ended.set_result(0)
+            self._stop_signal.set_result(0)
 
     async def serve_until_signal(self) -> int:
         for number in STOP_SIGNALS:
-            self._loop.add_signal_handler(number, self._signalled, number)
-        ended_by = await self._ended
+            self._loop.add_signal_handler(number, self._on_signal, number)
+        stop_signal = await self._stop_signal
         await self._stop()
-        return ended_by
+        return stop_signal
 
-    def _signalled(self, number: int) -> None:
-        if self._ended.done():
+    def _on_signal(self, number: int) -> None:
+        if self._stop_signal.done():
             return
         name = {signal.SIGTERM: "terminated", signal.SIGINT: "interrupt"}[signal.Signals(number)]
         log.info("received signal; shutting down", signal=name)
-        self._ended.set_result(int(number))
+        self._stop_signal.set_result(int(number))
 
     async def _stop(self) -> None:
         """Transfers leadership, lets RPCs finish, then closes everything and flushes the data."""

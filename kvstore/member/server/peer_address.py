@@ -31,28 +31,28 @@ class PeerAddress:
         self._machine = machine
         self._member_id = member_id
         self._now = now
-        self._next_try = 0.0
+        self._retry_at = 0.0
         self._path = os.path.join(config.data_dir, "member", "peer-urls")
         self._urls = sorted(str(url) for url in config.initial_advertise_peer_urls)
-        last = self._read()
-        self._is_up_to_date = not config.advertises_peer_urls or last == self._urls
-        if config.advertises_peer_urls and last is None:  # the first start
+        previous_urls = self._read()
+        self._is_up_to_date = not config.advertises_peer_urls or previous_urls == self._urls
+        if config.advertises_peer_urls and previous_urls is None:  # the first start
             self._is_up_to_date = True
             self._write()
 
     def update(self, driver: Driver) -> None:
         """Proposes the change if there is one. Called at every tick once the member is ready to serve clients."""
-        if self._is_up_to_date or self._now() < self._next_try:
+        if self._is_up_to_date or self._now() < self._retry_at:
             return
-        own = self._machine.cluster.members.get(self._member_id)
-        if own is None or sorted(own.member.peerURLs) == self._urls:
+        own_record = self._machine.cluster.members.get(self._member_id)
+        if own_record is None or sorted(own_record.member.peerURLs) == self._urls:
             self._store_urls()
             return
-        self._next_try = self._now() + RETRY_INTERVAL_S
+        self._retry_at = self._now() + RETRY_INTERVAL_S
         member = Member(ID=self._member_id, peerURLs=self._urls)
-        driver.enqueue(Kind.MEMBER_UPDATE, member.SerializeToString(), self._answered)
+        driver.enqueue(Kind.MEMBER_UPDATE, member.SerializeToString(), self._on_outcome)
 
-    def _answered(self, outcome: Outcome) -> None:
+    def _on_outcome(self, outcome: Outcome) -> None:
         # The update can fail for a while if several members have moved, and another member still has these URLs.
         if isinstance(outcome, Exception):
             log.warn(

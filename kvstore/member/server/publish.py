@@ -18,7 +18,7 @@ from kvstore.pb.etcdserverpb_pb2 import Member
 from kvstore.pb.internal_pb2 import MemberRecord
 from kvstore.version import CLUSTER_VERSION, VERSION
 
-DEFAULT_ENDPOINTS = ("http://localhost:2379", "http://127.0.0.1:2379")  # kvctl's
+DEFAULT_ENDPOINTS = ("http://localhost:2379", "http://127.0.0.1:2379")  # kvctl needs no --endpoints for these
 READY_TEXT = "ready to serve client requests"
 """Scripts and etcd's test framework wait for these words, in a log file and on a terminal."""
 
@@ -29,7 +29,7 @@ class MemberPublisher:
 
     config: Config
     machine: StateMachine
-    own: WalMetadata
+    own: WalMetadata  # this member's IDs
     _published: bool = False  # also true while the proposal is pending
     is_ready: bool = False
 
@@ -53,9 +53,9 @@ class MemberPublisher:
             data_id=self.own.data_id,
             level=FEATURE_VERSION,
         )
-        driver.enqueue(Kind.MEMBER_PUBLISH, record.SerializeToString(), self._publish_answered)
+        driver.enqueue(Kind.MEMBER_PUBLISH, record.SerializeToString(), self._on_outcome)
 
-    def _publish_answered(self, outcome: Outcome) -> None:
+    def _on_outcome(self, outcome: Outcome) -> None:
         if isinstance(outcome, Exception):
             self._published = False
             return
@@ -82,8 +82,13 @@ class MemberPublisher:
 def greeting(config: Config, members: int) -> str:
     """Returns the text that a terminal shows when a member is ready: its addresses and a first command to try."""
     urls = [str(url) for url in config.listen_client_urls]
-    who = f"kvstore {VERSION}" if members == 1 else f"kvstore {VERSION}, member {config.name} of {members},"
-    lines = [f"{who} is {READY_TEXT} at {' and '.join(urls)}", f"  data  {os.path.abspath(config.data_dir)}"]
+    subject = (
+        f"kvstore {VERSION}" if members == 1 else f"kvstore {VERSION}, member {config.name} of {members},"
+    )
+    lines = [
+        f"{subject} is {READY_TEXT} at {' and '.join(urls)}",
+        f"  data  {os.path.abspath(config.data_dir)}",
+    ]
     if not config.listen_client_urls[0].is_secure:
         endpoint = urls[0].replace("//0.0.0.0:", "//localhost:").replace("//[::]:", "//localhost:")
         endpoints_flag = "" if endpoint in DEFAULT_ENDPOINTS else f" --endpoints {shlex.quote(endpoint)}"

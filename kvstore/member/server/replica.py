@@ -56,6 +56,7 @@ UNARCHIVED_BYTES_MAX = 256 << 20
 """The maximum log bytes that are retained while the archive is unavailable. A starting member can read a log of this
 size within seconds."""
 LAST_MESSAGES_S = 0.01
+"""The delay before a restart for repair, in which a leader's last messages can reach the other members."""
 REMOVED_GRACE_S = 2.0  # to notify a removed member before its connection is closed
 
 
@@ -199,7 +200,7 @@ class Replica:
         return members
 
     def _take_a_copy(self, quorum: list[int]) -> None:
-        # The delay lets a leader's last messages reach the other members.
+        """Restarts this member, so that it replaces its database with a copy from one of the voters in `quorum`."""
         self._loop.call_later(LAST_MESSAGES_S, fatal.take_a_copy, self._machine.database.path, quorum)
 
     # Messages from other members
@@ -242,11 +243,10 @@ class Replica:
         if applied:
             for member_id in self.transport.peer_ids:
                 if member_id in self._machine.cluster.removed:
-                    self.transport.notify(
-                        member_id, PeerMessage.REMOVED, b""
-                    )  # a removed member no longer receives log entries, so it needs this notice
-            write = log.info if self._publisher.is_ready else log.routine
-            write(
+                    # A removed member no longer receives log entries, so it needs this notice.
+                    self.transport.notify(member_id, PeerMessage.REMOVED, b"")
+            log_message = log.info if self._publisher.is_ready else log.routine
+            log_message(
                 "applied a configuration change",
                 voters=[f"{node:x}" for node in conf.voters],
                 outgoing=[f"{node:x}" for node in conf.voters_outgoing],
@@ -268,9 +268,8 @@ class Replica:
         if self.member_id in machine.cluster.removed:
             self._on_removed()
             return
-        if (self._saving is None or self._saving.done()) and (
-            members := self._members()
-        ) != self._saved_members:
+        is_saving = self._saving is not None and not self._saving.done()
+        if not is_saving and (members := self._members()) != self._saved_members:
             self._saved_members = members
             self._saving = self._loop.run_in_executor(None, save_members, self._members_file, members)
         if self._bad_sources and self._publisher.is_ready:
@@ -296,8 +295,8 @@ class Replica:
     # Leadership
 
     def _role_changed(self, role: Role, leader_id: int) -> None:
-        write = log.info if self._publisher.is_ready else log.routine
-        write(
+        log_message = log.info if self._publisher.is_ready else log.routine
+        log_message(
             "raft: role changed",
             local_member_id=f"{self.member_id:x}",
             role=role.name.lower(),
@@ -312,7 +311,7 @@ class Replica:
             return
         driver.transfer_to_longest_log()
         deadline = self._loop.time() + LEADERSHIP_TRANSFER_TIMEOUT_S
-        while driver.is_leader and self._loop.time() < deadline:  # noqa: ASYNC110  short, and only at the end
+        while driver.is_leader and self._loop.time() < deadline:  # noqa: ASYNC110  a brief poll at shutdown
             await asyncio.sleep(0.005)
 
     async def check_initial_corruption(self) -> None:
@@ -325,12 +324,15 @@ class Replica:
         collect_hashes(self._machine, self.transport, self.member_id, collected.set_result)
         hashes = await collected
         own = hashes.pop(self.member_id, None)
-        hashes = {each: found for each, found in hashes.items() if each in voters_of(self.driver.node.conf)}
-        others = [each for each in hashes.values() if own and each.compact_revision == own.compact_revision]
-        if own is not None and any(each.value != own.value for each in others):
+        voters = voters_of(self.driver.node.conf)
+        hashes = {member_id: kv_hash for member_id, kv_hash in hashes.items() if member_id in voters}
+        others = [
+            other for other in hashes.values() if own and other.compact_revision == own.compact_revision
+        ]
+        if own is not None and any(other.value != own.value for other in others):
             fatal.fail(
                 f"{self.member_id:x} found data inconsistency with peers: at revision {own.revision} it holds"
-                f" {own.value:08x}, others hold {', '.join(sorted(f'{each.value:08x}' for each in others))};"
+                f" {own.value:08x}, others hold {', '.join(sorted(f'{other.value:08x}' for other in others))};"
                 f" remove the member and its data directory {self._config.data_dir}, and add it again"
             )
         log.info("initial corruption checking passed; no corruption", compared_with=len(others))

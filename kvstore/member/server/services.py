@@ -34,6 +34,8 @@ from kvstore.transport.wire.server import BACKLOG, Server, serve
 if TYPE_CHECKING:
     from kvstore.transport.tls.acceptor import TlsAcceptor
 
+GRPC_OVERHEAD_BYTES = 512 << 10
+"""A message may exceed --max-request-bytes by this much, as in etcd."""
 HINTS = {
     errno.EADDRINUSE: ". Is etcd or another kvstore running there? "
     "Use --listen-client-urls and --listen-peer-urls to choose other addresses",
@@ -56,7 +58,7 @@ async def listen(
     """Starts a server on each socket. `sockets` has one socket per address of --listen-client-urls, followed by one per
     address of --listen-client-http-urls. If the second flag is set, only its addresses serve HTTP/1.1."""
     limits = Limits(
-        max_message_bytes=config.max_request_bytes + (512 << 10),
+        max_message_bytes=config.max_request_bytes + GRPC_OVERHEAD_BYTES,
         partial_bytes_of_all=budget.incoming_requests,
         congested_bytes_of_all=budget.slow_clients,
         max_concurrent_streams=config.max_concurrent_streams,
@@ -65,6 +67,7 @@ async def listen(
         keepalive_timeout_s=config.keepalive_timeout_s,
     )
     grpc_urls, http_urls = config.listen_client_urls, config.listen_client_http_urls
+    # For each socket: its URLs, its gRPC methods, and its HTTP/1.1 protocol factory or None.
     served = [(urls, methods, None if http_urls else http.protocol) for urls in by_address(grpc_urls)]
     served += [(urls, {}, http.protocol) for urls in by_address(http_urls)]
     servers = []

@@ -54,7 +54,7 @@ def _open(path: str) -> TextIO:
     """Opens the file, and overwrites it only if it is empty or an earlier trace."""
     if os.path.exists(path):
         with open(path, "rb") as file:
-            if file.read(7) not in (b"", b"member "):
+            if file.read(len(b"member ")) not in (b"", b"member "):
                 raise FileExistsError(errno.EEXIST, "exists and is not a trace file")
     return open(path, "w", encoding="ascii")
 
@@ -87,7 +87,7 @@ class Tracer:
         self._lines: deque[str] = deque((f"member {member_id:x}",))  # two threads append
         self.received_at = 0  # when the data that is being handled was read
         self.answering: Put | None = None  # the put whose reply is being written
-        self._sent_to = 0
+        self._last_sent_index = 0
         self._answered: dict[int, list[Put]] = {}  # replies on a connection's output, by id(connection)
         self._watched: dict[int, list[int]] = {}  # revisions on a connection's output, by id(connection)
         self._submitted: deque[tuple[int, int, int]] = deque()
@@ -104,7 +104,7 @@ class Tracer:
 
     # The steps of a put, in order. Each method runs before or after a wrapped method, and gets that method's arguments.
 
-    def receives(self, protocol: WireProtocol, connection: Connection, data: bytes) -> None:
+    def before_receive(self, protocol: WireProtocol, connection: Connection, data: bytes) -> None:
         self.received_at = monotonic_ns()
 
     def enqueue(self, original: Callable[..., None]) -> Callable[..., None]:
@@ -115,21 +115,21 @@ class Tracer:
 
         return enqueue
 
-    def proposed(self, last: EntryID, batches: Sequence[bytes]) -> None:
+    def after_propose(self, last: EntryID, batches: Sequence[bytes]) -> None:
         self.write("append", last.index - len(batches) + 1, last.index, monotonic_ns())
 
-    def sends(self, messages: list[Message]) -> None:
+    def before_send(self, messages: list[Message]) -> None:
         now = monotonic_ns()
         for message in messages:
             if isinstance(message, AppendEntries) and message.entries:
                 first, last = message.entries[0].index, message.entries[-1].index
-                if last > self._sent_to:
-                    self.write("send", max(first, self._sent_to + 1), last, now)
-                    self._sent_to = last
+                if last > self._last_sent_index:
+                    self.write("send", max(first, self._last_sent_index + 1), last, now)
+                    self._last_sent_index = last
             elif isinstance(message, AppendResponse) and not message.reject:
                 self.write("reply", message.index, now)
 
-    def hears(self, messages: Sequence[Message]) -> None:
+    def before_peer_messages(self, messages: Sequence[Message]) -> None:
         now = monotonic_ns()
         for message in messages:
             if isinstance(message, AppendEntries) and message.entries:
@@ -137,26 +137,26 @@ class Tracer:
             elif isinstance(message, AppendResponse) and not message.reject:
                 self.write("ack", f"{message.sender:x}", message.index, now)
 
-    def submits(self, ready: Ready) -> None:
+    def before_submit(self, ready: Ready) -> None:
         if ready.entries:
             self._submitted.append((ready.number, ready.entries[0].index, ready.entries[-1].index))
 
-    def submitted(self, is_durable: bool, ready: Ready) -> None:
+    def after_submit(self, is_durable: bool, ready: Ready) -> None:
         if is_durable:
             self.synced(None, ready.number)
 
     def synced(self, _: object, number: object) -> None:
-        """Also called on the log's thread, right after a sync."""
+        """Records that all Readys up to `number` are durable. The log's thread also calls this, right after a sync."""
         now = monotonic_ns()
         while isinstance(number, int) and self._submitted and self._submitted[0][0] <= number:
             _, first, last = self._submitted.popleft()
             self.write("sync", first, last, now)
 
-    def is_ready(self, ready: Ready) -> None:
+    def after_ready(self, ready: Ready) -> None:
         if ready.committed:
             self.write("commit", ready.committed[0].index, ready.committed[-1].index, monotonic_ns())
 
-    def applies(self, driver: Driver, entry: Entry) -> None:
+    def before_apply(self, driver: Driver, entry: Entry) -> None:
         if entry.kind == EntryKind.NORMAL and entry.data:
             header = decode_header(entry.data)
             if (header.origin, header.incarnation) == (driver.member_id, driver.incarnation):
@@ -165,19 +165,21 @@ class Tracer:
                     if isinstance(waiter, Put):
                         waiter.index = entry.index
 
-    # To the socket
+    # The writes to client sockets
 
-    def replies(self, sender: Sender, stream: Any, message: bytes) -> None:
+    def before_reply(self, sender: Sender, stream: Any, message: bytes) -> None:
         if self.answering is not None:
             self._answered.setdefault(id(stream.connection), []).append(self.answering)
 
-    def watched(self, _: None, watch: Watch, watcher: Any, revision: int, encoded: bytes, count: int) -> None:
+    def after_events(
+        self, _: None, watch: Watch, watcher: Any, revision: int, encoded: bytes, count: int
+    ) -> None:
         if not watcher.behind:  # otherwise the events are replayed from history
             connection = getattr(watch._call, "connection", None)
             revisions = range(revision - count + 1, revision + 1)
             self._watched.setdefault(id(connection), []).extend(revisions)
 
-    def flushed(self, _: None, protocol: WireProtocol) -> None:
+    def after_flush(self, _: None, protocol: WireProtocol) -> None:
         now, key = monotonic_ns(), id(protocol._connection)
         for put in self._answered.pop(key, ()):
             self.write("put", put.index, put.revision, put.received, put.proposed, put.applied, now)
@@ -189,19 +191,19 @@ def install(path: str, driver: Driver, log: WalWriter) -> Tracer:
     """Starts tracing. Call this before the first connection, because it patches classes in kvstore/transport/wire."""
     tracer = Tracer(path, driver.member_id)
     driver.enqueue = tracer.enqueue(driver.enqueue)  # type: ignore[method-assign]
-    _wrap(WireProtocol, "_receive", before=tracer.receives)
-    _wrap(WireProtocol, "_flush", after=tracer.flushed)
-    _wrap(Sender, "reply", before=tracer.replies)
-    _wrap(Watch, "events", after=tracer.watched)
-    _wrap(driver, "received", before=tracer.hears)
-    _wrap(driver, "_apply_one", before=partial(tracer.applies, driver))
+    _wrap(WireProtocol, "_receive", before=tracer.before_receive)
+    _wrap(WireProtocol, "_flush", after=tracer.after_flush)
+    _wrap(Sender, "reply", before=tracer.before_reply)
+    _wrap(Watch, "events", after=tracer.after_events)
+    _wrap(driver, "received", before=tracer.before_peer_messages)
+    _wrap(driver, "_apply_one", before=partial(tracer.before_apply, driver))
     _wrap(driver, "tick", after=tracer.flush)
     _wrap(driver, "stop", after=tracer.flush)
-    _wrap(driver.node, "propose", after=tracer.proposed)
-    _wrap(driver.node, "ready", after=tracer.is_ready)
+    _wrap(driver.node, "propose", after=tracer.after_propose)
+    _wrap(driver.node, "ready", after=tracer.after_ready)
     # The timestamp is taken first, because a peer may already have read the messages when send() returns.
-    _wrap(driver._transport, "send", before=tracer.sends)
-    _wrap(log, "submit", before=tracer.submits, after=tracer.submitted)
+    _wrap(driver._transport, "send", before=tracer.before_send)
+    _wrap(log, "submit", before=tracer.before_submit, after=tracer.after_submit)
     _wrap(log, "_post", before=tracer.synced)
     return tracer
 

@@ -59,5 +59,5 @@ def main() -> None:
     the database's path."""
     from kvstore.member.state.storage import check_process
 
-    sys.argv.append("1")
+    sys.argv.append("1")  # tells check_process that a member is using the database
     check_process.main()

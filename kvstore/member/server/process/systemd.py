@@ -26,7 +26,7 @@ class Watchdog:
         self._environment = environment
         pid = str(os.getpid())
         limit_us = environment.get("WATCHDOG_USEC", "") if environment.get("WATCHDOG_PID", pid) == pid else ""
-        self._interval_s = int(limit_us) / 2e6 if limit_us.isdigit() else math.inf
+        self._interval_s = int(limit_us) / 1e6 / 2 if limit_us.isdigit() else math.inf
         self._due = -math.inf if math.isfinite(self._interval_s) else math.inf
 
     def tick(self, now: float) -> None:
@@ -55,10 +55,11 @@ class Watchdog:
 
 
 def notify(message: bytes, environment: Mapping[str, str] = os.environ, flags: int = 0) -> None:
+    """Sends a message to NOTIFY_SOCKET, if that variable is set. `flags` are passed to sendto()."""
     path = environment.get("NOTIFY_SOCKET")
     if not path:
         return
-    address = "\0" + path[1:] if path.startswith("@") else path
+    address = "\0" + path[1:] if path.startswith("@") else path  # "@" denotes an abstract socket
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
         try:
             sock.sendto(message, flags, address)

@@ -12,6 +12,7 @@ def thread_times() -> tuple[float, float]:
     report it. The CPU time includes the other threads, because they hold the GIL while they run."""
     try:
         with open("/proc/thread-self/schedstat", "rb", buffering=0) as file:
+            # The fields are the time on a CPU, the time on a run queue, and the number of time slices.
             waited_ns = int(file.read(100).split()[1])
     except (OSError, ValueError, IndexError):
         waited_ns = 0

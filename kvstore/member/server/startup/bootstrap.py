@@ -55,14 +55,14 @@ async def found_cluster(config: Config, security: Dialing | None) -> tuple[WalMe
     cluster, this member joins it, because operators easily forget --initial-cluster-state=existing."""
     config.check_initial_cluster()
     ids = founding_ids(config)
-    own, cluster_id = ids[config.name], initial_cluster.cluster_id(ids.values())
-    for name, urls in _others(config).items():
-        hello = PeerHello(cluster_id=cluster_id, from_id=own, to_id=ids[name], channel="probe")
+    own_id, cluster_id = ids[config.name], initial_cluster.cluster_id(ids.values())
+    for name, urls in _other_members(config).items():
+        hello = PeerHello(cluster_id=cluster_id, from_id=own_id, to_id=ids[name], channel="probe")
         for url in urls:
             welcome = await probe(url, hello, security)
             code = welcome.code if welcome is not None else ""
             if code == "already-bootstrapped":
-                raise MemberFailed(bootstrapped_text(own, config.data_dir))
+                raise MemberFailed(bootstrapped_text(own_id, config.data_dir))
             # "removed" means that this member lost its disk and was removed. It may have been added again with a new
             # ID.
             if code in ("cluster-mismatch", "removed"):
@@ -70,7 +70,7 @@ async def found_cluster(config: Config, security: Dialing | None) -> tuple[WalMe
                     "a cluster runs already: joining it, as with --initial-cluster-state=existing", url=url
                 )
                 return await join_cluster(config, security), EMPTY_CONF
-    return _metadata(cluster_id, own), initial(tuple(ids.values()))
+    return _metadata(cluster_id, own_id), initial(tuple(ids.values()))
 
 
 def founding_ids(config: Config) -> dict[str, int]:
@@ -92,17 +92,17 @@ async def join_cluster(config: Config, security: Dialing | None) -> WalMetadata:
             for member in welcome.members
             if same_addresses(member.peerURLs, own_urls)
         ]
-        started = {member.ID for _, member in listed if member.name}
-        added = {(cluster_id, member.ID) for cluster_id, member in listed if member.ID not in started}
-        if len(added) == 1:
-            return _metadata(*added.pop())
+        started_ids = {member.ID for _, member in listed if member.name}
+        unstarted = {(cluster_id, member.ID) for cluster_id, member in listed if member.ID not in started_ids}
+        if len(unstarted) == 1:
+            return _metadata(*unstarted.pop())
         # A lagging member may not list the new member yet, or may still list the previous member at this address. If
         # all members have responded, the leader is among them, so there is nothing to wait for.
-        if (len(welcomes) == len(_others(config)) and not added) or loop.time() > deadline:
+        if (len(welcomes) == len(_other_members(config)) and not unstarted) or loop.time() > deadline:
             break
         await asyncio.sleep(0.2)
-    if started:
-        raise MemberFailed(bootstrapped_text(max(started), config.data_dir))
+    if started_ids:
+        raise MemberFailed(bootstrapped_text(max(started_ids), config.data_dir))
     member_urls = "; ".join(",".join(member.peerURLs) for member in welcomes[0].members)
     raise MemberFailed(
         f"no member of the cluster has the peer URLs {','.join(own_urls)} (they have: {member_urls}): "
@@ -110,7 +110,7 @@ async def join_cluster(config: Config, security: Dialing | None) -> WalMetadata:
     )
 
 
-def _others(config: Config) -> dict[str, list[str]]:
+def _other_members(config: Config) -> dict[str, list[str]]:
     """Returns the peer URLs of the other members in --initial-cluster, by name."""
     return {name: list(urls) for name, urls in config.initial_cluster.items() if name != config.name}
 
@@ -120,7 +120,7 @@ async def ask_cluster(config: Config, security: Dialing | None) -> list[PeerWelc
     JOIN_TIMEOUT_S, because a member that is starting, stopping or overloaded may not respond. Raises MemberFailed if
     none responds."""
     loop, hello = asyncio.get_running_loop(), PeerHello(channel="members")
-    others = _others(config)
+    others = _other_members(config)
 
     async def ask(urls: Sequence[str]) -> PeerWelcome | None:
         for url in urls:
@@ -153,7 +153,7 @@ def _metadata(cluster_id: int, member_id: int) -> WalMetadata:
     return WalMetadata(
         cluster_id=cluster_id,
         member_id=member_id,
-        data_id=random.SystemRandom().getrandbits(63) | 1,
+        data_id=random.SystemRandom().getrandbits(63) | 1,  # never 0, which means "unknown"
         created_ms=int(time.time() * 1000),
     )
 
@@ -175,10 +175,12 @@ def founding_members(config: Config, directory: DataDir, start: Start) -> list[M
     return [
         MemberRecord(
             member=Member(
-                ID=node, name="" if config.discovery_srv else names[node], peerURLs=cluster[names[node]]
+                ID=member_id,
+                name="" if config.discovery_srv else names[member_id],
+                peerURLs=cluster[names[member_id]],
             )
         )
-        for node in start.founders
+        for member_id in start.founders
     ]
 
 
@@ -196,7 +198,8 @@ def peer_urls(machine: StateMachine, start: Start, seeds: Sequence[Member]) -> d
     records = list(machine.cluster.members.values())
     for entry in start.entries:
         if entry.kind == EntryKind.CONFIG and entry.index > start.applied:
-            records += ConfigContext.FromString(decode(entry.data)[1]).added
+            _, context = decode(entry.data)
+            records += ConfigContext.FromString(context).added
     urls = {member.ID: list(member.peerURLs) for member in seeds}
     urls |= {record.member.ID: list(record.member.peerURLs) for record in records}
     urls.pop(start.metadata.member_id, None)

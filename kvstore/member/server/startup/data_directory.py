@@ -44,9 +44,9 @@ def open_directory(config: Config, take_over: TakeOver) -> tuple[DataDir, Predec
 
 def has_etcd(path: str) -> bool:
     """Whether the directory holds etcd's files, or data that kvstore has taken over from them."""
-    log = os.path.join(path, "member", "wal")
+    wal_dir = os.path.join(path, "member", "wal")
     return (
         os.path.exists(os.path.join(path, "member", "snap", "db"))
-        or (os.path.isdir(log) and any(map(_ETCD_SEGMENT.fullmatch, os.listdir(log))))
+        or (os.path.isdir(wal_dir) and any(map(_ETCD_SEGMENT.fullmatch, os.listdir(wal_dir))))
         or os.path.exists(os.path.join(path, "kvstore", "etcd.json"))
     )

@@ -19,7 +19,7 @@ from kvstore.member.settings.config import Config, ConfigError
 from kvstore.member.settings.discovery import DiscoverySettings
 from kvstore.shared.backoff import Backoff
 
-PREFIX = "/_etcd/registry"  # of the v3 protocol's keys
+PREFIX = "/_etcd/registry"  # the prefix of the v3 protocol's keys
 RETRY_S = (1.0, 30.0)  # the initial and maximum backoff for a service that does not respond
 WAIT_S = 60.0  # a watch is restarted this often, because a proxy or firewall may drop an idle connection
 
@@ -51,7 +51,7 @@ async def _join(registry: Registry, own: Registration) -> str:
         try:
             size = _parse_size(await registry.size(), registry)
             registered = await registry.registrations()
-            if own.member not in [each.member for each in registered[:size]]:
+            if own.member not in [entry.member for entry in registered[:size]]:
                 if len(registered) >= size:
                     raise ConfigError(
                         f"discovery: cluster is full: {size} members are registered already. "
@@ -63,9 +63,10 @@ async def _join(registry: Registry, own: Registration) -> str:
                     continue
             if len(registered) >= size:
                 log.info(
-                    "found the members at the discovery service", members=[each.peers for each in registered]
+                    "found the members at the discovery service",
+                    members=[entry.peers for entry in registered],
                 )
-                return ",".join(each.peers for each in registered[:size])
+                return ",".join(entry.peers for entry in registered[:size])
             if logged_count != len(registered):
                 logged_count = len(registered)
                 log.info("waiting for the other members to register", registered=logged_count, size=size)
@@ -105,7 +106,7 @@ class KeyRegistry:
             dial_timeout_s=settings.dial_timeout_s,
             keepalive_s=settings.keepalive_time_s,
             keepalive_timeout_s=settings.keepalive_timeout_s,
-            tls=tls if any(each.startswith("https") for each in settings.endpoints) else None,
+            tls=tls if any(url.startswith("https") for url in settings.endpoints) else None,
             user=settings.user,
             password=settings.password,
         )
@@ -129,11 +130,11 @@ class KeyRegistry:
 
     async def wait(self) -> None:
         """Returns after the next registration since registrations() was called, or after WAIT_S."""
-        registered = self._client.watch(
+        new_registrations = self._client.watch(
             f"{self._root}/members/", prefix=True, start_revision=self._revision + 1
         )
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(WAIT_S), registered as watch:
+            async with asyncio.timeout(WAIT_S), new_registrations as watch:
                 async for _ in watch:
                     return
 

@@ -20,13 +20,15 @@ def resolve_members(config: Config) -> Config:
     if not urls:
         raise ConfigError(f"--discovery-srv: no member in DNS ({'; '.join(errors)})")
     own_urls = [str(url) for url in config.initial_advertise_peer_urls]
-    is_own = [any(same_addresses([url], [each]) for each in own_urls) for url in urls]
+    is_own = [any(same_addresses([url], [own_url]) for own_url in own_urls) for url in urls]
     if not any(is_own):
         raise ConfigError(
             f"--discovery-srv: this member is not in DNS: none of {', '.join(urls)} is one of its "
             f"--initial-advertise-peer-urls={','.join(own_urls)}"
         )
     log.info("found the members in DNS", domain=config.discovery_srv, urls=urls)
-    named = zip(urls, is_own)
-    parts = [f"{config.name if mine else urlsplit(url).netloc}={url}" for url, mine in named]
+    parts = [
+        f"{config.name if is_own_url else urlsplit(url).netloc}={url}"
+        for url, is_own_url in zip(urls, is_own)
+    ]
     return replace(config, initial_cluster_text=",".join(parts))

@@ -8,8 +8,9 @@ from kvstore.member.peers.transport import PeerTransport
 from kvstore.member.replication.driver import Driver
 from raft.membership import has_quorum, voters_of
 
-LOOK_EVERY_S = 0.01
+LOOK_EVERY_S = 0.01  # the polling interval
 TURN_S = 0.05
+"""The time between the first campaigns of two consecutive voters."""
 
 
 async def wait_for_leader(driver: Driver, transport: PeerTransport) -> None:
@@ -18,17 +19,17 @@ async def wait_for_leader(driver: Driver, transport: PeerTransport) -> None:
 
     Members campaign at staggered times to avoid split votes. The delay doubles after each attempt, because an election
     can take long on a busy host."""
-    loop, attempts, next_s = asyncio.get_running_loop(), 0, 0.0
+    loop, attempts, campaign_at = asyncio.get_running_loop(), 0, 0.0  # 0.0: no campaign is scheduled
     while not driver.leader_id:
-        conf, own = driver.node.conf, driver.member_id
-        connected = [each for each in voters_of(conf) if each == own or transport.connected(each)]
-        if own not in connected or not has_quorum(conf, set(connected)):
-            next_s = 0.0
-        elif not next_s:
-            next_s = loop.time() + TURN_S * connected.index(own)
-        if next_s and loop.time() >= next_s:
+        conf, own_id = driver.node.conf, driver.member_id
+        connected = [voter for voter in voters_of(conf) if voter == own_id or transport.connected(voter)]
+        if own_id not in connected or not has_quorum(conf, set(connected)):
+            campaign_at = 0.0
+        elif not campaign_at:
+            campaign_at = loop.time() + TURN_S * connected.index(own_id)
+        if campaign_at and loop.time() >= campaign_at:
             attempts += 1
-            next_s = loop.time() + TURN_S * (4 + connected.index(own)) * 2**attempts
+            campaign_at = loop.time() + TURN_S * (4 + connected.index(own_id)) * 2**attempts
             driver.node.campaign()
             driver.wake()
         await asyncio.sleep(LOOK_EVERY_S)

@@ -58,15 +58,15 @@ class RepairHost:
         self._open_machine = open_machine
         self._begin_repair = begin_repair
         self._members: Sequence[Member] = ()
-        self._received = ""
+        self._received_path = ""
 
     def open_machine(self) -> StateMachine:
         return self._open_machine()
 
     def begin_repair(self) -> None:
-        self._own = read_metadata(self._directory.wal, self._disk)
+        self._metadata = read_metadata(self._directory.wal, self._disk)
         self._transfers = SnapshotTransfers(
-            self_id=self._own.member_id,
+            self_id=self._metadata.member_id,
             directory=self._directory.snap,
             disk=self._disk,
             on_snapshot=self._on_snapshot,
@@ -108,13 +108,13 @@ class RepairHost:
         # The membership may have changed, so the list of any member that responds takes precedence.
         for url in [url for member in self._members for url in member.peerURLs]:
             welcome = await probe(url, PeerHello(channel="members"), self._security)
-            if welcome is not None and welcome.cluster_id == self._own.cluster_id and welcome.members:
+            if welcome is not None and welcome.cluster_id == self._metadata.cluster_id and welcome.members:
                 self._members = welcome.members
                 break
         self._members = [
             member
             for member in self._members or await self._known_members()
-            if member.ID != self._own.member_id
+            if member.ID != self._metadata.member_id
         ]
         return self._members
 
@@ -136,14 +136,14 @@ class RepairHost:
             return ()
 
     def _hello(self, member: Member, channel: str) -> PeerHello:
-        own = self._own
+        metadata = self._metadata
         return PeerHello(
             protocol=protocol.PROTOCOL,
             minor=protocol.MINOR,
-            cluster_id=own.cluster_id,
-            from_id=own.member_id,
+            cluster_id=metadata.cluster_id,
+            from_id=metadata.member_id,
             to_id=member.ID,
-            data_id=own.data_id,
+            data_id=metadata.data_id,
             channel=channel,
         )
 
@@ -153,7 +153,7 @@ class RepairHost:
                 return
 
     async def fetch(self, member: Member) -> str:
-        self._received = ""
+        self._received_path = ""
         for url in member.peerURLs:
             log.info("asking a member for a copy of the database", peer=f"{member.ID:x}", url=url)
             try:
@@ -162,13 +162,13 @@ class RepairHost:
                 log.info("the member is down, or its version sends no copies", url=url, error=str(error))
                 continue
             await self._receive(connection, url)
-            if self._received:
+            if self._received_path:
                 break
-        return self._received
+        return self._received_path
 
     def _on_snapshot(self, from_id: int, message: InstallSnapshot, path: str) -> None:
         log.info("received a snapshot", peer=f"{from_id:x}", index=message.meta.index)
-        self._received = path
+        self._received_path = path
 
     async def _receive(self, connection: Dialer, url: str) -> None:
         """Returns when the copy has arrived or the connection is lost."""
