@@ -11,7 +11,7 @@ import subprocess
 import time
 from dataclasses import asdict, replace
 from threading import Thread
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from kvstore import log
 from kvstore.member.archive import checkpoints
@@ -28,9 +28,11 @@ if TYPE_CHECKING:
     from kvstore.member.replication.driver import Driver
 
 _STATUS: Final = struct.Struct(">qQ")
+"""The payload of ARCHIVE_STATUS: the restorable index, and the leader's Unix time in milliseconds."""
 SEND_EVERY_S: Final = 0.5
 """Observations are sent to the archiver this often. Each batch with new entries becomes a segment."""
 CONFIRM_EVERY_S: Final = 1.0
+"""The leader confirms its leadership this often (see Observation.confirmed)."""
 RESTART_AFTER_S: Final = 5.0
 FINISH_S: Final = 5.0
 """A member that shuts down waits this long for its last entries to be archived."""
@@ -45,6 +47,12 @@ FAILURES: Final = {
     "cleanup": "cannot merge or delete archive files; retrying",
     "leader": "the leader does not report that it archives",
 }
+"""The log message for the failure of each activity."""
+
+
+class _LoggedFailure(NamedTuple):
+    reason: str
+    time: float  # by the event loop's clock
 
 
 class Archiving:
@@ -58,20 +66,20 @@ class Archiving:
         self._loop = asyncio.get_running_loop()
         self._tracker = Tracker()
         # An unresponsive file server must not block the member.
-        record = os.path.join(os.path.dirname(task.log), "archive-url")
-        Thread(target=create_folder, args=(task.url, record), daemon=True).start()
+        url_file = os.path.join(os.path.dirname(task.log), "archive-url")
+        Thread(target=create_folder, args=(task.url, url_file), daemon=True).start()
         self._process: asyncio.Task[None] | None = None
         self._input: asyncio.WriteTransport | None = None
         self._term = 0
-        """The term for which the archiver was started."""
+        """The term for which the archiver was started, or 0 once the archiver has been told to exit."""
         self._start_at = self._sent_at = self._confirm_at = 0.0
-        self._heard_at = self._loop.time()
-        self._seen: Observation | None = None
+        self._leader_heard_at = self._loop.time()
+        self._last_observation: Observation | None = None
         self._unsent: list[Observation] = []
         self._confirmed: tuple[float, int] | None = None
         self._clock_jumped = False
-        self._failures: dict[str, tuple[str, float]] = {}
-        """The reason that was last logged for each failing activity, and when."""
+        self._failures: dict[str, _LoggedFailure] = {}
+        """The failure that was last logged for each failing activity."""
 
     def behind_s(self) -> float:
         """Returns the value of the metric kvstore_archive_behind_seconds."""
@@ -81,18 +89,18 @@ class Archiving:
         driver, now = self._driver, self._loop.time()
         self._tracker.applied(self._machine.applied_index, now)
         if not driver.leader_id or driver.is_leader:
-            self._heard_at = now
-        elif now - self._heard_at > SILENT_LEADER_S:
+            self._leader_heard_at = now
+        elif now - self._leader_heard_at > SILENT_LEADER_S:
             self._failed(
                 "leader", f"member {driver.leader_id:x} has no --archive-url, or runs an older version"
             )
         # A leader has applied all previously acknowledged writes only once it has applied an entry of its own term.
-        leads = driver.is_leader and self._machine.applied_term == driver.term
-        if not leads or (self._process is not None and self._term != driver.term):
+        is_caught_up_leader = driver.is_leader and self._machine.applied_term == driver.term
+        if not is_caught_up_leader or (self._process is not None and self._term != driver.term):
             self._finish()
             return
         if self._process is None and now >= self._start_at:
-            self._term, self._seen, self._unsent = driver.term, None, []
+            self._term, self._last_observation, self._unsent = driver.term, None, []
             self._process = self._loop.create_task(self._run())
         self._observe()
         if now >= self._confirm_at:
@@ -105,9 +113,9 @@ class Archiving:
         """Handles a PeerMessage.ARCHIVE_STATUS message."""
         if from_id == self._driver.leader_id and len(payload) >= _STATUS.size:
             restorable, wall_ms = _STATUS.unpack_from(payload)
-            self._heard_at = self._loop.time()
+            self._leader_heard_at = self._loop.time()
             self._tracker.set_restorable(restorable)
-            self._tracker.clock_jumped(wall_ms, self._heard_at)
+            self._tracker.clock_jumped(wall_ms, self._leader_heard_at)
             self._recovered("leader")
 
     async def close(self) -> None:
@@ -124,9 +132,9 @@ class Archiving:
     # Observations
 
     def _observe(self) -> None:
-        machine, previous, wall_ms = self._machine, self._seen, _wall_ms()
+        machine, previous, wall_ms = self._machine, self._last_observation, _wall_ms()
         self._clock_jumped |= self._tracker.clock_jumped(wall_ms, self._loop.time())
-        seen = self._seen = Observation(
+        observation = self._last_observation = Observation(
             last=machine.applied_index,
             term=machine.applied_term,
             revision=machine.revision,
@@ -142,22 +150,25 @@ class Archiving:
             return
         if previous is None:
             # The backlog may be large, so it is divided at known entries.
-            marks = [mark for mark in self._driver.trimmer.log_marks() if mark[0] < seen.last]
+            marks = [
+                (last, term) for last, term in self._driver.trimmer.log_marks() if last < observation.last
+            ]
             self._unsent += (
-                seen._replace(last=last, term=term, revision=0, confirmed=None, checkpoints=())
+                observation._replace(last=last, term=term, revision=0, confirmed=None, checkpoints=())
                 for last, term in marks
             )
         if (
             previous is None
-            or seen.clock_jumped
-            or seen.confirmed
-            or (seen.last, seen.stored) != (previous.last, previous.stored)
+            or observation.clock_jumped
+            or observation.confirmed
+            or (observation.last, observation.stored) != (previous.last, previous.stored)
         ):
-            self._unsent.append(seen)
+            self._unsent.append(observation)
         self._clock_jumped, self._confirmed = False, None
 
     def _confirm(self) -> None:
-        # The archiver compares this with its own time.monotonic(); the event loop's clock is too coarse.
+        """Starts a linearizable read, whose success proves that this member was still the leader at its start."""
+        # The archiver compares the start time with its own time.monotonic(); the event loop's clock is too coarse.
         began, term = (time.monotonic(), _wall_ms()), self._driver.term
 
         def confirmed(error: Exception | None) -> None:
@@ -169,7 +180,7 @@ class Archiving:
 
     def _send(self) -> None:
         if self._input is not None:
-            self._input.writelines(_line(seen) for seen in self._unsent)
+            self._input.writelines(_json_line(observation) for observation in self._unsent)
             self._unsent = []
         self._sent_at = self._loop.time()
 
@@ -197,12 +208,12 @@ class Archiving:
                 "kvstore.member.archive.process", stdin=subprocess.PIPE, is_service=True
             ) as child:
                 self._input = await child.open_input()
-                self._input.write(_line(asdict(task)))
+                self._input.write(_json_line(asdict(task)))
                 self._send()
                 if not self._term:
                     self._finish()
                 async for line in child.output:
-                    self._reported(json.loads(line))
+                    self._handle_report(json.loads(line))
                 await child.finish()
             pause_s = 0.0
         except ChildFailed as error:
@@ -219,7 +230,7 @@ class Archiving:
             self._start_at = self._loop.time() + pause_s
             self._machine.database.release_dead_readers()  # The process may have been copying the database.
 
-    def _reported(self, report: dict[str, Any]) -> None:
+    def _handle_report(self, report: dict[str, Any]) -> None:
         if "log" in report:
             level, message, fields = report["log"]
             (log.warn if level == "warn" else log.info)(message, url=redacted(self._task.url), **fields)
@@ -231,18 +242,17 @@ class Archiving:
             self._machine.database.report_suspicion()
         if report.get("flush"):
             self._machine.flushes.store_soon()
-        if (
-            "written" in report and self._term
-        ):  # After a change of leader, only the new leader's status counts.
+        # After a change of leader, only the new leader's status counts.
+        if "written" in report and self._term:
             self._driver.trimmer.archived_index = report["written"]
             self._tracker.set_restorable(report["restorable"])
             self._send_status()
             self._recovered("leader")
 
     def _failed(self, activity: str, reason: str) -> None:
-        known, now = self._failures.get(activity), self._loop.time()
-        if known is None or (known[0] != reason and now - known[1] > LOG_AGAIN_AFTER_S):
-            self._failures[activity] = reason, now
+        logged, now = self._failures.get(activity), self._loop.time()
+        if logged is None or (logged.reason != reason and now - logged.time > LOG_AGAIN_AFTER_S):
+            self._failures[activity] = _LoggedFailure(reason, now)
             log.warn(FAILURES[activity], url=redacted(self._task.url), error=reason)
 
     def _recovered(self, activity: str) -> None:
@@ -254,5 +264,5 @@ def _wall_ms() -> int:
     return int(time.time() * 1000)
 
 
-def _line(value: object) -> bytes:
+def _json_line(value: object) -> bytes:
     return json.dumps(value).encode() + b"\n"

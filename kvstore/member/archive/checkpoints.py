@@ -32,13 +32,13 @@ class Checkpoint(NamedTuple):
 
     def difference(self, recorded: Checkpoint) -> str:
         """Returns a clause that says how this state differs from the recorded one, or "" if they agree."""
-        for name, found, expected in (
+        for name, actual, expected in (
             ("revision", self.revision, recorded.revision),
             ("number of keys", self.key_count, recorded.key_count),
             ("compaction revision", self.compact_revision, recorded.compact_revision),
         ):
-            if found != expected:
-                return f"the {name} is {found} instead of {expected}"
+            if actual != expected:
+                return f"the {name} is {actual} instead of {expected}"
         if self.checksum and recorded.checksum and self.checksum != recorded.checksum:
             return "the checksum of the keys, leases, users, roles and quotas differs"
         return ""
@@ -57,7 +57,7 @@ def stored(machine: StateMachine) -> Checkpoint:
     position, encoded = tables.load_applied(reader), reader.get(META, SUMS_KEY)
     checksum = ""
     if encoded is not None:
-        sums = decode_sums(encoded)[0]
+        sums, _ = decode_sums(encoded)
         text = " ".join(str(sums[number] if number < len(sums) else 0) for number in _TABLES)
         checksum = hashlib.sha256(text.encode()).hexdigest()[:16]
     return Checkpoint(
@@ -79,6 +79,6 @@ def observed(machine: StateMachine) -> tuple[Checkpoint, ...]:
 def thinned(checkpoints: Iterable[Checkpoint], count: int = PER_FILE) -> tuple[Checkpoint, ...]:
     """Returns the newest checkpoint, and up to `count` evenly spaced ones that have a checksum, oldest first."""
     ordered = sorted(set(checkpoints))
-    complete = [each for each in ordered if each.checksum]
-    step = max(1, -(-len(complete) // count))
-    return tuple(sorted({*complete[::-step], *ordered[-1:]}))
+    with_checksum = [checkpoint for checkpoint in ordered if checkpoint.checksum]
+    step = max(1, -(-len(with_checksum) // count))  # the division rounds up
+    return tuple(sorted({*with_checksum[::-step], *ordered[-1:]}))

@@ -28,6 +28,8 @@ _RECORD: Final = struct.Struct(">QQBQ?I")
 
 
 class Stamped(NamedTuple):
+    """A log entry with its timestamp."""
+
     entry: Entry
     time_ms: int
     is_uncertain: bool = False
@@ -40,9 +42,15 @@ def prepare(entry: Entry) -> tuple[Entry, int | None]:
     if entry.kind == EntryKind.CONFIG or not entry.data:
         return entry, None
     commands = decode_commands(entry.data)
-    proposed_ms = at_ms_of(commands[-1][1]) if commands and commands[-1][0] == Kind.AUTHORS else None
+    proposed_ms = None
+    if commands:
+        last_kind, last_payload = commands[-1]
+        if last_kind == Kind.AUTHORS:
+            proposed_ms = at_ms_of(last_payload)
     if Kind.TOKEN_GRANT in [kind for kind, _ in commands]:
-        entry = with_commands(entry, [NOTHING if each[0] == Kind.TOKEN_GRANT else each for each in commands])
+        entry = with_commands(
+            entry, [NOTHING if kind == Kind.TOKEN_GRANT else (kind, payload) for kind, payload in commands]
+        )
     return entry, proposed_ms
 
 
@@ -53,7 +61,9 @@ def witness(entries: Sequence[Entry]) -> str:
     The description reveals no keys or values, so it can be stored unencrypted."""
     for entry in reversed(entries):
         if entry.data:
-            return f"{entry.index}/{entry.term}/{zlib.crc32(entry.data[: BATCH.size]):x}/{prepare(entry)[1]}"
+            header_crc = zlib.crc32(entry.data[: BATCH.size])
+            _, proposed_ms = prepare(entry)
+            return f"{entry.index}/{entry.term}/{header_crc:x}/{proposed_ms}"
     return ""
 
 
@@ -101,6 +111,8 @@ class Stamper:
 
 
 def _time_of(proposed_ms: int | None, seen: Observation) -> int | None:
+    """Returns the proposal time if it agrees with the observation. Otherwise returns the start of the observed
+    interval, or None if that interval is too long to give a usable time."""
     if proposed_ms is not None and seen.after_ms - PROPOSAL_LEAD_MS <= proposed_ms <= seen.time_ms:
         return proposed_ms
     return seen.after_ms if seen.time_ms - seen.after_ms <= CLOCK_TOLERANCE_MS else None
@@ -138,6 +150,8 @@ def decode_format_1_blocks(blocks: Iterable[bytes], marks: Sequence[Sequence[int
 
     A mark is (index, revision, time in ms). Its time is an upper bound for the entries up to that index. The bound can
     be far too late after an election, so an entry without commands takes the time of its predecessor, or 0."""
+    mark_indexes = [index for index, _, _ in marks]
+    mark_times_ms = [mark_ms for _, _, mark_ms in marks]
     at = time_ms = 0
     for block in blocks:
         try:
@@ -145,9 +159,9 @@ def decode_format_1_blocks(blocks: Iterable[bytes], marks: Sequence[Sequence[int
         except DecodeError as error:
             raise Corrupt(str(error)) from None
         for original in (record for record in records if isinstance(record, Entry)):
-            while at + 1 < len(marks) and marks[at][0] < original.index:
+            while at + 1 < len(marks) and mark_indexes[at] < original.index:
                 at += 1
             entry, proposed_ms = prepare(original)
             if entry.data and entry.kind != EntryKind.CONFIG:
-                time_ms = marks[at][2] if proposed_ms is None else min(proposed_ms, marks[at][2])
+                time_ms = mark_times_ms[at] if proposed_ms is None else min(proposed_ms, mark_times_ms[at])
             yield Stamped(entry, time_ms)

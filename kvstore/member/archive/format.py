@@ -11,7 +11,8 @@ includes a random salt, and the nonce is the number of the block. A sealed empty
 cannot be changed, reordered, moved to another file or cut off without the key. The header's checkpoints are sealed
 too, because the difference between two checksums says something about the values.
 
-Readers ignore unknown fields of the header, but not of its identity. New fields therefore go to the top level.
+Readers ignore unknown fields at the top level of the header, but reject unknown fields inside its "identity" object.
+New fields therefore go to the top level.
 
 Format 1 has the same framing. It encrypts the header as well, uses the key directly with a random nonce in front of
 each block, and authenticates only the number of the block.
@@ -105,6 +106,8 @@ class Identity:
 
 @dataclass(frozen=True, slots=True)
 class Header:
+    """The metadata at the start of every archive file."""
+
     identity: Identity
     term: int  # the term of the last log entry that the file covers
     key_count: int | None  # the number of keys in the store at that entry; None if unknown
@@ -169,21 +172,21 @@ def _decompress(content: bytes) -> bytes:
 def encode(path: str, header: Header, blocks: Iterable[bytes], key: bytes | None) -> Iterator[bytes]:
     """Yields the parts of the file that will be stored at `path`."""
     fields = {**asdict(header), "path": path, "key_id": ""}
-    for name in ("store_ids", "min_base_age_ms"):
+    for name in ("store_ids", "min_base_age_ms"):  # Earlier releases would reject these inside "identity".
         fields[name] = fields["identity"].pop(name)
     if key is not None:
         fields.update(key_id=key_id(key), salt=os.urandom(16).hex())
         text = json.dumps(fields["checkpoints"]).encode()
         fields["checkpoints"] = _checkpoint_cipher(key, fields).encrypt(bytes(_NONCE_BYTES), text, None).hex()
-    head = zlib.compress(json.dumps(fields, separators=(",", ":")).encode())
+    header_block = zlib.compress(json.dumps(fields, separators=(",", ":")).encode())
 
     def contents() -> Iterator[bytes]:
-        yield head
+        yield header_block
         compressed = (zlib.compress(block, COMPRESSION_LEVEL) for block in blocks)
         if key is None:
             yield from compressed
             return
-        cipher, number = _cipher(hmac.digest(key, head, "sha256")), 0
+        cipher, number = _cipher(hmac.digest(key, header_block, "sha256")), 0
         for content in compressed:
             yield cipher.encrypt(number.to_bytes(_NONCE_BYTES), content, None)
             number += 1
@@ -235,9 +238,9 @@ def decode(
     if read(len(MAGIC)) != MAGIC:
         raise Corrupt("it does not start with the signature of archive format 2")
     contents = _contents(read, MAGIC)
-    head = next(contents, b"")
+    header_block = next(contents, b"")
     try:
-        fields = json.loads(_decompress(head))
+        fields = json.loads(_decompress(header_block))
         identity, parent = fields["identity"], fields["identity"]["parent"]
         if fields["path"] != path:
             raise Corrupt(f"it was written as {fields['path']}")
@@ -273,7 +276,7 @@ def decode(
             return
         if key is None:
             raise WrongKey(keys, header.key_id)
-        cipher, has_ended = _cipher(hmac.digest(key, head, "sha256")), False
+        cipher, has_ended = _cipher(hmac.digest(key, header_block, "sha256")), False
         for number, content in enumerate(contents):
             compressed = _decrypt(cipher, number.to_bytes(_NONCE_BYTES), content)
             has_ended = not compressed
@@ -307,13 +310,13 @@ def decode_format_1(
         yield from map(_decompress, contents)
 
     def encrypted_blocks() -> Iterator[bytes]:
-        head = next(contents, b"")
+        header_block = next(contents, b"")
         for cipher in map(_cipher, keys):
             with suppress(Corrupt):
-                header = decrypt(cipher, 1, head)
+                header = decrypt(cipher, 1, header_block)
                 break
         else:
-            for _ in contents:
+            for _ in contents:  # Reading to the end raises Corrupt if the checksum does not match.
                 pass
             raise WrongKey(keys)
         yield header

@@ -1,4 +1,4 @@
-"""Histories and their files, as the file names describe them. This module performs no I/O. Pure.
+"""Histories and their files, as the file names describe them. This module performs no I/O.
 
     9f3c2a7be01d4c55/                                       a history: the log of one store, under a random ID
         INDEX-REVISION-TIME-AGE.base                        a copy of the database
@@ -87,24 +87,25 @@ def _parse(name: str, size: int, is_format_1: bool) -> File | None:
         return None
     kind, numbers = match[2], [int(number, 16) for number in match[1].split("-")]
     if is_format_1 and kind == "base":
-        numbers.append(numbers[-1])  # The time stands in for the missing fields.
+        numbers.append(numbers[-1])  # TIME stands in for the missing AGE.
     elif is_format_1:
-        numbers[4:4] = numbers[3:4] * 3
+        numbers[4:4] = numbers[3:4] * 3  # TIME, the fourth number, stands in for AGE, EARLIEST and LATEST.
     first = numbers.pop(0) if kind == "log" else 0
     if len(numbers) != {"base": 4, "heartbeat": 5, "log": 7}[kind]:
         return None
     last, revision, time_ms, age_ms, *rest = numbers
     file: File
     if kind == "log":
+        earliest_ms, latest_ms, level = rest
         file = Segment(
             first=first,
             last=last,
             revision=revision,
             time_ms=time_ms,
             age_ms=age_ms,
-            earliest_ms=rest[0],
-            latest_ms=rest[1],
-            level=rest[2],
+            earliest_ms=earliest_ms,
+            latest_ms=latest_ms,
+            level=level,
         )
     elif kind == "heartbeat":
         file = Heartbeat(
@@ -212,8 +213,8 @@ class History:
     def gaps(self) -> list[Span]:
         """Returns the spans after which entries are missing."""
         # A base snapshot can be a moment ahead of the log while the history is being written.
-        logged = max((file.last for file in (*self.segments, *self.heartbeats)), default=0)
-        return [span for span in self.spans() if span.end.last < logged]
+        last_logged_index = max((file.last for file in (*self.segments, *self.heartbeats)), default=0)
+        return [span for span in self.spans() if span.end.last < last_logged_index]
 
     def overlaps(self) -> list[list[Segment]]:
         """Returns the groups of segments that have entries in common."""
@@ -257,6 +258,7 @@ class History:
 
 
 def _full_groups(segments: Iterable[Segment]) -> list[list[Segment]]:
+    """Returns the groups of two or more segments that have reached MERGE_COUNT or MERGE_BYTES."""
     groups, group, size = list[list[Segment]](), list[Segment](), 0
     for segment in segments:
         group.append(segment)

@@ -42,7 +42,7 @@ class Choice(NamedTuple):
 
     continued: CatalogEntry | None = None
     parent: Parent | None = None
-    witness: str = ""  # of the last entry in the continued history
+    witness: str = ""  # identifies the end of the continued history; see entries.witness()
     store_ids: tuple[str, ...] = ()  # the IDs that the store already has; empty for a new store
     ahead: int = 0
     """If not 0, the archive reaches this index, which the leader has not applied. The choice holds only if the leader
@@ -68,7 +68,7 @@ def choose(
 ) -> Choice:
     """Chooses the history for a leader whose log is on disk up to `applied`. Raises KeyRequired and StoreFailed."""
     catalog = repository.catalog()
-    own = [
+    own_histories = [
         candidate
         for candidate in catalog.values()
         if not set(candidate.identity.data_ids).isdisjoint(data_ids)
@@ -77,37 +77,42 @@ def choose(
         # Format 1 encrypts the data IDs, so only the cluster ID in the history's name is known.
         may_be_own = candidate.id.endswith(f"-{cluster_id:x}")
         if repository.keys:  # The key of an older history may have been retired.
-            needs_key = may_be_own and not own
+            needs_key = may_be_own and not own_histories
         else:
-            needs_key = may_be_own or candidate in own or restored_from in candidate.store_ids
+            needs_key = may_be_own or candidate in own_histories or restored_from in candidate.store_ids
         if needs_key and not repository.has_key(candidate):
             raise KeyRequired(repository, candidate)
-    if not own:
-        origins = [each for each in catalog.values() if restored_from in each.store_ids]
+    if not own_histories:
+        origins = [entry for entry in catalog.values() if restored_from in entry.store_ids]
         if origins:
-            origin = max(origins, key=lambda each: each.history.last)
+            origin = max(origins, key=lambda entry: entry.history.last)
             return Choice(parent=Parent(origin.id, "restore", origin.history.age_ms))
         return Choice(parent=Parent(restored_from, "restore", 0) if restored_from else None)
-    is_one_store = len({candidate.store_id for candidate in own}) == 1
-    last = max(candidate.history.last for candidate in own)
+    is_one_store = len({candidate.store_id for candidate in own_histories}) == 1
+    archived_index = max(candidate.history.last for candidate in own_histories)
+    # A history is superseded if the same store has continued it in another history.
     superseded = {
-        each.identity.parent.id
-        for each in own
-        if each.identity.parent and each.identity.parent.id in each.store_ids and not each.history.is_format_1
+        entry.identity.parent.id
+        for entry in own_histories
+        if entry.identity.parent
+        and entry.identity.parent.id in entry.store_ids
+        and not entry.history.is_format_1
     }
-    own = [candidate for candidate in own if candidate.id not in superseded] or own
-    # Prefer a history that can be continued as it is, then the newest one.
-    own.sort(
+    current = [candidate for candidate in own_histories if candidate.id not in superseded]
+    own_histories = current or own_histories
+    # Prefer a history that can be continued as it is, then the newest one. The best candidate sorts last.
+    own_histories.sort(
         key=lambda candidate: (
             candidate.is_encrypted == bool(repository.keys) and not candidate.history.is_format_1
         )
     )
-    for candidate in reversed(own):
+    for candidate in reversed(own_histories):
         history = candidate.history
         reader = repository.reader_of(candidate)
         end = _last_entry(reader, history)
         matches = history.last <= applied and _matches(reader, history, end, log_dir)
-        if not (matches or (matches is None and is_one_store and last <= applied)):
+        # `matches` is None if the history can no longer be compared with the log.
+        if not (matches or (matches is None and is_one_store and archived_index <= applied)):
             continue
         if not repository.has_key(candidate):
             raise KeyRequired(repository, candidate)
@@ -118,11 +123,12 @@ def choose(
         return Choice(
             parent=Parent(candidate.id, "continuation", history.age_ms), store_ids=candidate.store_ids
         )
-    if not repository.has_key(own[-1]):
-        raise KeyRequired(repository, own[-1])
-    ends = [last, *(candidate.history.last for candidate in own)]
-    ahead = min((end for end in ends if end > applied), default=0)
-    return Choice(parent=Parent(own[-1].id, "divergence", own[-1].history.age_ms), ahead=ahead)
+    best = own_histories[-1]
+    if not repository.has_key(best):
+        raise KeyRequired(repository, best)
+    end_indexes = [archived_index, *(candidate.history.last for candidate in own_histories)]
+    ahead = min((end for end in end_indexes if end > applied), default=0)
+    return Choice(parent=Parent(best.id, "divergence", best.history.age_ms), ahead=ahead)
 
 
 def _matches(repository: Repository, history: History, end: _LastEntry | None, log_dir: str) -> bool | None:
@@ -133,7 +139,8 @@ def _matches(repository: Repository, history: History, end: _LastEntry | None, l
     if end is None:
         return None
     try:
-        entries = read_log(log_dir, int(end.witness.partition("/")[0]) - 1, end.log_index, end.term)
+        witness_index = int(end.witness.partition("/")[0])
+        entries = read_log(log_dir, witness_index - 1, end.log_index, end.term)
     except LogGap:
         return None
     if entries is None or witness(entries) != end.witness:

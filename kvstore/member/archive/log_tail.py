@@ -52,7 +52,7 @@ class LogTail:
         self._gap: LogGap | None = None
         names = sorted((name for name in os.listdir(directory) if name.endswith(".wal")), reverse=True)
         for name in names:
-            header = self._begin(int(name[:16], 16))
+            header = self._open_segment(int(name[:16], 16))
             if header is not None and header.base_index <= last:
                 return
         self.close()
@@ -67,14 +67,21 @@ class LogTail:
         """Returns the entries up to the committed one with this index and term, or None if the log does not have them
         all yet. Raises LogGap, also on every later call."""
         count = max(0, index - self.last)
-        while count and not (count <= len(self._pending) and self._pending[count - 1][0] == term):
-            if not self._read():
+        while count and self._pending_term(count - 1) != term:
+            if not self._read_frames():
                 return None
         taken, self._pending = self._pending[:count], self._pending[count:]
         self.last += count
-        return [each for _, record in taken for each in decode_records(record) if isinstance(each, Entry)]
+        return [entry for _, record in taken for entry in decode_records(record) if isinstance(entry, Entry)]
 
-    def _begin(self, sequence: int) -> SegmentHeader | None:
+    def _pending_term(self, position: int) -> int | None:
+        """Returns the term of the pending entry at this position, or None if that entry has not been read yet."""
+        if position >= len(self._pending):
+            return None
+        term, _ = self._pending[position]
+        return term
+
+    def _open_segment(self, sequence: int) -> SegmentHeader | None:
         """Opens a segment and returns its header, or None if the segment does not exist or was just deleted."""
         try:
             handle = os.open(self._path(sequence), os.O_RDONLY | os.O_CLOEXEC)
@@ -98,14 +105,13 @@ class LogTail:
         header = first.records[0]
         return header if isinstance(header, SegmentHeader) else None
 
-    def _read(self) -> bool:
+    def _read_frames(self) -> bool:
         """Reads some more frames. Returns False if there are none yet."""
         if self._gap is not None:
             raise self._gap
         # A segment is created only when the previous one is complete, and the last segment is never deleted.
-        is_last = os.path.exists(self._path(self._sequence)) and not os.path.exists(
-            self._path(self._sequence + 1)
-        )
+        path, next_path = self._path(self._sequence), self._path(self._sequence + 1)
+        is_last = os.path.exists(path) and not os.path.exists(next_path)
         frames = self._frames.read()
         for frame in frames:
             for kind, start, end in split_records(frame.payload):
@@ -116,7 +122,7 @@ class LogTail:
                     self._pending.clear()
         if frames or is_last:
             return bool(frames)
-        if self._begin(self._sequence + 1) is None:
+        if self._open_segment(self._sequence + 1) is None:
             raise LogGap(f"the log does not have entry {self.last + 1} any more")
         return True
 
@@ -124,6 +130,7 @@ class LogTail:
         return os.path.join(self._directory, f"{sequence:016x}.wal")
 
     def _add(self, index: int, term: int, record: bytes) -> None:
+        """Adds a pending entry, which replaces any with the same or a higher index. Raises LogGap."""
         at = index - self.last - 1
         if at > len(self._pending):
             self._gap = LogGap(f"the log continues with entry {index} after {self.last + len(self._pending)}")

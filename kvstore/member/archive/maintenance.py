@@ -2,7 +2,7 @@
 retention.
 
 Whatever the cause of a gap, the same check finds it: do verified files lead from a base snapshot to the last entry
-that was written? If they do not, the answer is always a new base snapshot.
+that was written? If they do not, the remedy is always a new base snapshot.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class Maintenance:
         self._history = History("")
         self._verified: dict[str, int] = {}
         """The size of each file that was read successfully, least recently read first."""
-        self._bad = set[str]()
+        self._bad_names = set[str]()
         self._agreeing = set[str]()
         """Segments that are known to agree with the segments that they overlap."""
         self._scrub_credit = 0
@@ -78,14 +78,14 @@ class Maintenance:
         self.base_from = None
         if self._find_conflict(session):
             return
-        known_bad = len(self._bad)
+        bad_count_before = len(self._bad_names)
         self._scrub(self._needed(written))
         needed = self._needed(written)
         while unverified := [file for file in needed if self._verified.get(file.name) != file.size]:
             for file in unverified:
                 self._verify(file)
             needed = self._needed(written)
-        intact = self._history.without(self._bad)
+        intact = self._history.without(self._bad_names)
         if not needed and (session.is_intact or self._history.bases) and not self._was_broken:
             self._environment.log(
                 "warn",
@@ -97,30 +97,32 @@ class Maintenance:
             self._environment.log("warn", "older archive files are missing; run `kvctl archive verify`")
         self._gaps, self._was_broken = gaps, not needed
         session.is_intact = bool(needed) and needed[0].age_ms >= session.identity.min_base_age_ms
+        # If `needed` is not empty, its first file is the base snapshot.
         if not needed:
             self.base_from = intact.unbroken_from(written)
-        elif not session.is_intact or len(self._bad) > known_bad or self._has_old_key(needed[0]):
+        elif not session.is_intact or len(self._bad_names) > bad_count_before or self._has_old_key(needed[0]):
             self.base_from = needed[0].last
-        elif _is_long(needed, session.age_ms()):
+        elif _is_slow_to_replay(needed, session.age_ms()):
             self.base_from = needed[0].last + 1
 
     def _list(self, session: Session) -> None:
         if session.history_id != self._history.id:
-            self._verified, self._bad, self._agreeing = {}, set(), set()
+            self._verified, self._bad_names, self._agreeing = {}, set(), set()
             self._gaps, self._was_broken, self._has_ancestors = None, False, True
         self._history = self._repository.history(session.history_id)
         session.listed = self._history.last, self._environment.now()
         names = {file.name for file in self._history.files}
         self._verified = {name: size for name, size in self._verified.items() if name in names}
-        self._bad &= names
+        self._bad_names &= names
         self._agreeing &= names
 
     def _find_conflict(self, session: Session) -> bool:
-        for group in self._history.without(self._bad).overlaps():
+        """Returns whether overlapping segments disagree, and if so records that in the session."""
+        for group in self._history.without(self._bad_names).overlaps():
             names = {segment.name for segment in group}
             if names <= self._agreeing:
                 continue
-            if self._repository.first_conflict(self._history, group, self._found_bad) is not None:
+            if self._repository.first_conflict(self._history, group, self._record_bad_file) is not None:
                 session.is_intact, session.has_conflict = False, True
                 return True
             self._agreeing |= names
@@ -128,7 +130,7 @@ class Maintenance:
 
     def _needed(self, written: int) -> list[File]:
         """Returns the base snapshot and the segments needed to restore the current state, or an empty list."""
-        intact = self._history.without(self._bad)
+        intact = self._history.without(self._bad_names)
         if intact.bases and intact.reach(intact.bases[-1].last) >= written:
             return [intact.bases[-1], *intact.after(intact.bases[-1].last)]
         return []
@@ -148,14 +150,14 @@ class Maintenance:
         try:
             self._repository.verify(self._history, file)
         except BadFile as bad:
-            self._found_bad(bad)
+            self._record_bad_file(bad)
             return False
         self._verified.pop(file.name, None)
         self._verified[file.name] = file.size
         return True
 
-    def _found_bad(self, bad: BadFile) -> None:
-        self._bad.add(bad.file.name)
+    def _record_bad_file(self, bad: BadFile) -> None:
+        self._bad_names.add(bad.file.name)
         self._environment.log("warn", "an archive file is unusable", error=str(bad))
 
     def _has_old_key(self, base: File) -> bool:
@@ -197,13 +199,13 @@ class Maintenance:
         if session.has_conflict:
             return  # Keep the conflicting segments: without them, a restore could mix two logs and not notice.
         history = self._history
-        for group in history.without(self._bad).merges():
+        for group in history.without(self._bad_names).merges():
             self._merge(session, group)
-        intact = history.without(self._bad)
-        doomed = intact.redundant()
+        intact = history.without(self._bad_names)
+        obsolete = intact.redundant()
         if self._task.retention_s and session.is_intact:
-            doomed += self._expired(session.age_ms() - int(self._task.retention_s * 1000))
-        self._delete(history, doomed)
+            obsolete += self._expired(session.age_ms() - int(self._task.retention_s * 1000))
+        self._delete(history, obsolete)
         self._repository.store.remove_unfinished(history.id)
         has_relatives = session.identity.parent or len(session.identity.store_ids) > 1
         if self._task.retention_s and session.is_intact and has_relatives and self._has_ancestors:
@@ -218,10 +220,10 @@ class Maintenance:
     def _expired(self, before_age_ms: int) -> list[File]:
         """Returns the expired files, after verifying the base snapshot that replaces the expired snapshots."""
         while True:
-            intact = self._history.without(self._bad)
+            intact = self._history.without(self._bad_names)
             expired = retention.expired_files(self._history, intact, before_age_ms)
-            left = [base for base in intact.bases if base not in expired]
-            if len(left) == len(intact.bases) or self._verify(left[0]):
+            kept_bases = [base for base in intact.bases if base not in expired]
+            if len(kept_bases) == len(intact.bases) or self._verify(kept_bases[0]):
                 return expired
 
     def _delete(self, history: History, files: Sequence[File]) -> None:
@@ -235,18 +237,18 @@ class Maintenance:
         def entries() -> Iterator[Stamped]:
             last = 0
             for segment in group:
-                read = repository.entries(history, segment, headers.append)
-                yield from (each for each in read if each.entry.index > last)
+                segment_entries = repository.entries(history, segment, headers.append)
+                yield from (stamped for stamped in segment_entries if stamped.entry.index > last)
                 last = segment.last
 
         try:
             # The header comes first, but needs the checkpoints of all inputs. Compression bounds the memory meanwhile.
             blocks = [zlib.compress(block, COMPRESSION_LEVEL) for block in encode_blocks(entries())]
-            checkpoints = thinned(each for header in headers for each in header.checkpoints)
+            checkpoints = thinned(checkpoint for header in headers for checkpoint in header.checkpoints)
             header = replace(headers[-1], identity=session.identity, checkpoints=checkpoints)
             result = repository.write(history.id, merged(group), header, map(zlib.decompress, blocks))
         except BadFile as bad:
-            self._found_bad(bad)
+            self._record_bad_file(bad)
             return
         # The inputs become redundant only when the result has been read back.
         if not self._verify(result):
@@ -257,7 +259,7 @@ class Maintenance:
         )
 
 
-def _is_long(needed: Sequence[File], age_ms: int) -> bool:
+def _is_slow_to_replay(needed: Sequence[File], age_ms: int) -> bool:
     """Returns whether the log after a base snapshot is so old or large that replaying it would be slow."""
     base, *segments = needed
     is_old = bool(segments) and age_ms - base.age_ms >= BASE_EVERY_MS

@@ -96,13 +96,13 @@ class Lines:
 
     def read(self, wait_s: float | None) -> list[Any]:
         """Returns the complete lines that have arrived, after waiting up to `wait_s` (None: forever) for input."""
-        found: list[Any] = []
+        values: list[Any] = []
         while self.is_open and select([self._descriptor], [], [], wait_s)[0]:
             data = os.read(self._descriptor, 1 << 16)
             self.is_open, wait_s = bool(data), 0.0
             *lines, self._rest = (self._rest + data).split(b"\n")
-            found += map(json.loads, lines)
-        return found
+            values += map(json.loads, lines)
+        return values
 
 
 class Archiver:
@@ -115,14 +115,15 @@ class Archiver:
         self._writer = Writer(
             task, Repository(open_store(task.url, retry_s=SEGMENT_RETRY_S), keys), environment
         )
-        patient = open_store(task.url, retry_s=MAINTENANCE_RETRY_S)
+        maintenance_store = open_store(task.url, retry_s=MAINTENANCE_RETRY_S)
         self._maintenance = Maintenance(
-            task, Repository(patient, keys), environment, partial(copy_database, task)
+            task, Repository(maintenance_store, keys), environment, partial(copy_database, task)
         )
         self._inspect_now = threading.Event()
         self._lock = threading.Lock()
         self._status: dict[str, int] = {}
-        self._works: dict[str, bool] = {}
+        self._is_working: dict[str, bool] = {}
+        """Whether the last attempt of each activity succeeded."""
 
     def run(self, lines: Lines, received: list[Any]) -> None:
         """Returns when the input has ended and everything in it has been archived, or cannot be."""
@@ -130,16 +131,18 @@ class Archiver:
         threading.Thread(target=self._maintain, daemon=True).start()
         while True:
             for fields in received:
-                seen = Observation(*fields)  # JSON has turned the checkpoints into lists.
-                writer.observe(seen._replace(checkpoints=tuple(map(Checkpoint._make, seen.checkpoints))))
-            session, was_failing = writer.session, not self._works.get("log")
+                observation = Observation(*fields)  # JSON has turned the checkpoints into lists.
+                writer.observe(
+                    observation._replace(checkpoints=tuple(map(Checkpoint._make, observation.checkpoints)))
+                )
+            session, was_failing = writer.session, not self._is_working.get("log")
             with self._activity("log"):
                 while writer.write(is_final=not lines.is_open):
                     self._report_status()
                     if writer.session is not session:
                         session = writer.session
                         self._inspect_now.set()
-            is_failing = not self._works["log"]
+            is_failing = not self._is_working["log"]
             if writer.session is not session or (session is not None and was_failing and not is_failing):
                 self._inspect_now.set()
             self._report_status()
@@ -147,7 +150,9 @@ class Archiver:
                 return
             if is_failing:
                 time.sleep(RETRY_S)
-            received = lines.read(0.0 if is_failing else None if writer.is_idle else LOG_DELAY_S)
+                received = lines.read(0.0)
+            else:
+                received = lines.read(None if writer.is_idle else LOG_DELAY_S)
 
     def _maintain(self) -> None:
         wait_s = None
@@ -158,12 +163,12 @@ class Archiver:
             wait_s = self._maintain_once(self._writer.session)
 
     def _maintain_once(self, session: Session) -> float:
-        """Returns the number of seconds until the next round."""
+        """Runs one round of maintenance, and returns the number of seconds until the next round."""
         maintenance = self._maintenance
         with self._activity("inspection"):
             maintenance.inspect(session)
         self._report_status()
-        if not self._works["inspection"]:
+        if not self._is_working["inspection"]:
             return RETRY_S
         while maintenance.base_from is not None and session.stored < maintenance.base_from:
             self._report(flush=True)
@@ -176,7 +181,7 @@ class Archiver:
             with self._activity("inspection"):
                 maintenance.inspect(session)
             self._report_status()
-            if not self._works["inspection"]:
+            if not self._is_working["inspection"]:
                 return RETRY_S
         with self._activity("cleanup"):
             maintenance.tidy(session)
@@ -188,11 +193,11 @@ class Archiver:
         try:
             yield
         except (StoreFailed, OSError, KeyRequired, LogGap, CorruptDatabase) as error:
-            self._works[name] = False
+            self._is_working[name] = False
             self._report(failed=name, error=str(error), check_database=isinstance(error, CorruptDatabase))
         else:
-            if not self._works.get(name):
-                self._works[name] = True
+            if not self._is_working.get(name):
+                self._is_working[name] = True
                 self._report(recovered=name)
 
     def _report_status(self) -> None:

@@ -81,33 +81,33 @@ class Repository:
 
     def catalog(self) -> dict[str, CatalogEntry]:
         """Returns all histories by ID, oldest first."""
-        found = [self._describe(history) for history in histories(self.store.list()).values()]
-        found.sort(key=lambda each: (each.identity.created_ms, each.id))
-        for number, each in enumerate(found):
-            if each.history.is_format_1:
-                found[number] = _with_format_1_parent(each, found[:number])
-        ids = store_ids({each.id: each for each in found}, self._disagree)
+        entries = [self._describe(history) for history in histories(self.store.list()).values()]
+        entries.sort(key=lambda entry: (entry.identity.created_ms, entry.id))
+        for position, entry in enumerate(entries):
+            if entry.history.is_format_1:
+                entries[position] = _with_format_1_parent(entry, entries[:position])
+        ids = store_ids({entry.id: entry for entry in entries}, self._disagree)
         store_of = {name: names[0] for names in ids.values() for name in names}
-        for number, each in enumerate(found):
-            parent, origin = each.identity.parent, None
-            if parent is not None and parent.id not in ids[each.id]:
+        for position, entry in enumerate(entries):
+            parent, origin = entry.identity.parent, None
+            if parent is not None and parent.id not in ids[entry.id]:
                 origin = replace(parent, id=store_of.get(parent.id, parent.id))
-            found[number] = replace(each, store_ids=ids[each.id], origin=origin)
-        return {each.id: each for each in found}
+            entries[position] = replace(entry, store_ids=ids[entry.id], origin=origin)
+        return {entry.id: entry for entry in entries}
 
-    def reader_of(self, described: CatalogEntry) -> Repository:
+    def reader_of(self, entry: CatalogEntry) -> Repository:
         """Returns a repository that reads a history even if it is plaintext, which no key can authenticate."""
-        if described.is_encrypted or not self.keys:
+        if entry.is_encrypted or not self.keys:
             return self
         reader = Repository(self.store)
         reader.on_read = self.on_read
         return reader
 
-    def has_key(self, described: CatalogEntry) -> bool:
+    def has_key(self, entry: CatalogEntry) -> bool:
         """Returns whether the newest readable file of a history is plaintext or can be decrypted."""
-        if described.history.is_format_1:  # Format 1 has no key ID, but encrypts the data IDs.
-            return not described.is_encrypted or bool(described.identity.data_ids)
-        return described.header.key_id in ("", *map(files.key_id, self.keys))
+        if entry.history.is_format_1:  # Format 1 has no key ID, but encrypts the data IDs.
+            return not entry.is_encrypted or bool(entry.identity.data_ids)
+        return entry.header.key_id in ("", *map(files.key_id, self.keys))
 
     def _disagree(self, one: CatalogEntry, other: CatalogEntry) -> bool:
         """Returns whether two histories hold different entries at the same index, as far as they can be read."""
@@ -122,9 +122,11 @@ class Repository:
             paths = f"{one.id}/{first.name}", f"{other.id}/{second.name}"
             if paths not in self._disagreements:
                 with suppress(BadFile):
-                    known = dict(_digests(self.reader_of(one).entries(one.history, first)))
-                    digests = _digests(self.reader_of(other).entries(other.history, second))
-                    self._disagreements[paths] = any(known.get(at, own) != own for at, own in digests)
+                    first_digests = dict(_digests(self.reader_of(one).entries(one.history, first)))
+                    second_digests = _digests(self.reader_of(other).entries(other.history, second))
+                    self._disagreements[paths] = any(
+                        first_digests.get(index, digest) != digest for index, digest in second_digests
+                    )
             if self._disagreements.get(paths):
                 return True
         return False
@@ -251,16 +253,16 @@ def _as_bad_file(history: History, file: File) -> Iterator[None]:
         raise BadFile(history.id, file, cause) from None
 
 
-def _with_format_1_parent(chain: CatalogEntry, older: Sequence[CatalogEntry]) -> CatalogEntry:
+def _with_format_1_parent(entry: CatalogEntry, older: Sequence[CatalogEntry]) -> CatalogEntry:
     """Links a format 1 history to its predecessor. Format 1 started a new directory after each gap in the log,
     also if a member that writes format 2 had been the leader in between."""
     for other in reversed(older):
-        if not set(chain.identity.data_ids).isdisjoint(other.identity.data_ids):
+        if not set(entry.identity.data_ids).isdisjoint(other.identity.data_ids):
             if other.history.is_format_1:
-                is_continued = other.history.last <= chain.history.files[0].last
+                is_continued = other.history.last <= entry.history.files[0].last
             else:  # The logs overlap if the leadership moved back again. store_ids.py then compares them.
-                is_continued = other.history.files[0].last <= chain.history.last
+                is_continued = other.history.files[0].last <= entry.history.last
             parent = Parent(other.id, "continuation" if is_continued else "divergence", other.history.age_ms)
-            identity = replace(chain.identity, parent=parent)
-            return replace(chain, header=replace(chain.header, identity=identity))
-    return chain
+            identity = replace(entry.identity, parent=parent)
+            return replace(entry, header=replace(entry.header, identity=identity))
+    return entry

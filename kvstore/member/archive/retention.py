@@ -13,19 +13,22 @@ from kvstore.member.archive.format import Identity, Parent
 from kvstore.member.archive.layout import File, History
 from kvstore.member.archive.repository import CatalogEntry
 
+# The positions of the two ages in each value of Identity.ancestors.
+_ANCESTOR_AGE, _UNCHANGED_SINCE = 0, 1
+
 
 def expired_files(history: History, intact: History, before_age_ms: int) -> list[File]:
     """Returns the files that are not needed to restore any log position from age `before_age_ms` onward, oldest first.
 
     `intact` is the history without the files that are known to be unusable."""
-    old = [base for base in intact.bases if base.age_ms <= before_age_ms]
-    if not old:
+    old_bases = [base for base in intact.bases if base.age_ms <= before_age_ms]
+    if not old_bases:
         return []
-    kept = old[-1]
+    kept_base = old_bases[-1]
     return [
-        *(base for base in history.bases if (base.last, base.age_ms) < (kept.last, kept.age_ms)),
-        *(segment for segment in history.segments if segment.last <= kept.last),
-        *(heartbeat for heartbeat in history.heartbeats if heartbeat.last < kept.last),
+        *(base for base in history.bases if (base.last, base.age_ms) < (kept_base.last, kept_base.age_ms)),
+        *(segment for segment in history.segments if segment.last <= kept_base.last),
+        *(heartbeat for heartbeat in history.heartbeats if heartbeat.last < kept_base.last),
     ]
 
 
@@ -45,10 +48,10 @@ def _relatives(catalog: Mapping[str, CatalogEntry], identity: Identity) -> list[
 
     Format 1 records neither its retention nor heartbeats, so only the store that wrote it may delete it. Such a history
     need not be an ancestor: an old member may have started it during a rolling upgrade."""
-    own = (catalog[name] for name in reversed(identity.store_ids) if name in catalog)
+    same_store = (catalog[name] for name in reversed(identity.store_ids) if name in catalog)
     return [
-        *(each for _, each in ancestry(catalog, identity.parent) if not each.history.is_format_1),
-        *(each for each in own if each.history.is_format_1),
+        *(entry for _, entry in ancestry(catalog, identity.parent) if not entry.history.is_format_1),
+        *(entry for entry in same_store if entry.history.is_format_1),
     ]
 
 
@@ -57,8 +60,11 @@ def watch_ancestors(catalog: Mapping[str, CatalogEntry], identity: Identity, age
     history that `identity` describes."""
     ancestors = {}
     for ancestor in _relatives(catalog, identity):
-        known, current = identity.ancestors.get(ancestor.id), ancestor.history.age_ms
-        ancestors[ancestor.id] = known if known is not None and known[0] == current else [current, age_ms]
+        recorded, ancestor_age_ms = identity.ancestors.get(ancestor.id), ancestor.history.age_ms
+        is_unchanged = recorded is not None and recorded[_ANCESTOR_AGE] == ancestor_age_ms
+        ancestors[ancestor.id] = (
+            identity.ancestors[ancestor.id] if is_unchanged else [ancestor_age_ms, age_ms]
+        )
     return replace(identity, ancestors=ancestors)
 
 
@@ -70,14 +76,17 @@ def expired_ancestors(catalog: Mapping[str, CatalogEntry], identity: Identity, a
     expired: list[History] = []
     for ancestor in _relatives(catalog, identity):
         retentions = [identity.retention_s] + [
-            each.identity.retention_s
-            for each in catalog.values()
-            if not each.history.is_format_1
+            entry.identity.retention_s
+            for entry in catalog.values()
+            if not entry.history.is_format_1
             and (
-                each is ancestor
-                or any(older is ancestor for _, older in ancestry(catalog, each.identity.parent))
+                entry is ancestor
+                or any(older is ancestor for _, older in ancestry(catalog, entry.identity.parent))
             )
         ]
-        if all(retentions) and age_ms - identity.ancestors[ancestor.id][1] > max(retentions) * 1000:
+        if not all(retentions):  # A retention of 0 means forever.
+            continue
+        unchanged_for_ms = age_ms - identity.ancestors[ancestor.id][_UNCHANGED_SINCE]
+        if unchanged_for_ms > max(retentions) * 1000:
             expired.append(ancestor.history)
     return expired[::-1]

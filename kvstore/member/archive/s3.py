@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from datetime import timedelta
 from itertools import chain
-from typing import Any, BinaryIO, Final, TypeVar, cast
+from typing import Any, BinaryIO, Final, NamedTuple, TypeVar, cast
 
 import obstore
 from obstore.exceptions import BaseError
@@ -42,6 +42,10 @@ LONGEST_WAIT_S: Final = 10.0
 LIST_ATTEMPTS: Final = 3
 """A listing that proves incomplete is tried this many times, because the leader may just have added a file."""
 
+_SMALL_BODY_BYTES: Final = 64 << 10
+"""A request body up to this size gets no additional time for its upload."""
+_RANGE_NOT_SATISFIABLE: Final = 416
+
 _T = TypeVar("_T")
 
 
@@ -52,7 +56,7 @@ class _RequestFailed(StoreFailed):
 
 
 class Bucket:
-    """A Bucket is a Store under a prefix of an S3 bucket. See open_store for the arguments."""
+    """A Store under a prefix of an S3 bucket. See open_store for the arguments."""
 
     def __init__(self, url: str, retry_s: float, on_retry: Callable[[str], None] | None) -> None:
         self._settings = read_settings(url, os.environ)
@@ -66,26 +70,28 @@ class Bucket:
 
     def list(self, directory: str = "") -> list[tuple[str, int]]:
         # Listing level by level avoids foreign trees, which may be huge or have keys that obstore rejects.
-        found, directories = self._list_level(directory)
+        files, directories = self._list_level(directory)
         for name in () if directory else directories:
             try:
-                found += (self._list_level if HISTORY_NAME.fullmatch(name) else self._list_pages)(name)[0]
+                list_directory = self._list_level if HISTORY_NAME.fullmatch(name) else self._list_pages
+                directory_files, _ = list_directory(name)
+                files += directory_files
             except _RequestFailed as error:
                 if error.failure.is_transient or HISTORY_NAME.fullmatch(name):
                     raise
-        return [(path, size) for path, size in found if path.count("/") == 1]
+        return [(path, size) for path, size in files if path.count("/") == 1]
 
     def write(self, path: str, parts: Iterable[bytes]) -> None:
-        left = iter(parts)
-        start, size = [], 0
-        while size < PART_BYTES and (part := next(left, None)) is not None:
-            start.append(part)
+        remaining_parts = iter(parts)
+        first_parts, size = [], 0
+        while size < PART_BYTES and (part := next(remaining_parts, None)) is not None:
+            first_parts.append(part)
             size += len(part)
         try:
             if size < PART_BYTES:
-                self._put(path, b"".join(start))
+                self._put(path, b"".join(first_parts))
             else:
-                self._put_multipart(path, chain(_drained(start), left))
+                self._put_multipart(path, chain(_drained(first_parts), remaining_parts))
         except _RequestFailed as error:
             # Object Lock requires checksums, but some compatible servers reject them, so they are sent on demand.
             wants_checksum = error.failure.status == 400 and "x-amz-checksum" in error.failure.reason
@@ -94,7 +100,7 @@ class Bucket:
             self._options, self._clients = {**self._options, "checksum_algorithm": "SHA256"}, {}
             if size >= PART_BYTES:  # the parts have been consumed
                 raise StoreFailed(f"{error}; the next attempt sends checksums") from None
-            self._put(path, b"".join(start))
+            self._put(path, b"".join(first_parts))
 
     @contextlib.contextmanager
     def open(self, path: str) -> Iterator[BinaryIO]:
@@ -134,14 +140,14 @@ class Bucket:
 
         obstore takes a page without a continuation token for the last one, even if the server marks it as truncated.
         A restore would then take old data for the newest, so a second request checks that nothing follows."""
-        following = ""
+        missed = ""
         for _ in range(LIST_ATTEMPTS):
             files, directories = self._list_pages(directory)
             last = max([*(path for path, _ in files), *(f"{name}/" for name in directories)], default="")
-            if following and last.rstrip("/") >= following:
+            if missed and last.rstrip("/") >= missed:
                 return files, directories
-            following = self._name_after(directory, last)
-            if not following:
+            missed = self._name_after(directory, last)
+            if not missed:
                 return files, directories
         raise StoreFailed(
             f"cannot list {self._settings.location(directory)}: the listing is incomplete, because the server does "
@@ -158,7 +164,7 @@ class Bucket:
         offset = prefix + re.split(r"[^\w.-]", name, flags=re.ASCII)[0] + "z"
         client = self._client()
         try:
-            found = self._retrying(
+            objects = self._retrying(
                 "list",
                 directory,
                 lambda: next(iter(obstore.list(client, directory or None, offset=offset, chunk_size=1)), ()),
@@ -167,18 +173,18 @@ class Bucket:
             if "object with invalid path" in error.failure.reason:
                 return ""
             raise
-        if not found:
+        if not objects:
             return ""
-        path = found[0]["path"]
+        path = objects[0]["path"]
         return offset if path < offset else prefix + path.removeprefix(prefix).partition("/")[0]
 
     def _list_pages(self, directory: str) -> tuple[builtins.list[tuple[str, int]], builtins.list[str]]:
         client = self._client()
         try:
-            level = self._retrying(
+            listing = self._retrying(
                 "list", directory, lambda: obstore.list_with_delimiter(client, directory or None)
             )
-            objects, directories = level["objects"], level["common_prefixes"]
+            objects, directories = listing["objects"], listing["common_prefixes"]
         except _RequestFailed as error:
             if "object with invalid path" not in error.failure.reason:
                 raise
@@ -189,7 +195,7 @@ class Bucket:
                 "list", directory, lambda: obstore.list(client, directory or None, offset=offset).collect()
             )
             directories = []
-        return [(each["path"], each["size"]) for each in objects], [*directories]
+        return [(item["path"], item["size"]) for item in objects], [*directories]
 
     def _put(self, path: str, data: bytes) -> None:
         self._retrying(
@@ -212,9 +218,8 @@ class Bucket:
                 raised.append(error)
                 raise
 
-        if (
-            not self._has_responded
-        ):  # obstore's retries would not notice a mistyped endpoint or a bad certificate
+        if not self._has_responded:
+            # Make a small request first: obstore's retries would not notice a mistyped endpoint or a bad certificate.
             self._list_pages(os.path.dirname(path))
         try:
             with self._errors("write", path):
@@ -230,11 +235,13 @@ class Bucket:
         """Returns a client whose timeout allows for a request body of the given size. obstore sets timeouts per client,
         so sizes are rounded up to a few classes."""
         size = next(
-            each for each in (64 << 10, 1 << 20, max(PART_BYTES, upload_bytes)) if upload_bytes <= each
+            limit
+            for limit in (_SMALL_BODY_BYTES, 1 << 20, max(PART_BYTES, upload_bytes))
+            if upload_bytes <= limit
         )
         if client := self._clients.get((size, retries)):
             return client
-        sending_s = size / SLOWEST_UPLOAD if size > 64 << 10 else 0
+        sending_s = size / SLOWEST_UPLOAD if size > _SMALL_BODY_BYTES else 0
         http: dict[str, Any] = {
             "read_timeout": timedelta(seconds=STALL_S + sending_s),
             "timeout": timedelta(days=365),  # the limit on the total duration cannot be disabled
@@ -252,9 +259,8 @@ class Bucket:
             retry_config={
                 # The limit is a count, because obstore's retry_timeout includes the time in which a part made progress.
                 "max_retries": math.ceil(min(self._retry_s, 600) / wait_s) if retries else 0,
-                "retry_timeout": timedelta(
-                    minutes=10
-                ),  # retries reuse a signature, which expires after 15 minutes
+                # Retries reuse a signature, which expires after 15 minutes.
+                "retry_timeout": timedelta(minutes=10),
                 "backoff": {
                     "init_backoff": timedelta(seconds=wait_s / 2),
                     "max_backoff": timedelta(seconds=wait_s),
@@ -298,10 +304,8 @@ class Bucket:
                 raise
             failure = diagnose(error)
             reason = self._settings.without_secrets(failure.reason)[:500]
-            if verb in (
-                "write",
-                "delete",
-            ):  # every segment has a new name, but a repeated failure is logged only once
+            if verb in ("write", "delete"):
+                # Every segment has a new name. Omit the name, so that a repeated failure is logged only once.
                 pattern = os.path.join(os.path.dirname(path), "*")
                 reason, path = reason.replace(f"/{path}", f"/{pattern}"), pattern
             message = f"cannot {verb} {self._settings.location(path)}: {reason}"
@@ -319,14 +323,18 @@ class _Replaced(Exception):
     """An object changed between two requests of a download."""
 
 
+class _ObjectVersion(NamedTuple):
+    size: int
+    e_tag: str | None
+
+
 class _Download:
     """A sequential read of one object. After an exception, the next read resumes at the same position."""
 
     def __init__(self, client: S3Store, path: str) -> None:
         self._client = client
         self._path = path
-        self._version: tuple[int, str | None] | None = None
-        """The object's size and ETag in the first response."""
+        self._version: _ObjectVersion | None = None  # from the first response
         self._received = 0
         self._chunks: Iterator[Any] | None = None
         self._unread = memoryview(b"")
@@ -337,20 +345,20 @@ class _Download:
         try:
             response = obstore.get(self._client, self._path, options=cast(Any, {"range": wanted}))
         except BaseError as error:
-            is_beyond_end = diagnose(error).status == 416
+            is_beyond_end = diagnose(error).status == _RANGE_NOT_SATISFIABLE
             if is_beyond_end and self._received:
                 raise _Replaced from None
             if self._received or not (is_beyond_end or "range" in diagnose(error).reason.lower()):
                 raise
             # An empty object has no valid range, and some servers answer a range that covers everything with 200.
             response = obstore.get(self._client, self._path)
-        version = response.meta["size"], response.meta["e_tag"]
+        version = _ObjectVersion(response.meta["size"], response.meta["e_tag"])
         if self._received and version != self._version:
             raise _Replaced
         self._version, self._chunks = version, iter(response.stream(min_chunk_size=1))
 
     def read(self, size: int) -> bytes:
-        while not self._unread and self._version and self._received < self._version[0]:
+        while not self._unread and self._version and self._received < self._version.size:
             is_new = self._chunks is None
             if is_new:
                 self.request()
@@ -358,7 +366,7 @@ class _Download:
             if chunks and (chunk := next(chunks, None)):
                 self._chunks, self._unread = chunks, memoryview(chunk)
                 self._received += len(self._unread)
-            elif is_new and self._version[0]:
+            elif is_new and self._version.size:
                 raise OSError("HTTP error: the response has no data")
         data, self._unread = bytes(self._unread[:size]), self._unread[size:]
         return data

@@ -16,7 +16,7 @@ _TRANSIENT_CODES: Final = (
     "IncompleteBody",
 )
 """The S3 error codes that are worth a retry even if the HTTP status is not 5xx."""
-_REGION: Final = "set AWS_REGION, or add region=NAME to the archive URL"
+_REGION_ADVICE: Final = "set AWS_REGION, or add region=NAME to the archive URL"
 _CREDENTIALS_REQUEST: Final = re.compile(
     r"Error performing \w+ \S*(/latest/(api/token|meta-data/)|Action=AssumeRole|/v\d/credentials)"
 )
@@ -56,19 +56,23 @@ def diagnose(problem: BaseException) -> Failure:
 
 def _from_response(summary: str) -> Failure | None:
     if "redirect without LOCATION" in summary:
-        return Failure(f"redirected, probably because the bucket is in another region; {_REGION}", status=301)
-    found = re.search(
+        return Failure(
+            f"redirected, probably because the bucket is in another region; {_REGION_ADVICE}", status=301
+        )
+    match = re.search(
         r"Server returned (?:non-2xx status code: (\d{3}) ([^:]*)|error response)(.*)", summary, re.S
     )
-    if not found:
+    if not match:
         return None
-    status, body = int(found[1] or 200), found[3].removeprefix(":")
+    status_digits, status_text, rest = match.groups()
+    status, body = int(status_digits or 200), rest.removeprefix(":")  # S3 can send an error with status 200
     code, message = _element(body, "Code"), _element(body, "Message")
     if not code and "<" not in body:  # the plain text of a proxy
         message = _one_line(body)
-    reason = f"HTTP {status} {code or found[2] or 'with an error'}" + (f": {message}" if message else "")
+    reason = f"HTTP {status} {code or status_text or 'with an error'}" + (f": {message}" if message else "")
     if code in ("AuthorizationHeaderMalformed", "IllegalLocationConstraintException") and "region" in message:
-        reason += f"; {_REGION}"
+        reason += f"; {_REGION_ADVICE}"
+    # 408 is a timeout and 429 is throttling. 501, 505 and 507 mean an unsupported request or a full server.
     is_transient = status in (408, 429) or (status >= 500 and status not in (501, 505, 507))
     return Failure(reason, is_transient or code in _TRANSIENT_CODES, status, code)
 
@@ -77,9 +81,12 @@ def _from_connection(summary: str, dump: str) -> Failure | None:
     if "HTTP error" not in summary or "builder error" in summary:
         return None
     if tls := _TLS.search(dump):
-        kind = "invalid certificate" if tls[1] == "InvalidCertificate" else tls[1]
-        advice = f"; {_TLS_ADVICE[tls[2]]}" if tls[2] in _TLS_ADVICE else ""
-        return Failure(f"TLS handshake failed: {kind}: {tls[2]}{advice}", tls[2] == "InternalError")
+        category, detail = tls.groups()
+        kind = "invalid certificate" if category == "InvalidCertificate" else category
+        advice = f"; {_TLS_ADVICE[detail]}" if detail in _TLS_ADVICE else ""
+        return Failure(
+            f"TLS handshake failed: {kind}: {detail}{advice}", is_transient=detail == "InternalError"
+        )
     if "TimedOut" in dump or "kind: Timeout" in dump:
         reason = "the connection timed out"
     elif texts := re.findall(r'(?:message|error): "(.*)"', dump):
@@ -101,9 +108,9 @@ def _from_library(summary: str) -> Failure:
 
 
 def _element(document: str, name: str) -> str:
-    found = re.search(f"<{name}>(.*?)</{name}>", document, re.S)
-    return _one_line(html.unescape(found[1])) if found else ""
+    match = re.search(f"<{name}>(.*?)</{name}>", document, re.S)
+    return _one_line(html.unescape(match[1])) if match else ""
 
 
 def _one_line(text: str) -> str:
-    return " ".join("".join(each if each.isprintable() else " " for each in text).split())
+    return " ".join("".join(char if char.isprintable() else " " for char in text).split())

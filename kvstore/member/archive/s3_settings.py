@@ -68,14 +68,17 @@ def read_settings(url: str, environment: Mapping[str, str]) -> Settings:
         if value:
             options[name] = _checked(name, value, f"the archive URL's option {name!r}")
 
-    given = [(options.pop(name, None), "the archive URL") for name in ("endpoint_url_s3", "endpoint")]
-    given += [(environment.get(variable), variable) for variable in _ENDPOINT_VARIABLES]
-    endpoint = next((_endpoint(text, source) for text, source in given if text), "")
+    # Each candidate is an endpoint or None, with its source for messages. The first non-empty endpoint is used.
+    candidates = [(options.pop(name, None), "the archive URL") for name in ("endpoint_url_s3", "endpoint")]
+    candidates += [(environment.get(variable), variable) for variable in _ENDPOINT_VARIABLES]
+    endpoint = next((_endpoint(text, source) for text, source in candidates if text), "")
     if endpoint:
         # Of obstore's two endpoint options, this one overrides every variable.
         options["aws_endpoint_url_s3"] = endpoint
-    elif empty := [source for text, source in given if text is not None]:
-        raise StoreFailed(f"{empty[0]} is empty: unset it to use Amazon S3, or set it to the server's URL")
+    elif empty_sources := [source for text, source in candidates if text is not None]:
+        raise StoreFailed(
+            f"{empty_sources[0]} is empty: unset it to use Amazon S3, or set it to the server's URL"
+        )
 
     certificates = b""
     if bundle := environment.get("AWS_CA_BUNDLE"):
@@ -100,8 +103,8 @@ def _checked(name: str, value: str, source: str) -> str:
 def _endpoint(text: str, source: str) -> str:
     text = text.strip()
     endpoint = text if "://" in text else f"https://{text}"
-    found = _ENDPOINT.fullmatch(endpoint)
-    if not found or int(found["port"] or 0) > 65535 or not _is_host(found["host"]):
+    match = _ENDPOINT.fullmatch(endpoint)
+    if not match or int(match["port"] or 0) > 65535 or not _is_host(match["host"]):
         raise StoreFailed(
             f"invalid endpoint {redacted(endpoint)!r} in {source}: expected https://HOST[:PORT] or http://HOST[:PORT]"
         )

@@ -4,7 +4,8 @@ A store starts a continuation, in a new directory, when it cannot append to its 
 when encryption is turned on, or when the end of the history cannot be verified. The store keeps the ID of its first
 history for life, and the ID of every later history is an alias. Files repeat the IDs, which outlive the directories.
 
-A copy of a data directory can claim to continue the history of its original, so each claim is checked. Pure.
+A copy of a data directory can claim to continue the history of its original, so each claim is checked. This
+module performs no I/O.
 """
 
 from __future__ import annotations
@@ -29,54 +30,57 @@ def store_ids(
     """Returns for each history the ID of its store, followed by the store's aliases.
 
     `disagree` returns whether two histories are known to hold different entries at the same index."""
-    stores = {each.id: [each] for each in catalog.values()}
-    accepted: dict[str, list[str]] = {}
-    for each in catalog.values():
-        claims = _claims(each)
-        valid = {each.id}
+    # `stores` maps each history to all histories of its store. A valid claim merges two of these lists.
+    stores = {entry.id: [entry] for entry in catalog.values()}
+    accepted: dict[str, list[str]] = {}  # for each history, its own ID and its valid claims
+    for entry in catalog.values():
+        claims = _claims(entry)
+        valid = {entry.id}
         for claim in reversed(claims):
-            own, other = stores[each.id], stores.get(claim)
-            if other is not None and other is not own:
-                if not _may_continue(each, catalog[claim].history) or any(
-                    disagree(*pair) for pair in product(own, other)
+            own_store, claimed_store = stores[entry.id], stores.get(claim)
+            if claimed_store is not None and claimed_store is not own_store:
+                if not _may_continue(entry, catalog[claim].history) or any(
+                    disagree(*pair) for pair in product(own_store, claimed_store)
                 ):
                     break
-                other += own
-                stores.update((member.id, other) for member in own)
+                claimed_store += own_store
+                stores.update((history.id, claimed_store) for history in own_store)
             valid.add(claim)
-        accepted[each.id] = [name for name in (*each.identity.store_ids, *claims, each.id) if name in valid]
+        accepted[entry.id] = [
+            name for name in (*entry.identity.store_ids, *claims, entry.id) if name in valid
+        ]
 
-    found = {}
-    for members in {store[0].id: store for store in stores.values()}.values():
-        names = max((accepted[member.id] for member in members), key=len)
+    ids_by_store = {}  # keyed by the ID of the first history in the store's list
+    for histories in {store[0].id: store for store in stores.values()}.values():
+        names = max((accepted[history.id] for history in histories), key=len)
         # Earlier releases recorded only the parent, so the first ID may have a predecessor of its own.
         while (older := accepted.get(names[0], names)[0]) not in names:
             names = [older, *names]
-        aliases = (name for member in members for name in accepted[member.id])
-        found[members[0].id] = tuple(dict.fromkeys([*names, *aliases]))
+        aliases = (name for history in histories for name in accepted[history.id])
+        ids_by_store[histories[0].id] = tuple(dict.fromkeys([*names, *aliases]))
     # If two stores claim the ID of a deleted history, operators need other IDs to tell them apart.
-    claimed = Counter(names[0] for names in found.values())
-    for first, ids in found.items():
-        if claimed[ids[0]] > 1:
-            found[first] = tuple(dict.fromkeys([first, *ids]))
-    return {history_id: found[store[0].id] for history_id, store in stores.items()}
+    claim_counts = Counter(names[0] for names in ids_by_store.values())
+    for first_history_id, ids in ids_by_store.items():
+        if claim_counts[ids[0]] > 1:
+            ids_by_store[first_history_id] = tuple(dict.fromkeys([first_history_id, *ids]))
+    return {history_id: ids_by_store[store[0].id] for history_id, store in stores.items()}
 
 
-def _claims(each: CatalogEntry) -> list[str]:
+def _claims(entry: CatalogEntry) -> list[str]:
     """Returns the IDs of the other histories that a history attributes to its store. Its parent is the last."""
-    parent = each.identity.parent
+    parent = entry.identity.parent
     parents = [parent.id] if parent is not None and parent.reason == "continuation" else []
-    return [name for name in each.identity.store_ids if name not in (each.id, *parents)] + parents
+    return [name for name in entry.identity.store_ids if name not in (entry.id, *parents)] + parents
 
 
-def _may_continue(each: CatalogEntry, earlier: History) -> bool:
+def _may_continue(later: CatalogEntry, earlier: History) -> bool:
     """Returns whether one store can have written both histories, judging by when they were written."""
-    oldest, newest = each.history.files[0], earlier.files[-1]
+    oldest, newest = later.history.files[0], earlier.files[-1]
     # During a rolling upgrade, a member that writes format 1 can become the leader again. The logs then overlap and can
     # be compared, until the overlap expires.
     if earlier.is_format_1 and (newest.last > oldest.last or newest.time_ms <= oldest.time_ms):
         return True
-    parent = each.identity.parent
+    parent = later.identity.parent
     if parent is not None and parent.id == earlier.id and earlier.age_ms <= parent.age_ms + HANDOVER_MS:
         return True
-    return newest.time_ms <= each.identity.created_ms + HANDOVER_MS
+    return newest.time_ms <= later.identity.created_ms + HANDOVER_MS

@@ -83,8 +83,8 @@ def create_folder(url: str, record: str) -> None:
     """Creates the root directory of an archive on a member's first start with this URL. `record` is the file that
     holds the previous URL. Errors are ignored, because the archiver reports the missing directory."""
     with contextlib.suppress(OSError):
-        known = Path(record).read_text() if os.path.exists(record) else ""
-        if url.startswith("file:") and url != known:
+        previous_url = Path(record).read_text() if os.path.exists(record) else ""
+        if url.startswith("file:") and url != previous_url:
             os.makedirs(unquote(urlsplit(url).path), mode=0o700, exist_ok=True)
             Path(record).write_text(url)
 
@@ -103,7 +103,7 @@ def check_library(url: str) -> None:
 
 
 class Folder:
-    """A Folder is a Store in a directory. It never creates the root directory, because a missing root usually means
+    """A Store in a directory. It never creates the root directory, because a missing root usually means
     that the volume is not mounted."""
 
     def __init__(self, path: str) -> None:
@@ -118,15 +118,15 @@ class Folder:
         with self._errors(), os.scandir(self._path) as entries:
             # Unlike DirEntry.is_dir, os.path.isdir tolerates a foreign symbolic link that cannot be followed.
             names = [entry.name for entry in entries if os.path.isdir(entry)]
-        found: list[tuple[str, int]] = []
+        files: list[tuple[str, int]] = []
         for name in names:
             # Skipping an unreadable history would silently hide it from a restore.
             if HISTORY_NAME.fullmatch(name):
-                found += self._files(name)
+                files += self._files(name)
             else:
                 with contextlib.suppress(StoreFailed):
-                    found += self._files(name)
-        return found
+                    files += self._files(name)
+        return files
 
     def write(self, path: str, parts: Iterable[bytes]) -> None:
         target = os.path.join(self._path, path)
@@ -142,10 +142,10 @@ class Folder:
             try:
                 # This is outside _errors, because an OSError from the caller's iterator is not a storage error.
                 for part in parts:
-                    left = memoryview(part)
+                    unwritten = memoryview(part)
                     with self._errors(directory):
-                        while left:
-                            left = left[os.write(descriptor, left) :]
+                        while unwritten:
+                            unwritten = unwritten[os.write(descriptor, unwritten) :]
                 with self._errors(directory):
                     disk_sync.fsync(descriptor)
             finally:
@@ -196,14 +196,16 @@ class Folder:
         self._root = root
 
     def _files(self, directory: str) -> builtins.list[tuple[str, int]]:
-        found = self._scan(directory).items()
+        statuses = self._scan(directory).items()
         return [
-            (f"{directory}/{name}", each.st_size) for name, each in found if not _UNFINISHED.fullmatch(name)
+            (f"{directory}/{name}", status.st_size)
+            for name, status in statuses
+            if not _UNFINISHED.fullmatch(name)
         ]
 
     def _scan(self, directory: str) -> dict[str, os.stat_result]:
         """Returns the files in a directory by name."""
-        found, seen = {}, set[str]()
+        statuses, seen = {}, set[str]()
         path = os.path.join(self._path, directory)
         with contextlib.suppress(NotFound), self._errors(path):
             names = os.listdir(path)
@@ -218,8 +220,8 @@ class Folder:
                     names = [name for name in os.listdir(path) if name not in seen]
                     continue
                 if not stat.S_ISDIR(status.st_mode):
-                    found[name] = status
-        return found
+                    statuses[name] = status
+        return statuses
 
     @contextlib.contextmanager
     def _errors(self, path: str = "") -> Iterator[None]:
@@ -228,14 +230,14 @@ class Folder:
         try:
             yield
         except OSError as error:
-            gone = error.errno in _GONE
-            if gone and not os.path.exists(self._path):
+            is_missing = error.errno in _GONE
+            if is_missing and not os.path.exists(self._path):
                 self._root = None
                 raise StoreFailed(
                     f"{self._path} does not exist: is its disk mounted? For a new archive, create the directory"
                 ) from None
-            kind = NotFound if gone and path and os.path.isdir(self._path) else StoreFailed
-            raise kind(f"{path or self._path}: {error.strerror or error}") from None
+            error_class = NotFound if is_missing and path and os.path.isdir(self._path) else StoreFailed
+            raise error_class(f"{path or self._path}: {error.strerror or error}") from None
 
 
 def reader(read: Callable[[int], bytes]) -> BinaryIO:

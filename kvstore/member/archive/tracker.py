@@ -1,4 +1,4 @@
-"""What a member knows about the archive: when it applied entries, and which of them can be restored. Pure.
+"""What a member knows about the archive: when it applied entries, and which of them can be restored.
 
 This module performs no I/O. Arguments named `now` are monotonic seconds, and `wall_ms` is Unix time in milliseconds.
 """
@@ -15,7 +15,8 @@ CLOCK_TOLERANCE_MS: Final = 1000
 NOT_RESTORABLE: Final = -1
 WAITING_MAX: Final = 1000
 """The maximum number of apply times kept during an outage, to limit memory. The metric needs only the oldest time."""
-_JUST_NOW_S: Final = 0.001
+_BEHIND_MIN_S: Final = 0.001
+"""The lowest lag that is reported while the archive is behind, because 0 means that it has caught up."""
 
 
 class Observation(NamedTuple):
@@ -27,12 +28,19 @@ class Observation(NamedTuple):
     key_count: int
     stored: int  # the database file has the entries up to this index
     after_ms: int  # the entries since the previous observation were applied after this time; 0: unknown
-    time_ms: int  # and no later than this time
+    time_ms: int  # those entries were applied no later than this time
     clock_jumped: bool = False  # whether the clock jumped between after_ms and time_ms
     confirmed: tuple[float, int] | None = None
     """The (monotonic, wall) start time of a linearizable read that has since completed. The read proves that no entry
     after `last` had been committed by that time. Without this proof, the leader might have been deposed unknowingly."""
     checkpoints: tuple[Checkpoint, ...] = ()  # the states at `stored` and at `last`, if they are known
+
+
+class _Applied(NamedTuple):
+    """A log index that cannot be restored yet, and the monotonic time at which it was seen to be applied."""
+
+    log_index: int
+    time: float
 
 
 class Tracker:
@@ -41,21 +49,22 @@ class Tracker:
     def __init__(self) -> None:
         self.restorable = NOT_RESTORABLE
         """The newest log index that can be restored, provided that it is the end of the archive."""
-        self._waiting: deque[tuple[int, float]] = deque()
+        self._waiting: deque[_Applied] = deque()
         self._clock_offset_ms: float | None = None
 
     def applied(self, index: int, now: float) -> None:
         """Records the member's applied index. The member calls this on every tick."""
         waiting = self._waiting
-        if index > (waiting[-1][0] if waiting else self.restorable):
-            waiting.append((index, now))
+        if index > (waiting[-1].log_index if waiting else self.restorable):
+            waiting.append(_Applied(index, now))
             if len(waiting) > WAITING_MAX:
-                waiting[0] = waiting[1][0], waiting[0][1]
+                # Combine the two oldest items, and keep the older time.
+                waiting[0] = _Applied(waiting[1].log_index, waiting[0].time)
                 del waiting[1]
 
     def set_restorable(self, index: int) -> None:
         self.restorable = index
-        while self._waiting and self._waiting[0][0] <= index:
+        while self._waiting and self._waiting[0].log_index <= index:
             self._waiting.popleft()
 
     def behind_s(self, applied_index: int, now: float) -> float:
@@ -63,7 +72,7 @@ class Tracker:
         is 0 only if the current state can be restored."""
         if applied_index <= self.restorable:
             return 0.0
-        return max(_JUST_NOW_S, now - self._waiting[0][1] if self._waiting else 0.0)
+        return max(_BEHIND_MIN_S, now - self._waiting[0].time if self._waiting else 0.0)
 
     def clock_jumped(self, wall_ms: int, now: float) -> bool:
         """Records a reading of the leader's clock, and returns whether it has jumped since the previous reading.

@@ -38,7 +38,7 @@ class Task:
     url: str
     key_file: str
     retention_s: float  # 0: forever
-    name: str
+    name: str  # the leader's name, for display
     cluster_id: int
     data_ids: tuple[int, ...]
     restored_from: str  # the history from which the data directory was restored, or ""
@@ -130,25 +130,27 @@ class Writer:
     def is_idle(self) -> bool:
         return not self._waiting and not self._batch.entries
 
-    def observe(self, seen: Observation) -> None:
+    def observe(self, observation: Observation) -> None:
         waiting = self._waiting
-        if waiting and waiting[-1].last == seen.last:
+        if waiting and waiting[-1].last == observation.last:
             # An observation without new entries is queued only if it reports a clock jump.
-            if seen.clock_jumped:
-                waiting.append(seen)
+            if observation.clock_jumped:
+                waiting.append(observation)
             else:
-                waiting[-1] = waiting[-1]._replace(stored=seen.stored, checkpoints=seen.checkpoints)
+                waiting[-1] = waiting[-1]._replace(
+                    stored=observation.stored, checkpoints=observation.checkpoints
+                )
         else:
-            waiting.append(seen)
+            waiting.append(observation)
         if len(waiting) > WAITING_MAX:
             self._waiting = deque(
                 _combined(waiting.popleft(), waiting.popleft()) for _ in range(len(waiting) // 2)
             )
             self._waiting += waiting
-        if seen.confirmed is not None:
-            self._confirmed = seen
+        if observation.confirmed is not None:
+            self._confirmed = observation
         if self.session is not None:
-            self.session.stored = seen.stored
+            self.session.stored = observation.stored
 
     def write(self, *, is_final: bool = False) -> bool:
         """Stores one file if one is due, and returns whether it should be called again immediately.
@@ -158,7 +160,7 @@ class Writer:
         if (
             session is not None
             and self._waiting
-            and (session.has_conflict or self._is_behind(*session.listed))
+            and (session.has_conflict or self._is_foreign_entry(*session.listed))
         ):
             self._start(Choice(parent=Parent(session.history_id, "divergence", session.age_ms())))
         if self.session is None and not (self._waiting and self._open()):
@@ -183,16 +185,14 @@ class Writer:
         if self._tail is not None:
             self._tail.close()
 
-    def _is_behind(self, index: int, listed_at: float) -> bool:
+    def _is_foreign_entry(self, index: int, listed_at: float) -> bool:
         """Returns whether the entry at `index`, which the archive contained at `listed_at`, is proven not to come from
         this cluster."""
-        seen = self._confirmed
-        return (
-            seen is not None
-            and seen.confirmed is not None
-            and seen.confirmed[0] > listed_at
-            and seen.last < index
-        )
+        observation = self._confirmed
+        if observation is None or observation.confirmed is None:
+            return False
+        confirmed_at, _ = observation.confirmed
+        return confirmed_at > listed_at and observation.last < index
 
     def _open(self) -> bool:
         """Starts the first session. Returns False if that has to wait for another observation."""
@@ -200,7 +200,8 @@ class Writer:
         # A leader can apply an entry before its own disk has it, and the comparison needs the log.
         if read_log(task.log, newest.stored, newest.last, newest.term) is None:
             return False
-        if self._ahead[0] > newest.last and not self._is_behind(*self._ahead):
+        ahead_index, listed_at = self._ahead
+        if ahead_index > newest.last and not self._is_foreign_entry(ahead_index, listed_at):
             return False
         choice = lineage.choose(
             self._repository,
@@ -210,7 +211,7 @@ class Writer:
             cluster_id=task.cluster_id,
             restored_from=task.restored_from,
         )
-        if choice.ahead and not self._is_behind(*self._ahead):
+        if choice.ahead and not self._is_foreign_entry(ahead_index, listed_at):
             self._ahead = choice.ahead, self._environment.now()
             return False
         self._start(choice)
@@ -223,19 +224,19 @@ class Writer:
         identity = Identity(
             task.name, task.data_ids, int(environment.wall_s() * 1000), task.retention_s, parent
         )
-        history_id, origin = environment.new_id(), environment.now()
+        history_id, age_zero_at = environment.new_id(), environment.now()
         if continued is not None:
             identity = replace(
                 continued.identity, name=task.name, data_ids=task.data_ids, retention_s=task.retention_s
             )
-            history_id, origin = continued.id, origin - (continued.history.age_ms + 1) / 1000
+            history_id, age_zero_at = continued.id, age_zero_at - (continued.history.age_ms + 1) / 1000
             if not _is_unchanged(continued.header.checkpoints, newest.checkpoints):
                 identity = replace(identity, min_base_age_ms=continued.history.age_ms + 1)
         identity = replace(identity, store_ids=tuple(dict.fromkeys([*choice.store_ids, history_id])))
         session = Session(
             history_id,
             identity,
-            age_ms=lambda: round((environment.now() - origin) * 1000),
+            age_ms=lambda: round((environment.now() - age_zero_at) * 1000),
             written=newest.stored,
             stored=newest.stored,
         )
@@ -249,9 +250,9 @@ class Writer:
                     directory=history_id,
                 )
                 return
-            more = {} if parent is None else {"parent": parent.id, "reason": parent.reason}
+            parent_fields = {} if parent is None else {"parent": parent.id, "reason": parent.reason}
             level = "warn" if parent is not None and parent.reason != "restore" else "info"
-            environment.log(level, "started a new archive history", history=history_id, **more)
+            environment.log(level, "started a new archive history", history=history_id, **parent_fields)
             return
         history = continued.history
         end = history.without({base.name for base in history.bases}).files[-1]
@@ -287,18 +288,20 @@ class Writer:
         assert self._tail is not None
         batch = self._batch
         while self._waiting and batch.size < SEGMENT_BYTES:
-            seen = self._waiting[0]
-            entries = self._tail.take(seen.last, seen.term)
+            observation = self._waiting[0]
+            entries = self._tail.take(observation.last, observation.term)
             if entries is None:
                 return  # The leader's own disk will have the entry in a moment.
             self._waiting.popleft()
-            batch.entries += self._stamper.stamp(entries, seen)
+            batch.entries += self._stamper.stamp(entries, observation)
             batch.size += sum(len(entry.data) for entry in entries)
             self._witness = witness(entries) or self._witness
-            new = (each for each in seen.checkpoints if each.last > self._resumed_at)
-            self._checkpoints = thinned([*self._checkpoints, *new])
-            if seen.revision and seen.last == self._tail.last:
-                self._revision, self._key_count = seen.revision, seen.key_count
+            new_checkpoints = (
+                checkpoint for checkpoint in observation.checkpoints if checkpoint.last > self._resumed_at
+            )
+            self._checkpoints = thinned([*self._checkpoints, *new_checkpoints])
+            if observation.revision and observation.last == self._tail.last:
+                self._revision, self._key_count = observation.revision, observation.key_count
 
     def _write_segment(self, session: Session) -> None:
         entries = self._batch.entries
@@ -318,23 +321,29 @@ class Writer:
         session.written = segment.last
 
     def _write_heartbeat(self, session: Session, is_final: bool) -> None:
-        seen = self._confirmed
-        if self._waiting or seen is None or seen.confirmed is None or seen.last != session.written:
+        """Writes a heartbeat if one is due and the leader has confirmed that its log ends where the archive does."""
+        observation = self._confirmed
+        if (
+            self._waiting
+            or observation is None
+            or observation.confirmed is None
+            or observation.last != session.written
+        ):
             return
-        confirmed_at, time_ms = seen.confirmed
+        confirmed_at, time_ms = observation.confirmed
         age_ms = session.age_ms() - round((self._environment.now() - confirmed_at) * 1000)
         follows_base = self._file_age_ms <= session.base_age_ms < age_ms
         if age_ms > self._file_age_ms and (
             is_final or follows_base or age_ms - self._file_age_ms >= HEARTBEAT_MS
         ):
             heartbeat = Heartbeat(
-                last=seen.last,
-                revision=seen.revision,
+                last=observation.last,
+                revision=observation.revision,
                 time_ms=time_ms,
                 age_ms=age_ms,
                 is_uncertain=self._stamper.is_uncertain,
             )
-            self._store(session, heartbeat, seen.term, seen.key_count, ())
+            self._store(session, heartbeat, observation.term, observation.key_count, ())
             self._file_age_ms = age_ms
 
     def _store(
@@ -352,7 +361,9 @@ def _is_unchanged(recorded: Sequence[Checkpoint], current: Sequence[Checkpoint])
     A compaction that has not been archived yet looks the same, and costs only an additional base snapshot."""
     if not recorded or not current or recorded[-1].compact_revision != current[-1].compact_revision:
         return False
-    return not any(now.last == then.last and now.difference(then) for now in current for then in recorded)
+    return not any(
+        ours.last == archived.last and ours.difference(archived) for ours in current for archived in recorded
+    )
 
 
 def _combined(first: Observation, second: Observation) -> Observation:
