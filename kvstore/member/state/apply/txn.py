@@ -206,7 +206,7 @@ def read_only(keyspace: Keyspace, request: TxnRequest) -> Job[Parts]:
     with ReadView(keyspace, pinned_revision):
         succeeded = yield from all_true(keyspace, request.compare, pinned_revision)
         ops = request.success if succeeded else request.failure
-        _check_ranges(keyspace, (op.request_range.revision for op in ops))
+        _check_ranges(keyspace, pinned_revision, (op.request_range.revision for op in ops))
         keyspace.meter.ranges += len(ops)
         parts: list[Body] = [SUCCEEDED] if succeeded else []
         for op in ops:
@@ -238,16 +238,17 @@ def _check_operations(writer: KeyCommands, steps: Sequence[tuple[str, Any]]) -> 
                 raise errors.KeyNotFound
             if step.lease and not writer.lease_exists(step.lease):
                 raise errors.LeaseNotFound
-    _check_ranges(keyspace, (step.revision for kind, step in steps if kind == "request_range"))
+    revisions = (step.revision for kind, step in steps if kind == "request_range")
+    _check_ranges(keyspace, keyspace.revision, revisions)
 
 
-def _check_ranges(keyspace: Keyspace, revisions: Iterable[int]) -> None:
-    """Checks the revisions that ranges request against the store's revision before the transaction. Negative revisions
+def _check_ranges(keyspace: Keyspace, pinned_revision: int, revisions: Iterable[int]) -> None:
+    """Checks the revisions that ranges request against the revision at which the transaction began. Negative revisions
     count as compacted. The exception is -1 before the first compaction: it is etcd's initial compaction revision, and
     selects the newest revision."""
     lowest = keyspace.compact_revision or -1
     for revision in revisions:
-        if revision > keyspace.revision:
+        if revision > pinned_revision:
             raise errors.FutureRevision
         if revision and revision < lowest:
             raise errors.Compacted(keyspace.compact_revision)
