@@ -79,7 +79,7 @@ def _print(text: str) -> int:
 def _serve(settings: Config) -> int:
     # Imported only after the flags have been validated, so that --help stays fast.
     from kvstore import log
-    from kvstore.member.server.fatal import MemberFailed, Rehearsed, StartAnew
+    from kvstore.member.server.fatal import DryRunFinished, MemberFailed, RestartRequested
     from kvstore.member.server.member import run
 
     for notice in settings.notices:
@@ -92,10 +92,10 @@ def _serve(settings: Config) -> int:
         if error.advice:
             print(f"\n{error.advice}", file=sys.stderr)
         return 1
-    except Rehearsed as report:
+    except DryRunFinished as report:
         log.close()
         return _print(str(report))
-    except StartAnew:
+    except RestartRequested:
         log.close()
         os.execv(sys.executable, sys.orig_argv)
     log.close()

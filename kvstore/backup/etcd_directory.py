@@ -26,7 +26,7 @@ from kvstore.etcd_db import member_dir
 from kvstore.etcd_db.member_dir import EtcdFiles, EtcdIsRunning, EtcdMember
 from kvstore.etcd_db.pages import BadDatabase
 from kvstore.etcd_db.wal import BadLog
-from kvstore.member.server.fatal import MemberFailed, StartAnew
+from kvstore.member.server.fatal import MemberFailed, RestartRequested
 from kvstore.member.server.process.systemd import extend_start_timeout
 from kvstore.member.server.startup.data_directory import Predecessor
 from kvstore.member.settings.config import Config
@@ -39,7 +39,7 @@ SAVED = "snapshot.db"
 
 def open_beside(config: Config) -> tuple[DataDir, Predecessor | None]:
     """Locks kvstore's directory next to etcd's files. The first start creates the directory from those files, and then
-    raises StartAnew. Raises DataDirError and MemberFailed."""
+    raises RestartRequested. Raises DataDirError and MemberFailed."""
     path = os.path.abspath(config.data_dir)
     kvstore_dir = take_over.kvstore_dir(path)
     try:
@@ -48,10 +48,10 @@ def open_beside(config: Config) -> tuple[DataDir, Predecessor | None]:
             etcd = _require_complete(path, etcd, record)
             if record is None:
                 _take_over(config, etcd)
-                raise StartAnew
+                raise RestartRequested
             directory = acquire(kvstore_dir)
             if take_over.load_record(path) != record:  # the previous owner of the lock has advanced
-                raise StartAnew
+                raise RestartRequested
             return directory, _follower(config, etcd, record)
         if config.dry_run:
             raise MemberFailed("--dry-run: kvstore has already taken over from this etcd")

@@ -28,7 +28,7 @@ from kvstore.etcd_db.membership import DEFAULT_MAX_LEARNERS, Membership
 from kvstore.etcd_db.pages import BadDatabase
 from kvstore.etcd_db.reader import Database
 from kvstore.member.replication.driver import Driver
-from kvstore.member.server.fatal import MemberFailed, StartAnew
+from kvstore.member.server.fatal import MemberFailed, RestartRequested
 from kvstore.member.server.process.systemd import extend_start_timeout
 from kvstore.member.state.machine import StateMachine
 from kvstore.pb.etcdlog_pb2 import Entry, HardState, Metadata, SnapshotMark
@@ -81,11 +81,11 @@ class EtcdFollower:
 
     async def follow(self, driver: Driver) -> None:
         """Returns once the phase is ELECTING: etcd has stopped, and this member has copied etcd's entire log. Raises
-        MemberFailed, Rehearsed and StartAnew."""
+        MemberFailed, DryRunFinished and RestartRequested."""
         if self._record.phase is Phase.ELECTING:
             if _has_joined_election(driver.node, self._record):
                 self.settle()
-                raise StartAnew
+                raise RestartRequested
             # This must be durable before any entry is copied: etcd's next election may reach own_term.
             self._advance(Phase.FOLLOWING)
         try:
@@ -124,7 +124,7 @@ class EtcdFollower:
 
     async def _verify(self, driver: Driver) -> None:
         """Compares the copy with the database of the stopped etcd, and checks the entries that the database lacks.
-        Raises BadDatabase, BadLog, MemberFailed and StartAnew."""
+        Raises BadDatabase, BadLog, MemberFailed and RestartRequested."""
         node, machine, began = driver.node, driver.machine, time.monotonic()
         index, term = self._files.database_position()
         if node.commit > index:
@@ -142,7 +142,7 @@ class EtcdFollower:
                 "unchanged: start etcd again, and migrate with `kvctl migrate --from URL`"
             )
         later = map(node.log.entry, range(node.commit + 1, node.last_index + 1))
-        if doubt := tail.first_doubt(machine, later):
+        if doubt := tail.first_uncertain_entry(machine, later):
             raise MemberFailed(
                 f"{doubt}. etcd's files are unchanged: {tail.REMEDY}, and start kvstore again. If a quorum of the "
                 "members already runs kvstore, replace this member instead"
@@ -164,7 +164,8 @@ class EtcdFollower:
         node, machine = driver.node, driver.machine
         await self._commit(driver, index - 1)
         if node.commit < index and (
-            state.summary_difference(machine, database) or tail.first_doubt(machine, [node.log.entry(index)])
+            state.summary_difference(machine, database)
+            or tail.first_uncertain_entry(machine, [node.log.entry(index)])
         ):
             await self._commit(driver, index)
         if difference := state.difference(
@@ -192,7 +193,7 @@ class EtcdFollower:
         """Moves from FOLLOWING to ABSENT, and restarts so that the database of the stopped etcd is copied."""
         log.warn("copying etcd's database again", reason=reason)
         self._advance(Phase.ABSENT)
-        raise StartAnew from None
+        raise RestartRequested from None
 
     def _give_up(self, driver: Driver, problem: wal.BadLog) -> NoReturn:
         """Moves from FOLLOWING to ABSENT, because etcd's log cannot be appended to the copy. Starts over only if etcd's

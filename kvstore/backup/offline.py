@@ -143,7 +143,7 @@ def _replay(data_dir: str, files: EtcdFiles, etcd: EtcdMember, progress: Progres
     machine = StateMachine(database_dir(data_dir), backend="sync", sync=False)
     try:
         entries = [translate(entry, MIN_LEASE_TTL_S) for entry in etcd.entries]  # a snapshot has no members
-        if doubt := tail.first_doubt(machine, entries):
+        if doubt := tail.first_uncertain_entry(machine, entries):
             raise SaveFailed(
                 f"{doubt}: {tail.REMEDY}, and run the command again. If etcd cannot start, restore {files.database} "
                 f"with --skip-hash-check; it lacks the last {len(entries)} log entries"

@@ -11,7 +11,7 @@ import google_crc32c
 from kvstore.client import Client, ClientError, Tls
 from kvstore.client.rpc.methods import HASH_KV
 from kvstore.etcd_db import schema
-from kvstore.member.server.fatal import MemberFailed, Rehearsed
+from kvstore.member.server.fatal import DryRunFinished, MemberFailed
 from kvstore.member.settings.config import Config
 from kvstore.member.snapshot.export_etcd import History
 from kvstore.member.state.encoding.records import REVISION
@@ -27,7 +27,7 @@ class Rehearsal:
     config: Config
     folder: str  # the data directory that holds the copy
 
-    async def report(self, machine: StateMachine, behind_s: float) -> Rehearsed:
+    async def report(self, machine: StateMachine, behind_s: float) -> DryRunFinished:
         """Returns the report for a running etcd. `behind_s` is how long it took to copy etcd's latest writes. Raises
         MemberFailed if the copy differs from etcd's keys, or cannot be compared with them."""
         try:
@@ -50,12 +50,12 @@ This member is {1000 * behind_s:.0f} ms behind etcd. When etcd stops, writes pau
 all data, plus one election.""",
         )
 
-    def report_stopped(self, machine: StateMachine) -> Rehearsed:
+    def report_stopped(self, machine: StateMachine) -> DryRunFinished:
         """Returns the report for a stopped etcd, whose database the copy has already been compared with."""
         return self._report(machine, "equal to etcd's database.")
 
-    def _report(self, machine: StateMachine, result: str) -> Rehearsed:
-        return Rehearsed(
+    def _report(self, machine: StateMachine, result: str) -> DryRunFinished:
+        return DryRunFinished(
             f"""\
 {machine.keyspace.key_count} keys and {len(machine.lessor.leases())} leases at revision {machine.revision}: {result}
 etcd's data was not changed. Start kvstore without --dry-run to take over; it will reuse {self.folder}.

@@ -133,7 +133,7 @@ class Member:
 
     def tick(self, late_s: float) -> None:
         """Must be called once per heartbeat interval. `late_s` is the delay of this call, in seconds."""
-        self.driver.outbox.names_authors = False  # the next batch checks the members' versions again
+        self.driver.outbox.records_authors = False  # the next batch checks the members' versions again
         self.driver.tick()
         self.lease_manager.clock.tick(late_s)
         self.lease_manager.tick()

@@ -101,7 +101,7 @@ READ_ONLY_VERSION: Final = 3  # MemberRecord.read_only; a leader without it woul
 ALARM_VERSIONS: Final = {100: 5, 101: 6}
 """The feature version that each alarm type requires. 100 is AlarmType.READONLY, and 101 is AlarmType.CUTOVER."""
 
-MEMBERS_OWN: Final = frozenset(
+MEMBER_ONLY_KINDS: Final = frozenset(
     (
         *(Kind.LEASE_EXPIRE, Kind.LEASE_CHECKPOINT, Kind.MEMBER_PUBLISH),
         *(Kind.AUTHORIZED, Kind.TOKEN_GRANT, Kind.ANNOUNCE_END, Kind.LOGGED_BY_ETCD),

@@ -24,7 +24,7 @@ REMEDY = "start etcd, wait until it serves, stop it with SIGTERM so that it stor
 _CHANGES_AUTH = frozenset(kind for name, kind in COMMANDS.items() if name.startswith("auth_"))
 
 
-def first_doubt(machine: StateMachine, entries: Iterable[Entry]) -> str:
+def first_uncertain_entry(machine: StateMachine, entries: Iterable[Entry]) -> str:
     """Describes the first entry whose result depends on the release of etcd, or returns "" if there is none. `entries`
     are the translated entries that follow the machine's state. They are not applied."""
     tail = _Tail(machine)

@@ -62,7 +62,7 @@ class SimpleTokens:
         letters = "".join(self.random.choice(LETTERS) for _ in range(LETTER_COUNT))
         return f"{letters[: LETTER_COUNT // 2]}.{letters[LETTER_COUNT // 2 :]}"
 
-    def grant_here(self, identity: Identity) -> str:
+    def grant_locally(self, identity: Identity) -> str:
         """Returns a new token that only this member knows."""
         token = f"{self.new_letters()}.0"
         self.auth.tokens[token] = identity

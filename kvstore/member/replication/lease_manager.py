@@ -25,8 +25,8 @@ from kvstore.member.replication.proposals import Done
 from kvstore.member.replication.reads import ReadDone
 from kvstore.member.state.apply.applier import Outcome
 from kvstore.member.state.lessor import (
-    CHECKPOINTS_BESIDE_RENEWALS,
     CHECKPOINTS_MAX,
+    CHECKPOINTS_MAX_WHILE_CLEARING,
     CHECKPOINTS_PAUSE_S,
     EXPIRED,
     NO_LEASE,
@@ -196,7 +196,7 @@ class LeaseManager:
             REQUIRED_VERSIONS[Kind.LEASE_CHECKPOINT]
         ):
             return
-        count_max = CHECKPOINTS_BESIDE_RENEWALS if self._clearing_entries else CHECKPOINTS_MAX
+        count_max = CHECKPOINTS_MAX_WHILE_CLEARING if self._clearing_entries else CHECKPOINTS_MAX
         due = self._machine.lessor.due_checkpoints(self.clock.now(), count_max)
         if due:
             self._propose_checkpoints(due, lambda outcome: None)

@@ -244,9 +244,9 @@ class Outbox:
         all_know_authors: Callable[[], bool],
     ) -> None:
         """`wall_s` returns Unix time. `all_know_authors` returns whether all members support Kind.AUTHORS, and is
-        called for each batch while `names_authors` is False."""
+        called for each batch while `records_authors` is False."""
         self._all_know_authors = all_know_authors
-        self.names_authors = False
+        self.records_authors = False
         """Whether batches record the authors of their commands."""
         self._cached_authors: list[bytes] = []
         self._cache_expires_at = _NEVER
@@ -303,10 +303,10 @@ class Outbox:
     def _add_pending(
         self, commands: list[tuple[int, bytes]], waiters: list[Done], authors: list[bytes], now: float
     ) -> Pending:
-        if not self.names_authors:
-            self.names_authors = self._all_know_authors()
+        if not self.records_authors:
+            self.records_authors = self._all_know_authors()
         command = b""
-        if self.names_authors:
+        if self.records_authors:
             if now > self._cache_expires_at or authors != self._cached_authors:
                 self._cached_authors, self._cache_expires_at = authors, now + TIME_STEP_S
                 self._authors_command = authors_command(authors, int(self._wall_s() * 1000))

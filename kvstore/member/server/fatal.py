@@ -77,7 +77,7 @@ def watch_database(loop: asyncio.AbstractEventLoop, path: str) -> None:
 
     def check(error: BaseException | None) -> None:
         if isinstance(error, DAMAGE):
-            start_again(f"{path}: {error}")
+            restart_for_repair(f"{path}: {error}")
 
     def handle(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         check(context.get("exception"))
@@ -93,7 +93,7 @@ def without_one_time_actions(config: Config, environment: Mapping[str, str]) -> 
     return replace(config, force_new_cluster=False) if RESTARTED in environment else config
 
 
-def with_way_out(reason: str) -> str:
+def with_advice(reason: str) -> str:
     """Appends advice for the operator to the message of a known disk or file error."""
     # The advice about files does not apply to an error from services.bind().
     if reason.startswith("listen "):
@@ -110,11 +110,11 @@ class MemberFailed(Exception):
         self.advice = advice
 
 
-class Rehearsed(Exception):
+class DryRunFinished(Exception):
     """Ends a successful --dry-run. The message is the report."""
 
 
-class StartAnew(Exception):
+class RestartRequested(Exception):
     """Asks the process to replace itself with a new run of the same program. This frees the memory that a takeover of
     etcd's data needed, which Python would otherwise keep."""
 
@@ -137,12 +137,12 @@ def lost_log_text(directory: DataDir) -> str:
 
 def fail(reason: str) -> None:
     """Exits the process immediately, so that nothing more is acknowledged."""
-    log.fatal("member stopped", error=with_way_out(reason))
+    log.fatal("member stopped", error=with_advice(reason))
     log.close()
     os._exit(1)
 
 
-def start_again(reason: str) -> None:
+def restart_for_repair(reason: str) -> None:
     """Restarts the process immediately, so that it serves nothing more. The new process checks and repairs the
     database."""
     log.error("the database is corrupt: restarting to replace it", error=reason)
@@ -154,15 +154,15 @@ def storage_failed(database: str, problem: Exception) -> None:
     """Handles a failure of the storage: restarts the member if the database is corrupt, and otherwise exits."""
     if isinstance(problem, DatabaseDamaged):
         repair.mark(database, repair.UNWRITABLE)
-        start_again(str(problem))
+        restart_for_repair(str(problem))
     fail(f"database: {problem}")
 
 
-def take_a_copy(database: str, quorum: Collection[int]) -> None:
+def restart_to_copy_database(database: str, quorum: Collection[int]) -> None:
     """Restarts a member whose state differs from that of the voters in `quorum`, so that the member replaces its
     database with a copy from one of those voters."""
     repair.mark(database, repair.DIFFERENT, quorum)
-    start_again(f"{database}: it differs from the databases of a quorum of voters")
+    restart_for_repair(f"{database}: it differs from the databases of a quorum of voters")
 
 
 def unrepairable_text(reason: str) -> str:
@@ -202,7 +202,7 @@ def fail_with(problem: Exception) -> None:
         fail(str(problem))
     # DatabaseDamaged and BadSnapshot report corruption in a snapshot that this member has received.
     if isinstance(problem, (*DAMAGE, DatabaseDamaged, BadSnapshot)):
-        start_again(str(problem))
+        restart_for_repair(str(problem))
     if isinstance(problem, lmdb.Error):
         fail(f"database: {problem}")
     if isinstance(problem, MemoryError):

@@ -89,7 +89,7 @@ GARBAGE_THRESHOLDS = (2_000, 2, 0)
 """Triggers a full collection after about 12,000 new objects. The collection takes 1 ms, because older objects are
 frozen."""
 THAW_EVERY_S = 86_400.0
-"""Frozen objects are unfrozen this often (see spare_survivors())."""
+"""Frozen objects are unfrozen this often (see freeze_gc_survivors())."""
 STOP_GRACE_S = 0.5  # for RPCs in progress when the member stops
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 PORTS_TIMEOUT_S = 10.0  # how long to wait for a stopping etcd to release its ports
@@ -117,14 +117,14 @@ async def _run(config: Config, take_over: TakeOver) -> int:
     except repair.Unrepairable as error:
         raise MemberFailed(fatal.unrepairable_text(str(error))) from None
     except (ConfigError, WalError, DataDirError, TlsError, OSError, FromNewerMember) as error:
-        raise MemberFailed(fatal.with_way_out(str(error))) from None
+        raise MemberFailed(fatal.with_advice(str(error))) from None
     except (StorageFailed, BadSnapshot, lmdb.Error) as error:
-        raise MemberFailed(fatal.with_way_out(f"database: {error}")) from None
-    spare_survivors(time.monotonic)
+        raise MemberFailed(fatal.with_advice(f"database: {error}")) from None
+    freeze_gc_survivors(time.monotonic)
     return await member.serve_until_signal()
 
 
-def spare_survivors(now: Callable[[], float]) -> None:
+def freeze_gc_survivors(now: Callable[[], float]) -> None:
     """Freezes the objects that survive a full garbage collection, so that the collector visits only new objects.
 
     Visiting all leases, watches and connections takes 100 ms. They have no reference cycles, so they are freed without
@@ -380,7 +380,7 @@ class MemberServer:
         mode, retention = self.config.auto_compaction
         self._auto_compaction = AutoCompaction(mode, retention, now=self._loop.time())
         self._weekly_check = WeeklyCheck(
-            self.machine.database.path, now=self._loop.time(), on_damage=fatal.start_again
+            self.machine.database.path, now=self._loop.time(), on_damage=fatal.restart_for_repair
         )
         self.machine.database.on_suspicion.append(self._weekly_check.advance)
 

@@ -162,7 +162,7 @@ class Replica:
             expiries=certificate_check.expiries,
             report=log.unexpected,
             fail=fail_with,
-            on_different=self._take_a_copy,
+            on_different=self._restart_to_copy_database,
         )
         self.driver = self.member.driver
         self.http = open_peer_pages(self.member.context)
@@ -199,9 +199,11 @@ class Replica:
             member.isLearner = member_id not in voters
         return members
 
-    def _take_a_copy(self, quorum: list[int]) -> None:
+    def _restart_to_copy_database(self, quorum: list[int]) -> None:
         """Restarts this member, so that it replaces its database with a copy from one of the voters in `quorum`."""
-        self._loop.call_later(LAST_MESSAGES_S, fatal.take_a_copy, self._machine.database.path, quorum)
+        self._loop.call_later(
+            LAST_MESSAGES_S, fatal.restart_to_copy_database, self._machine.database.path, quorum
+        )
 
     # Messages from other members
 

@@ -42,7 +42,7 @@ RENEWED_SHARE: Final = 0.5
 CHECKPOINTS_MAX: Final = 200
 """The maximum number of checkpoints in one log entry. The remaining ones follow CHECKPOINTS_PAUSE_S later."""
 CHECKPOINTS_PAUSE_S: Final = 0.02
-CHECKPOINTS_BESIDE_RENEWALS: Final = CHECKPOINTS_MAX // 10
+CHECKPOINTS_MAX_WHILE_CLEARING: Final = CHECKPOINTS_MAX // 10
 """Replaces CHECKPOINTS_MAX while renewals are clearing checkpoints. It is lower, because new checkpoints may soon be
 cleared too."""
 

@@ -141,7 +141,7 @@ class RepairingMember(SimulatedMember):
         super()._end_process()
 
     def restart(self, cause):
-        """Replaces the process with the same command line, as fatal.start_again() does."""
+        """Replaces the process with the same command line, as fatal.restart_for_repair() does."""
         self.schedule.repair_begins(self, cause)
         flags = self.flags
         self.crash()

@@ -6,7 +6,7 @@ import shutil
 import pytest
 
 from kvstore.backup.etcd_directory import SAVED, open_beside
-from kvstore.member.server.fatal import MemberFailed, StartAnew
+from kvstore.member.server.fatal import MemberFailed, RestartRequested
 from kvstore.member.settings.config import load
 from tests.support.fixtures.etcd_directory import ADD, REMOVE, change, database
 from tests.unit.etcd_db.etcd_log import Writer
@@ -38,7 +38,7 @@ def test_following_a_running_etcd_requires_a_snapshot(tmp_path):
         assert "Stop it" in str(error)
         assert error.advice.endswith(f"snapshot save {tmp_path / SAVED}")
         shutil.copy(database_path, tmp_path / SAVED)
-        with pytest.raises(StartAnew):
+        with pytest.raises(RestartRequested):
             open_beside(load(["--data-dir", str(tmp_path)], {}))
         assert (tmp_path / "kvstore" / "etcd.json").exists()
 

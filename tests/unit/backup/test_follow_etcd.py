@@ -15,7 +15,7 @@ from kvstore.backup.etcd_directory import open_beside
 from kvstore.backup.take_over import TRANSITIONS, Phase
 from kvstore.backup.verify_etcd import state, tail
 from kvstore.member.commands import decode_commands
-from kvstore.member.server.fatal import MemberFailed, StartAnew
+from kvstore.member.server.fatal import MemberFailed, RestartRequested
 from kvstore.member.settings.config import load
 from kvstore.pb.etcdlog_pb2 import Entry, HardState, Request, SnapshotMark
 from kvstore.pb.etcdserverpb_pb2 import Member, PutRequest
@@ -111,7 +111,7 @@ class Host:
                 try:
                     asyncio.run(self._run(has_leader))
                     return self.phase
-                except StartAnew:
+                except RestartRequested:
                     if self.phase is Phase.ABSENT:
                         self.driver = Follower()
         raise AssertionError("kvstore restarts endlessly")
@@ -142,7 +142,11 @@ class Host:
 @pytest.fixture
 def host(tmp_path, monkeypatch):
     """The stand-in for the driver has no data to compare. test_verify_etcd.py tests the comparison."""
-    for module, name in ((state, "difference"), (state, "summary_difference"), (tail, "first_doubt")):
+    for module, name in (
+        (state, "difference"),
+        (state, "summary_difference"),
+        (tail, "first_uncertain_entry"),
+    ):
         monkeypatch.setattr(module, name, lambda *_: "")
     return Host(tmp_path)
 
@@ -252,6 +256,6 @@ def test_the_copy_starts_over_if_the_stopped_etcd_has_a_newer_database(host):
     host.reach(Phase.FOLLOWING)
     host.etcd_logs(SnapshotMark(index=9, term=2), HardState(term=2, commit=9))
     database(host.folder, applied=9, conf={"voters": MEMBERS})
-    with pytest.raises(StartAnew):
+    with pytest.raises(RestartRequested):
         asyncio.run(host._run(has_leader=False))
     assert host.phase is Phase.ABSENT

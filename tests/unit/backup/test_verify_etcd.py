@@ -130,7 +130,7 @@ def nested(*operations):
     return pb.RequestOp(request_txn=pb.TxnRequest(failure=operations))
 
 
-def first_doubt(log, requests):
+def first_uncertain_entry(log, requests):
     """Describes the first of these (name, message, user) requests whose result is uncertain, or returns "". The entries
     are numbered from 101."""
     entries = []
@@ -138,7 +138,7 @@ def first_doubt(log, requests):
         header = RequestHeader(username=user, auth_revision=log.machine.auth.revision)
         request = Request(header=header, **{name: message.SerializeToString()})
         entries.append(translate(Entry(index=index, term=1, data=request.SerializeToString()), 2))
-    return tail.first_doubt(log.machine, entries)
+    return tail.first_uncertain_entry(log.machine, entries)
 
 
 NO_SPACE = "alarm", pb.AlarmRequest(action="ACTIVATE", memberID=1, alarm="NOSPACE"), ""
@@ -169,12 +169,12 @@ UNCERTAIN = {
 def test_a_request_that_etcd_releases_treat_differently_is_reported_as_uncertain(log, name):
     log("auth_enable", pb.AuthEnableRequest())
     if name in CERTAIN:
-        assert first_doubt(log, CERTAIN[name]) == ""
+        assert first_uncertain_entry(log, CERTAIN[name]) == ""
     else:
-        assert f"log entry {100 + len(UNCERTAIN[name])}," in first_doubt(log, UNCERTAIN[name])
+        assert f"log entry {100 + len(UNCERTAIN[name])}," in first_uncertain_entry(log, UNCERTAIN[name])
 
 
 def test_permissions_matter_only_once_authentication_may_be_enabled(log):
     request = txn(nested(put(b"z")), user="")
-    assert first_doubt(log, [request]) == ""
-    assert first_doubt(log, [("auth_enable", pb.AuthEnableRequest(), ""), request])
+    assert first_uncertain_entry(log, [request]) == ""
+    assert first_uncertain_entry(log, [("auth_enable", pb.AuthEnableRequest(), ""), request])

@@ -11,7 +11,12 @@ from kvstore.member.replication.lease_clock import LeaseClock
 from kvstore.member.replication.lease_expiry import LeaseExpiry
 from kvstore.member.replication.lease_manager import WAITING, LeaseManager, Renewals
 from kvstore.member.state.apply import deletions
-from kvstore.member.state.lessor import CHECKPOINTS_BESIDE_RENEWALS, CHECKPOINTS_MAX, HAS_CHECKPOINT, NO_LEASE
+from kvstore.member.state.lessor import (
+    CHECKPOINTS_MAX,
+    CHECKPOINTS_MAX_WHILE_CLEARING,
+    HAS_CHECKPOINT,
+    NO_LEASE,
+)
 from kvstore.pb.etcdserverpb_pb2 import LeaseGrantRequest, LeaseRevokeRequest, Member, PutRequest
 from kvstore.pb.internal_pb2 import Announce, LeaseCheckpoint, LeaseExpire, MemberRecord
 from kvstore.shared.scheduler import STEP_ITEMS, Budget
@@ -406,7 +411,7 @@ def test_few_checkpoints_while_renewals_clear_others(harness):
     harness.apply()
     first, second, third = (harness.renew(lease_id) for lease_id in marked[:3])
     harness.run_timers()
-    assert [len(ids) for ids in sent_checkpoints(harness)] == [1, CHECKPOINTS_BESIDE_RENEWALS]
+    assert [len(ids) for ids in sent_checkpoints(harness)] == [1, CHECKPOINTS_MAX_WHILE_CLEARING]
     harness.apply()
     assert (first, second, third) == ([(100_000, None)], [], [])
     assert sent_checkpoints(harness) == [marked[1:3]]

@@ -143,7 +143,7 @@ def test_every_write_is_answered_and_applied_at_most_once(deliveries):
 def test_batch_records_the_authors_of_its_commands():
     """The authors are kept when a batch is resent with a new sequence number or without abandoned commands."""
     outbox, waiters = new_outbox(wall_s=lambda: 1.5), [Waiter() for _ in range(2)]
-    outbox.names_authors = True
+    outbox.records_authors = True
     authors = [author("10.0.0.1", user, "", "/etcdserverpb.KV/Put") for user in ("ann", "bob")]
     for waiter, who in zip(waiters, authors, strict=True):
         outbox.add(1, b"x", waiter, who)

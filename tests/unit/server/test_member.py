@@ -15,7 +15,7 @@ from kvstore.member.commands import FEATURE_VERSION
 from kvstore.member.peers.messages import PeerMessage
 from kvstore.member.replication.snapshots import SnapshotExchange
 from kvstore.member.server import fatal
-from kvstore.member.server.member import THAW_EVERY_S, spare_survivors
+from kvstore.member.server.member import THAW_EVERY_S, freeze_gc_survivors
 from kvstore.member.server.peer_handshake import PeerHandshake
 from kvstore.member.settings.config import load
 from kvstore.pb.internal_pb2 import MemberRecord, PeerHello
@@ -136,16 +136,16 @@ def test_handshake():
     ],
 )
 def test_errors_of_a_disk_say_what_to_do(reason, advice):
-    message = fatal.with_way_out(reason)
+    message = fatal.with_advice(reason)
     assert message.startswith(f"{reason}; ") and advice in message
     other = "listen tcp 0.0.0.0:80: bind: Permission denied"
-    assert fatal.with_way_out(other) == other
+    assert fatal.with_advice(other) == other
 
 
 async def test_corrupt_database_restarts_the_member(monkeypatch):
     """The member restarts whether a request handler or an event loop callback hits the corruption."""
     reasons = []
-    monkeypatch.setattr(fatal, "start_again", reasons.append)
+    monkeypatch.setattr(fatal, "restart_for_repair", reasons.append)
     loop = asyncio.get_running_loop()
     monkeypatch.setattr(log, "on_unexpected", None)
     fatal.watch_database(loop, "/data/state.mdb")
@@ -164,7 +164,7 @@ def test_a_member_that_restarts_itself_does_not_force_a_new_cluster_again(monkey
         os, "execve", lambda program, arguments, environment: environments.append(environment)
     )
     monkeypatch.setattr(log, "close", lambda: None)
-    fatal.start_again("a flipped bit")
+    fatal.restart_for_repair("a flipped bit")
     for config in (load(["--force-new-cluster"], {}), load([], {"ETCD_FORCE_NEW_CLUSTER": "true"})):
         assert fatal.without_one_time_actions(config, os.environ).force_new_cluster
         assert not fatal.without_one_time_actions(config, environments[0]).force_new_cluster
@@ -175,7 +175,7 @@ def test_the_garbage_collector_visits_objects_once(monkeypatch):
     thresholds, now, thaws, kept = gc.get_threshold(), 0.0, [], []
     thaw = gc.unfreeze
     monkeypatch.setattr(gc, "unfreeze", lambda: thaws.append(now))
-    spare_survivors(lambda: now)
+    freeze_gc_survivors(lambda: now)
     try:
         before = gc.get_freeze_count()
         kept += [[] for _ in range(100_000)]

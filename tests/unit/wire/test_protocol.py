@@ -427,7 +427,7 @@ def count_connections():
 
 
 def test_a_closed_connection_is_freed_without_the_garbage_collector(side):
-    """A member's garbage collector visits only new objects (see spare_survivors in member/server/member.py)."""
+    """A member's garbage collector visits only new objects (see freeze_gc_survivors in member/server/member.py)."""
     side.receive(side.request(1, ECHO))
     side.loop.run()
     gc.collect()

@@ -217,7 +217,7 @@ class AuthService:
         context, tokens = self._context, self._context.guard.tokens
         if not isinstance(tokens, JwtTokens):
             if not context.driver.leader_id:
-                context.reply(call, pb.AuthenticateResponse(token=tokens.grant_here(identity)))
+                context.reply(call, pb.AuthenticateResponse(token=tokens.grant_locally(identity)))
                 return
             grant = TokenGrant(user=identity.user, revision=identity.revision, letters=tokens.new_letters())
             wait = self._lease_clock.begin_wait()

@@ -8,8 +8,8 @@ from kvstore.member.peers.transport import PeerTransport
 from kvstore.member.replication.driver import Driver
 from raft.membership import has_quorum, voters_of
 
-LOOK_EVERY_S = 0.01  # the polling interval
-TURN_S = 0.05
+POLL_INTERVAL_S = 0.01
+CAMPAIGN_STAGGER_S = 0.05
 """The time between the first campaigns of two consecutive voters."""
 
 
@@ -26,10 +26,10 @@ async def wait_for_leader(driver: Driver, transport: PeerTransport) -> None:
         if own_id not in connected or not has_quorum(conf, set(connected)):
             campaign_at = 0.0
         elif not campaign_at:
-            campaign_at = loop.time() + TURN_S * connected.index(own_id)
+            campaign_at = loop.time() + CAMPAIGN_STAGGER_S * connected.index(own_id)
         if campaign_at and loop.time() >= campaign_at:
             attempts += 1
-            campaign_at = loop.time() + TURN_S * (4 + connected.index(own_id)) * 2**attempts
+            campaign_at = loop.time() + CAMPAIGN_STAGGER_S * (4 + connected.index(own_id)) * 2**attempts
             driver.node.campaign()
             driver.wake()
-        await asyncio.sleep(LOOK_EVERY_S)
+        await asyncio.sleep(POLL_INTERVAL_S)

@@ -28,7 +28,7 @@ from kvstore.member.commands import (
     AT_MS_BYTES,
     AUTHORS,
     AUTHORS_COUNTS_TAG,
-    MEMBERS_OWN,
+    MEMBER_ONLY_KINDS,
     REQUIRED_VERSIONS,
     SIGNED,
     Kind,
@@ -186,7 +186,7 @@ class Applier:
             if effect is None:
                 raise UnknownCommand(kind, self._lease_commands.index)
             try:
-                if auth.enabled and kind not in MEMBERS_OWN:
+                if auth.enabled and kind not in MEMBER_ONLY_KINDS:
                     raise errors.NoUserName  # the proposer did not know yet that authentication is enabled
                 body = effect(payload)
             except errors.StoreError as refusal:
