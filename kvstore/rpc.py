@@ -65,7 +65,7 @@ class UnaryCall(Protocol):
         """The common name of the client's verified certificate, or ""."""
 
     def author(self, user: str = "") -> bytes:
-        """Returns the encoded identity of the caller, for the change log (kvstore/shared/author.py)."""
+        """Returns the encoded identity of the caller, for the audit log (kvstore/shared/author.py)."""
 
     @property
     def deadline(self) -> float | None:

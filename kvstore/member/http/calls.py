@@ -41,7 +41,7 @@ class HttpCall:
 
     common_name = ""  # the user that the client's certificate identifies, if any; set by the gateway
     path = ""  # the method path, such as "/etcdserverpb.KV/Put"; set by the gateway
-    certificate = ""  # the certificate's common name, for the change log only; set by the gateway
+    certificate = ""  # the certificate's common name, for the audit log only; set by the gateway
     usage = NOBODY  # set by the gateway
 
     def __init__(self, metadata: Mapping[str, str], deadline: float | None, client: Hashable = None) -> None:

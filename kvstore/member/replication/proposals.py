@@ -46,7 +46,7 @@ have received it, because the outcome would be unknown otherwise."""
 
 
 TIME_STEP_S: Final = 0.01
-"""The resolution of change log timestamps, in seconds. Reusing a timestamp makes unbatched writes cheaper."""
+"""The resolution of audit log timestamps, in seconds. Reusing a timestamp makes unbatched writes cheaper."""
 
 _NEVER: Final = float("-inf")
 

@@ -84,7 +84,7 @@ class Config:
     keepalive_timeout_s: float  # a client is disconnected if a ping takes longer; 0: never
     max_concurrent_streams: int
     change_log_retention_s: float = 30 * 24 * 3600.0
-    change_log_size: int = 256 << 20  # in bytes; 0 disables the change log
+    change_log_size: int = 256 << 20  # in bytes; 0 disables the audit log
     change_log_exclude: tuple[str, ...] = ()  # key prefixes
     archive_url: str = ""  # "": nothing is archived
     archive_retention_s: float = 0.0  # 0: forever

@@ -128,17 +128,17 @@ SECTIONS: dict[str, dict[str, Flag]] = {
         "enable-grpc-gateway": Flag("true", switch, "serve the API as JSON over HTTP under /v3/"),
         "console": Flag("true", switch, "serve the web console at /console"),
     },
-    "Change log": {
+    "Audit log": {
         "change-log-retention": Flag(
-            "30d", parse_duration, "how long the change log keeps entries; use the same value on all members"
+            "30d", parse_duration, "how long the audit log keeps entries; use the same value on all members"
         ),
         "change-log-size": Flag(
             "268435456",
             _count,
-            "maximum size of the change log in bytes, in addition to --quota-backend-bytes; 0 disables the change log",
+            "maximum size of the audit log in bytes, in addition to --quota-backend-bytes; 0 disables the audit log",
         ),
         "change-log-exclude": Flag(
-            "", names, "comma-separated key prefixes to exclude from the change log", "none"
+            "", names, "comma-separated key prefixes to exclude from the audit log", "none"
         ),
     },
     "Archive": {

@@ -239,7 +239,7 @@ def test_deleted_keys_are_found_by_prefix(browser, calls):
     browser.fill("Search by prefix", "/lost/")
     browser.click("Deleted keys")
     browser.see("Deleted keys that begin with /lost/")
-    browser.see("1 deleted key in the change log")
+    browser.see("1 deleted key in the audit log")
     browser.click("/lost/one", ".keys-side")
     browser.see("There is no such key")
     browser.until("document.querySelectorAll('.version').length === 2")

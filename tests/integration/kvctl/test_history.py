@@ -136,7 +136,7 @@ def running_world():
 
 @pytest.fixture(scope="module", params=range(scaled(1)))
 def world(request):
-    """A history with a period without a change log, a compaction, and changes both on disk and in memory."""
+    """A history with a period without an audit log, a compaction, and changes both on disk and in memory."""
     generator = random.Random(request.param)
     with running_world() as history:
         history.write(generator, 6)
@@ -361,7 +361,7 @@ def test_time_without_a_logged_revision_is_not_guessed(plain_world):
         status, out, err = plain_world.kvctl("ann", "diff", "--at", at, "--prefix", "c/")
         assert (status, out, "Warning" in err) == (0, "- c/quiet  old\n+ c/quiet  new\n", is_compacted)
         status, out, err = plain_world.kvctl("ann", "diff", "--at", at, "--prefix", "a/")
-        assert (status, out, "the change log has no times" in err) == (1, "", True)
+        assert (status, out, "the audit log has no times" in err) == (1, "", True)
 
 
 @pytest.mark.deep
@@ -379,7 +379,7 @@ def test_changes_in_a_gap_of_the_log_are_reported_as_unknown():
             member.calls.put(b"key", b"x")
         status, out, err = run_kvctl([f"--endpoints={member.endpoint}", "log", "--revision=302"])
         assert [line.split()[0] for line in out.splitlines()[1:]] == [b"302", b"304"]
-        assert (status, err) == (0, b"The change log has no entries for revision 303.\n")
+        assert (status, err) == (0, b"The audit log has no entries for revision 303.\n")
         _, out, _ = run_kvctl([f"--endpoints={member.endpoint}", "history", "key"])
         assert [line.split()[2] for line in out.splitlines()[1:]] == [b"127.0.0.1", b"unknown", b"127.0.0.1"]
 

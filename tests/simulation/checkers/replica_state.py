@@ -2,7 +2,7 @@
 the same state (kvstore/member/state/DESIGN.md, invariant 6).
 
 Two things may differ between members, and are omitted: how much of the compacted history has been removed, and the
-links inside records. Only the newest entries of the change log are compared, because each member divides that log into
+links inside records. Only the newest entries of the audit log are compared, because each member divides that log into
 different segments.
 """
 

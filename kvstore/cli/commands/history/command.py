@@ -182,7 +182,7 @@ class SearchResult:
         if self.unlogged:
             listed = format_revisions(self.unlogged)
             plural = "" if listed.isdigit() else "s"
-            click.echo(f"The change log has no entries for revision{plural} {listed}.", err=True)
+            click.echo(f"The audit log has no entries for revision{plural} {listed}.", err=True)
 
 
 async def _search(

@@ -147,7 +147,7 @@ async def revision_at(client: aio.Client, scope: Scope, at_ms: int) -> int:
             first, last = page.located.first, min(last, page.located.last)
     if first >= last:
         return last
-    reason = f"the change log has no times for revisions {first + 1} to {last}"
+    reason = f"the audit log has no times for revisions {first + 1} to {last}"
     try:
         is_affected = bool([None async for _ in events(client, scope, first, last)])
     except ValuesCompacted:

@@ -33,7 +33,7 @@ from kvstore.shared.scheduler import Job
 
 LIMIT_MAX: Final = 1_000
 SEARCHED_PIECES_MAX: Final = 1_000
-"""The number of change log chunks searched per response. The response may be empty, with a position to resume from."""
+"""The number of audit log chunks searched per response. The response may be empty, with a position to resume from."""
 VERSIONS_BYTES: Final = 1 << 20
 """No more versions are added to a response once it holds this many bytes."""
 FIRST_REVISION: Final = 1
@@ -42,7 +42,7 @@ Request = TypeVar("Request", pb.ChangesListRequest, pb.ChangesVersionsRequest)
 
 
 class ChangesService:
-    """Serves queries of the change log and of a key's version history."""
+    """Serves queries of the audit log and of a key's version history."""
 
     def __init__(self, context: Context) -> None:
         self._context = context

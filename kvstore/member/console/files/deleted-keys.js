@@ -4,7 +4,7 @@ import { h, number, show, Table, time } from "./dom.js";
 import { escaped, unbase64 } from "./store.js";
 
 const WANTED = 100; // deleted keys after which a search pauses
-const PAGES = 20; // pages of the change log after which a search pauses, so that a busy store is not read in full
+const PAGES = 20; // pages of the audit log after which a search pauses, so that a busy store is not read in full
 
 /** Shows the deleted keys of the ranges in the element. open(name) is called for the key that the user selects. Returns a
  *  function that stops the search. */
@@ -64,7 +64,7 @@ export function showDeleted(element, { store, ranges, open }) {
     const count = `${number(found.length)} deleted ${found.length === 1 ? "key" : "keys"}`;
     if (cursors.length)
       show(status, `${count} so far. `, h("button", { class: "small", onclick: search }, "Search older changes"));
-    else show(status, `${count} in the change log.`);
+    else show(status, `${count} in the audit log.`);
   }
 
   search();

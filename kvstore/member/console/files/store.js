@@ -152,7 +152,7 @@ export class Store extends EventTarget {
   }
 
   /** Returns the newest versions of a key: {versions: [{modified, deleted, change, kv}], more, compacted}. kv is null for a
-   *  deletion, and change is the change log entry. With `named`, compacted versions are included, without kv. */
+   *  deletion, and change is the audit log entry. With `named`, compacted versions are included, without kv. */
   async versions(key, { limit, named = false }) {
     const read = (path, more) =>
       this.call(path, { key: base64(bytes(key)), limit, ...more }, { again: true });

@@ -271,7 +271,7 @@ class Applier:
             self._lease_commands.index = index
 
     def log_authors(self) -> None:
-        """Records the entry's authors for the change log. Call it after the entry is completely applied."""
+        """Records the entry's authors for the audit log. Call it after the entry is completely applied."""
         payload, before, revision = self._authors, self._revision_before, self._keyspace.revision
         if not payload or revision == before:
             return

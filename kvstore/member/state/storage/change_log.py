@@ -1,4 +1,4 @@
-"""The change log, which records the author and the changed keys of each revision, and survives compaction. Pure.
+"""The audit log, which records the author and the changed keys of each revision, and survives compaction. Pure.
 
     commands of a batch, then Kind.AUTHORS ─► memtable: keys and authors ─► pack() ─► table `changes`, in segments
 
@@ -38,7 +38,7 @@ UNKNOWN: Final = Author()
 
 @dataclass(frozen=True, slots=True)
 class ChangeLogLimits:
-    """The retention limits of the change log. Changes to keys under the `excluded` prefixes are not logged."""
+    """The retention limits of the audit log. Changes to keys under the `excluded` prefixes are not logged."""
 
     retention_ms: int = 30 * 24 * 3600 * 1000
     bytes_max: int = 256 << 20  # 0: nothing is logged
@@ -57,7 +57,7 @@ class Change(NamedTuple):
 
 
 class ChangeLog:
-    """Writes, trims and reads the segments of the change log."""
+    """Writes, trims and reads the segments of the audit log."""
 
     def __init__(self, reader: Reader, write_buffer: WriteBuffer, limits: ChangeLogLimits) -> None:
         self.reader = reader
@@ -130,7 +130,7 @@ class ChangeLog:
 
 
 class Piece:
-    """A segment of the change log: consecutive changes and their authors. Changes at or after position `end` are
+    """A segment of the audit log: consecutive changes and their authors. Changes at or after position `end` are
     excluded. internal.proto describes the stored format."""
 
     def __init__(self, stored: ChangedKeys, end: bytes) -> None:

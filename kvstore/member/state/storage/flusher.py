@@ -169,7 +169,7 @@ class Storage:
 
     def seal(self) -> None:
         """Closes the current memtable and starts another."""
-        # Twice as many changes may expire as a memtable adds, so that the change log can shrink.
+        # Twice as many changes may expire as a memtable adds, so that the audit log can shrink.
         self.change_log.remove_old(self.write_buffer.filling, 2 * FLUSH_SIZE)
         self._on_seal(self.write_buffer.filling)
         self.write_buffer.seal()

@@ -417,7 +417,7 @@ class Reader:
         return sum(not record[FLAGS_AT] for _, record in self.keys(b"", None, to_count=True))
 
     def sizes(self) -> Sizes:
-        """Returns the database's sizes. The change log and the checksums do not count as used, because etcd has
+        """Returns the database's sizes. The audit log and the checksums do not count as used, because etcd has
         neither.
 
         LMDB stores each value above 2 KiB in dedicated overflow pages and wastes half a page on average, whereas bbolt

@@ -63,7 +63,7 @@ Entries = list[tuple[bytes, bytes]]
 
 
 def salvage(damaged: str, target: str, *, may_lose: bool) -> bool:
-    """Rebuilds the database in a new file `target`. With `may_lose`, a corrupt history or change log is dropped;
+    """Rebuilds the database in a new file `target`. With `may_lose`, a corrupt history or audit log is dropped;
     dropping the history is equivalent to a compaction. Returns whether anything was dropped. Raises Damaged if other
     data is lost, and another lmdb.Error if the new file cannot be written."""
     source = open_environment(damaged, map_bytes=MAP_BYTES, sync=False, read_only=True)

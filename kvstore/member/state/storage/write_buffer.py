@@ -74,7 +74,7 @@ class MemTable:
     forgets: list[tuple[bytes, bytes]] = field(default_factory=list)
     """(key, position of its tombstone) for each deleted key that compaction removes completely."""
     record_bytes: int = 0
-    # For the change log (change_log.py).
+    # For the audit log (change_log.py).
     changed: list[bytes] = field(default_factory=list)  # the key of each record
     deleted: array[int] = field(default_factory=lambda: array("I"))  # the indexes of tombstones
     authors: list[bytes] = field(default_factory=list)
