@@ -74,8 +74,8 @@ class UnaryCall(Protocol):
     @property
     def cancelled(self) -> bool: ...
 
-    def when_cancelled(self, callback: Callable[[], None]) -> None:
-        """Calls `callback` once if the client cancels or disconnects before the call has ended. This is for services
+    def when_cancelled(self, tell: Callable[[], None]) -> None:
+        """Calls `tell` once if the client cancels or disconnects before the call has ended. This is for services
         that hold resources while they wait."""
 
     @property
@@ -83,8 +83,8 @@ class UnaryCall(Protocol):
         """Whether many replies to this client are still unsent. A service should then wait for when_room() before it
         produces a large reply, so that memory stays bounded."""
 
-    def when_room(self, callback: Callable[[], None]) -> None:
-        """Calls `callback` when the client has read enough replies. It is never called if the client disconnects
+    def when_room(self, go_on: Callable[[], None]) -> None:
+        """Calls `go_on` when the client has read enough replies. It is never called if the client disconnects
         first."""
 
     @property

@@ -23,11 +23,11 @@ class FakeCall:
     def author(self, user=""):
         return author("fake", user, self.common_name, "/fake/Call")
 
-    def when_cancelled(self, callback):
+    def when_cancelled(self, tell):
         """Does nothing, because a fake call is never cancelled."""
 
-    def when_room(self, callback):
-        callback()
+    def when_room(self, go_on):
+        go_on()
 
     def reply(self, message):
         self.sent.append(message)

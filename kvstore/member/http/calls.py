@@ -62,13 +62,13 @@ class UnaryHttpCall(HttpCall):
         self._on_cancelled: Callable[[], None] | None = None
         self._answer: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
 
-    def when_cancelled(self, callback: Callable[[], None]) -> None:
-        self._on_cancelled = callback
+    def when_cancelled(self, tell: Callable[[], None]) -> None:
+        self._on_cancelled = tell
 
     congested = False  # one request at a time, with one reply each
 
-    def when_room(self, callback: Callable[[], None]) -> None:
-        callback()
+    def when_room(self, go_on: Callable[[], None]) -> None:
+        go_on()
 
     def reply(self, message: bytes) -> None:
         self._end(Answer(Status.OK, "", [message]))

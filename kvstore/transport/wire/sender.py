@@ -487,15 +487,15 @@ class Stream:
 
     # UnaryCall
 
-    def when_cancelled(self, callback: Callable[[], None]) -> None:
-        self.handler = _CancellationListener(callback)
+    def when_cancelled(self, tell: Callable[[], None]) -> None:
+        self.handler = _CancellationListener(tell)
 
     @property
     def congested(self) -> bool:
         return not self.connection.has_room
 
-    def when_room(self, callback: Callable[[], None]) -> None:
-        self.connection.when_room(self, callback)
+    def when_room(self, go_on: Callable[[], None]) -> None:
+        self.connection.when_room(self, go_on)
 
     def reply(self, message: bytes) -> None:
         if not self.cancelled:
