@@ -156,7 +156,7 @@ def test_responses_are_equal(servers, path, body):
     assert ours.headers.get("content-type") == reference.headers.get("content-type")
 
 
-@pytest.mark.parametrize(("path", "body", "theirs", "mine", "reason"), DIFFERENT)
+@pytest.mark.parametrize(("path", "body", "etcd_status", "our_status", "reason"), DIFFERENT)
 def test_known_differences(servers, path, body, etcd_status, our_status, reason):
     reference, ours = call_both(servers, path, body)
     assert (reference.status, ours.status) == (etcd_status, our_status), reason

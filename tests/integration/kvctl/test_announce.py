@@ -83,7 +83,7 @@ def test_announcer_that_reconnects_in_time_keeps_its_instance(cluster):
 
 
 @pytest.mark.parametrize(
-    ("wrong", "text"),
+    ("invalid", "text"),
     [
         (Announcement(lease_id=1), "etcdserver: key is not provided"),
         (Announcement(key=b"k"), "kvstore: lease_id must be a positive number chosen at random"),
