@@ -1,14 +1,18 @@
 """A model-based test of the archive's whole life cycle: python -m tests.unit.archive.life_cycle [SEEDS [FIRST]]
 
+A store is the data of one cluster over its lifetime. A history is one directory of the archive, and holds base
+snapshots and log segments. A store can have several histories. A position is a history ID with a log index. An old
+leader is a leader that runs a release that writes archive format 1.
+
 Invariants:
   1. A restore returns exactly the model's state for its target, or fails for a reason that is true.
   2. A restore never chooses between stores.
   3. After an inspection, the lag metric is 0 exactly if the current state can be restored. With working storage, it
      reaches 0.
-  4. Cleanup deletes nothing that is foreign, or that a position within the retention period needs.
-  5. Files contain no token, and a store that has encrypted never writes plaintext again.
-  6. A store keeps its first ID through upgrades, returns of an old leader, key changes and retention. Every ID that the
-     store ever had reaches the newest state and every retained position, revision and time.
+  4. Cleanup deletes nothing that kvstore did not write, or that a position within the retention period needs.
+  5. Files contain no token, and a store that has written an encrypted file never writes plaintext again.
+  6. A store keeps its first ID through upgrades, returns of an old leader, key changes and retention. A restore can
+     use any of the store's IDs to reach the newest state and every retained position, revision and time.
   7. A member that lacks the key of the store's newest file changes nothing.
 
 Which positions are restorable is computed here from the file names and the injected faults, independently of the
@@ -59,6 +63,7 @@ def random_commands(rng, term=1):
     several."""
     keys = [b"a", b"b", b"c", *(b"k" * size for size in (500, 501, 2000)), b"k" * 501 + b"1"]
     for _ in range(rng.randint(1, 6)):
+        # p: put, d: delete, g: grant a lease, l: put with a lease, e: expire leases
         kind, lease = rng.choice("pppdgle"), rng.randint(1, 3)
         if kind == "p":
             yield Kind.PUT, pb.PutRequest(key=rng.choice(keys), value=b"%d" % rng.randrange(10**6))
@@ -90,12 +95,13 @@ class LifeCycle:
         self.counts = Counter()
         self.trace = []
         self.all_keys = [self.rng.randbytes(32) for _ in range(3)]
-        self.key_of, self.written_at_ms, self.damaged = {}, {}, set()
+        self.key_of, self.write_times_ms, self.corrupted_paths = {}, {}, set()
         """The key ID and the true time of writing for each path, and the paths that were corrupted."""
-        self.probes = []
-        """Moments between writes, as (cluster, wall-clock time, last index at that time). Restores use them as
-        targets."""
-        self.bad_clock, self.copied, self.lost_files = set(), set(), set()
+        self.time_targets = []
+        """Times between writes that restores use as targets, as (cluster, wall-clock time, last index at that
+        time).
+        """
+        self.with_bad_clock, self.copied, self.with_lost_files = set(), set(), set()
         """Three sets of clusters: those with an unreliable clock, those that share a copied data directory, and those
         whose history has lost files."""
         self.failure_rate, self.actor, self.while_reading = 0.0, None, None
@@ -129,10 +135,10 @@ class LifeCycle:
 
     def check_new_file(self, path):
         data = self.files[path]
-        self.damaged.discard(path)
+        self.corrupted_paths.discard(path)
         if is_format_1(path):  # Only old leaders write format 1, and they all use the same key.
             self.key_of[path] = self.old_key_id
-            self.written_at_ms[path] = self.world.now_ms
+            self.write_times_ms[path] = self.world.now_ms
             return
         header, _ = decode(io.BytesIO(data).read, path, ())
         history = path.partition("/")[0]
@@ -140,13 +146,13 @@ class LifeCycle:
         assert all(bool(key) == bool(header.key_id) for key in earlier), (
             "a history mixes plaintext and encryption"
         )
-        if not header.key_id and self.actor not in self.lost_files:
+        if not header.key_id and self.actor not in self.with_lost_files:
             encrypted = {other.partition("/")[0] for other in self.files if self.key_of.get(other)}
             is_deposed = bool(self.actor.keys)
             assert is_deposed or not encrypted & self.actor.histories, (
                 "an encrypted store continues in plaintext"
             )
-        self.key_of[path], self.written_at_ms[path] = header.key_id, self.world.now_ms
+        self.key_of[path], self.write_times_ms[path] = header.key_id, self.world.now_ms
         # Base snapshots are not searched for tokens. In this test LMDB shares a heap with the tokens, but in a member
         # it does not. The first block starts after the 8 bytes of the magic number.
         offset = 8
@@ -164,9 +170,9 @@ class LifeCycle:
         self.counts["ancestor files deleted"] += 1
         assert history in self.ancestors(actor), "another store's file was deleted"
         history_files = [other for other in self.files.keys() - FOREIGN.keys() if other.startswith(history)]
-        silent_ms = self.world.now_ms - max(self.written_at_ms[other] for other in history_files)
+        idle_ms = self.world.now_ms - max(self.write_times_ms[other] for other in history_files)
         for cluster in {actor, *self.writers(history)} - self.copied:
-            assert 0 < cluster.task.retention_s * 1000 <= silent_ms, "an ancestor was deleted too early"
+            assert 0 < cluster.task.retention_s * 1000 <= idle_ms, "an ancestor was deleted too early"
 
     def writers(self, history):
         """Returns the clusters that have written to a history."""
@@ -181,32 +187,34 @@ class LifeCycle:
         return histories
 
     def restorable(self, history, keys):
-        """Returns the indexes that intact, decryptable files can restore, and the last index that any file mentions.
+        """Returns the indexes that intact, decryptable files can restore, and the last index that any file covers.
         Also sets `replayable`."""
-        known = {key_id(key) for key in keys} or {""}
-        reached, segments, last = set(), [], 0
+        key_ids = {key_id(key) for key in keys} or {""}
+        restorable_indexes, segments, last = set(), [], 0
         self.replayable = set()
         """The entries that can be replayed, as opposed to states that only a base snapshot has."""
         for path in self.files.keys() - FOREIGN.keys():
             if path.startswith(history):
                 numbers = [int(part, 16) for part in path.partition("/")[2].partition(".")[0].split("-")]
                 last = max(last, numbers[path.endswith(".log")])
-                if path not in self.damaged and self.key_of[path] in known:
+                if path not in self.corrupted_paths and self.key_of[path] in key_ids:
                     if path.endswith(".base"):
-                        reached.add(numbers[0])
+                        restorable_indexes.add(numbers[0])
                     elif path.endswith(".log"):
                         segments.append(numbers[:2])
         for first, end in sorted(segments):
-            if starts := [index for index in range(first - 1, end) if index in reached]:
-                reached.update(range(starts[0], end + 1))
+            if starts := [index for index in range(first - 1, end) if index in restorable_indexes]:
+                restorable_indexes.update(range(starts[0], end + 1))
                 self.replayable.update(range(starts[0] + 1, end + 1))
-        return reached, last
+        return restorable_indexes, last
 
     # Steps
 
-    def start(self, begin, *arguments, keys=None):
+    def start(self, start_cluster, *arguments, keys=None):
         keys = self.rng.choice([(), (), self.all_keys[:1]]) if keys is None else keys
-        cluster = begin(*arguments, keys=keys, retention_s=self.rng.choice([0.0, 3600.0, 3600.0, 7200.0]))
+        cluster = start_cluster(
+            *arguments, keys=keys, retention_s=self.rng.choice([0.0, 3600.0, 3600.0, 7200.0])
+        )
         if cluster.is_old:
             self.old_key_id = key_id(keys[0]) if keys else ""
         if self.rng.random() < 0.8:
@@ -250,9 +258,9 @@ class LifeCycle:
             ]
         )
         commands = commands if extra is None else rng.choice([[extra], [*commands, extra]])
-        self.probes.append((cluster, cluster.wall_ms, cluster.index))
+        self.time_targets.append((cluster, cluster.wall_ms, cluster.index))
         self.world.now_ms += 5
-        skew_ms = rng.choice(self.skews_ms) if observed or cluster in self.bad_clock else 0
+        skew_ms = rng.choice(self.skews_ms) if observed or cluster in self.with_bad_clock else 0
         cluster.write(*commands, author_skew_ms=skew_ms, observed=observed)
         if rng.random() < 0.3:
             cluster.machine.turn()
@@ -277,8 +285,8 @@ class LifeCycle:
         if cluster not in self.copied:
             for index in before - self.restorable(history, cluster.keys)[0]:
                 self.counts["positions expired"] += 1
-                ended_ms = cluster.applied_at_ms[index + 1]
-                assert 0 < cluster.task.retention_s * 1000 <= self.world.now_ms - ended_ms, (
+                superseded_at_ms = cluster.applied_at_ms[index + 1]
+                assert 0 < cluster.task.retention_s * 1000 <= self.world.now_ms - superseded_at_ms, (
                     "expired too early"
                 )
 
@@ -303,7 +311,7 @@ class LifeCycle:
     def change_keys(self, cluster):
         self.may_downgrade = False
         self.elect(cluster, keys=self.rng.sample(self.all_keys, self.rng.randrange(3)), is_old=False)
-        if self.lacks_key(cluster) and cluster not in self.copied | self.lost_files:
+        if self.lacks_key(cluster) and cluster not in self.copied | self.with_lost_files:
             self.counts["wrong keys"] += 1
             before = dict(self.files)
             cluster.settle()
@@ -313,10 +321,10 @@ class LifeCycle:
         """Returns whether the cluster's leader cannot decrypt the file that holds the last archived entry."""
         catalog = layout.histories((path, 0) for path in self.files)
         files = [
-            (file, listed.id)
-            for listed in catalog.values()
-            if listed.id in cluster.histories
-            for file in listed.files
+            (file, candidate.id)
+            for candidate in catalog.values()
+            if candidate.id in cluster.histories
+            for file in candidate.files
         ]
         if not files:
             return False
@@ -332,7 +340,7 @@ class LifeCycle:
         self.failure_rate = self.rng.choice([0.0, 0.0, 0.2, 1.0])
 
     def jump(self, cluster):
-        self.bad_clock.add(cluster)
+        self.with_bad_clock.add(cluster)
         cluster.offset_ms = self.rng.choice([0, 0, 60_000, -60_000, HOUR_MS, -HOUR_MS, 9000 * HOUR_MS])
         if self.rng.random() < 0.3:
             cluster.elect(restart=self.rng.random() < 0.5)
@@ -341,15 +349,16 @@ class LifeCycle:
         paths = sorted(self.files.keys() - FOREIGN.keys())
         if not paths:
             return
+            # "cut" truncates the file, and "swap" replaces its content with that of another file.
         path, kind = self.rng.choice(paths), self.rng.choice(["lose", "lose", "flip", "flip", "cut", "swap"])
         data, other = bytearray(self.files[path]), self.rng.choice(paths)
-        self.lost_files.update(self.writers(path.partition("/")[0]))
+        self.with_lost_files.update(self.writers(path.partition("/")[0]))
         if kind == "lose":
             del self.files[path]
         elif (
-            path not in self.damaged
+            path not in self.corrupted_paths
             and data
-            and (kind != "swap" or (other != path and other not in self.damaged))
+            and (kind != "swap" or (other != path and other not in self.corrupted_paths))
         ):
             offset = self.rng.randrange(len(data))
             data[offset] ^= 1 << self.rng.randrange(8)
@@ -357,7 +366,7 @@ class LifeCycle:
                 kind
             ]
             if not path.endswith(".heartbeat"):  # Only the name of a heartbeat matters to a restore.
-                self.damaged.add(path)
+                self.corrupted_paths.add(path)
 
     def new_store(self, cluster):
         """Starts a restored copy, or a store on an empty volume. The original may or may not keep running."""
@@ -377,7 +386,7 @@ class LifeCycle:
             self.copied.add(cluster)
             copy = self.world.start_copy(cluster, keys=cluster.keys)
             self.copied.add(copy)
-            self.lost_files.add(copy)
+            self.with_lost_files.add(copy)
 
     # Checks
 
@@ -412,22 +421,25 @@ class LifeCycle:
                 self.upload(cluster)
                 cluster.maintain("inspect")
         is_restorable = self.can_restore_current_state(cluster)
-        # A leader that found an unarchived compaction distrusts the log until it has taken a base snapshot.
+        # A leader that found a compaction that is not in the archive does not count the archived log as restorable
+        # until it has taken a base snapshot.
         session = cluster.archiver.writer.session
-        distrusts = (
+        awaits_base_snapshot = (
             session
             and session.identity.min_base_age_ms
             and cluster.archiver.maintenance.base_from is not None
         )
-        if not (cluster in self.copied or distrusts) or cluster.behind_s() == 0:
+        if not (cluster in self.copied or awaits_base_snapshot) or cluster.behind_s() == 0:
             assert (cluster.behind_s() == 0) == is_restorable, "the metric disagrees with a restore"
-        self.counts[f"metric {'0' if is_restorable else 'above 0'}"] += 1
+        self.counts[f"checks with lag {'0' if is_restorable else 'above 0'}"] += 1
         cluster.errors.clear()
         with self.acting(cluster):
             cluster.settle()
         if cluster.errors:
             assert "is encrypted" in str(cluster.errors[-1]) and cluster.behind_s() > 0
-            assert not cluster.keys or self.lacks_key(cluster) or cluster in self.copied | self.lost_files
+            assert (
+                not cluster.keys or self.lacks_key(cluster) or cluster in self.copied | self.with_lost_files
+            )
         else:
             assert cluster.behind_s() == 0 and self.can_restore_current_state(cluster), (
                 "the archive was not repaired"
@@ -436,9 +448,9 @@ class LifeCycle:
 
     def check_ids(self, cluster):
         """Restores through one of the IDs that the store ever had, which must reach all of its histories."""
-        rng, written = self.rng, dict.fromkeys(path.partition("/")[0] for path in self.key_of)
-        ids = [history for history in written if history in cluster.histories]
-        if cluster in self.copied | self.lost_files | self.bad_clock:
+        rng, all_histories = self.rng, dict.fromkeys(path.partition("/")[0] for path in self.key_of)
+        ids = [history for history in all_histories if history in cluster.histories]
+        if cluster in self.copied | self.with_lost_files | self.with_bad_clock:
             return
         for keys in ((), self.all_keys):
             coverage = [self.restorable(history, keys) for history in ids]
@@ -462,9 +474,9 @@ class LifeCycle:
                 ends = [(indexes, end) for indexes, end in coverage if end == last]
                 assert not all(last in indexes for indexes, _ in ends), result
 
-            # A target that only one history has is reached as if the archive had no other history.
-            probes = [at_ms for owner, at_ms, _ in self.probes if owner is cluster] or [0]
-            for target in ({"at_ms": rng.choice(probes)}, {"revision": cluster.states[index].revision}):
+            # If a history alone can reach a time or revision, the other histories must not change the result.
+            time_targets = [at_ms for owner, at_ms, _ in self.time_targets if owner is cluster] or [0]
+            for target in ({"at_ms": rng.choice(time_targets)}, {"revision": cluster.states[index].revision}):
                 isolated_results = [
                     self.read_alone(history, Moment(self.world.archive(keys), **target)) for history in ids
                 ]
@@ -503,8 +515,8 @@ class LifeCycle:
         reached, last = self.restorable(history, keys)
         archive = self.world.archive(keys, history)
         index = rng.choice(sorted(cluster.states))
-        probes = [probe for probe in self.probes if probe[0] is cluster] or [(cluster, 0, 0)]
-        _, at_ms, at_index = rng.choice(probes)
+        time_targets = [probe for probe in self.time_targets if probe[0] is cluster] or [(cluster, 0, 0)]
+        _, at_ms, at_index = rng.choice(time_targets)
         revision = rng.randint(
             min(cluster.states.values(), key=lambda s: s.revision).revision, cluster.states[index].revision
         )
@@ -547,7 +559,7 @@ class LifeCycle:
     def restore_unspecified(self, histories):
         """Restores without naming a history, and checks invariant 2."""
         result = self.read(Moment(self.world.archive()))
-        if len(self.world.clusters) == 1 and not self.lost_files | self.bad_clock:
+        if len(self.world.clusters) == 1 and not self.with_lost_files | self.with_bad_clock:
             keys = self.all_keys if any(self.key_of.values()) else ()
             assert "--history" not in str(self.read(Moment(self.world.archive(keys)))), (
                 "one store looks like two"
@@ -561,11 +573,13 @@ class LifeCycle:
     def check_reason(self, reason, history, keys, cluster):
         """Asserts that the reason for a failed restore is true."""
         paths = [path for path in self.files if path.startswith(history)]
-        known = {key_id(key) for key in keys} or {""}
+        key_ids = {key_id(key) for key in keys} or {""}
         if "encrypted" in reason and "corrupt" not in reason:
-            assert any(self.key_of[path] not in known for path in paths), "corruption was called a wrong key"
+            assert any(self.key_of[path] not in key_ids for path in paths), (
+                "corruption was called a wrong key"
+            )
         if "corrupt" in reason:
-            assert self.damaged.intersection(paths), "an intact file was called corrupt"
+            assert self.corrupted_paths.intersection(paths), "an intact file was called corrupt"
         assert "two copies" not in reason and "could be meant" not in reason
 
     def check_position(self, history, moment, position):
@@ -573,14 +587,14 @@ class LifeCycle:
         first, second = str(self.world.path()), str(self.world.path())
         save(moment, first)
         usable = [path for path in self.files if path.startswith(history) and path.endswith(".base")]
-        hidden = {path: self.files.pop(path) for path in sorted(usable)[1:]}
-        again = Moment(moment.archive, position=Position.parse(str(position)))
+        hidden_files = {path: self.files.pop(path) for path in sorted(usable)[1:]}
+        same_position = Moment(moment.archive, position=Position.parse(str(position)))
         try:
-            save(again, second)
+            save(same_position, second)
         except NotArchived:
-            self.files.update(hidden)
-            save(again, second)
-        self.files.update(hidden)
+            self.files.update(hidden_files)
+            save(same_position, second)
+        self.files.update(hidden_files)
         with open(first, "rb") as one, open(second, "rb") as other:
             assert one.read() == other.read(), "members restored from one position would differ"
 
@@ -603,27 +617,29 @@ class LifeCycle:
             assert {key for key in states[last + 1].keys if key[2] <= revision} <= set(state.keys)
 
     def check_time(self, cluster, history, at_ms, at_index, reached, result):
-        earlier = [index for index, time_ms in cluster.written_at.items() if time_ms < at_ms]
+        earlier_indexes = [index for index, time_ms in cluster.written_at.items() if time_ms < at_ms]
         if isinstance(result, tuple):
             last = result[1].position.last
-            if cluster not in self.bad_clock:
-                assert last >= max(earlier, default=0), (
+            if cluster not in self.with_bad_clock:
+                assert last >= max(earlier_indexes, default=0), (
                     "a write that was acknowledged before the time is missing"
                 )
                 assert cluster.unstamped or result[0] == cluster.states[at_index], "a later write is included"
-            elif reached >= set(range(last, max(earlier, default=0) + 1)):
-                missing = [index for index in earlier if index > last and index not in cluster.unstamped]
+            elif reached >= set(range(last, max(earlier_indexes, default=0) + 1)):
+                missing = [
+                    index for index in earlier_indexes if index > last and index not in cluster.unstamped
+                ]
                 assert not missing, "a write that was acknowledged before the time is missing"
-        elif cluster not in self.bad_clock | self.lost_files and not cluster.unstamped:
-            following = min((index for index in cluster.written_at if index > at_index), default=0)
+        elif cluster not in self.with_bad_clock | self.with_lost_files and not cluster.unstamped:
+            next_index = min((index for index in cluster.written_at if index > at_index), default=0)
             bases = [path for path in self.files if path.startswith(history) and path.endswith(".base")]
-            usable = [path for path in bases if path not in self.damaged]
+            usable = [path for path in bases if path not in self.corrupted_paths]
             is_complete = len(usable) == len(bases) and reached >= set(
-                range(min(reached, default=0), following + 1)
+                range(min(reached, default=0), next_index + 1)
             )
             has_begun = all(int(path.split("-")[2], 16) <= at_ms for path in sorted(bases)[:1])
             assert not (
-                is_complete and has_begun and following in reached and "encrypted" not in str(result)
+                is_complete and has_begun and next_index in reached and "encrypted" not in str(result)
             ), result
 
 

@@ -30,24 +30,25 @@ def encode(header, blocks, key):
 
 
 class OldWriter:
-    """Continues the cluster's newest format 1 directory if the log reaches back to its end, and otherwise starts
-    another. It does not see the directories of format 2."""
+    """The writer of an old leader. It continues the cluster's newest format 1 directory if the log reaches back to
+    the end of that directory, and otherwise starts a new one. It does not see the directories of format 2.
+    """
 
     restorable = NOT_RESTORABLE
 
     def __init__(self, cluster):
         self.cluster, self.session = cluster, None
         self.key = cluster.keys[0] if cluster.keys else None
-        self.seen = []
+        self.observations = []
 
-    def observe(self, seen):
-        self.seen.append(seen)
+    def observe(self, observations):
+        self.observations.append(observations)
 
     def close(self):
         pass
 
     def write(self, is_final=False):
-        cluster, latest = self.cluster, self.seen[-1]
+        cluster, latest = self.cluster, self.observations[-1]
         if self.session is None and cluster.archiver.writer is self:
             self._open()
         if self.session is None or latest.last <= self.session.written:
@@ -56,7 +57,7 @@ class OldWriter:
         entries = [entry for entry in cluster.entries if first <= entry.index <= latest.last]
         marks = [
             (observation.last, observation.revision, observation.time_ms)
-            for observation in self.seen
+            for observation in self.observations
             if observation.last >= first
         ]
         name = f"{first:016x}-{latest.last:016x}-{latest.revision:x}-{latest.time_ms:x}-0.log"

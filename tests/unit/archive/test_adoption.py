@@ -1,4 +1,6 @@
-"""A restore that adopts the replayed database gives the same state as a restore through a snapshot file."""
+"""A restore that uses the replayed database directly (adopts it) gives the same state as a restore that converts the
+database to a snapshot file first.
+"""
 
 import random
 from contextlib import closing
@@ -34,7 +36,9 @@ def world(tmp_path):
 
 
 def contents(directory):
-    """Returns the small tables and the readable versions. The database must pass the check that its start skips."""
+    """Returns the rows of the small tables, the readable versions and the hash. It also runs the full database
+    check, which a member skips when it starts from a restored directory.
+    """
     path = str(directory / "member/db/state.mdb")
     assert file_checksum.is_unchanged(path)
     with closing(process.open_environment(path, map_bytes=MAP_BYTES, sync=False)) as env:
@@ -66,12 +70,12 @@ def test_same_state_as_through_a_snapshot(world, seed):
     )
     cluster.settle()
     moment, choices = Moment(world.archive()), UNCHANGED if seed % 2 else Choices()
-    snapshot, converted, adopted = world.path(), world.path(), world.path()
+    snapshot, converted_dir, adopted_dir = world.path(), world.path(), world.path()
     save(moment, str(snapshot))
-    expected = restore(str(snapshot), settings_for(converted), choices)
-    result = restore(moment, settings_for(adopted), choices)
+    expected = restore(str(snapshot), settings_for(converted_dir), choices)
+    result = restore(moment, settings_for(adopted_dir), choices)
     assert replace(result.loaded, finished_compaction=0) == replace(expected.loaded, finished_compaction=0)
-    assert contents(adopted) == contents(converted)
+    assert contents(adopted_dir) == contents(converted_dir)
 
 
 def test_the_cluster_id_depends_on_the_state_and_not_on_the_base_snapshot(world):

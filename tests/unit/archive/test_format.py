@@ -46,7 +46,7 @@ def raw_blocks(data):
 
 
 def reassembled(blocks):
-    """Builds a file from stored blocks. Its checksum is valid, because computing that requires no key."""
+    """Builds a file from stored blocks. Its checksum is valid, because computing a checksum requires no key."""
     data = MAGIC + b"".join(LENGTH.pack(len(block)) + block for block in blocks) + LENGTH.pack(0)
     return data + hashlib.sha256(data).digest()
 
@@ -74,13 +74,13 @@ def test_checkpoints_need_the_key_and_earlier_releases_can_read_the_identity():
     identity = replace(HEADER.identity, store_ids=("p", "h"), min_base_age_ms=9)
     header = replace(HEADER, identity=identity, checkpoints=(Checkpoint(4, 3, 2, 1, "c0ffee"),))
     data = b"".join(encode("h/a.log", header, BLOCKS, KEY))
-    with_key, without = (decode(io.BytesIO(data).read, "h/a.log", keys)[0] for keys in ([KEY], []))
+    with_key, without_key = (decode(io.BytesIO(data).read, "h/a.log", keys)[0] for keys in ([KEY], []))
     assert (with_key.identity, with_key.checkpoints) == (identity, header.checkpoints)
-    assert (without.identity, without.checkpoints) == (identity, ())
+    assert (without_key.identity, without_key.checkpoints) == (identity, ())
     head = zlib.decompress(raw_blocks(data)[0])
     assert b"c0ffee" not in head
-    released = {"name", "data_ids", "created_ms", "retention_s", "parent", "ancestors"}
-    assert json.loads(head)["identity"].keys() == released
+    released_fields = {"name", "data_ids", "created_ms", "retention_s", "parent", "ancestors"}
+    assert json.loads(head)["identity"].keys() == released_fields
 
 
 def test_any_of_several_keys_decrypts():
@@ -93,14 +93,14 @@ def test_any_of_several_keys_decrypts():
 
 def test_an_encrypted_file_cannot_be_rearranged_even_with_a_valid_checksum():
     head, first, second, third, end = raw_blocks(encoded(KEY))
-    foreign = raw_blocks(encoded(KEY))
+    other_file = raw_blocks(encoded(KEY))
     assert read(reassembled([head, first, second, third, end]), (KEY,)) == BLOCKS
     for blocks in (
         [head, second, first, third, end],
         [head, first, second, third],
         [head, first, second, end],
-        [head, first, foreign[2], third, end],
-        [foreign[0], first, second, third, end],
+        [head, first, other_file[2], third, end],
+        [other_file[0], first, second, third, end],
         [head],
     ):
         with pytest.raises(Corrupt):

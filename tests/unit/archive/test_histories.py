@@ -39,24 +39,28 @@ def test_cleanup_keeps_every_position_that_is_retained(seed):
     rng = random.Random(seed)
     ranges = {(first, first + rng.randrange(6)) for first in rng.choices(range(1, 60), k=40)}
     bases = set(rng.choices(range(60), k=4))
-    archived = history(*(segment(*bounds) for bounds in ranges), *map(base, bases))
+    archive_history = history(*(segment(*bounds) for bounds in ranges), *map(base, bases))
     reachable = set(bases)
     for index in range(70):
         if index in reachable and any(first <= index + 1 <= last for first, last in ranges):
             reachable.add(index + 1)
-    assert positions(archived) == reachable
-    assert positions(archived.without({file.name for file in archived.redundant()})) == reachable
+    assert positions(archive_history) == reachable
+    assert (
+        positions(archive_history.without({file.name for file in archive_history.redundant()})) == reachable
+    )
     limit = rng.randrange(60)
-    remaining = archived.without({file.name for file in expired_files(archived, archived, limit)})
+    remaining = archive_history.without(
+        {file.name for file in expired_files(archive_history, archive_history, limit)}
+    )
     assert {index for index in reachable if index >= limit} <= positions(remaining)
     assert sum(file.age_ms <= limit for file in remaining.bases) <= 1
 
 
 def test_segments_are_merged_on_both_sides_of_a_gap():
-    archived = history(
+    archive_history = history(
         *(segment(index, index) for index in range(1, 2 * MERGE_COUNT + 20) if index != MERGE_COUNT + 5)
     )
-    results = [merged(group) for group in archived.merges()]
+    results = [merged(group) for group in archive_history.merges()]
     assert [(result.first, result.last, result.level) for result in results] == [
         (1, MERGE_COUNT, 1),
         (MERGE_COUNT + 6, 2 * MERGE_COUNT + 5, 1),

@@ -11,7 +11,7 @@ from tests.unit.archive.life_cycle import run
 
 @pytest.mark.parametrize("seed", [*range(1, scaled(24) + 1), 721])
 def test_every_restore_matches_the_model(seed):
-    assert run(seed)["metric 0"] > 0
+    assert run(seed)["checks with lag 0"] > 0
 
 
 # Each of these functions seeds one bug, using `patch` to replace an attribute of the product.
@@ -23,9 +23,7 @@ def restore_takes_the_newest_history(patch):
 
 def retention_deletes_other_stores(patch):
     def expired(catalog, identity, age_ms):
-        return [
-            described.history for described in catalog.values() if described.identity.name != identity.name
-        ]
+        return [entry.history for entry in catalog.values() if entry.identity.name != identity.name]
 
     patch(retention, "expired_ancestors", expired)
 
@@ -36,14 +34,14 @@ def election_entries_get_the_current_time(patch):
 
 
 def time_after_the_end_gives_the_newest_state(patch):
-    patch(archive_time, "resolved", lambda cuts: cuts[0].last if cuts else None)
+    patch(archive_time, "resolved", lambda candidates: candidates[0].last if candidates else None)
 
 
-def revision_stops_at_its_first_entry(patch):
+def replay_stops_at_the_first_entry_of_a_revision(patch):
     apply = archive_replay.Replay.apply
 
-    def apply_until(self, stamped, last, revision):
-        for entry in stamped:
+    def apply_until(self, timed_entries, last, revision):
+        for entry in timed_entries:
             self.has_stopped |= self.machine.revision == revision
             if not self.has_stopped:
                 apply(self, [entry], last, revision)
@@ -90,18 +88,18 @@ def overlapping_segments_are_not_compared(patch):
 
 
 def a_wrong_key_is_accepted(patch):
-    patch(Repository, "has_key", lambda self, described: bool(self.keys) or not described.is_encrypted)
+    patch(Repository, "has_key", lambda self, entry: bool(self.keys) or not entry.is_encrypted)
 
 
-def an_id_names_only_its_directory(patch):
-    patch(store_ids, "_claims", lambda described: [])
+def a_store_id_selects_only_one_of_its_histories(patch):
+    patch(store_ids, "_claims", lambda entry: [])
 
 
-def an_old_leader_splits_the_store(patch):
+def the_store_id_changes_after_an_old_leader(patch):
     patch(
         store_ids,
         "_may_continue",
-        lambda described, earlier: earlier.age_ms <= described.identity.parent.age_ms,
+        lambda entry, earlier: earlier.age_ms <= entry.identity.parent.age_ms,
     )
 
 
@@ -114,7 +112,7 @@ def an_old_leader_splits_the_store(patch):
         retention_deletes_other_stores,
         election_entries_get_the_current_time,
         time_after_the_end_gives_the_newest_state,
-        revision_stops_at_its_first_entry,
+        replay_stops_at_the_first_entry_of_a_revision,
         gaps_are_ignored,
         corruption_is_called_a_wrong_key,
         encrypted_history_continues_in_plaintext,
@@ -122,8 +120,8 @@ def an_old_leader_splits_the_store(patch):
         restore_lists_only_once,
         overlapping_segments_are_not_compared,
         a_wrong_key_is_accepted,
-        an_id_names_only_its_directory,
-        an_old_leader_splits_the_store,
+        a_store_id_selects_only_one_of_its_histories,
+        the_store_id_changes_after_an_old_leader,
     ],
 )
 def test_the_model_notices_a_seeded_bug(bug, monkeypatch):

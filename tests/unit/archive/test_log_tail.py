@@ -1,7 +1,7 @@
 """LogTail follows a write-ahead log that another process writes.
 
-log.append(first, last) writes that range of entries. tail.take(index, term) returns the new entries up to that one, or
-None if the log does not contain it yet.
+log.append(first, last) writes that range of entries. tail.take(index, term) returns the new entries up to that
+index, or None if the log does not contain an entry with that index and term yet.
 """
 
 import pytest
@@ -34,15 +34,15 @@ def test_entries_are_returned_as_they_are_written(log):
 
 
 def test_entries_that_a_later_term_replaced_are_not_returned(log):
-    kept = log.append(1, 2)
+    surviving_entries = log.append(1, 2)
     log.append(3, 40)
     tail = LogTail(log.directory, 0)
     assert tail.take(40, 2) is None, "entry 40 of term 2 has not been written yet"
-    kept += log.append(3, 40, term=2)
-    assert tail.take(40, 2) == kept
+    surviving_entries += log.append(3, 40, term=2)
+    assert tail.take(40, 2) == surviving_entries
     tail.close()
     new_tail = LogTail(log.directory, 20)
-    assert new_tail.take(40, 2) == kept[20:]
+    assert new_tail.take(40, 2) == surviving_entries[20:]
     new_tail.close()
 
 

@@ -1,4 +1,6 @@
-"""A replay is compared with what the leader recorded, and needs no more space than the leader's database."""
+"""A replay fails if its result differs from the checkpoints that the leader recorded. It needs no more space than
+the leader's database.
+"""
 
 import os
 import random
@@ -118,7 +120,7 @@ def test_an_election_takes_no_base_snapshot(world):
 def test_a_state_that_changed_outside_the_log_gets_a_base_snapshot(world):
     cluster = workload(world.start())
     before = Position(cluster.history, cluster.index)
-    # This simulates a repair that discards the history.
+    # This simulates a repair that discards the old versions of all keys.
     cluster.machine.keyspace.compact_revision = cluster.machine.revision
     for _ in range(2):  # The first leader stops before it has taken the base snapshot.
         cluster.elect(restart=True)

@@ -1,4 +1,4 @@
-"""Transfers to and from a bucket: they survive transient failures, and explain permanent ones in one line."""
+"""Transfers to and from an S3 bucket survive transient failures, and report permanent failures in one line."""
 
 import os
 import random
@@ -18,8 +18,8 @@ from tools.launcher.certificates import Authority
 HISTORY = "9f3c2a7be01d4c55"
 PATH = f"{HISTORY}/0file"
 KEY = f"kv/{PATH}"
-PART = 128 << 10
-DATA = random.Random(0).randbytes(5 * PART + 17)
+PART_BYTES = 128 << 10
+DATA = random.Random(0).randbytes(5 * PART_BYTES + 17)
 BUSY = Reject(503, "SlowDown", "Please reduce your request rate.")
 
 
@@ -31,7 +31,7 @@ def environment():
 
 @pytest.fixture
 def server(monkeypatch):
-    monkeypatch.setattr(s3, "PART_BYTES", PART)
+    monkeypatch.setattr(s3, "PART_BYTES", PART_BYTES)
     monkeypatch.setattr(s3, "FIRST_WAIT_S", 0.001)
     monkeypatch.setattr(s3, "LONGEST_WAIT_S", 0.01)
     monkeypatch.setattr(s3, "FIRST_CONTACT_S", 0.05)
@@ -79,10 +79,12 @@ def test_transient_failures_never_change_a_result(server, seed):
     server.fault = fault
     for _ in range(8):
         path = f"{HISTORY}/{rng.randrange(4)}"
-        size = rng.choice([0, 1, PART - 1, PART, s3.FIRST_RANGE_BYTES, s3.FIRST_RANGE_BYTES + 1, 4 * PART])
+        size = rng.choice(
+            [0, 1, PART_BYTES - 1, PART_BYTES, s3.FIRST_RANGE_BYTES, s3.FIRST_RANGE_BYTES + 1, 4 * PART_BYTES]
+        )
         model[path] = data = rng.randbytes(size)
-        cut = rng.randint(0, size)
-        store.write(path, iter([data[:cut], b"", data[cut:]]))
+        split_at = rng.randint(0, size)
+        store.write(path, iter([data[:split_at], b"", data[split_at:]]))
         assert read(store, path) == data
         if rng.random() < 0.3:
             store.delete(path)
@@ -169,19 +171,21 @@ def test_a_failed_multipart_upload_is_aborted(server, operation, fault):
 
 
 def test_an_upload_reads_only_a_few_parts_ahead(server):
-    numbers, ahead = count(1), []
+    numbers, parts_ahead = count(1), []
 
     def parts():
         for _ in range(30):
-            ahead.append(next(numbers) - sum(request.operation == "part" for request in server.requests))
-            yield bytes(PART)
+            parts_ahead.append(
+                next(numbers) - sum(request.operation == "part" for request in server.requests)
+            )
+            yield bytes(PART_BYTES)
 
     server.fault = lambda request: Slow(0.005)
     open_store(server.url).write(PATH, parts())
-    assert max(ahead) <= 4
+    assert max(parts_ahead) <= 4
 
 
-def test_permanent_errors_are_not_retried_and_equal_causes_give_equal_lines(server):
+def test_permanent_errors_are_not_retried_and_the_same_cause_gives_the_same_message(server):
     store = open_store(server.url, on_retry=pytest.fail)
     store.list()
     secret = os.environ["AWS_SECRET_ACCESS_KEY"]

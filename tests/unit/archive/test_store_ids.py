@@ -1,4 +1,7 @@
-"""A store keeps its ID, and a copy of its data directory does not share it. life_cycle.py generates more cases."""
+"""A store (the data of one cluster) keeps its ID in the archive, and a copy of its data directory gets another ID.
+
+An ID is the name of a history, which is one directory of the archive. life_cycle.py generates more cases.
+"""
 
 import random
 
@@ -48,7 +51,7 @@ def test_ids_survive_a_rolling_upgrade_and_the_deletion_of_their_directories(wor
     assert directories(world) == {cluster.history}
     for name in ids:
         assert [
-            described_history.store_id for described_history in world.archive(keys, name).open()[1].values()
+            catalog_entry.store_id for catalog_entry in world.archive(keys, name).open()[1].values()
         ] == ids[:1]
 
 
@@ -83,8 +86,8 @@ def test_a_restored_cluster_may_use_another_key_and_names_the_original_store(wor
     store_id = elect_and_write(original)
     elect_and_write(original, keys=[KEY])
     restored = world.start_restored(Moment(world.archive([KEY])), keys=[OTHER_KEY])
-    [described] = world.archive((), elect_and_write(restored)).open()[1].values()
-    assert restored.behind_s() == 0 and (described.origin.id, described.origin.reason) == (
+    [catalog_entry] = world.archive((), elect_and_write(restored)).open()[1].values()
+    assert restored.behind_s() == 0 and (catalog_entry.origin.id, catalog_entry.origin.reason) == (
         store_id,
         "restore",
     )

@@ -83,7 +83,7 @@ def test_files_are_written_listed_replaced_and_deleted(store):
 @pytest.mark.parametrize(
     "problem", [FileNotFoundError(2, "gone"), ValueError(), NotFound("x"), KeyboardInterrupt()]
 )
-def test_exceptions_of_the_caller_pass_through(store, size, problem):
+def test_exceptions_of_the_caller_propagate_unchanged(store, size, problem):
     def parts():
         yield bytes(size)
         raise problem
@@ -200,9 +200,9 @@ def test_no_part_of_a_secret_is_shown(form):
         secret = "".join(word + rng.choice(["/", "+", ":", "@", ""]) for word in words) + rng.choice(
             ["", "=="]
         )
-        for written in (secret, quote(secret, safe="")):
-            shown = redacted(form.format(written))
-            assert not any(word in shown for word in words), shown
+        for spelling in (secret, quote(secret, safe="")):
+            redacted_url = redacted(form.format(spelling))
+            assert not any(word in redacted_url for word in words), redacted_url
 
 
 @pytest.mark.parametrize(

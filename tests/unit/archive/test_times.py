@@ -24,7 +24,9 @@ def cluster(tmp_path):
 
 
 def put(cluster, key, **options):
-    """Writes a key, lets a minute pass, and returns the clock's reading in the middle of that minute."""
+    """Writes a key, lets a minute pass, and returns the wall-clock time in the middle of that minute. An empty key
+    writes an entry that changes nothing.
+    """
     cluster.write((Kind.PUT, PutRequest(key=key.encode())) if key else (Kind.TXN, TxnRequest()), **options)
     cluster.world.now_ms += MINUTE_MS
     return cluster.wall_ms - MINUTE_MS // 2
@@ -59,13 +61,13 @@ def test_writes_during_an_outage_with_restarts_keep_their_times(cluster):
     def fail(verb, path):
         raise StoreFailed("the disk is not mounted")
 
-    working, cluster.world.store.before_request = cluster.world.store.before_request, fail
+    original_hook, cluster.world.store.before_request = cluster.world.store.before_request, fail
     times = []
     for key in "abc":
         cluster.elect(restart=True)
         times.append(put(cluster, key))
         cluster.upload()
-    cluster.world.store.before_request = working
+    cluster.world.store.before_request = original_hook
     assert [keys_at(cluster, at_ms) for at_ms in times] == ["a", "ab", "abc"]
 
 
@@ -89,7 +91,7 @@ def test_a_time_that_the_clock_skipped_is_rejected(cluster, with_election):
 
 
 @pytest.mark.parametrize("with_restart", [False, True])
-def test_a_clock_that_was_ahead_for_a_while_spoils_only_that_period(cluster, with_restart):
+def test_a_clock_that_was_ahead_for_a_while_makes_only_that_period_unrestorable(cluster, with_restart):
     times = []
     for key, offset_ms in zip("abcde", (0, 0, HOUR_MS, 0, 0)):
         cluster.offset_ms = offset_ms

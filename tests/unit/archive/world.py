@@ -1,7 +1,11 @@
 """Simulated clusters that write to an archive in memory.
 
 The state machine, the write-ahead log, the writer, maintenance and restores are real. Raft, the clocks, the processes
-and the storage service are simulated. Each cluster remembers its state after every entry, which is the model.
+and the storage service are simulated. Each cluster remembers its state after every entry. These states are the model
+that restores are compared with.
+
+A history is one directory of the archive. True time is the world's clock, from which a cluster's wall clock can
+differ.
 """
 
 import contextlib
@@ -114,12 +118,12 @@ class World:
         self.url = url
         self.now_ms = 0
         self.clusters = []
-        self._names = 0
+        self._path_count = 0
 
     def path(self):
         """Returns an unused path in the world's directory."""
-        self._names += 1
-        return self.directory / str(self._names)
+        self._path_count += 1
+        return self.directory / str(self._path_count)
 
     def archive(self, keys=(), history=""):
         """Returns the archive as a restore sees it, with these encryption keys and an optional history ID."""
@@ -157,7 +161,7 @@ class World:
         )
 
     def start_copy(self, original, **settings):
-        """Starts a store on a copy of another one's data directory."""
+        """Starts a store on a copy of another cluster's data directory."""
         directory = self.path()
         (directory / "db").mkdir(parents=True)
         original.machine.flush()
@@ -166,7 +170,7 @@ class World:
 
 
 class Archiver:
-    """The parts of one archiver process."""
+    """The writer and the maintenance of one archiver process."""
 
     def __init__(self, cluster):
         world = cluster.world
@@ -230,6 +234,7 @@ class Cluster:
         """The true time of each entry."""
         self.entries = list(copy_of.entries) if copy_of else []
         self.histories = set()
+        """The IDs of the histories that this cluster has written to."""
         self.logged = []
         self.errors = []
         self.tracker = Tracker()
@@ -291,10 +296,10 @@ class Cluster:
             self.tick()
 
     def tick(self):
-        """Tells the archiver what has been applied, as Archiving does."""
+        """Tells the archiver what has been applied, as the class Archiving does in a member."""
         now, machine = self.world.now_ms / 1000, self.machine
         self.tracker.applied(self.index, now)
-        jumped = self.tracker.clock_jumped(self.wall_ms, now)
+        has_clock_jumped = self.tracker.clock_jumped(self.wall_ms, now)
         self.archiver.writer.observe(
             Observation(
                 last=self.index,
@@ -304,8 +309,8 @@ class Cluster:
                 stored=machine.durable_index,
                 after_ms=self._ticked_ms,
                 time_ms=self.wall_ms,
-                clock_jumped=jumped,
-                confirmed=None if jumped else (now, self.wall_ms),
+                clock_jumped=has_clock_jumped,
+                confirmed=None if has_clock_jumped else (now, self.wall_ms),
                 checkpoints=checkpoints.observed(machine),
             )
         )

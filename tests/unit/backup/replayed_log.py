@@ -13,7 +13,7 @@ class Log:
 
     def __call__(self, name, message, user="", revision=None):
         """Applies a request, and returns the store's revision. `name` is the request's field in etcd's log entry.
-        `revision` is the auth revision in its header, and defaults to the current one."""
+        `revision` is the auth revision in its header, and defaults to the current auth revision."""
         self.index += 1
         auth_revision = self.machine.auth.revision if revision is None else revision
         header = RequestHeader(username=user, auth_revision=auth_revision if user else 0)

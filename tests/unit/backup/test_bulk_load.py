@@ -1,4 +1,4 @@
-"""A bulk load writes the same tables as committing the versions one by one, however it is divided into batches."""
+"""A bulk load writes the same tables as committing the versions one by one, whatever the size of its batches."""
 
 import os
 import random
@@ -27,18 +27,18 @@ LEASES = (1, 0x30, 1 << 62)
 @pytest.fixture
 def children(monkeypatch):
     """Makes batches small, and returns the worker processes that are started."""
-    started, start = [], workers.ChildProcess
+    processes, start = [], workers.ChildProcess
 
     def record(*arguments, **options):
-        started.append(start(*arguments, **options))
-        return started[-1]
+        processes.append(start(*arguments, **options))
+        return processes[-1]
 
     monkeypatch.setattr(plan, "BATCH_BYTES", 16 << 10)
     monkeypatch.setattr(plan, "_worker_count", lambda size: 2)
     monkeypatch.setattr(workers, "ChildProcess", record)
-    yield started
-    assert started
-    assert all(child.popen.poll() is not None for child in started)
+    yield processes
+    assert processes
+    assert all(child.popen.poll() is not None for child in processes)
 
 
 def write_history(replica, rng):
@@ -79,9 +79,9 @@ def assert_same_after_restore(tmp_path, seed):
     snapshot = export(replica, tmp_path / "x.db")
     expected = hash_kv(replica.machine), replica.machine.keyspace.key_count
     replica.machine.flush_and_close()
-    reported = []
+    progress_reports = []
     result = restore(
-        str(snapshot), settings_for(tmp_path / "to"), UNCHANGED, lambda *step: reported.append(step)
+        str(snapshot), settings_for(tmp_path / "to"), UNCHANGED, lambda *step: progress_reports.append(step)
     )
     tables = rows(replica.directory)
     assert rows(tmp_path / "to" / "member" / "db") == tables
@@ -89,7 +89,7 @@ def assert_same_after_restore(tmp_path, seed):
     restored = Replica(str(tmp_path / "to" / "member" / "db"))
     assert (hash_kv(restored.machine), result.loaded.keys) == expected
     restored.machine.abandon()
-    fractions = [done / total for step, done, total in reported if step == "load"]
+    fractions = [done / total for step, done, total in progress_reports if step == "load"]
     assert fractions == sorted(fractions)
     assert fractions[-1] == 1
 
@@ -105,7 +105,7 @@ def test_generated_history_in_worker_processes(tmp_path, children):
     assert_same_after_restore(tmp_path, -1)
 
 
-def test_key_that_is_not_the_first_field_is_moved_there(tmp_path):
+def test_key_that_is_not_the_first_field_of_its_record_is_moved_to_the_front(tmp_path):
     revision, canonical = version(2, b"a")
     reordered = canonical.removeprefix(KeyValue(key=b"a").SerializeToString()) + b"\x0a\x01a"
     for name, value in (("one", canonical), ("other", reordered)):

@@ -1,4 +1,4 @@
-"""A snapshot that has a digest contains no corrupt data."""
+"""Exporting a corrupt database either fails or gives the same snapshot as the intact database."""
 
 import random
 import shutil

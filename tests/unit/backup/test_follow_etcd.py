@@ -1,5 +1,9 @@
-"""The transitions of a takeover (decision 0008). A member that follows etcd's log has the entries that etcd has
-committed, and no others."""
+"""Tests the phase transitions of a takeover, in which kvstore replaces etcd in etcd's data directory (decision
+0008).
+
+While etcd runs, kvstore copies its database and follows its log. It must commit exactly the entries that etcd has
+committed.
+"""
 
 import asyncio
 import fcntl
@@ -32,7 +36,7 @@ MEMBERS = (7, 8, 9)
 
 
 class Follower:
-    """Stands in for the driver. It outlives restarts, like the member's log and state on disk."""
+    """Stands in for the member's Raft driver. It outlives restarts, like the member's log and state on disk."""
 
     member_id, unapplied, persisted_to, submitted_to = 7, 0, 0, 0
 
@@ -90,20 +94,20 @@ class Host:
         self.folder, self.driver = folder, Follower()
         self.records = [change(index, ADD, member_id) for index, member_id in enumerate(MEMBERS, 1)]
         database(folder, applied=3)
-        self.etcd_logs(HardState(term=1, commit=3))
+        self.append_to_etcd_log(HardState(term=1, commit=3))
 
     @property
     def phase(self):
         record = take_over.load_record(str(self.folder))
         return record.phase if record else Phase.ABSENT
 
-    def etcd_logs(self, *records):
+    def append_to_etcd_log(self, *records):
         """Appends records to etcd's write-ahead log."""
         self.records += records
         Writer(self.folder / "member" / "wal", member_id=7).file(0, self.records)
 
     def start(self, *, etcd_runs=False, has_leader=False):
-        """Starts kvstore, lets it get as far as it can, and kills it. Returns the phase."""
+        """Starts kvstore, lets the takeover advance as far as it can, and kills kvstore. Returns the phase."""
         with (self.folder / "member" / "snap" / "db").open("rb") as file:
             if etcd_runs:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -141,7 +145,7 @@ class Host:
 
 @pytest.fixture
 def host(tmp_path, monkeypatch):
-    """The stand-in for the driver has no data to compare. test_verify_etcd.py tests the comparison."""
+    """Disables the comparison with etcd's data, because Follower has no data. test_verify_etcd.py tests it."""
     for module, name in (
         (state, "difference"),
         (state, "summary_difference"),
@@ -160,12 +164,12 @@ def test_a_restart_stays_in_its_phase(host, phase):
 
 @pytest.mark.parametrize("phase", [Phase.ABSENT, Phase.FOLLOWING, Phase.ELECTING])
 def test_abort_and_retry_copies_everything_that_etcd_wrote_meanwhile(host, phase):
-    """etcd's elections reach and pass the term that kvstore had chosen for itself."""
+    """After the abort, etcd's elections reach and then exceed the term that kvstore had chosen for itself."""
     host.reach(phase)
     for index, term in ((4, 2), (5, 3)):
-        host.etcd_logs(put(index, term), HardState(term=term, commit=index))
+        host.append_to_etcd_log(put(index, term), HardState(term=term, commit=index))
         assert host.start(etcd_runs=True) is Phase.FOLLOWING
-    host.etcd_logs(put(6, 3), HardState(term=3, commit=6))
+    host.append_to_etcd_log(put(6, 3), HardState(term=3, commit=6))
     assert host.start(has_leader=True) is Phase.SERVING
     assert host.driver.committed == [(4, 2, b"4"), (5, 3, b"5"), (6, 3, b"6")]
 
@@ -181,7 +185,7 @@ def test_after_taking_part_in_kvstores_cluster_the_histories_are_never_merged(ho
     with pytest.raises(MemberFailed, match="Stop it"):
         host.start(etcd_runs=True)
     assert host.start() is Phase.SERVING
-    host.etcd_logs(written)
+    host.append_to_etcd_log(written)
     with pytest.raises(MemberFailed, match="cannot be merged"):
         host.start()
     (host.folder / "kvstore").rename(host.folder / "aside")  # as the error advises
@@ -217,7 +221,7 @@ def test_other_transitions_are_refused(host, phase):
 
 
 def test_an_entry_that_another_leader_replaced_is_never_committed(host):
-    host.etcd_logs(put(4, 1, b"lost"), put(4, 2), put(5, 2), put(6, 2), HardState(term=2, commit=5))
+    host.append_to_etcd_log(put(4, 1, b"lost"), put(4, 2), put(5, 2), put(6, 2), HardState(term=2, commit=5))
     host.start()
     assert host.driver.committed == [(4, 2, b"4"), (5, 2, b"5")]
     # Entry 6 stays in the log, and the next election decides whether it is committed.
@@ -225,11 +229,11 @@ def test_an_entry_that_another_leader_replaced_is_never_committed(host):
 
 
 def test_a_replaced_membership_change_is_forgotten(host):
-    host.etcd_logs(change(4, ADD, 5, peerURLs=["a"]))
+    host.append_to_etcd_log(change(4, ADD, 5, peerURLs=["a"]))
     host.reach(Phase.FOLLOWING)
     replacement = change(5, ADD, 6, peerURLs=["a"])
     replacement.term = 2
-    host.etcd_logs(put(4, 2), replacement)
+    host.append_to_etcd_log(put(4, 2), replacement)
     host.start()
     assert host.driver.node.conf.voters == (6, 7, 8, 9)
 
@@ -244,9 +248,9 @@ DISCONTINUITIES = {
 @pytest.mark.parametrize("etcd_runs", [True, False])
 @pytest.mark.parametrize("records", DISCONTINUITIES.values(), ids=DISCONTINUITIES)
 def test_a_copy_that_etcds_log_does_not_continue_is_discarded(host, records, etcd_runs):
-    host.etcd_logs(put(4, 1, b"never committed"))
+    host.append_to_etcd_log(put(4, 1, b"never committed"))
     host.reach(Phase.FOLLOWING)
-    host.etcd_logs(*records)
+    host.append_to_etcd_log(*records)
     with pytest.raises(MemberFailed, match="newer snapshot" if etcd_runs else "start etcd"):
         host.start(etcd_runs=etcd_runs)
     assert (host.phase, host.driver.committed) == (Phase.ABSENT, [])
@@ -254,7 +258,7 @@ def test_a_copy_that_etcds_log_does_not_continue_is_discarded(host, records, etc
 
 def test_the_copy_starts_over_if_the_stopped_etcd_has_a_newer_database(host):
     host.reach(Phase.FOLLOWING)
-    host.etcd_logs(SnapshotMark(index=9, term=2), HardState(term=2, commit=9))
+    host.append_to_etcd_log(SnapshotMark(index=9, term=2), HardState(term=2, commit=9))
     database(host.folder, applied=9, conf={"voters": MEMBERS})
     with pytest.raises(RestartRequested):
         asyncio.run(host._run(has_leader=False))

@@ -41,7 +41,7 @@ async def test_a_temporary_outage_does_not_abort_a_cutover(monkeypatch, caught_u
     async def succeed(*_, **__):
         """Does nothing."""
 
-    async def equal(self):
+    async def compare_as_equal(self):
         return Comparison()
 
     async def auth_version(store):
@@ -57,8 +57,8 @@ async def test_a_temporary_outage_does_not_abort_a_cutover(monkeypatch, caught_u
     renewal_errors = iter((Unreachable("away"), None))
     events = []
 
-    async def set_read_only(wanted):
-        events.append(wanted)
+    async def set_read_only(is_read_only):
+        events.append(is_read_only)
 
     async def verify_successor(*_):
         return True
@@ -76,7 +76,7 @@ async def test_a_temporary_outage_does_not_abort_a_cutover(monkeypatch, caught_u
     monkeypatch.setattr(live, "CAUGHT_UP_S", caught_up_s)
     monkeypatch.setattr(Migration, "_follow", follow)
     monkeypatch.setattr(Migration, "_copy", succeed)
-    monkeypatch.setattr(Migration, "_compare", equal)
+    monkeypatch.setattr(Migration, "_compare", compare_as_equal)
     monkeypatch.setattr(live, "copy_auth", succeed)
     for fake in (auth_version, compare_auth, verify_successor):
         monkeypatch.setattr(live, fake.__name__, fake)
@@ -113,7 +113,7 @@ async def test_users_that_cannot_be_read_are_not_assumed_equal():
 @pytest.mark.parametrize("seed", range(5))
 @pytest.mark.parametrize("reordered", [0.0, 0.1, 0.5, 1.0])
 async def test_few_requests_are_wasted_on_a_target_that_reorders_them(seed, reordered):
-    """Each transaction costs the target a log entry, even if it is overtaken and changes nothing."""
+    """Each transaction costs the target a log entry, even if it arrives out of order and changes nothing."""
     rng, applied, sent, most_in_flight, in_flight = random.Random(seed), [1], 0, 0, 0
 
     async def write_revision(number, changes, after):
@@ -144,7 +144,7 @@ def test_users_without_a_password_are_mentioned_only_if_there_are_some():
     assert "no password" in "".join(_summary(migration, Comparison()))
 
 
-def test_following_continues_if_the_file_cannot_be_written(tmp_path):
+def test_following_continues_if_the_progress_file_cannot_be_written(tmp_path):
     folder = tmp_path / "folder"
     folder.mkdir()
     journal = Journal(str(folder / "state.json"), 1, 2)
@@ -187,16 +187,16 @@ revisions = st.lists(
 
 @given(change_lists=revisions)
 def test_transactions_keep_the_order_and_whole_revisions(change_lists):
-    packs = packed(change_lists)
-    assert [change for pack in packs for change in pack] == [
+    transactions = packed(change_lists)
+    assert [change for transaction in transactions for change in transaction] == [
         change for revision in change_lists for change in revision
     ]
-    for pack in packs:
-        assert 0 < len({change.key for change in pack}) == len(pack) <= MAX_TXN_OPS
-        assert sum(change.size for change in pack) <= MAX_TXN_BYTES or len(pack) == 1
+    for transaction in transactions:
+        assert 0 < len({change.key for change in transaction}) == len(transaction) <= MAX_TXN_OPS
+        assert sum(change.size for change in transaction) <= MAX_TXN_BYTES or len(transaction) == 1
     for revision in change_lists:
         if sum(change.size for change in revision) <= MAX_TXN_BYTES:
-            assert any(all(change in pack for change in revision) for pack in packs)
+            assert any(all(change in transaction for change in revision) for transaction in transactions)
 
 
 def test_small_revisions_share_transactions():

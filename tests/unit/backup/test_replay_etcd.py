@@ -30,7 +30,7 @@ def test_lease_ttls_have_etcds_minimum_and_maximum(log):
     assert log.machine.lessor.get(8) is None
 
 
-def test_a_password_in_the_log_is_hashed_by_all_members_alike(tmp_path):
+def test_all_members_compute_the_same_hash_for_a_password_in_the_log(tmp_path):
     hashes = set()
     for name in ("one", "other"):
         (tmp_path / name).mkdir()
@@ -106,8 +106,10 @@ def test_entries_without_effect_and_unknown_entries():
 
 
 def test_replayed_state_equals_that_of_a_member_that_copied_the_database(log):
-    """A member that starts later copies etcd's database, which has neither the log index of a lease nor the revision at
-    which a user changed. A replay must therefore not keep those values either."""
+    """A member that starts later copies etcd's database, which records neither the log index at which a lease was
+    granted nor the auth revision at which a user changed. All members must have the same state, so a replay must not
+    keep those values either.
+    """
     log("lease_grant", pb.LeaseGrantRequest(ID=7, TTL=9))
     log("auth_user_add", pb.AuthUserAddRequest(name="u", password="p"))
     log("auth_role_add", pb.AuthRoleAddRequest(name="r"))

@@ -87,16 +87,16 @@ def test_checksum_can_be_skipped(snapshot, tmp_path):
     restore_file(snapshot, tmp_path / "wrong")[1].abandon()
 
 
-def test_file_with_invalid_content_is_refused(tmp_path):
+def test_file_with_invalid_content_is_rejected(tmp_path):
     """The file is a valid bbolt database, but its content is not etcd's, or is damaged."""
-    wrong = {
+    entry_by_error = {
         "is not a revision": (b"x" * 17, version(2, b"a")[1]),
         "is stored at": (schema.encode_revision(3, 0), version(2, b"a")[1]),
         "out of range": (schema.encode_revision(1 << 63, 0), version(2, b"a")[1]),
         "cannot parse a message": (schema.encode_revision(2, 0), b"\xff\xff"),
     }
-    for number, (text, element) in enumerate(wrong.items()):
-        path = etcd_file(tmp_path / f"{number}.db", element)
+    for number, (text, entry) in enumerate(entry_by_error.items()):
+        path = etcd_file(tmp_path / f"{number}.db", entry)
         with pytest.raises(RestoreFailed, match=text):
             restore_file(path, tmp_path / "to")
     path = tmp_path / "other.db"
@@ -112,24 +112,24 @@ def test_file_with_invalid_content_is_refused(tmp_path):
 
 def test_users_and_roles_round_trip(tmp_path):
     """Password hashes stay as they are, because both stores use bcrypt. A name may be longer than LMDB's keys."""
-    long = "u" * 600
-    read = Permission(permType=Permission.READ, key=b"a", range_end=b"b")
+    long_name = "u" * 600
+    read_permission = Permission(permType=Permission.READ, key=b"a", range_end=b"b")
     roles = [
-        (name, Role(name=name, keyPermission=[read] * (name != b"root")).SerializeToString())
+        (name, Role(name=name, keyPermission=[read_permission] * (name != b"root")).SerializeToString())
         for name in (b"reader", b"root")
     ]
     users = [
         (name.encode(), User(name=name.encode(), password=b"$2a$10$hash", roles=[role]).SerializeToString())
-        for name, role in (("root", "root"), (long, "reader"))
+        for name, role in (("root", "root"), (long_name, "reader"))
     ]
     auth = [(schema.AUTH_ENABLED, b"\1"), (schema.AUTH_REVISION, schema.U64.pack(9))]
     path = etcd_file(tmp_path / "x.db", auth=auth, roles=roles, users=users)
     result, machine = restore_file(path, tmp_path / "to")
-    assert (result.loaded.users, result.loaded.roles) == (["root", long], ["reader", "root"])
+    assert (result.loaded.users, result.loaded.roles) == (["root", long_name], ["reader", "root"])
     assert result.loaded.auth_enabled is True
     assert (machine.auth.enabled, machine.auth.revision) == (True, 9)
-    assert machine.auth.users[long].user.password == b"$2a$10$hash"
-    access = machine.auth.access(long)
+    assert machine.auth.users[long_name].user.password == b"$2a$10$hash"
+    access = machine.auth.access(long_name)
     assert not access.is_root
     assert access.roles == {"reader"}
     machine.flush_and_close()
@@ -139,9 +139,9 @@ def test_users_and_roles_round_trip(tmp_path):
             assert list(before.values(name)) == list(after.values(name))
     reopened.machine.abandon()
     for key, name in ((b"a", b"b"), (b"\xff", b"\xff")):
-        wrong = etcd_file(tmp_path / "wrong.db", users=[(key, User(name=name).SerializeToString())])
+        invalid_file = etcd_file(tmp_path / "wrong.db", users=[(key, User(name=name).SerializeToString())])
         with pytest.raises(RestoreFailed, match=r"is stored as|is not a valid name"):
-            restore_file(wrong, tmp_path / "nowhere")
+            restore_file(invalid_file, tmp_path / "nowhere")
 
 
 def test_states_that_only_etcd_produces(tmp_path):
@@ -222,19 +222,19 @@ def test_etcd_must_stay_stopped_during_a_restore_into_its_directory(snapshot, et
 
 def test_directory_of_a_running_restore_is_left_alone(snapshot, tmp_path):
     (tmp_path / "to").mkdir()
-    with work_directory(str(tmp_path / "to")) as running:
+    with work_directory(str(tmp_path / "to")) as work_path:
         with pytest.raises(RestoreFailed, match="belongs to a running restore"):
             restore(str(snapshot), settings_for(tmp_path / "to"), Choices())
-        assert os.stat(running).st_mode & 0o777 == 0o700
+        assert os.stat(work_path).st_mode & 0o777 == 0o700
 
 
-def test_lack_of_address_space_is_not_blamed_on_a_file(snapshot, tmp_path, monkeypatch):
+def test_lack_of_address_space_is_not_reported_as_a_file_error(snapshot, tmp_path, monkeypatch):
     monkeypatch.setattr("kvstore.backup.new_directory.MAP_BYTES", 1 << 60)
     with pytest.raises(MemoryError):
         restore(str(snapshot), settings_for(tmp_path / "to"), Choices())
 
 
-def test_link_with_the_name_of_a_work_directory_is_not_followed(tmp_path):
+def test_symlink_with_the_name_of_a_work_directory_is_not_followed(tmp_path):
     (tmp_path / "other").mkdir()
     (tmp_path / "other" / "file").touch()
     (tmp_path / f"{PREFIX}1").symlink_to("other")

@@ -1,5 +1,4 @@
-"""Exporting a state as an etcd snapshot and restoring it gives the same state, however far a compaction has
-progressed."""
+"""Exporting a state as an etcd snapshot and restoring it gives the same state, even during a compaction."""
 
 import random
 
@@ -69,10 +68,10 @@ def test_any_history_round_trip(replica, tmp_path, seed):
 
 def test_snapshots_do_not_depend_on_the_progress_of_compaction(tmp_path):
     """One of three members has finished a compaction, one is in the middle of it, and one has not started."""
-    random_ = random.Random(3)
+    rng = random.Random(3)
     replicas = [Replica(tmp_path / str(number)) for number in range(3)]
     for number in range(1500):
-        key = b"k%d" % random_.randrange(40)
+        key = b"k%d" % rng.randrange(40)
         for replica in replicas:
             if number % 7:
                 replica.put(key, b"v%d" % number)
@@ -105,18 +104,20 @@ def test_few_large_values_are_in_memory_simultaneously(replica):
 
 
 def test_long_version_chains_round_trip(replica, tmp_path):
-    """All 300 versions of a key can be read by way of their anchors, and new versions continue the chain."""
+    """All 300 versions of a key stay readable after a restore, and so do the versions that are written afterwards. A
+    chain links the versions of a key, and anchors are its shortcuts to older versions.
+    """
     for number in range(300):
         replica.put(b"k", b"%d" % number)
     _, machine = restore_file(export(replica, tmp_path / "x.db"), tmp_path / "to")
     machine.flush_and_close()
-    after = Replica(str(tmp_path / "to" / "member" / "db"))
-    after.log = [b""]  # a restored directory starts at index 1
+    restored = Replica(str(tmp_path / "to" / "member" / "db"))
+    restored.log = [b""]  # a restored directory starts at index 1
     for number in range(300, 400):
-        after.put(b"k", b"%d" % number)
+        restored.put(b"k", b"%d" % number)
     for number in range(400):
-        assert after.values(number + 2) == {b"k": b"%d" % number}
-    after.machine.abandon()
+        assert restored.values(number + 2) == {b"k": b"%d" % number}
+    restored.machine.abandon()
 
 
 def test_members_alarms_and_metadata_are_exported(replica, tmp_path):
@@ -146,9 +147,11 @@ def test_members_alarms_and_metadata_are_exported(replica, tmp_path):
 
 
 def test_milliseconds_and_sessions_of_leases_round_trip(replica, tmp_path):
-    """etcd's leases have neither. An announcer that reconnects after a restore needs its session to keep its lease."""
-    announced = Announce(lease_id=5, ttl_ms=1500, session=9, key=b"services/web/1", value=b"{}")
-    replica.do(Kind.ANNOUNCE, announced)
+    """etcd's leases have neither a TTL in milliseconds nor a session. An announcer that reconnects after a restore
+    needs its session to keep its lease.
+    """
+    announcement = Announce(lease_id=5, ttl_ms=1500, session=9, key=b"services/web/1", value=b"{}")
+    replica.do(Kind.ANNOUNCE, announcement)
     replica.grant(6, 60)
     path = export(replica, tmp_path / "x.db")
     stored_leases = [Lease.FromString(value) for value in bucket(path, schema.LEASE).values()]

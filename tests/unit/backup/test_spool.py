@@ -10,10 +10,10 @@ import pytest
 from kvstore.member.snapshot.spool import BLOCK_BYTES, PLACE, SpoolReader, SpoolWriter
 
 
-def read(reader, place, size):
+def read(reader, location, size):
     block = bytearray(size)
     view = memoryview(block)
-    reader.read(PLACE.unpack(place)[0], [view[: size // 3], view[size // 3 :]])
+    reader.read(PLACE.unpack(location)[0], [view[: size // 3], view[size // 3 :]])
     return bytes(block)
 
 
@@ -21,27 +21,27 @@ def read(reader, place, size):
 @pytest.mark.parametrize("size", [0, 1, BLOCK_BYTES, 5 * BLOCK_BYTES, 5 * BLOCK_BYTES + 9])
 def test_any_sizes_and_a_reader_that_lags(size, lag):
     """The reader leaves `lag` blocks unread. The file must not grow beyond these blocks plus one."""
-    random_ = random.Random(size + lag)
-    content = random_.randbytes(size)
-    places = []
+    rng = random.Random(size + lag)
+    content = rng.randbytes(size)
+    locations = []
     blocks = []
     with tempfile.TemporaryFile(buffering=0) as file:
         reader = SpoolReader(file.fileno())
 
-        def read_until(unread):
-            while len(places) - len(blocks) > unread:
+        def read_until(unread_count):
+            while len(locations) - len(blocks) > unread_count:
                 offset = len(blocks) * BLOCK_BYTES
-                blocks.append(read(reader, places[len(blocks)], min(BLOCK_BYTES, size - offset)))
+                blocks.append(read(reader, locations[len(blocks)], min(BLOCK_BYTES, size - offset)))
 
-        def announce(place):
-            places.append(place)
+        def on_block_written(location):
+            locations.append(location)
             read_until(lag)
 
-        writer, offset = SpoolWriter(file.fileno(), announce), 0
+        writer, offset = SpoolWriter(file.fileno(), on_block_written), 0
         while offset < size:
             parts = []
-            for _ in range(random_.randrange(1, 4)):
-                step = random_.choice([1, 30_000, 200_000, BLOCK_BYTES // 2, 2 * BLOCK_BYTES])
+            for _ in range(rng.randrange(1, 4)):
+                step = rng.choice([1, 30_000, 200_000, BLOCK_BYTES // 2, 2 * BLOCK_BYTES])
                 parts.append(content[offset : offset + step])
                 offset += step
             writer.write(parts, sum(map(len, parts)))

@@ -1,4 +1,6 @@
-"""A copy passes only if it equals etcd's database, and if the result of every later entry is certain."""
+"""Tests the verification of a takeover. The copy of etcd's data must equal etcd's database, and the result of every
+later log entry must be certain, which means that all etcd releases would apply the entry in the same way.
+"""
 
 from random import Random
 
@@ -38,7 +40,7 @@ def log(tmp_path):
     log.machine.abandon()
 
 
-def exported(machine):
+def exported_buckets(machine):
     """Returns the buckets that a snapshot of the state machine would contain, as {bucket: {key: value}}."""
     machine.flush()
     reader = machine.storage.reader
@@ -53,7 +55,7 @@ def difference(machine, contents, folder):
         return state.difference(machine, database)
 
 
-def changed(kind, value, **fields):
+def with_fields(kind, value, **fields):
     """Returns a serialized message of the type `kind` with these fields merged into it."""
     message = kind.FromString(value)
     message.MergeFrom(kind(**fields))
@@ -69,37 +71,37 @@ def test_a_version_matters_exactly_if_a_client_can_read_it(log, tmp_path, seed):
             log("delete_range", pb.DeleteRangeRequest(key=key, range_end=random.choice((b"", b"k4"))))
         else:
             log("put", pb.PutRequest(key=key, value=random.randbytes(random.choice((1, 5000)))))
-    every_version = exported(machine)[schema.KEY]
-    compacted = random.randint(2, machine.revision)
-    log("compaction", pb.CompactionRequest(revision=compacted))
-    contents = exported(machine)
+    every_version = exported_buckets(machine)[schema.KEY]
+    compact_revision = random.randint(2, machine.revision)
+    log("compaction", pb.CompactionRequest(revision=compact_revision))
+    contents = exported_buckets(machine)
     # The revision of a tombstone ends with "t". No client can read a tombstone at or below the compaction point.
-    at_compaction = schema.encode_revision(compacted + 1, 0)
+    after_compaction = schema.encode_revision(compact_revision + 1, 0)
     readable = {
         revision: value
         for revision, value in contents[schema.KEY].items()
-        if revision > at_compaction or not revision.endswith(b"t")
+        if revision > after_compaction or not revision.endswith(b"t")
     }
 
-    def compared(versions):
+    def difference_from(versions):
         return difference(machine, contents | {schema.KEY: versions}, tmp_path)
 
     for versions in (contents[schema.KEY], readable, every_version):  # etcd's compaction may be unfinished
-        assert compared(versions) == ""
+        assert difference_from(versions) == ""
         for revision in random.sample(sorted(readable), min(4, len(readable))):
-            assert compared(
+            assert difference_from(
                 {entry_key: value for entry_key, value in versions.items() if entry_key != revision}
             )
-            assert compared(versions | {revision: changed(KeyValue, versions[revision], lease=7)})
-    for main in (2, compacted, machine.revision):
+            assert difference_from(versions | {revision: with_fields(KeyValue, versions[revision], lease=7)})
+    for main in (2, compact_revision, machine.revision):
         extra = {schema.encode_revision(main, 99): KeyValue(key=b"extra").SerializeToString()}
-        assert "'extra'" in compared(readable | extra)
-    deleted = {schema.encode_revision(compacted, 99) + b"t": KeyValue(key=b"z").SerializeToString()}
-    assert "'z'" in compared(readable | deleted)
+        assert "'extra'" in difference_from(readable | extra)
+    tombstone = {schema.encode_revision(compact_revision, 99) + b"t": KeyValue(key=b"z").SerializeToString()}
+    assert "'z'" in difference_from(readable | tombstone)
 
 
-def test_everything_but_the_keys_is_compared_too(log, tmp_path):
-    contents = exported(log.machine)
+def test_leases_alarms_metadata_and_auth_are_compared_too(log, tmp_path):
+    contents = exported_buckets(log.machine)
     user, role = contents[schema.AUTH_USERS][b"u"], contents[schema.AUTH_ROLES][b"r"]
     for bucket, key, value, expected in (
         (schema.LEASE, schema.U64.pack(7), None, "lease 7"),
@@ -109,15 +111,20 @@ def test_everything_but_the_keys_is_compared_too(log, tmp_path):
         (schema.AUTH, schema.AUTH_ENABLED, b"\1", "enabled"),
         (schema.AUTH, schema.AUTH_REVISION, schema.U64.pack(99), "auth revision"),
         (schema.AUTH_USERS, b"u", None, "user 'u' exists"),
-        (schema.AUTH_USERS, b"u", changed(User, user, password=b"other"), "password of user 'u'"),
-        (schema.AUTH_USERS, b"u", changed(User, user, roles=["root"]), "roles of user 'u'"),
+        (schema.AUTH_USERS, b"u", with_fields(User, user, password=b"other"), "password of user 'u'"),
+        (schema.AUTH_USERS, b"u", with_fields(User, user, roles=["root"]), "roles of user 'u'"),
         (schema.AUTH_ROLES, b"r", None, "role 'r' exists"),
-        (schema.AUTH_ROLES, b"r", changed(Role, role, keyPermission=[{"key": b"c"}]), "permissions of role"),
+        (
+            schema.AUTH_ROLES,
+            b"r",
+            with_fields(Role, role, keyPermission=[{"key": b"c"}]),
+            "permissions of role",
+        ),
     ):
         items = {
-            entry_key: stored
-            for entry_key, stored in (contents[bucket] | {key: value}).items()
-            if stored is not None
+            entry_key: entry_value
+            for entry_key, entry_value in (contents[bucket] | {key: value}).items()
+            if entry_value is not None
         }
         assert expected in difference(log.machine, contents | {bucket: items}, tmp_path)
 

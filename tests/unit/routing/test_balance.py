@@ -1,5 +1,6 @@
-"""The built-in load balancer (round robin, least requests, weights, zones and ejections), and the zone preference
-used for other proxies."""
+"""Tests the built-in load balancer (round robin, least requests, weights, zones and ejections), and the zone
+preference used for other proxies. An ejection temporarily excludes a failing instance from traffic.
+"""
 
 import math
 from collections import Counter
@@ -19,20 +20,20 @@ def instance(name, weight=100, zone=""):
     return Instance(service="web", id=name, address=f"{name}:80", weight=weight, zone=zone)
 
 
-def picks(balance, count, now=0.0, exclude=()):
+def picks(balancer, count, now=0.0, exclude=()):
     """Returns the IDs of the next `count` picks, with "-" if no instance can be picked."""
-    chosen = [balance.pick(now, exclude) for _ in range(count)]
+    chosen = [balancer.pick(now, exclude) for _ in range(count)]
     return " ".join(candidate.instance.id if candidate else "-" for candidate in chosen)
 
 
-def balance_of(*instances, algorithm=Algorithm.ROUND_ROBIN, zone=""):
-    balance = LoadBalancer(Candidate, EjectionPolicy(consecutive_failures=2, base_s=1.0), algorithm, zone)
-    balance.set_instances(instances)
-    return balance
+def balancer_of(*instances, algorithm=Algorithm.ROUND_ROBIN, zone=""):
+    balancer = LoadBalancer(Candidate, EjectionPolicy(consecutive_failures=2, base_s=1.0), algorithm, zone)
+    balancer.set_instances(instances)
+    return balancer
 
 
-def refused(balance, name, now):
-    balance.record_failure(name, now, is_connected=False)
+def refuse_connection(balancer, name, now):
+    balancer.record_failure(name, now, is_connected=False)
 
 
 @pytest.mark.parametrize(
@@ -45,49 +46,49 @@ def refused(balance, name, now):
     ],
 )
 def test_ready_instances_take_turns_by_weight(instances, expected):
-    balance = balance_of(*instances)
-    assert picks(balance, len(expected.split())) == expected
-    assert balance.is_empty(0.0) is (expected == "-")
+    balancer = balancer_of(*instances)
+    assert picks(balancer, len(expected.split())) == expected
+    assert balancer.is_empty(0.0) is (expected == "-")
 
 
 def test_new_instance_gets_the_next_request_and_others_stay_ejected():
-    balance = balance_of(instance("a"), instance("b"))
-    assert picks(balance, 3) == "a b a"
-    refused(balance, "a", 10.0)
-    balance.set_instances([instance("a"), instance("b"), instance("c")])
-    assert picks(balance, 4, now=10.5) == "c b c b"
+    balancer = balancer_of(instance("a"), instance("b"))
+    assert picks(balancer, 3) == "a b a"
+    refuse_connection(balancer, "a", 10.0)
+    balancer.set_instances([instance("a"), instance("b"), instance("c")])
+    assert picks(balancer, 4, now=10.5) == "c b c b"
 
 
 def test_instance_that_refused_a_connection_is_ejected():
-    balance = balance_of(instance("a"), instance("b"))
-    refused(balance, "a", 10.0)
-    assert balance.ejection_left_s("a", 10.25) == 0.75
-    assert picks(balance, 3, now=10.9) == "b b b"
-    assert picks(balance, 1, now=10.9, exclude=["b"]) == "a"
-    assert "a" in picks(balance, 2, now=11.0)
+    balancer = balancer_of(instance("a"), instance("b"))
+    refuse_connection(balancer, "a", 10.0)
+    assert balancer.ejection_left_s("a", 10.25) == 0.75
+    assert picks(balancer, 3, now=10.9) == "b b b"
+    assert picks(balancer, 1, now=10.9, exclude=["b"]) == "a"
+    assert "a" in picks(balancer, 2, now=11.0)
 
 
 def test_all_instances_get_requests_if_all_are_ejected():
-    balance = balance_of(instance("a"), instance("b"))
-    refused(balance, "a", 10.0)
-    refused(balance, "b", 10.0)
-    assert sorted(picks(balance, 2, now=10.1).split()) == ["a", "b"]
-    balance.record_success("b", sent_at=10.1, now=10.2)
-    assert picks(balance, 2, now=10.2) == "b b"
+    balancer = balancer_of(instance("a"), instance("b"))
+    refuse_connection(balancer, "a", 10.0)
+    refuse_connection(balancer, "b", 10.0)
+    assert sorted(picks(balancer, 2, now=10.1).split()) == ["a", "b"]
+    balancer.record_success("b", sent_at=10.1, now=10.2)
+    assert picks(balancer, 2, now=10.2) == "b b"
 
 
 def test_new_announcement_ends_the_ejection_and_keeps_the_requests_in_flight():
-    balance = balance_of(instance("a"))
-    refused(balance, "a", 10.0)
-    balance.pick(10.0).in_flight_count = 3
-    balance.set_instances([replace(instance("a"), since_ms=99), instance("b")])
-    assert "a" in picks(balance, 2, now=10.1)
-    assert {candidate.instance.id: candidate.in_flight_count for candidate in balance.candidates()} == {
+    balancer = balancer_of(instance("a"))
+    refuse_connection(balancer, "a", 10.0)
+    balancer.pick(10.0).in_flight_count = 3
+    balancer.set_instances([replace(instance("a"), since_ms=99), instance("b")])
+    assert "a" in picks(balancer, 2, now=10.1)
+    assert {candidate.instance.id: candidate.in_flight_count for candidate in balancer.candidates()} == {
         "a": 3,
         "b": 0,
     }
-    balance.set_instances([replace(instance("a"), address="elsewhere:80")])
-    assert [candidate.in_flight_count for candidate in balance.candidates()] == [0]
+    balancer.set_instances([replace(instance("a"), address="elsewhere:80")])
+    assert [candidate.in_flight_count for candidate in balancer.candidates()] == [0]
 
 
 @pytest.mark.parametrize(
@@ -99,40 +100,40 @@ def test_new_announcement_ends_the_ejection_and_keeps_the_requests_in_flight():
     ],
 )
 def test_least_requests(in_flight, expected):
-    balance = balance_of(*(instance(name) for name in in_flight), algorithm=Algorithm.LEAST_REQUESTS)
-    for candidate in balance.candidates():
+    balancer = balancer_of(*(instance(name) for name in in_flight), algorithm=Algorithm.LEAST_REQUESTS)
+    for candidate in balancer.candidates():
         candidate.in_flight_count = in_flight[candidate.instance.id]
-    assert picks(balance, 3) == expected
+    assert picks(balancer, 3) == expected
 
 
 def test_least_requests_respects_weights():
-    balance = balance_of(instance("a", 200), instance("b", 100), algorithm=Algorithm.LEAST_REQUESTS)
+    balancer = balancer_of(instance("a", 200), instance("b", 100), algorithm=Algorithm.LEAST_REQUESTS)
     # With nothing in flight, the weights decide.
-    assert Counter(picks(balance, 6).split()) == {"a": 4, "b": 2}
-    for candidate in balance.candidates():
+    assert Counter(picks(balancer, 6).split()) == {"a": 4, "b": 2}
+    for candidate in balancer.candidates():
         candidate.in_flight_count = 3
-    assert picks(balance, 2) == "a a"
+    assert picks(balancer, 2) == "a a"
 
 
 @pytest.mark.parametrize(
     ("available", "picked"),
     [
         ("n1 n2 n3 s1 s2 s3 w1 w2 w3", "n1 n2 n3"),
-        ("n1 s1 s2 s3 w1 w2 w3", "n1 s1 s2 s3 w1 w2 w3"),  # n1 is less than half of the average zone, 7 / 3
+        ("n1 s1 s2 s3 w1 w2 w3", "n1 s1 s2 s3 w1 w2 w3"),  # zone n has 1 instance, the average has 7 / 3
         ("s1 w1", "s1 w1"),
     ],
 )
 def test_preferred_zone_needs_half_of_the_average_weight(available, picked):
-    balance = balance_of(*(instance(name, zone=name[0]) for name in available.split()), zone="n")
-    assert " ".join(sorted(set(picks(balance, 20).split()))) == picked
+    balancer = balancer_of(*(instance(name, zone=name[0]) for name in available.split()), zone="n")
+    assert " ".join(sorted(set(picks(balancer, 20).split()))) == picked
 
 
 def test_ejected_instances_do_not_count_for_the_preferred_zone():
     names = ("n1", "n2", "s1", "s2", "s3", "s4")
-    balance = balance_of(*(instance(name, zone=name[0]) for name in names), zone="n")
-    refused(balance, "n1", 0.0)
-    assert set(picks(balance, 20, now=0.5).split()) == {"n2", "s1", "s2", "s3", "s4"}
-    assert set(picks(balance, 20, now=1.0).split()) == {"n1", "n2"}
+    balancer = balancer_of(*(instance(name, zone=name[0]) for name in names), zone="n")
+    refuse_connection(balancer, "n1", 0.0)
+    assert set(picks(balancer, 20, now=0.5).split()) == {"n2", "s1", "s2", "s3", "s4"}
+    assert set(picks(balancer, 20, now=1.0).split()) == {"n1", "n2"}
 
 
 STEP = st.one_of(
@@ -146,25 +147,25 @@ STEP = st.one_of(
 
 @given(st.lists(STEP, max_size=60), st.sampled_from(Algorithm), st.sampled_from(("", "n")))
 def test_some_instance_is_always_picked(steps, algorithm, zone):
-    balance = balance_of(algorithm=algorithm, zone=zone)
+    balancer = balancer_of(algorithm=algorithm, zone=zone)
     eligible = set()
     now = 0.0
     for kind, value in steps:
         if kind == "set":
             zones = {name: "n" if name < "c" else "s" for name in value}
-            balance.set_instances([instance(name, value[name], zones[name]) for name in sorted(value)])
+            balancer.set_instances([instance(name, value[name], zones[name]) for name in sorted(value)])
             eligible = {name for name, weight in value.items() if weight}
         elif kind == "pick":
-            chosen = balance.pick(now, value)
+            chosen = balancer.pick(now, value)
             assert (chosen is None) == (not eligible - value)
             assert chosen is None or chosen.instance.id in eligible - value
-            assert balance.is_empty(now) == (not eligible)
+            assert balancer.is_empty(now) == (not eligible)
         elif kind == "busy":
-            for candidate in balance.candidates():
+            for candidate in balancer.candidates():
                 if candidate.instance.id == value[0]:
                     candidate.in_flight_count = value[1]
         elif kind == "fail":
-            balance.record_failure(value[0], now, is_connected=value[1])
+            balancer.record_failure(value[0], now, is_connected=value[1])
         else:
             now += value
 
@@ -197,11 +198,11 @@ CASES = {
     "three failures in a row": [(5.0, "a--", NEVER), (5.0, "a-", 6.0), (5.5, "a-----", 6.0)],
     "a success resets the count": [(5.0, "a--+--", NEVER), (5.2, "a-", 6.2)],
     "one failed connection": [(5.0, "ax", 6.0)],
-    "a failure after an ejection doubles its time": [
+    "a failure after an ejection doubles its duration": [
         *((0.0, "a---", 1.0), (1.0, "a-", 3.0), (3.0, "a-", 7.0), (7.0, "a-", 15.0), (15.0, "a-", 23.0)),
     ],
     "a success after an ejection": [(0.0, "a---", 1.0), (1.1, "a+--", 1.0), (1.2, "a-", 3.2)],
-    "a success long after an ejection resets its time": [
+    "a success long after an ejection resets its duration": [
         (0.0, "a---", 1.0),
         (2.0, "a+--", NEVER),
         (2.0, "a-", 3.0),
@@ -229,16 +230,16 @@ def new_detector(policy=POLICY):
 @pytest.mark.parametrize("steps", CASES.values(), ids=CASES)
 def test_ejections(steps):
     detector = new_detector()
-    for now, (name, *results), until in steps:
+    for now, (name, *results), expected_end in steps:
         for result in results:
             if result in "+<":
                 detector.record_success(name, now - 2 * (result == "<"), now)
             else:
                 detector.record_failure(name, now, is_connected=result == "-")
-        assert detector.ejected_until(name) == until
+        assert detector.ejected_until(name) == expected_end
 
 
-def test_zero_failures_ejects_only_after_refused_connections():
+def test_a_threshold_of_zero_ejects_only_after_refused_connections():
     detector = new_detector(EjectionPolicy(consecutive_failures=0))
     assert {detector.record_failure("a", 0.0, is_connected=True) for _ in range(50)} == {None}
     assert detector.record_failure("a", 0.0, is_connected=False) == 1.0

@@ -30,22 +30,23 @@ def test_a_client_is_an_ipv4_address_or_an_ipv6_network(ip, name):
 async def test_the_client_that_holds_the_most_memory_loses_its_largest_connections():
     small = b"GET / HTTP/1.1\r\nHost: x\r\n"
     large = small + (b"A: %b\r\n" % (b"a" * 8000)) * 2
-    plan = [("127.0.0.2", large)] * 20 + [("127.0.0.2", small)] * 3 + [("127.0.0.3", large)] * 3
-    random.Random(1).shuffle(plan)
+    sources_and_heads = [("127.0.0.2", large)] * 20 + [("127.0.0.2", small)] * 3 + [("127.0.0.3", large)] * 3
+    random.Random(1).shuffle(sources_and_heads)
     async with local_proxy(name_responder("a")) as local:
-        streams = [await local.connect(source) for source, _ in plan]
-        for (_, writer), (_, head) in zip(streams, plan, strict=True):
+        streams = [await local.connect(source) for source, _ in sources_and_heads]
+        for (_, writer), (_, head) in zip(streams, sources_and_heads, strict=True):
             writer.write(head)
         connections = local.proxy.connections
         await until(
-            lambda: sum(connection.message_bytes > 0 for connection in connections) == len(plan), "the heads"
+            lambda: sum(connection.message_bytes > 0 for connection in connections) == len(sources_and_heads),
+            "the heads",
         )
         local.proxy.clients.max_memory_bytes = 1 << 20
         await until(
             lambda: sum(connection.memory_bytes() for connection in connections) <= 1 << 20, "the check"
         )
         assert len(connections) > 15
-        for (reader, writer), (source, head) in zip(streams, plan, strict=True):
+        for (reader, writer), (source, head) in zip(streams, sources_and_heads, strict=True):
             if (source, head) != ("127.0.0.2", large):
                 writer.write(b"\r\n")
                 assert b" 200 " in await read_head(reader)

@@ -94,6 +94,7 @@ async def test_half_closing_client_gets_its_responses(request_bytes):
 
 @pytest.mark.parametrize("expects_continue", [False, True])
 async def test_probes_of_a_half_closed_client_become_the_start_of_its_response(expects_continue, monkeypatch):
+    """The proxy checks whether a half-closed client is still there by sending the first bytes of the status line."""
     monkeypatch.setattr(client_module, "PROBE_S", 0.0)
     may_respond = asyncio.Event()
 
@@ -192,7 +193,7 @@ async def test_rejected_upload_is_discarded_for_as_long_as_the_client_sends(monk
         writer.close()
 
 
-async def site(reader, writer):
+async def websocket_server(reader, writer):
     """Accepts websockets, and responds to other requests with OK."""
     while b"Upgrade" not in await reader.readuntil(b"\r\n\r\n"):
         writer.write(OK)
@@ -202,11 +203,16 @@ async def site(reader, writer):
 
 @pytest.mark.parametrize("seed", range(3))
 async def test_one_service_leaves_descriptors_for_the_others(seed, monkeypatch):
-    """The invariant is that websockets, idle clients and pooled connections never fill the limit, in whatever order and
-    in whatever bursts they arrive."""
+    """Websockets, idle clients and pooled connections never use up the descriptor limit, whatever the order and the
+    bursts in which they arrive.
+    """
     rng, limit, statuses = random.Random(seed), 200, set()
     monkeypatch.setattr(pool_module, "KEEPALIVE_S", 60.0)
-    async with local_proxy() as local, tcp_server(site) as address, contextlib.AsyncExitStack() as stack:
+    async with (
+        local_proxy() as local,
+        tcp_server(websocket_server) as address,
+        contextlib.AsyncExitStack() as stack,
+    ):
         proxy = local.proxy
         local.announce("a", address)
         proxy.max_descriptors = limit + len(idle_connections)  # earlier tests may have left idle connections

@@ -19,7 +19,7 @@ from tests.support.routing.directories import set_instances
 from tools.launcher.waiting import until
 
 
-def stored(number):
+def instance_kv(number):
     instance = Instance(service="web", id=f"i{number:03}", address="10.0.0.1:80")
     return KeyValue(instance.key, encode(instance), mod_revision=number)
 
@@ -28,11 +28,11 @@ class Store:
     """A fake client whose store has the content that the test sets."""
 
     def __init__(self, *numbers):
-        self.kvs = [stored(number) for number in numbers]
+        self.kvs = [instance_kv(number) for number in numbers]
         self.revision = 100
         self.cluster_id = 1
-        self.lists = 0
-        self.checks = 0
+        self.list_count = 0
+        self.check_count = 0
         self.batches = asyncio.Queue()
         self.caller = SimpleNamespace(
             settings=Settings(), order=lambda: ["here"], take=self._take, connect=self._connect
@@ -48,8 +48,8 @@ class Store:
         """Does nothing, because there is only one member."""
 
     async def get(self, key, *, prefix=False, serializable=False, count_only=False):
-        self.lists += prefix
-        self.checks += not prefix
+        self.list_count += prefix
+        self.check_count += not prefix
         header = Header(cluster_id=self.cluster_id, revision=self.revision)
         return SimpleNamespace(revision=self.revision, kvs=self.kvs if prefix else [], header=header)
 
@@ -67,72 +67,74 @@ class Store:
 
 
 class RecordingUpdater:
-    """An updater that records every set of instances, and takes `took_s` seconds for each."""
+    """An updater that records every set of instances, and takes `took_s` seconds per update."""
 
     def __init__(self, took_s=0.0):
-        self.seen = []
-        self._took_s = took_s
+        self.updates = []
+        self._duration_s = took_s
 
     def update(self, directory, changed):
-        time.sleep(self._took_s)
-        self.seen.append([instance.id for instance in directory.instances])
+        time.sleep(self._duration_s)
+        self.updates.append([instance.id for instance in directory.instances])
 
 
 async def test_list_is_repeated_only_if_the_store_was_replaced(monkeypatch):
     monkeypatch.setattr(prefix_follower, "RESYNC_S", 0.001)
     store, updater = Store(1, 2), RecordingUpdater()
-    running = asyncio.create_task(DirectoryWatcher(store, updater.update, ["web"], keep_s=0).run())
-    await until(lambda: store.checks > 3)
-    assert (store.lists, updater.seen) == (1, [["i001", "i002"]])
-    store.kvs, store.cluster_id = [stored(3)], 2
-    await until(lambda: len(updater.seen) > 1)
-    store.kvs, store.revision = [stored(4)], 50
-    await until(lambda: len(updater.seen) > 2)
-    assert updater.seen[1:] == [["i003"], ["i004"]]
-    running.cancel()
+    task = asyncio.create_task(DirectoryWatcher(store, updater.update, ["web"], keep_s=0).run())
+    await until(lambda: store.check_count > 3)
+    assert (store.list_count, updater.updates) == (1, [["i001", "i002"]])
+    store.kvs, store.cluster_id = [instance_kv(3)], 2
+    await until(lambda: len(updater.updates) > 1)
+    store.kvs, store.revision = [instance_kv(4)], 50
+    await until(lambda: len(updater.updates) > 2)
+    assert updater.updates[1:] == [["i003"], ["i004"]]
+    task.cancel()
 
 
 async def test_even_a_single_instance_is_kept_for_a_while_if_the_store_was_replaced(monkeypatch):
     monkeypatch.setattr(prefix_follower, "RESYNC_S", 0.001)
     store, updater = Store(1), RecordingUpdater()
-    running = asyncio.create_task(DirectoryWatcher(store, updater.update, ["web"], keep_s=0.2).run())
-    await until(lambda: updater.seen)
-    store.kvs, store.cluster_id = [stored(2)], 2
-    await until(lambda: len(updater.seen) > 2)
-    assert updater.seen == [["i001"], ["i001", "i002"], ["i002"]]
-    running.cancel()
+    task = asyncio.create_task(DirectoryWatcher(store, updater.update, ["web"], keep_s=0.2).run())
+    await until(lambda: updater.updates)
+    store.kvs, store.cluster_id = [instance_kv(2)], 2
+    await until(lambda: len(updater.updates) > 2)
+    assert updater.updates == [["i001"], ["i001", "i002"], ["i002"]]
+    task.cancel()
 
 
 async def test_changes_are_batched_when_the_proxy_is_slow():
     store, updater = Store(), RecordingUpdater(took_s=0.01)
-    running = asyncio.create_task(DirectoryWatcher(store, updater.update, ["web"]).run())
-    await until(lambda: updater.seen)
+    task = asyncio.create_task(DirectoryWatcher(store, updater.update, ["web"]).run())
+    await until(lambda: updater.updates)
     for number in range(1, 101):
         store.batches.put_nowait(
-            SimpleNamespace(events=[Event("PUT", stored(number))], revision=100 + number)
+            SimpleNamespace(events=[Event("PUT", instance_kv(number))], revision=100 + number)
         )
         await asyncio.sleep(0)
-    await until(lambda: len(updater.seen[-1]) == 100)
-    assert len(updater.seen) < 50
-    running.cancel()
+    await until(lambda: len(updater.updates[-1]) == 100)
+    assert len(updater.updates) < 50
+    task.cancel()
 
 
 async def test_a_failed_update_is_retried():
     class Failing(RecordingUpdater):
         def update(self, directory, changed):
             super().update(directory, changed)
-            if len(self.seen) == 1:
+            if len(self.updates) == 1:
                 raise KeyError("unexpected")
 
     store, updater = Store(1), Failing()
-    running = asyncio.create_task(DirectoryWatcher(store, updater.update, ["web"]).run())
-    await until(lambda: len(updater.seen) > 1)
-    assert updater.seen == [["i001"], ["i001"]]
-    running.cancel()
+    task = asyncio.create_task(DirectoryWatcher(store, updater.update, ["web"]).run())
+    await until(lambda: len(updater.updates) > 1)
+    assert updater.updates == [["i001"], ["i001"]]
+    task.cancel()
 
 
-class Overview:
-    """A fake Client and caller that records the IDs of the instances that are reported as routed."""
+class FakeOverviewClient:
+    """A fake client that also acts as its own `caller`. It records the IDs of the instances that are reported as
+    routed.
+    """
 
     def __init__(self):
         self.caller = self
@@ -152,10 +154,10 @@ def ready(name, ago_s=0.0):
 @contextlib.asynccontextmanager
 async def reporting(reporter, monkeypatch):
     monkeypatch.setattr(routed_reporter, "INTERVAL_S", 0)
-    store = Overview()
-    running = asyncio.create_task(reporter.run(cast(Any, store)))
+    store = FakeOverviewClient()
+    task = asyncio.create_task(reporter.run(cast(Any, store)))
     yield store
-    running.cancel()
+    task.cancel()
 
 
 async def test_each_instance_is_reported_once_when_it_becomes_ready(monkeypatch):

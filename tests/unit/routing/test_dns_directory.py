@@ -59,10 +59,13 @@ def test_names_follow_any_sequence_of_changes():
 
 
 def test_a_service_cannot_take_the_srv_target_of_another():
-    zone, thief = new_zone(), "10-0-0-1.web"
-    services = {"web": [Instance("web", "a", "10.0.0.1:80")], thief: [Instance(thief, "a", "10.6.6.6:80")]}
+    zone, impostor = new_zone(), "10-0-0-1.web"
+    services = {
+        "web": [Instance("web", "a", "10.0.0.1:80")],
+        impostor: [Instance(impostor, "a", "10.6.6.6:80")],
+    }
     zone.update(Directory(services), set(services))
-    assert addresses(zone, thief) == ["10.0.0.1"]
+    assert addresses(zone, impostor) == ["10.0.0.1"]
 
 
 def test_a_zone_name_without_room_for_services_is_rejected():

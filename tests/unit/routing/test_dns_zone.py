@@ -29,8 +29,8 @@ def instance(address, *, state=State.READY, weight=100):
 
 @pytest.fixture
 def zone():
-    filled = Zone("kv.internal", ["web", "Idle", "a.b"], ttl_s=1, random=random.Random(1))
-    filled.services["web"].update(
+    zone_with_services = Zone("kv.internal", ["web", "Idle", "a.b"], ttl_s=1, random=random.Random(1))
+    zone_with_services.services["web"].update(
         [
             instance("10.0.0.1:8080"),
             instance("10.0.0.2:8081", weight=50),
@@ -40,9 +40,9 @@ def zone():
             instance("backend.example.com:443"),
         ]
     )
-    filled.services["idle"].update([])
-    filled.services["a.b"].update([instance("[::ffff:10.0.0.7]:80")])
-    return filled
+    zone_with_services.services["idle"].update([])
+    zone_with_services.services["a.b"].update([instance("[::ffff:10.0.0.7]:80")])
+    return zone_with_services
 
 
 def ask(zone, name, kind, *, is_tcp=False, edns=-1, payload=1232):
@@ -203,9 +203,9 @@ def test_malformed_queries(zone):
     query.set_opcode(dns.opcode.UPDATE)
     reply = zone.answer(query.to_wire(), SERVER, is_tcp=False)
     assert dns.message.from_wire(reply).rcode() in (dns.rcode.NOTIMP, dns.rcode.FORMERR)
-    source = random.Random(2)
+    rng = random.Random(2)
     for _ in range(2_000):  # random bytes raise no exception
-        zone.answer(source.randbytes(source.randrange(80)), SERVER, is_tcp=bool(source.randrange(2)))
+        zone.answer(rng.randbytes(rng.randrange(80)), SERVER, is_tcp=bool(rng.randrange(2)))
 
 
 @pytest.mark.parametrize(
@@ -222,9 +222,9 @@ def test_invalid_zone_and_service_names_are_refused(origin, services, message):
         Zone(origin, services, ttl_s=0, random=random.Random(1))
 
 
-def echo(packet, asked_ip, is_tcp):
+def echo(packet, queried_ip, is_tcp):
     if packet != b"silence":
-        return f"{packet.decode()} {asked_ip} {'TCP' if is_tcp else 'UDP'}".encode()
+        return f"{packet.decode()} {queried_ip} {'TCP' if is_tcp else 'UDP'}".encode()
 
 
 @asynccontextmanager
