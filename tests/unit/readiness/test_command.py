@@ -34,15 +34,15 @@ async def programs():
         yield started
 
 
-async def announce(programs, *words, before=(), **variables):
-    return await programs.start("a", [*before, *ANNOUNCE, *words], {"PYTHONUNBUFFERED": "1", **variables})
+async def announce(programs, *words, wrapper=(), **variables):
+    return await programs.start("a", [*wrapper, *ANNOUNCE, *words], {"PYTHONUNBUFFERED": "1", **variables})
 
 
 async def test_nohup_applies_to_the_command(programs):
     """nohup(1) makes a command ignore SIGHUP."""
     nohup = shutil.which("nohup")
     assert nohup, "every POSIX system has nohup"
-    announcer = await announce(programs, "--check=none", "--", "sleep", "60", before=(nohup,))
+    announcer = await announce(programs, "--check=none", "--", "sleep", "60", wrapper=(nohup,))
     await announcer.wait_line("ready after")
     announcer.signal(signal.SIGHUP)
     announcer.signal(signal.SIGTERM)

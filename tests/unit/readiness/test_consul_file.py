@@ -35,16 +35,16 @@ def plan(**more):
     ],
 )
 def test_checks(check, expected, timeout_s):
-    for planned in (plan(check=check), plan(checks=[check]), plan(check=[check])):
-        assert (planned.check, planned.check_timeout_s) == (expected, timeout_s)
-        assert (planned.policy.rise, planned.policy.fall) == (1, 1)
+    for service_plan in (plan(check=check), plan(checks=[check]), plan(check=[check])):
+        assert (service_plan.check, service_plan.check_timeout_s) == (expected, timeout_s)
+        assert (service_plan.policy.rise, service_plan.policy.fall) == (1, 1)
 
 
 def test_several_checks_are_combined():
     script = {"args": ["test", "-e", "/"], "timeout": "10s"}
-    planned = plan(checks=[HTTP, script, {"tcp": "h:1"}, script])
+    service_plan = plan(checks=[HTTP, script, {"tcp": "h:1"}, script])
     tolerant_script = f"test -e /{WARNING_IS_SUCCESS}"
-    assert planned.check == f"http://h/x && tcp:h:1 && cmd:({tolerant_script}) && ({tolerant_script})"
+    assert service_plan.check == f"http://h/x && tcp:h:1 && cmd:({tolerant_script}) && ({tolerant_script})"
 
 
 def test_a_request_other_than_a_plain_get_uses_curl():
@@ -55,26 +55,26 @@ def test_a_request_other_than_a_plain_get_uses_curl():
 
 def test_interval_and_thresholds_of_a_check():
     timing = {"Interval": "10s", "success_before_passing": 3, "failures_before_critical": 0}
-    planned = plan(check={**HTTP, **timing, "tls_skip_verify": True})
-    assert (planned.policy.interval_s, planned.policy.rise, planned.policy.fall) == (10, 3, 1)
-    assert not planned.verify_check
+    service_plan = plan(check={**HTTP, **timing, "tls_skip_verify": True})
+    assert (service_plan.policy.interval_s, service_plan.policy.rise, service_plan.policy.fall) == (10, 3, 1)
+    assert not service_plan.verify_check
 
 
 @pytest.mark.parametrize(("status", "expected"), [(0, 0), (1, 0), (2, 2), (127, 127)])
 @pytest.mark.parametrize("kind", ["args", "script"])
 def test_a_script_that_exits_with_a_warning_counts_as_passing(kind, status, expected):
     script = f"echo 'a  b'; exit {status}"
-    planned = plan(check={kind: ["sh", "-c", script] if kind == "args" else script})
-    result = subprocess.run(["/bin/sh", "-c", planned.check.removeprefix("cmd:")], capture_output=True)
-    assert (result.returncode, result.stdout, planned.check_timeout_s) == (expected, b"a  b\n", 30)
+    service_plan = plan(check={kind: ["sh", "-c", script] if kind == "args" else script})
+    result = subprocess.run(["/bin/sh", "-c", service_plan.check.removeprefix("cmd:")], capture_output=True)
+    assert (result.returncode, result.stdout, service_plan.check_timeout_s) == (expected, b"a  b\n", 30)
 
 
 def test_service_fields_are_mapped_to_the_instance():
-    routed = {"weights": {"passing": 5, "warning": 1}, "locality": {"region": "r", "zone": "z"}}
+    routing_fields = {"weights": {"passing": 5, "warning": 1}, "locality": {"region": "r", "zone": "z"}}
     without_effect = {"meta": {"x": "y"}, "enable_tag_override": False, "namespace": "default", "kind": ""}
-    planned = plan(id="w1", address="fd00::1", tags=["a", "b"], **routed, **without_effect)
-    instance = planned.instance
-    assert (instance.service, instance.address, planned.check) == ("web", "[fd00::1]:80", "none")
+    service_plan = plan(id="w1", address="fd00::1", tags=["a", "b"], **routing_fields, **without_effect)
+    instance = service_plan.instance
+    assert (instance.service, instance.address, service_plan.check) == ("web", "[fd00::1]:80", "none")
     assert (instance.tags, instance.weight, instance.zone) == (("a", "b"), 5, "z")
     assert instance.id == plan(address="fd00::1").instance.id, "a Consul ID is unique only within one host"
 
@@ -124,7 +124,7 @@ def hcl(text):
 
 
 def test_hcl():
-    (planned,) = hcl(
+    (service_plan,) = hcl(
         """
 # a comment
 service {
@@ -144,7 +144,7 @@ service {
     from_json = plan(
         tags=["a", "b"], weights={"passing": 3}, check={"args": ["sh", "-c", 'echo "a"'], "interval": "5s"}
     )
-    assert (planned.instance, planned.check, planned.policy) == (
+    assert (service_plan.instance, service_plan.check, service_plan.policy) == (
         from_json.instance,
         from_json.check,
         from_json.policy,

@@ -82,14 +82,24 @@ def test_container_state_determines_readiness(state, expected):
     assert list(states(containers_with(document(state=state))).values()) == ([expected] if expected else [])
 
 
-ENDS = ("die", "stop", "pause", "destroy", *("died", "cleanup", "remove"))  # the last three are Podman's
-FOREIGN = {"Type": "container", "Action": "start", "Actor": {"ID": "f" * 64, "Attributes": {}}}
+END_ACTIONS = (
+    "die",
+    "stop",
+    "pause",
+    "destroy",
+    *("died", "cleanup", "remove"),
+)  # the last three are Podman's
+UNLABELLED_CONTAINER_EVENT = {
+    "Type": "container",
+    "Action": "start",
+    "Actor": {"ID": "f" * 64, "Attributes": {}},
+}
 
 
 @pytest.mark.parametrize(
     ("events", "state", "is_inspected"),
     [
-        *(([event(end)], None, False) for end in ENDS),
+        *(([event(end)], None, False) for end in END_ACTIONS),
         *(([event("kill", signal=number)], None, False) for number in ("9", "15", "28")),
         # Java prints a thread dump on SIGQUIT (3) and keeps running. Podman's events name no signal.
         *(([event("kill", signal=number)], State.READY, True) for number in ("1", "3", "")),
@@ -97,7 +107,7 @@ FOREIGN = {"Type": "container", "Action": "start", "Actor": {"ID": "f" * 64, "At
         ([event("health_status: unhealthy"), event("health_status: healthy")], State.READY, False),
         ([event("die"), event("health_status: healthy")], None, True),
         ([event("connect", kind="network", container="a" * 64)], State.READY, True),
-        ([FOREIGN], State.READY, False),
+        ([UNLABELLED_CONTAINER_EVENT], State.READY, False),
         ([{}], State.READY, False),
     ],
 )
@@ -140,7 +150,7 @@ def sharing_vpn_network(**vpn_fields):
 
 
 def test_container_in_the_network_of_another_has_that_address():
-    """As with `network_mode: service:vpn`."""
+    """Compose sets up such a container for `network_mode: service:vpn`."""
     assert list(states(sharing_vpn_network())) == ["172.18.0.2:80"]
     assert list(states(sharing_vpn_network(ports=published("0.0.0.0")))) == ["10.0.0.5:8080"]
     assert list(states(sharing_vpn_network(mode="host"))) == ["10.0.0.5:80"]

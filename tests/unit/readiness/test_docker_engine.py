@@ -29,20 +29,20 @@ async def test_the_engine_certificate_must_name_its_host(tmp_path, monkeypatch, 
         monkeypatch.setenv(name, value.format(tmp_path))
     async with tcp_server(close_immediately, context=context) as address:
         url = f"https://localhost:{address.rpartition(':')[2]}"
-        following = asyncio.create_task(Engine(url, Containers(Site("10.0.0.5")), lambda: None).run())
+        engine_task = asyncio.create_task(Engine(url, Containers(Site("10.0.0.5")), lambda: None).run())
         await until(lambda: "certificate is not valid for 'localhost'" in caplog.text)
-        following.cancel()
-        await asyncio.wait((following,))
+        engine_task.cancel()
+        await asyncio.wait((engine_task,))
 
 
 async def test_request_to_a_silent_engine_is_repeated(caplog):
     """If the network drops the connection silently, it never closes, and all further events would be missed."""
-    silent, containers = SilentEngine(), Containers(Site("10.0.0.5"))
-    async with http_server(silent.handle) as address:
+    silent_engine, containers = SilentEngine(), Containers(Site("10.0.0.5"))
+    async with http_server(silent_engine.handle) as address:
         engine = Engine(f"tcp://{address}", containers, lambda: None, silence_s=0.05)
-        following = asyncio.create_task(engine.run())
-        await until(lambda: silent.streams >= 3)
-        following.cancel()
-        await asyncio.wait((following,))
+        engine_task = asyncio.create_task(engine.run())
+        await until(lambda: silent_engine.streams >= 3)
+        engine_task.cancel()
+        await asyncio.wait((engine_task,))
     assert len(containers.desired()[0]) == 1
     assert "cannot watch the Docker engine" not in caplog.text

@@ -1,5 +1,6 @@
-"""Generated histories of two Docker engines. Invariant: from every host, the address of a ready instance reaches the
-instance's own serving container."""
+"""Tests generated event sequences of two Docker engines. The invariant is that, from every host, the address of a
+ready instance leads to the container of that instance, and that this container is serving.
+"""
 
 import random
 from dataclasses import dataclass
@@ -18,30 +19,30 @@ NETWORKS = [
     {"Name": "mesh", "Driver": "overlay"},
 ]
 REACHABLE = ("published", "published twice", "host", "overlay")
-PLACES = (*REACHABLE, "bridge", "named bridge", "loopback", "gateway", "none")
+NETWORK_SETUPS = (*REACHABLE, "bridge", "named bridge", "loopback", "gateway", "none")
 KINDS = (*["server"] * 4, "one-off", "build", "announcer", "opted out")
 STOP_SIGNALS = {"": "15", "SIGQUIT": "3", "winch": "28", "SIGRTMIN+3": "37", "RTMAX-1": "63", "10": "10"}
 
 
 @dataclass
-class Modelled:
+class ModelledContainer:
     """A container as the engine knows it. Like Docker, the model reuses the lowest free slot for addresses."""
 
     id: str
     name: str
     kind: str
-    place: str
+    network_setup: str
     stop_signal: str
     slot: int = 0  # 0 if the container is not running
-    runs: int = 0
+    start_count: int = 0
     is_paused: bool = False
     is_stopping: bool = False
 
     def address(self, host):
         """Returns the address that leads to the container from every host; None if there is none."""
-        if self.place == "overlay":
+        if self.network_setup == "overlay":
             return f"10.9.{HOSTS[host][-1]}.{self.slot}:80"
-        return f"{HOSTS[host]}:{8000 + self.slot}" if self.place in REACHABLE else None
+        return f"{HOSTS[host]}:{8000 + self.slot}" if self.network_setup in REACHABLE else None
 
     def describe(self, host):
         port = str(8000 + self.slot)
@@ -54,7 +55,7 @@ class Modelled:
             "overlay": {"networks": {"mesh": {"IPAddress": f"10.9.{HOSTS[host][-1]}.{self.slot}"}}},
             "named bridge": labelled(network="front"),
             "none": {"mode": "none", "networks": {}},
-        }.get(self.place, {})
+        }.get(self.network_setup, {})
         fields = {"networks": {"front": {"IPAddress": f"172.18.0.{self.slot + 1}"}}} | fields
         state = {
             "Running": bool(self.slot),
@@ -88,16 +89,16 @@ class ModelledEngine:
         rng = self.rng
         name = f"web-{rng.randrange(4)}"
         if name not in self.existing:
-            traits = (rng.choice(choices) for choices in (KINDS, PLACES, list(STOP_SIGNALS)))
-            self.existing[name] = Modelled(f"{rng.getrandbits(256):064x}", name, *traits)
+            traits = (rng.choice(choices) for choices in (KINDS, NETWORK_SETUPS, list(STOP_SIGNALS)))
+            self.existing[name] = ModelledContainer(f"{rng.getrandbits(256):064x}", name, *traits)
         container = self.existing[name]
         action = rng.choice(
             ["kill", "reload", "die", "pause"] if container.slot else ["start", "start", "destroy"]
         )
-        number = ""
+        signal_number = ""
         if action == "start":
             container.slot = min(set(range(1, 6)) - {other.slot for other in self.existing.values()})
-            container.runs += 1
+            container.start_count += 1
         elif action == "die":
             container.slot, container.is_paused, container.is_stopping = 0, False, False
         elif action == "pause":
@@ -106,14 +107,14 @@ class ModelledEngine:
                 not container.is_paused,
             )
         elif action == "kill":
-            number, container.is_stopping = STOP_SIGNALS[container.stop_signal], True
+            signal_number, container.is_stopping = STOP_SIGNALS[container.stop_signal], True
         elif action == "reload":
-            action, number = "kill", "1"
+            action, signal_number = "kill", "1"
         else:
             del self.existing[name]
-        sent = event(action, signal=number)
-        sent["Actor"]["ID"] = container.id
-        if self.containers.apply_event(sent):
+        engine_event = event(action, signal=signal_number)
+        engine_event["Actor"]["ID"] = container.id
+        if self.containers.apply_event(engine_event):
             self.inspect(container.id)
 
     def inspect(self, container_id):

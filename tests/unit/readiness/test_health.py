@@ -1,4 +1,7 @@
-"""The state of an instance from the results of its checks."""
+"""Tests how the results of its checks determine the state of an instance.
+
+A flip is a change from ready to failed. An instance that flips too often is held: it stays failed for a hold time.
+"""
 
 from random import Random
 

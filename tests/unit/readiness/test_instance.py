@@ -47,11 +47,13 @@ def test_stored_format_does_not_change():
 
 
 def test_optional_fields_are_stored_only_if_set():
-    held = replace(WEB, host="h", check="/healthz", answer="HTTP status 503", held_until_ms=1_769_860_805_000)
-    added = {"host": "h", "check": "/healthz", "answer": "HTTP status 503"}
-    added["held_until"] = "2026-01-31T12:00:05.000Z"
-    assert json.loads(encode(held)) == json.loads(encode(WEB)) | added
-    assert decode(WEB.key, encode(held)) == held
+    held_instance = replace(
+        WEB, host="h", check="/healthz", answer="HTTP status 503", held_until_ms=1_769_860_805_000
+    )
+    added_fields = {"host": "h", "check": "/healthz", "answer": "HTTP status 503"}
+    added_fields["held_until"] = "2026-01-31T12:00:05.000Z"
+    assert json.loads(encode(held_instance)) == json.loads(encode(WEB)) | added_fields
+    assert decode(WEB.key, encode(held_instance)) == held_instance
 
 
 def test_unknown_fields_are_ignored_and_an_unknown_state_is_not_ready():

@@ -42,7 +42,7 @@ def test_messages_determine_readiness(messages, reason):
     assert state_after(*((1.0, message) for message in messages)).reason(1.0) == reason
 
 
-def test_late_watchdog_message_makes_unready():
+def test_late_watchdog_message_makes_the_instance_unready():
     state = state_after((1.0, b"READY=1"), watchdog_s=5.0)
     assert (state.reason(5.9), state.deadline) == ("", 6.0)
     assert state.reason(6.0) == "no WATCHDOG=1 for 5 s"
@@ -80,10 +80,10 @@ async def test_a_missed_watchdog_does_not_cause_a_busy_loop():
     assert (await probe.ask()).ok
     assert (await probe.ask()).reason == "no WATCHDOG=1 for 0.01 s"
     state.reason_calls = 0
-    asking = asyncio.create_task(probe.ask())
+    ask_task = asyncio.create_task(probe.ask())
     for _ in range(100):
         await asyncio.sleep(0)
-    asking.cancel()
+    ask_task.cancel()
     probe.close()
     assert state.reason_calls == 1, "the probe must wait instead of polling"
 
@@ -91,21 +91,22 @@ async def test_a_missed_watchdog_does_not_cause_a_busy_loop():
 async def test_barrier_ends_when_the_messages_before_it_have_taken_effect(caplog):
     """sd_notify_barrier(3): the sender waits until its descriptor is closed."""
     caplog.set_level(logging.INFO)
-    reading, writing = os.pipe()
+    read_fd, write_fd = os.pipe()
     with (
         closing(NotifyProbe(watchdog_s=0.0)) as probe,
         socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as command,
     ):
         command.connect(probe.environment["NOTIFY_SOCKET"])
         command.send(b"STATUS=warming up")
-        socket.send_fds(command, [b"BARRIER=1"], [writing])
-        os.close(writing)
-        assert await asyncio.to_thread(os.read, reading, 1) == b""
-    os.close(reading)
+        socket.send_fds(command, [b"BARRIER=1"], [write_fd])
+        os.close(write_fd)
+        assert await asyncio.to_thread(os.read, read_fd, 1) == b""
+    os.close(read_fd)
     assert "status: warming up" in caplog.text
 
 
 async def test_messages_take_effect_immediately_unless_the_instance_is_held():
+    """An instance that fails too often is held, which means that it stays failed for a while."""
     changes = []
     probe = NotifyProbe(watchdog_s=0.0)
     policy = CheckPolicy(max_flips=1, hold_s=0.05)

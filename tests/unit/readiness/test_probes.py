@@ -98,9 +98,9 @@ async def test_credentials_in_a_url_are_decoded_and_sent():
 )
 def test_no_message_shows_a_password(check):
     """RFC 3986, section 3.2.1: what follows the first colon of userinfo should not be shown."""
-    with pytest.raises(InvalidCheck, match=r"//probe:\*\*\*@") as refused:
+    with pytest.raises(InvalidCheck, match=r"//probe:\*\*\*@") as raised:
         make_probe(check, ADDRESS, 1.0, None)
-    assert "secret" not in str(refused.value)
+    assert "secret" not in str(raised.value)
 
 
 @pytest.mark.parametrize("check", ["tcp", "/", "grpc"])
@@ -112,15 +112,15 @@ async def test_failed_connections_and_reasons(check):
 
 
 async def test_connection_timeout_and_response_timeout_are_distinguished():
-    with socket.create_server(("127.0.0.1", 0), backlog=0) as full, contextlib.ExitStack() as opened:
-        address = f"127.0.0.1:{full.getsockname()[1]}"
+    with socket.create_server(("127.0.0.1", 0), backlog=0) as full_server, contextlib.ExitStack() as stack:
+        address = f"127.0.0.1:{full_server.getsockname()[1]}"
         assert await ask("/", address, timeout_s=0.1) == Answer(
             False, f"no response within 0.1 s; {address} accepts connections"
         )
         for _ in range(3):  # with its queue full, the kernel leaves further connections unanswered
-            client = opened.enter_context(socket.socket())
+            client = stack.enter_context(socket.socket())
             client.setblocking(False)
-            client.connect_ex(full.getsockname())
+            client.connect_ex(full_server.getsockname())
         assert await ask("tcp", address, timeout_s=0.1) == Answer(
             False, f"no connection to {address} within 0.1 s: a wrong address, or a firewall?"
         )
@@ -210,7 +210,7 @@ async def test_a_file(tmp_path):
     assert await ask(f"file:{path}/below") == Answer(False, f"{path}/below: not a directory")
 
 
-async def test_a_command_that_fails_is_quoted(children):
+async def test_the_last_output_line_of_a_failed_command_is_reported(children):
     check = "cmd:echo one; echo localhost:5432 - no response >&2; exit 2"
     reason = "exit status 2: localhost:5432 - no response"
     assert await ask(check, children=children) == Answer(False, reason)
@@ -228,11 +228,13 @@ async def test_several_checks_all_have_to_succeed(children):
 async def test_hanging_check_command_is_killed_with_its_children(children, tmp_path):
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
-    reading = asyncio.create_task(asyncio.to_thread(pipe.read_bytes))  # returns when all writers have exited
+    read_task = asyncio.create_task(
+        asyncio.to_thread(pipe.read_bytes)
+    )  # returns when all writers have exited
     reason = "the check command did not exit within 1 s and was killed"
     check = f"cmd:sleep 60 >{pipe} & wait"
     assert await ask(check, timeout_s=1.0, children=children) == Answer(False, reason)
-    assert await asyncio.wait_for(reading, 10) == b""
+    assert await asyncio.wait_for(read_task, 10) == b""
 
 
 @pytest.mark.parametrize(

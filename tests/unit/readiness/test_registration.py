@@ -33,9 +33,9 @@ async def test_registration_restarts_after_an_unexpected_exception():
         await asyncio.Event().wait()
 
     client = SimpleNamespace(caller=None, prefer_leader=prefer_leader)
-    running = asyncio.create_task(Registration(client, 2000).run())
+    task = asyncio.create_task(Registration(client, 2000).run())
     await asyncio.wait_for(restarted.wait(), 10)
-    running.cancel()
+    task.cancel()
 
 
 async def test_instance_stays_announced_while_a_login_waits_for_20_s(monkeypatch):
@@ -62,7 +62,7 @@ async def test_instance_stays_announced_while_a_login_waits_for_20_s(monkeypatch
             )
             registration = StreamRegistration(client, terms)
             registration.hold(instance)
-            running = asyncio.create_task(registration.run())
+            task = asyncio.create_task(registration.run())
             await until(lambda: leases, "the announcement after the first login")
             (before,) = (await client.get(instance.key)).kvs
             logins.clear()
@@ -75,8 +75,8 @@ async def test_instance_stays_announced_while_a_login_waits_for_20_s(monkeypatch
             assert after.create_revision == before.create_revision
             assert sum(logins[:-1]) < 20 <= sum(logins), "no login follows the one that succeeded"
             assert len(logins) <= 4
-            running.cancel()
-            await asyncio.wait([running])
+            task.cancel()
+            await asyncio.wait([task])
 
 
 @given(st.floats(0, 1e6), st.floats(0, 1e6), st.floats(0, 0.999))
@@ -91,7 +91,7 @@ def test_instances_of_a_process_are_renewed_together(first_at, second_at, phase)
     assert all(abs(multiple - round(multiple)) < 1e-6 for multiple in multiples)
 
 
-def test_instance_with_only_a_port_gets_the_host_and_a_name_from_it():
+def test_instance_with_only_a_port_gets_its_address_and_default_id_from_the_host():
     unnamed = Instance("web", default_id(":80"), ":80")
     assert at_host(unnamed, "10.0.0.1") == Instance("web", "10.0.0.1:80", "10.0.0.1:80")
     assert at_host(unnamed, "[fd00::1]") == Instance("web", "v6:fd00::1:80", "[fd00::1]:80")

@@ -16,10 +16,15 @@ from kvstore.services.routing.saved_state import SavedDirectory
 from kvstore.shared.instance import Instance, InvalidInstance, decode, encode
 
 ROUTE = "www.shop.example/api"
-ALL = {"strip-prefix": "true", "redirect-to": "Shop.Example.", "response-timeout": "1m30s", "sticky": "true"}
-PLAIN = Instance("web", "a", "10.0.0.1:80")
-FULL = replace(
-    PLAIN,
+ALL_OPTIONS = {
+    "strip-prefix": "true",
+    "redirect-to": "Shop.Example.",
+    "response-timeout": "1m30s",
+    "sticky": "true",
+}
+WITHOUT_OPTIONS = Instance("web", "a", "10.0.0.1:80")
+WITH_OPTIONS = replace(
+    WITHOUT_OPTIONS,
     strip_prefix=True,
     redirect_to="shop.example",
     response_timeout_ms=90_000,
@@ -51,12 +56,16 @@ def test_every_source_sets_the_same_options():
         "response_timeout_s": 90,
         "sticky": True,
     }
-    assert options_of(announce("web", port=80, routes=ROUTE, **arguments).instance) == options_of(FULL)
+    assert options_of(announce("web", port=80, routes=ROUTE, **arguments).instance) == options_of(
+        WITH_OPTIONS
+    )
     for read in (from_file, from_labels, lambda fields: from_labels(fields, "kvstore.web.")):
-        assert options_of(read({"route": ROUTE, **ALL})) == options_of(FULL)
+        assert options_of(read({"route": ROUTE, **ALL_OPTIONS})) == options_of(WITH_OPTIONS)
         assert not read({"route": ROUTE, "sticky": "false", "strip-prefix": "false"}).has_route_options
     assert (
-        unknown_label_lines({f"kvstore.{name}": value for name, value in {"route": ROUTE, **ALL}.items()})
+        unknown_label_lines(
+            {f"kvstore.{name}": value for name, value in {"route": ROUTE, **ALL_OPTIONS}.items()}
+        )
         == []
     )
 
@@ -92,10 +101,10 @@ def test_an_invalid_python_argument_is_named(seconds):
 
 
 def test_options_are_stored_only_if_they_are_set():
-    assert decode(FULL.key, encode(FULL)) == FULL
-    assert b"route_options" not in encode(PLAIN)
-    newer = json.loads(encode(PLAIN)) | {"route_options": {"compress": True}}
-    assert decode(PLAIN.key, json.dumps(newer).encode()) == PLAIN
+    assert decode(WITH_OPTIONS.key, encode(WITH_OPTIONS)) == WITH_OPTIONS
+    assert b"route_options" not in encode(WITHOUT_OPTIONS)
+    newer = json.loads(encode(WITHOUT_OPTIONS)) | {"route_options": {"compress": True}}
+    assert decode(WITHOUT_OPTIONS.key, json.dumps(newer).encode()) == WITHOUT_OPTIONS
 
 
 @pytest.mark.parametrize(
@@ -110,21 +119,24 @@ def test_options_are_stored_only_if_they_are_set():
 )
 def test_routers_reject_invalid_stored_options(stored):
     with pytest.raises(InvalidInstance):
-        decode(PLAIN.key, json.dumps(json.loads(encode(PLAIN)) | {"route_options": stored}).encode())
+        decode(
+            WITHOUT_OPTIONS.key,
+            json.dumps(json.loads(encode(WITHOUT_OPTIONS)) | {"route_options": stored}).encode(),
+        )
 
 
 async def test_options_survive_in_the_state_directory(tmp_path):
     restored = []
     saved = SavedDirectory(tmp_path / "directory.json", lambda *_: None)
-    saved.update(Directory({"web": [FULL]}), {"web"})
+    saved.update(Directory({"web": [WITH_OPTIONS]}), {"web"})
     saved.file._write(saved.file._content())
     SavedDirectory(
         tmp_path / "directory.json", lambda directory, _: restored.extend(directory.instances)
     ).restore()
-    assert restored == [FULL]
+    assert restored == [WITH_OPTIONS]
 
 
-def test_the_salt_changes_only_with_a_reboot(tmp_path, monkeypatch):
+def test_the_salt_of_sticky_sessions_changes_only_with_a_reboot(tmp_path, monkeypatch):
     monkeypatch.setattr(route_options, "BOOT_ID", tmp_path / "boot_id")
     salts = []
     for boot_id in ("first", "first", "second"):

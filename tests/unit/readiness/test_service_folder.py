@@ -129,9 +129,9 @@ def test_a_file_may_have_several_services():
     ],
 )
 def test_errors_have_line_numbers(text, mistake):
-    with pytest.raises(InvalidServiceFile) as refused:
+    with pytest.raises(InvalidServiceFile) as raised:
         read_services(text.encode(), is_json=False)
-    assert str(refused.value) == mistake
+    assert str(raised.value) == mistake
 
 
 def test_incomplete_json_file_is_an_error():

@@ -12,13 +12,15 @@ NAMES = "abc"
 
 
 class Store:
-    """Instances that fail, restart, change and are drained, with a record of when each was disturbed."""
+    """Instances that fail, restart, change and are drained. `interrupted_at` has the times at which the stable
+    period of each instance started over.
+    """
 
     def __init__(self, random):
         self.random, self.keys, self.unsent = random, {}, []
         self.since_ms = dict.fromkeys(NAMES, 1)
         self.healthy, self.drained = set(), set()
-        self.disturbed = {name: [] for name in NAMES}
+        self.interrupted_at = {name: [] for name in NAMES}
 
     def change(self, now):
         name = self.random.choice(NAMES)
@@ -43,12 +45,12 @@ class Store:
             item = Item(instance.key, None if action == "gone" else encode(instance))
             (self.healthy.add if action in ("ready", "restart") else self.healthy.discard)(name)
         if action == "restart" or not was_counted or name not in self.healthy - self.drained:
-            self.disturbed[name].append(now)
+            self.interrupted_at[name].append(now)
         self.keys[item.key] = item
         self.unsent.append(item)
 
     def steady_since(self, start):
-        return sum(max(self.disturbed[name]) <= start for name in self.healthy - self.drained)
+        return sum(max(self.interrupted_at[name]) <= start for name in self.healthy - self.drained)
 
 
 def test_only_time_in_contact_with_the_store_counts():
@@ -59,7 +61,7 @@ def test_only_time_in_contact_with_the_store_counts():
         stability = Stability("v2", period_s)
         stability.load([], 0, 0)
         contact_since = last_contact = silent_until = 0
-        disturbed_late = -period_s  # a change that is delivered late restarts the period late
+        late_delivery_at = -period_s  # a delayed change restarts the period when it arrives
         for tick in range(1, 120):
             now = tick * TICK_S
             for _ in range(random.choice([0, 0, 0, 1, 3])):
@@ -70,7 +72,7 @@ def test_only_time_in_contact_with_the_store_counts():
                 assert stability.stable_count <= len(NAMES) * (last_contact - contact_since >= period_s), seed
                 continue
             if now - last_contact > TICK_S:
-                disturbed_late = now
+                late_delivery_at = now
             if random.random() < 0.02:  # the store was restarted or compacted
                 stability.load(store.keys.values(), now, now)
                 contact_since = now
@@ -81,7 +83,7 @@ def test_only_time_in_contact_with_the_store_counts():
             store.unsent, last_contact, start = [], now, now - period_s
             expected = store.steady_since(start) if contact_since <= start else 0
             assert stability.stable_count <= expected, seed
-            if disturbed_late <= start:
+            if late_delivery_at <= start:
                 assert stability.stable_count == expected, seed
                 outcomes.add(expected)
     assert outcomes >= {0, 1, 2}

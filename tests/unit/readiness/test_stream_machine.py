@@ -5,7 +5,7 @@ Invariants:
 2. A wanted instance is never withdrawn or revoked, whatever happens to the streams, and it keeps its lease ID.
 3. The machine knows every key that is stored under its lease, so it can always remove the key.
 4. Nothing is announced before the store has responded once, and only an instance that the stream holds is renewed.
-5. An announcement takes the name from another announcer only if that was decided since the last success.
+5. An announcement takes the name from another announcer only if a takeover was decided after the last successful one.
 6. When the failures end, the store has exactly the wanted instance after a few steps.
 7. After stop(), the instance is withdrawn, or is left for a successor with the longer grace period.
 """
@@ -37,22 +37,24 @@ def new_machine(take_over=False):
 
 
 class World:
-    """A driver, a stream and a store. Each method is one event, and does nothing if that event is not possible."""
+    """A model of the code that drives the machine, of its stream and of the store. Each event method does nothing if
+    its event is not possible.
+    """
 
     def __init__(self, rng):
         self.rng = rng
         self.may_take_over = rng.random() < 0.2
         self.machine = new_machine(self.may_take_over)
         self.requests, self.responses = deque(), deque()
-        self.stored = None  # the announcement that the store has applied under the lease
-        self.is_held = False  # whether the current stream has announced it
+        self.announcement = None  # the announcement that the store has applied under the lease
+        self.is_held = False  # whether the current stream has announced the instance
         self.has_rival = False  # whether another announcer holds the name
         self.has_responded = False
         self.is_stopping = False
 
     @property
     def stored_instance(self):
-        return self.stored and decode(self.stored.key, self.stored.value)
+        return self.announcement and decode(self.announcement.key, self.announcement.value)
 
     def send(self, request):
         if request is None:
@@ -69,7 +71,7 @@ class World:
     def check(self):
         pending = len(self.requests) + len(self.responses)
         assert pending == self.machine.awaits_response, "invariant 1"
-        assert self.stored is None or self.stored.key == self.machine.stored_key, "invariant 3"
+        assert self.announcement is None or self.announcement.key == self.machine.stored_key, "invariant 3"
         assert 1 <= self.machine.patience <= MAX_PATIENCE
 
     def want(self):
@@ -87,7 +89,7 @@ class World:
 
     def revoke(self):
         if self.machine.state is State.REVOKING:
-            self.stored = None
+            self.announcement = None
             self.send(self.machine.revoked())
 
     def renew(self):
@@ -101,14 +103,14 @@ class World:
             if self.has_rival and not request.announce.take_over:
                 self.responses.append(InstanceTaken())
                 return
-            self.stored, self.is_held, self.has_rival = request.announce, True, False
+            self.announcement, self.is_held, self.has_rival = request.announce, True, False
             kind = AnnounceResponse.ANNOUNCED
         elif request.HasField("keep_alive"):
             assert self.is_held, "invariant 4"
-            self.is_held = self.stored is not None
+            self.is_held = self.announcement is not None
             kind = AnnounceResponse.RENEWED if self.is_held else AnnounceResponse.LOST
         else:
-            self.stored, self.is_held = None if self.is_held else self.stored, False
+            self.announcement, self.is_held = None if self.is_held else self.announcement, False
             kind = AnnounceResponse.WITHDRAWN
         self.responses.append(AnnounceResponse(kind=kind, ttl_ms=TTL_MS))
 
@@ -136,7 +138,7 @@ class World:
         self.machine.closed(error)
 
     def expire(self):
-        self.stored, self.has_rival = None, self.rng.random() < 0.3
+        self.announcement, self.has_rival = None, self.rng.random() < 0.3
 
     def run(self, step_count):
         progress = [self.connect, self.revoke, self.serve, self.deliver]
@@ -181,15 +183,17 @@ def test_stop_withdraws_the_instance_or_leaves_it_for_a_successor(linger_ms):
             world.serve()
             world.deliver()
         if not is_on_stream:
-            assert world.stored is None or machine.stored_key is not None, "the driver revokes the lease"
+            assert world.announcement is None or machine.stored_key is not None, (
+                "the driver revokes the lease"
+            )
             continue
         states.add(state)
         if linger_ms and wanted is not None:
             assert not world.requests and not world.responses, f"seed {seed}"
             assert world.stored_instance == replace(wanted, answer=LINGERING), f"seed {seed}"
-            assert (world.stored.ttl_ms, world.stored.grace_ms) == (LINGER_MS, LINGER_MS)
+            assert (world.announcement.ttl_ms, world.announcement.grace_ms) == (LINGER_MS, LINGER_MS)
         else:
-            assert world.stored is machine.stored_key is machine.announced is None, f"seed {seed}"
+            assert world.announcement is machine.stored_key is machine.announced is None, f"seed {seed}"
     assert states == {State.ANNOUNCING, State.HELD, State.RENEWING, State.WITHDRAWING}
 
 

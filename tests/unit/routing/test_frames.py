@@ -1,4 +1,4 @@
-"""Frame boundaries of websockets for any fragmentation, and which requests may be retried."""
+"""Tests that websocket frame boundaries are found however the stream is split, and which requests may be retried."""
 
 import struct
 from itertools import accumulate
@@ -31,24 +31,24 @@ SHAPES = st.lists(  # (size, masked) instead of bytes, to keep failure reports s
 )
 
 
-def framed(shapes):
+def frames_of(shapes):
     return [frame(size, masked=masked) for size, masked in shapes]
 
 
 @given(SHAPES, st.integers(0, 70000), st.sampled_from((3, 13, 4096, 65536)))
 def test_feed_to_boundary_finds_the_next_boundary(shapes, before, size):
-    boundaries = [0, *accumulate(len(encoded) for encoded in framed(shapes))]
-    data = b"".join(framed(shapes))
-    seen = min(before, len(data))
+    boundaries = [0, *accumulate(len(encoded) for encoded in frames_of(shapes))]
+    data = b"".join(frames_of(shapes))
+    fed_bytes = min(before, len(data))
     tracker = FrameTracker()
-    for offset in range(0, seen, size):
-        tracker.feed(data[offset : min(offset + size, seen)])
-    assert tracker.at_boundary == (seen in boundaries)
-    expected = min(boundary for boundary in boundaries if boundary >= seen)
-    while (end := tracker.feed_to_boundary(data[seen : seen + size])) is None:
-        assert seen + size < expected
-        seen += size
-    assert seen + end == expected
+    for offset in range(0, fed_bytes, size):
+        tracker.feed(data[offset : min(offset + size, fed_bytes)])
+    assert tracker.at_boundary == (fed_bytes in boundaries)
+    expected = min(boundary for boundary in boundaries if boundary >= fed_bytes)
+    while (end := tracker.feed_to_boundary(data[fed_bytes : fed_bytes + size])) is None:
+        assert fed_bytes + size < expected
+        fed_bytes += size
+    assert fed_bytes + end == expected
 
 
 @pytest.mark.parametrize("masked", [False, True])
@@ -81,13 +81,15 @@ def test_requests_that_may_be_retried(fault, method, is_body_replayable, expecte
 def test_retry_budget_forgets_after_its_window():
     budget = RetryBudget(share=0.5, min_per_s=0.1)  # the minimum allows one retry per 10 s window
 
-    def taken(now, count):
+    def granted_retries(now, count):
         return sum(budget.try_withdraw(now) for _ in range(count))
 
     for _ in range(10):
         budget.deposit(100.0)
-    assert (taken(105.0, 9), taken(109.9, 1)) == (6, 0)
+    assert (granted_retries(105.0, 9), granted_retries(109.9, 1)) == (6, 0)
     for _ in range(2):
         budget.deposit(109.9)
-    assert taken(110.0, 1) == 0  # the deposits at 100 have expired, but the withdrawals at 105 have not
-    assert taken(115.0, 9) == 2
+    assert (
+        granted_retries(110.0, 1) == 0
+    )  # the deposits at 100 have expired, but the withdrawals at 105 have not
+    assert granted_retries(115.0, 9) == 2

@@ -16,7 +16,7 @@ from tests.support.routing.instances import local_proxy, name_responder, raw_res
 from tools.launcher.waiting import until
 
 GET = b"GET / HTTP/1.1\r\nHost: x\r\n\r\n"
-LAST = b"GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"
+CLOSING_GET = b"GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"
 POST = b"POST / HTTP/1.1\r\nHost: x\r\n"
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
 SURPLUS = b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nwrong"
@@ -24,7 +24,7 @@ CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
 CHUNKED_TWICE = CHUNKED[:-2] + b"Transfer-Encoding: chunked\r\n\r\n"
 
 
-def scripted(*responses):
+def scripted_handler(*responses):
     """Returns a handler that sends the next of `responses` after each request head, and the list of its connections'
     writers. A response of None closes the connection instead."""
     remaining, writers = list(responses), []
@@ -55,7 +55,7 @@ async def test_pipelined_requests_are_answered_in_order():
         POST + b"Transfer-Encoding: chunked\r\n\r\n1;a=b\r\na\r\n2\r\nbc\r\n0\r\nTrailer: 1\r\n\r\n",
         POST + b"Content-Length: 300000\r\n\r\n" + large,
         POST + b"Connection: Upgrade, Content-Length\r\nUpgrade: h2c\r\nContent-Length: 1\r\n\r\nd",
-        LAST,
+        CLOSING_GET,
         GET,
     ]
     async with local_proxy(echo) as local:
@@ -79,13 +79,13 @@ async def test_requests_do_not_depend_on_how_the_input_is_split(seed):
                 body += part
             received.append((request.method, request.target, request.authority, len(request.lines), body))
 
-    reading = asyncio.create_task(read())
+    read_task = asyncio.create_task(read())
     while data:
         size = rng.randint(1, seed + 1)
         connection.data_received(data[:size])
         data = data[size:]
         await asyncio.sleep(0)
-    await asyncio.wait_for(reading, 10)
+    await asyncio.wait_for(read_task, 10)
     assert received == [
         ("PUT", b"/a", b"x", 3, b"\r\n\r\n0123456789"),
         ("POST", b"/", b"x", 2, b"hi"),
@@ -117,7 +117,7 @@ async def test_invalid_request_is_rejected(data):
 
 async def test_control_characters_are_removed_from_the_reason_phrase():
     async with local_proxy(raw_responder(OK.replace(b"OK", b"O\x14K"))) as local:
-        assert (await local.exchange(LAST)).startswith(b"HTTP/1.1 200 OK\r\n")
+        assert (await local.exchange(CLOSING_GET)).startswith(b"HTTP/1.1 200 OK\r\n")
 
 
 @pytest.mark.parametrize("part_bytes", [1, 2, 3, 7, 1000])
@@ -125,11 +125,11 @@ async def test_folded_response_header_is_unfolded(part_bytes):
     data = b"HTTP/1.1 200 OK\r\nPolicy: a;\r\n  b;\n\tc\r\nContent-Length:\r\n 3\r\n\r\n\n x"
     connection = Connection()
     response = Response(connection)
-    reading = asyncio.create_task(response.read_head("GET"))
+    read_task = asyncio.create_task(response.read_head("GET"))
     for start in range(0, len(data), part_bytes):
         connection.data_received(data[start : start + part_bytes])
         await asyncio.sleep(0)
-    await asyncio.wait_for(reading, 10)
+    await asyncio.wait_for(read_task, 10)
     assert [line for _, line in response.lines] == [b"Policy: a; b; c\r\n", b"Content-Length: 3\r\n"]
     assert await response.read_all() == b"\n x"
 
@@ -147,12 +147,12 @@ async def test_uncommon_method_is_forwarded_with_its_body(method):
 
 async def test_header_without_an_end_is_rejected_at_the_limit():
     connection = Connection()
-    reading = asyncio.create_task(Request(connection).read_head(100))
+    read_task = asyncio.create_task(Request(connection).read_head(100))
     for part in (POST, b"X: ", *[b"x" * 10] * 10):
         connection.data_received(part)
         await asyncio.sleep(0)
     with pytest.raises(InvalidMessage, match="longer than 100"):
-        await asyncio.wait_for(reading, 10)
+        await asyncio.wait_for(read_task, 10)
 
 
 @pytest.mark.parametrize(
@@ -211,25 +211,27 @@ async def test_invalid_request_ends_the_connection_after_earlier_responses(reque
     ],
 )
 async def test_end_of_a_response_and_reuse_of_its_connection(method, response, expected, connection_count):
-    serve, writers = scripted(response, OK)
+    serve, writers = scripted_handler(response, OK)
     async with local_proxy(serve) as local:
-        received = without_heads(await local.exchange(GET.replace(b"GET", method) + LAST))
+        received = without_heads(await local.exchange(GET.replace(b"GET", method) + CLOSING_GET))
     assert (received, len(writers)) == (expected + b"[200]ok", connection_count)
 
 
 async def test_data_on_an_idle_connection_closes_it():
-    serve, writers = scripted(OK, OK)
+    serve, writers = scripted_handler(OK, OK)
     async with local_proxy(serve) as local:
-        await local.exchange(LAST)
+        await local.exchange(CLOSING_GET)
         writers[0].write(SURPLUS)
         await until(writers[0].is_closing, "the proxy closes the connection", 2)
-        assert without_heads(await local.exchange(LAST)) == b"[200]ok"
+        assert without_heads(await local.exchange(CLOSING_GET)) == b"[200]ok"
 
 
 @pytest.mark.parametrize(("method", "expected"), [(b"GET", b"[200]ok[200]ok"), (b"POST", b"[200]ok[502]")])
 async def test_only_idempotent_requests_are_repeated_when_a_reused_connection_closes(method, expected):
-    async with local_proxy(scripted(OK, None, OK)[0]) as local:
-        assert without_heads(await local.exchange(GET + LAST.replace(b"GET", method))).startswith(expected)
+    async with local_proxy(scripted_handler(OK, None, OK)[0]) as local:
+        assert without_heads(await local.exchange(GET + CLOSING_GET.replace(b"GET", method))).startswith(
+            expected
+        )
 
 
 @pytest.mark.parametrize(
@@ -238,18 +240,18 @@ async def test_only_idempotent_requests_are_repeated_when_a_reused_connection_cl
 )
 async def test_invalid_response_is_retried_at_another_instance(response):
     async with local_proxy(raw_responder(response), name_responder("b")) as local:
-        assert without_heads(await local.exchange(GET + LAST)) == b"[200]b[200]b"
+        assert without_heads(await local.exchange(GET + CLOSING_GET)) == b"[200]b[200]b"
         assert any(local.proxy.upstreams[0].faults.values())
 
 
 async def test_response_that_ends_with_its_connection_is_chunked():
     async with local_proxy(raw_responder(b"HTTP/1.0 200 OK\r\n\r\nok")) as local:
-        assert without_heads(await local.exchange(GET + LAST)) == b"[200]2\r\nok\r\n0\r\n\r\n" * 2
+        assert without_heads(await local.exchange(GET + CLOSING_GET)) == b"[200]2\r\nok\r\n0\r\n\r\n" * 2
 
 
 @pytest.mark.parametrize("response", [b"HTTP/1.1 200 OK\r\n\r\nok", CHUNKED + b"2\r\nok\r\n"])
 async def test_interrupted_response_gets_no_last_chunk(response):
-    serve, writers = scripted(response)
+    serve, writers = scripted_handler(response)
     async with local_proxy(serve) as local:
         reader, writer = await local.connect()
         writer.write(GET + GET)
@@ -263,7 +265,7 @@ async def test_interrupted_response_gets_no_last_chunk(response):
 
 async def test_http_1_0_client():
     keep_alive = b"GET / HTTP/1.0\r\nConnection: keep-alive\r\n\r\n"
-    async with local_proxy(scripted(OK, OK, CHUNKED + b"2\r\nhi\r\n0\r\n\r\n")[0]) as local:
+    async with local_proxy(scripted_handler(OK, OK, CHUNKED + b"2\r\nhi\r\n0\r\n\r\n")[0]) as local:
         assert without_heads(await local.exchange(b"GET / HTTP/1.0\r\n\r\n" * 2)) == b"[200]ok"
         received = await local.exchange(keep_alive * 3)
     assert without_heads(received) == b"[200]ok[200]hi"
@@ -272,7 +274,7 @@ async def test_http_1_0_client():
 
 @pytest.mark.parametrize("framing", [b"Content-Length: 100000", b"Transfer-Encoding: chunked"])
 async def test_early_response_closes_both_connections(framing):
-    serve, writers = scripted(OK.replace(b"200", b"413"), OK)
+    serve, writers = scripted_handler(OK.replace(b"200", b"413"), OK)
     async with local_proxy(serve) as local:
         reader, writer = await local.connect()
         writer.write(POST + framing + b"\r\n\r\n")
@@ -280,7 +282,7 @@ async def test_early_response_closes_both_connections(framing):
         writer.write(GET)  # a part of the body, not a request
         assert await asyncio.wait_for(reader.read(), 10) == b"ok"
         writer.close()
-        assert without_heads(await local.exchange(LAST)) == b"[200]ok"
+        assert without_heads(await local.exchange(CLOSING_GET)) == b"[200]ok"
         assert len(writers) == 2
 
 

@@ -1,4 +1,9 @@
-"""The commands that take HAProxy from its current state to the desired servers, and the runtime API connection."""
+"""Tests the commands that take HAProxy from its current state to the desired servers, and the runtime API
+connection.
+
+A slot (kv1, kv2, ...) is a server that is predefined in HAProxy's configuration and gets an address at run time. The
+placeholder is a dummy server that makes requests wait after a reload.
+"""
 
 import asyncio
 from dataclasses import replace
@@ -27,6 +32,7 @@ A, B = "kv:10.0.0.1:80", "kv:10.0.0.2:80"
 
 
 def server(name, is_enabled=True, weight=100, is_draining=False, at="", used=0):
+    """Returns a Server. `at` is "kv:" plus its address and defaults to its name. `used` counts its connections."""
     return Server(name, is_enabled, weight, is_draining, at or name, used)
 
 
@@ -179,9 +185,10 @@ def test_slot_names():
     rows = "".join(f"3 web 1 {name} 10.0.0.1 0 5 1 1 80\n" for name in ("kv1", "kv12", "kvx", "kv", "slot1"))
     assert parse_state(HEADER + rows) == {name: server(name, False, 1, at=A) for name in ("kv1", "kv12")}
     assert list(parse_state(HEADER + rows, "slot")) == ["slot1"]
-    # 4: `disabled` in the configuration; this flag is never cleared.
-    started = "3 web 1 kv1 10.0.0.1 2 4 1 1 80\n"
-    assert parse_state(HEADER + started)["kv1"].is_enabled
+    # The admin state 4 means `disabled` in the configuration. HAProxy never clears this flag, even if the server is
+    # enabled.
+    enabled_row = "3 web 1 kv1 10.0.0.1 2 4 1 1 80\n"
+    assert parse_state(HEADER + enabled_row)["kv1"].is_enabled
 
 
 def test_connections_are_read_by_column_name():
@@ -217,7 +224,7 @@ def test_shared_server_drains_when_all_its_instances_do():
     assert targets([b, replace(b, id="c")]) == {A: Target(A, "10.0.0.1:80", 50, True)}
 
 
-SET = "set server web/kv1 addr 10.0.0.1 port 80"
+SET_ADDRESS = "set server web/kv1 addr 10.0.0.1 port 80"
 IP_CHANGED, PORT_CHANGED = "IP changed from '0.0.0.0' to '10.0.0.1'", "port changed from '81' to '80'"
 BY = "by 'stats socket command'"
 
@@ -233,29 +240,32 @@ BY = "by 'stats socket command'"
         ("disable server web/x", IN_USE, IN_USE),
         ("disable server web/x", "No such server.", None),  # another router removed it first
         ("add server web/x 1.2.3.4:80", "Already exists a server with the same name in backend.", None),
-        (SET, f"{IP_CHANGED}, {PORT_CHANGED} {BY}", None),
-        (SET, f"no need to change the addr, {PORT_CHANGED} {BY}", None),
-        *((SET, text, None) for text in (f"{IP_CHANGED} {BY}", f"{PORT_CHANGED} {BY}", "nothing changed")),
-        (SET, "Invalid addr format.", "Invalid addr format."),
+        (SET_ADDRESS, f"{IP_CHANGED}, {PORT_CHANGED} {BY}", None),
+        (SET_ADDRESS, f"no need to change the addr, {PORT_CHANGED} {BY}", None),
+        *(
+            (SET_ADDRESS, text, None)
+            for text in (f"{IP_CHANGED} {BY}", f"{PORT_CHANGED} {BY}", "nothing changed")
+        ),
+        (SET_ADDRESS, "Invalid addr format.", "Invalid addr format."),
         ("add server web/x", "Permission denied", "Permission denied (the stats socket needs `level admin`)"),
     ],
 )
-def test_responses_that_mean_refused(command, answer, expected):
+def test_responses_that_mean_a_command_was_rejected(command, answer, expected):
     assert refusal(command, answer) == expected
 
 
 async def haproxy_2_4(reader, writer):
     """Acts as HAProxy 2.4, which adds servers only in experimental mode (its management guide, "add server")."""
-    is_experimental, end = False, "\n"
+    is_experimental, terminator = False, "\n"
     while (command := (await reader.readline()).decode().strip()) not in ("", "quit"):
         answer = ""
         if command == "prompt":
-            end = "\n> "
+            terminator = "\n> "
         elif command == "experimental-mode on":
             is_experimental = True
         elif command.startswith("add server "):
             answer = "New server registered.\n" if is_experimental else "This needs the experimental mode.\n"
-        writer.write(f"{answer}{end}".encode())
+        writer.write(f"{answer}{terminator}".encode())
     writer.close()
 
 
@@ -271,11 +281,11 @@ async def test_servers_are_added_in_haproxy_2_4(tmp_path):
 async def test_a_connection_that_ends_early_is_an_error(tmp_path):
     path = str(tmp_path / "h.sock")
 
-    async def ends(reader, writer):
+    async def close_early(reader, writer):
         await reader.readline()
         writer.write(b"\n> \n> \n> ")
         writer.close()
 
-    async with await asyncio.start_unix_server(ends, path):
+    async with await asyncio.start_unix_server(close_early, path):
         with pytest.raises(ProxyError, match="before every command had a response"):
             await ask(path, ["show info", "show stat"])

@@ -85,7 +85,7 @@ async def test_proxy_is_not_updated_before_names_are_resolved(monkeypatch):
     monkeypatch.setattr(host_names, "LOOKUP_TIMEOUT_S", 0.05)
     proxy, name_server = Proxy(), NameServer(known=["10.0.0.9"])
     update = with_ip_addresses(proxy.update, name_server)
-    # As after a router's restart, when its proxy already has both.
+    # This happens after a restart of the router, when its proxy already has both addresses.
     update(instances_at("10.0.0.1:80", "known:80"))
     assert proxy.updates == []
     await proxy.wait_for("10.0.0.1:80", "10.0.0.9:80")

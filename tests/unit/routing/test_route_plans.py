@@ -1,4 +1,4 @@
-"""The plans with which HAProxy and Traefik follow all routes."""
+"""Tests the commands and transactions that take HAProxy and Traefik from one route table to another."""
 
 import random
 
@@ -37,13 +37,13 @@ def test_a_request_goes_to_its_old_or_new_service_after_every_haproxy_command():
 
 def test_traefik_transactions_are_small_and_never_split_a_router():
     for old, new in tables():
-        stored, desired = (traefik_plan.all_objects({}, table, ["web"]) for table in (old, new))
-        keys = {key: value for fields in stored.values() for key, value in fields.items()}
-        for batch in traefik_plan.batches(traefik_plan.plan(stored, desired), 7):
+        current, desired = (traefik_plan.all_objects({}, table, ["web"]) for table in (old, new))
+        keys = {key: value for fields in current.values() for key, value in fields.items()}
+        for batch in traefik_plan.batches(traefik_plan.plan(current, desired), 7):
             assert len(batch) <= 7
             keys = {key: value for key, value in (keys | batch).items() if value is not None}
             for name, fields in traefik_plan.stored_objects(keys.items()).items():
-                assert fields in (stored.get(name), desired.get(name))
+                assert fields in (current.get(name), desired.get(name))
         assert traefik_plan.stored_objects(keys.items()) == desired
 
 

@@ -1,4 +1,7 @@
-"""Parsing and matching of routes, and the choice of a route's owner."""
+"""Tests the parsing and matching of routes, and the choice of a route's owner.
+
+A claim is a stored key with which a service requests a route. The service with the oldest claim owns the route.
+"""
 
 import re
 

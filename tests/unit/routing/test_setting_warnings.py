@@ -18,7 +18,7 @@ def web(number, **fields):
     return Instance("web", f"i{number}", f"10.0.0.{number}:80", **fields)
 
 
-DEMANDING = [web(1, weight=5, protocol="https"), web(2, protocol="grpc")]
+WITH_SETTINGS = [web(1, weight=5, protocol="https"), web(2, protocol="grpc")]
 """Instances that use weights, TLS and HTTP/2, and mix protocols."""
 WITH_OPTIONS = [
     web(1),
@@ -26,7 +26,7 @@ WITH_OPTIONS = [
 ]
 
 
-def warned(caplog):
+def warned_settings(caplog):
     return {setting for setting in Setting if f"web has instances with {setting}, but " in caplog.text}
 
 
@@ -37,24 +37,24 @@ def warned(caplog):
         ([web(1, weight=5), web(2)], {Setting.WEIGHTS}),
         ([web(1, protocol="HTTPS")], {Setting.TLS}),
         ([web(1, protocol="grpc"), web(2, protocol="h2c")], {Setting.HTTP2}),
-        (DEMANDING, {Setting.WEIGHTS, Setting.TLS, Setting.HTTP2, Setting.MIXED_PROTOCOLS}),
+        (WITH_SETTINGS, {Setting.WEIGHTS, Setting.TLS, Setting.HTTP2, Setting.MIXED_PROTOCOLS}),
     ],
 )
 def test_each_setting_in_use_is_reported_once(instances, expected, caplog):
     warnings = SettingWarnings(dict.fromkeys(Setting, "it is ignored"))
     set_instances(warnings, instances)
     set_instances(warnings, instances)
-    assert warned(caplog) == expected
+    assert warned_settings(caplog) == expected
     assert len(caplog.records) == len(expected)
 
 
 def test_a_service_is_reported_only_once_it_has_a_route(caplog):
-    warnings, directory = SettingWarnings({Setting.TLS: "it is ignored"}), Directory({"web": DEMANDING})
+    warnings, directory = SettingWarnings({Setting.TLS: "it is ignored"}), Directory({"web": WITH_SETTINGS})
     warnings.update(directory, {"web"})
-    assert not warned(caplog)
+    assert not warned_settings(caplog)
     directory.routes = RouteTable([Claim("web", parse_route("shop.example"), 1)])
     warnings.update(directory, set())
-    assert warned(caplog) == {Setting.TLS}
+    assert warned_settings(caplog) == {Setting.TLS}
 
 
 @pytest.mark.parametrize(
@@ -66,8 +66,8 @@ def test_a_service_is_reported_only_once_it_has_a_route(caplog):
     ],
 )
 def test_haproxy(updater, expected, caplog):
-    set_instances(updater(), DEMANDING)
-    assert warned(caplog) == expected
+    set_instances(updater(), WITH_SETTINGS)
+    assert warned_settings(caplog) == expected
 
 
 @pytest.mark.parametrize(
@@ -80,7 +80,7 @@ def test_haproxy(updater, expected, caplog):
 )
 def test_route_options_that_a_router_ignores_are_reported(updater, caplog):
     set_instances(updater(), WITH_OPTIONS)
-    assert warned(caplog) == set(ROUTE_OPTIONS)
+    assert warned_settings(caplog) == set(ROUTE_OPTIONS)
 
 
 def test_a_template_can_implement_route_options(tmp_path, caplog):
@@ -88,7 +88,7 @@ def test_a_template_can_implement_route_options(tmp_path, caplog):
     updater = TemplateUpdater(str(tmp_path / "template"), str(tmp_path / "file"), ["web"])
     set_instances(updater, WITH_OPTIONS)
     assert updater.render() == "0,5,"
-    assert warned(caplog) == set(ROUTE_OPTIONS) - {Setting.RESPONSE_TIMEOUT}
+    assert warned_settings(caplog) == set(ROUTE_OPTIONS) - {Setting.RESPONSE_TIMEOUT}
 
 
 def test_a_server_in_haproxys_pool_uses_the_protocol_of_its_instance():
@@ -110,8 +110,8 @@ def test_a_server_in_haproxys_pool_uses_the_protocol_of_its_instance():
 )
 def test_template(text, expected, tmp_path, caplog):
     (tmp_path / "template").write_text(text)
-    set_instances(TemplateUpdater(str(tmp_path / "template"), str(tmp_path / "file"), ["web"]), DEMANDING)
-    assert warned(caplog) == expected
+    set_instances(TemplateUpdater(str(tmp_path / "template"), str(tmp_path / "file"), ["web"]), WITH_SETTINGS)
+    assert warned_settings(caplog) == expected
 
 
 @pytest.mark.parametrize(
@@ -124,5 +124,5 @@ async def test_caddy(fields, expected, monkeypatch, caplog):
 
     updater = CaddyUpdater("web", "http://127.0.0.1:1", "name")
     monkeypatch.setattr(updater, "_request", request)
-    await updater.converge(Directory({"web": DEMANDING + WITH_OPTIONS}, is_restricted=True))
-    assert warned(caplog) == expected | set(ROUTE_OPTIONS)
+    await updater.converge(Directory({"web": WITH_SETTINGS + WITH_OPTIONS}, is_restricted=True))
+    assert warned_settings(caplog) == expected | set(ROUTE_OPTIONS)

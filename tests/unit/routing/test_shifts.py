@@ -1,4 +1,6 @@
-"""Changes of a traffic split: what `services shift` warns about, and when a version with 0% is the last resort."""
+"""Tests changes of a traffic split (shifts): what `services shift` warns about, and when a version with 0% of the
+traffic receives requests because no other version can.
+"""
 
 from dataclasses import replace
 from random import Random
@@ -23,7 +25,7 @@ def routed(instances, share):
 
 
 def test_no_sequence_of_shifts_silently_returns_traffic_to_a_version():
-    warned = 0
+    warning_count = 0
     for seed in range(scaled(200)):
         random, before = Random(seed), None
         for _ in range(8):
@@ -37,20 +39,20 @@ def test_no_sequence_of_shifts_silently_returns_traffic_to_a_version():
             ]
             after = random.choice([None, *(Share(tag, p) for tag in (*TAGS, "V2") for p in (0, 10, 100))])
             warnings = shift_warnings(instances, before, after)
-            recovered = [replace(member, state=State.READY) for member in instances]
-            returned = {
+            recovered = [replace(candidate, state=State.READY) for candidate in instances]
+            readmitted_ids = {
                 name
                 for group in (instances, recovered)
                 for name in routed(group, after) - routed(group, before)
             }
-            expected = {member.tags[0] for member in instances if member.id in returned} - {
+            expected = {candidate.tags[0] for candidate in instances if candidate.id in readmitted_ids} - {
                 after and after.tag
             }
             assert {line.split()[2] for line in warnings if "were excluded" in line} == expected, seed
-            is_unknown = after is not None and all(after.tag not in member.tags for member in instances)
+            is_unknown = after is not None and all(after.tag not in candidate.tags for candidate in instances)
             assert any("no instance has the tag" in line for line in warnings) == is_unknown, seed
-            warned, before = warned + len(expected), after
-    assert warned
+            warning_count, before = warning_count + len(expected), after
+    assert warning_count
 
 
 def test_a_rollback_without_another_ready_version_is_reported():
@@ -63,11 +65,11 @@ def test_a_rollback_without_another_ready_version_is_reported():
 def test_a_version_with_no_share_serves_only_when_the_others_cannot():
     for seed in range(scaled(100)):
         random = Random(seed)
-        new = [
+        new_instances = [
             instance(f"new{number}", "v2", zone=random.choice("ab"))
             for number in range(random.randrange(1, 4))
         ]
-        instances = [*new, instance("old", "v1", zone="a"), instance("off", "v1", weight=0)]
+        instances = [*new_instances, instance("old", "v1", zone="a"), instance("off", "v1", weight=0)]
         balancer = LoadBalancer(
             Candidate, EjectionPolicy(), random.choice(list(Algorithm)), random.choice(["", "a"])
         )
@@ -75,11 +77,13 @@ def test_a_version_with_no_share_serves_only_when_the_others_cannot():
         tried = []
         while (picked := balancer.pick(0, tried)) is not None:
             tried.append(picked.instance.id)
-        assert sorted(tried[:-1]) == [member.id for member in new] and tried[-1] == "old"
-        for member in new * 10:  # error responses are no reason to override the split
-            balancer.record_failure(member.id, 0, is_connected=True)
-        for member in new:
+        assert (
+            sorted(tried[:-1]) == [new_instance.id for new_instance in new_instances] and tried[-1] == "old"
+        )
+        for new_instance in new_instances * 10:  # error responses are no reason to override the split
+            balancer.record_failure(new_instance.id, 0, is_connected=True)
+        for new_instance in new_instances:
             assert balancer.pick(0).instance.id.startswith("new"), seed
-            balancer.record_failure(member.id, 0, is_connected=False)
+            balancer.record_failure(new_instance.id, 0, is_connected=False)
         assert {balancer.pick(0).instance.id for _ in range(5)} == {"old"}, seed
         assert balancer.pick(60).instance.id.startswith("new"), seed

@@ -23,32 +23,32 @@ def web(name, address):
 
 
 @contextlib.asynccontextmanager
-async def updating(output, *instances, text="{{ instances | length }}", reload="", is_known=True):
+async def running_updater(output, *instances, text="{{ instances | length }}", reload="", is_known=True):
     """Runs an updater. `is_known` says whether the store has answered."""
     template = output.parent / "template"
     await asyncio.to_thread(template.write_text, text)
     updater = TemplateUpdater(str(template), str(output), ("web",), reload=reload)
     if is_known:
         as_template_instances(lambda resolved: set_instances(updater, resolved))(instances)
-    running = asyncio.ensure_future(updater.run())
+    task = asyncio.ensure_future(updater.run())
     try:
         yield
     finally:
-        running.cancel()
+        task.cancel()
         with contextlib.suppress(asyncio.CancelledError):
-            await running
+            await task
 
 
 async def test_symbolic_link_and_file_mode_are_kept(tmp_path):
     file, link = tmp_path / "file", tmp_path / "link"
     file.write_text("old")
     own_group = os.getegid()
-    others = [1] if os.geteuid() == 0 else [group for group in os.getgroups() if group != own_group]
-    group = next(iter(others), own_group)
+    other_groups = [1] if os.geteuid() == 0 else [group for group in os.getgroups() if group != own_group]
+    group = next(iter(other_groups), own_group)
     os.chown(file, -1, group)
     file.chmod(0o640)
     link.symlink_to("file")
-    async with updating(link):
+    async with running_updater(link):
         await until(lambda: file.read_text() == "0")
     assert link.is_symlink()
     assert (file.stat().st_gid, file.stat().st_mode & 0o7777) == (group, 0o640)
@@ -64,7 +64,7 @@ async def test_mounted_file_is_written_in_place(tmp_path, monkeypatch):
     output = tmp_path / "file"
     output.write_text("a longer text")
     inode = output.stat().st_ino
-    async with updating(output):
+    async with running_updater(output):
         await until(lambda: output.read_text() == "0")
     assert output.stat().st_ino == inode
     assert sorted(path.name for path in tmp_path.iterdir()) == ["file", "template"]
@@ -73,7 +73,7 @@ async def test_mounted_file_is_written_in_place(tmp_path, monkeypatch):
 async def test_only_a_missing_file_is_written_before_the_store_answers(tmp_path):
     missing, known = tmp_path / "missing", tmp_path / "known"
     known.write_text("3")
-    async with updating(known, is_known=False), updating(missing, is_known=False):
+    async with running_updater(known, is_known=False), running_updater(missing, is_known=False):
         await until(missing.exists)
         assert missing.read_text() == "0"
     assert known.read_text() == "3"
@@ -83,25 +83,25 @@ async def test_proxy_is_reloaded_at_the_start(tmp_path):
     """The file may be current although the proxy never loaded it, if the reload failed or this process was killed."""
     output, reloaded = tmp_path / "file", tmp_path / "told"
     output.write_text("0")
-    async with updating(output, reload=f"touch {reloaded}"):
+    async with running_updater(output, reload=f"touch {reloaded}"):
         await until(reloaded.exists)
 
 
 async def test_a_reload_may_leave_a_program_in_the_background(tmp_path):
-    output, started = tmp_path / "file", tmp_path / "started"
+    output, pid_file = tmp_path / "file", tmp_path / "started"
     try:
-        async with updating(output, reload=f"sleep 60 & echo $! >>{started}"):
-            await until(started.exists)
+        async with running_updater(output, reload=f"sleep 60 & echo $! >>{pid_file}"):
+            await until(pid_file.exists)
             (tmp_path / "template").write_text("edited")
-            await until(lambda: output.read_text() == "edited" and len(started.read_text().split()) == 2)
+            await until(lambda: output.read_text() == "edited" and len(pid_file.read_text().split()) == 2)
     finally:
-        for process in started.read_text().split():
+        for process in pid_file.read_text().split():
             os.kill(int(process), signal.SIGKILL)
 
 
 async def test_an_edited_template_with_a_mistake_changes_nothing(tmp_path, caplog):
     output, template = tmp_path / "file", tmp_path / "template"
-    async with updating(output, text="first"):
+    async with running_updater(output, text="first"):
         await until(output.exists)
         template.write_text("{% for %}")
         await until(lambda: "continuing with the previous template" in caplog.text)
@@ -120,12 +120,12 @@ async def test_instances_with_unresolvable_names_are_left_out(tmp_path, monkeypa
     instances = [web("a", "10.0.0.1:80"), web("b", "nowhere.invalid:80"), web("c", "db.example:80")]
     output = tmp_path / "file"
     text = "{% for one in instances %}{{ one.address }}={{ one.ip_address }} {% endfor %}"
-    async with updating(output, *instances, text=text):
+    async with running_updater(output, *instances, text=text):
         await until(lambda: output.exists() and "db.example" in output.read_text())
     assert output.read_text() == "10.0.0.1:80=10.0.0.1:80 db.example:80=10.0.0.9:80 "
 
 
-async def test_a_run_after_one_that_failed_writes_the_last_set(tmp_path, monkeypatch):
+async def test_a_run_after_a_failed_run_writes_the_latest_instances(tmp_path, monkeypatch):
     def fail(*_):
         raise KeyError("nobody expects it")
 
@@ -137,10 +137,10 @@ async def test_a_run_after_one_that_failed_writes_the_last_set(tmp_path, monkeyp
         failing.setattr(os, "replace", fail)
         with pytest.raises(KeyError):
             await updater.run()
-    running = asyncio.create_task(updater.run())
+    task = asyncio.create_task(updater.run())
     await until(output.exists)
     assert output.read_text() == "1"
-    running.cancel()
+    task.cancel()
 
 
 def instance_at(address, weight=100, state=State.READY):
@@ -177,16 +177,16 @@ def test_remaining_instances_keep_their_positions(current, instances, expected):
 async def test_lookups_start_with_instances_that_arrived_during_the_request_to_caddy(monkeypatch):
     class Lookups(caddy_lookups.CaddyLookups):
         async def listen(self, source):
-            at_listen.append(self._instances)
+            instances_at_listen.append(self._instances)
 
     async def answer(method, url):
         directory.services["web"] = [A]
         updater.update(directory, {"web"})
         return {"handler": "reverse_proxy", "dynamic_upstreams": {"source": "srv"}}
 
-    at_listen, directory = [], Directory(is_restricted=True)
+    instances_at_listen, directory = [], Directory(is_restricted=True)
     monkeypatch.setattr(caddy_lookups, "CaddyLookups", Lookups)
     updater = CaddyUpdater("web", "http://127.0.0.1:1", "name")
     monkeypatch.setattr(updater, "_request", answer)
     await updater.converge(directory)
-    assert at_listen == [[A]]
+    assert instances_at_listen == [[A]]

@@ -1,4 +1,8 @@
-"""A router's view of the instances, tested step by step with explicit times and revisions."""
+"""Tests a router's view of the instances step by step, with explicit times and revisions.
+
+A hint is advance notice of a change that the store has not committed yet. An instance is "kept" if the view still
+routes to it for a while after its key has vanished.
+"""
 
 import pytest
 
@@ -12,7 +16,7 @@ def put(name, state=State.READY):
     return Item(instance.key, encode(instance))
 
 
-def gone(name):
+def deletion(name):
     return Item(put(name).key, None)
 
 
@@ -20,23 +24,23 @@ def drain(name):
     return Item(drain_key(put(name).key), drain_value(0))
 
 
-def listed(revision, now, *items):
+def list_step(revision, now, *items):
     return lambda view: view.load(items, revision, now)
 
 
-def applied(revision, now, *items):
+def events_step(revision, now, *items):
     return lambda view: view.apply(items, revision, now)
 
 
-def hinted(revision, now, item):
+def hint_step(revision, now, item):
     return lambda view: view.add_hint(item, revision, now)
 
 
-def refused(name):
+def reject_hint_step(name):
     return lambda view: view.remove_hint(put(name).key)
 
 
-def expired(now):
+def expire_step(now):
     return lambda view: view.expire(now)
 
 
@@ -46,88 +50,91 @@ def describe(view):
     return " ".join([*names, *([f"until {view.next_deadline:g}"] if view.next_deadline else [])])
 
 
-BROKEN = Item(put("a").key, b"{")
+INVALID_ITEM = Item(put("a").key, b"{")
 # name: (instances listed at revision 5, (step, expected description after the step), ...)
 CASES = {
     "events after a list": (
         "ba",
-        (applied(7, 1, put("c"), gone("a"), put("d", State.DRAINING), put("e", State.STARTING)), "b c (d)"),
+        (
+            events_step(7, 1, put("c"), deletion("a"), put("d", State.DRAINING), put("e", State.STARTING)),
+            "b c (d)",
+        ),
     ),
-    "a repeated batch is ignored": ("a", (applied(5, 1, gone("a")), "a")),
-    "a new list replaces the instances": ("abc", (listed(2, 1, put("b"), put("d")), "b d")),
+    "a repeated batch is ignored": ("a", (events_step(5, 1, deletion("a")), "a")),
+    "a new list replaces the instances": ("abc", (list_step(2, 1, put("b"), put("d")), "b d")),
     "an invalid value removes the instance": (
         "ab",
-        (applied(6, 1, BROKEN), "b"),
-        (applied(7, 2, put("a")), "a b"),
+        (events_step(6, 1, INVALID_ITEM), "b"),
+        (events_step(7, 2, put("a")), "a b"),
     ),
     "the last instance is removed after the others": (
         "abc",
-        (applied(6, 1, gone("a"), gone("b")), "c"),
-        (applied(7, 1, gone("c")), ""),
+        (events_step(6, 1, deletion("a"), deletion("b")), "c"),
+        (events_step(7, 1, deletion("c")), ""),
     ),
     "instances that all vanish together are kept": (
         "ab",
-        (applied(6, 1, gone("a"), gone("b")), "a b until 11"),
-        (expired(10.9), "a b until 11"),
-        (expired(11), ""),
+        (events_step(6, 1, deletion("a"), deletion("b")), "a b until 11"),
+        (expire_step(10.9), "a b until 11"),
+        (expire_step(11), ""),
     ),
     "a kept instance returns and is removed again": (
         "abc",
-        (applied(6, 1, gone("a"), gone("b"), gone("c")), "a b c until 11"),
-        (applied(7, 2, put("b")), "a b c until 11"),
-        (applied(8, 3, gone("b")), "a c until 11"),
+        (events_step(6, 1, deletion("a"), deletion("b"), deletion("c")), "a b c until 11"),
+        (events_step(7, 2, put("b")), "a b c until 11"),
+        (events_step(8, 3, deletion("b")), "a c until 11"),
     ),
     "instances that are missing from a list after a lost watch are kept": (
         "ab",
-        (listed(90, 1), "a b until 11"),
-        (listed(95, 2, put("c")), "a b c until 11"),
+        (list_step(90, 1), "a b until 11"),
+        (list_step(95, 2, put("c")), "a b c until 11"),
     ),
     "instances that report being unready are not kept": (
         "ab",
-        (applied(6, 1, put("a", State.DRAINING), put("b", State.FAILED)), "(a)"),
+        (events_step(6, 1, put("a", State.DRAINING), put("b", State.FAILED)), "(a)"),
     ),
-    "all are drained": ("ab", (applied(6, 1, drain("a"), drain("b")), "(a) (b)")),
+    "all are drained": ("ab", (events_step(6, 1, drain("a"), drain("b")), "(a) (b)")),
     "hints without an event expire": (
         "ab",
-        (hinted(5, 1, put("c")), "a b c until 2"),
-        (hinted(5, 1.5, gone("a")), "b c until 2"),
-        (expired(2), "b until 2.5"),
-        (expired(2.5), "a b"),
+        (hint_step(5, 1, put("c")), "a b c until 2"),
+        (hint_step(5, 1.5, deletion("a")), "b c until 2"),
+        (expire_step(2), "b until 2.5"),
+        (expire_step(2.5), "a b"),
     ),
     "the store rejects a hinted change": (
         "a",
-        (hinted(5, 1, put("b")), "a b until 2"),
-        (refused("b"), "a"),
+        (hint_step(5, 1, put("b")), "a b until 2"),
+        (reject_hint_step("b"), "a"),
     ),
     "a hint that arrives after its events is ignored": (
         "a",
-        (applied(6, 1, put("b")), "a b"),
-        (applied(7, 1.1, gone("b")), "a"),
-        (hinted(5, 1.2, put("b")), "a"),
+        (events_step(6, 1, put("b")), "a b"),
+        (events_step(7, 1.1, deletion("b")), "a"),
+        (hint_step(5, 1.2, put("b")), "a"),
     ),
     "an event from before a hint does not end the hint": (
         "a",
-        (hinted(7, 1, put("b")), "a b until 2"),
-        (applied(7, 1.1, put("b", State.STARTING)), "a b until 2"),
+        (hint_step(7, 1, put("b")), "a b until 2"),
+        (events_step(7, 1.1, put("b", State.STARTING)), "a b until 2"),
     ),
     "only a later list ends a hint": (
         "a",
-        (hinted(6, 1, put("b")), "a b until 2"),
-        (listed(6, 1.1, put("a")), "a b until 2"),
-        (listed(7, 1.2, put("a")), "a"),
+        (hint_step(6, 1, put("b")), "a b until 2"),
+        (list_step(6, 1.1, put("a")), "a b until 2"),
+        (list_step(7, 1.2, put("a")), "a"),
     ),
     "a hinted instance is drained": (
         "a",
-        (applied(6, 1, drain("b")), "a"),
-        (hinted(6, 1.1, put("b")), "a (b) until 2.1"),
+        (events_step(6, 1, drain("b")), "a"),
+        (hint_step(6, 1.1, put("b")), "a (b) until 2.1"),
     ),
     "instances that withdrew themselves are not kept": (
         "ab",
-        (hinted(5, 1, gone("a")), "b until 2"),
-        (hinted(5, 1, gone("b")), "until 2"),
-        (applied(6, 1.1, gone("a"), gone("b")), ""),
+        (hint_step(5, 1, deletion("a")), "b until 2"),
+        (hint_step(5, 1, deletion("b")), "until 2"),
+        (events_step(6, 1.1, deletion("a"), deletion("b")), ""),
     ),
-    "an invalid hint is ignored": ("a", (hinted(5, 1, BROKEN), "a")),
+    "an invalid hint is ignored": ("a", (hint_step(5, 1, INVALID_ITEM), "a")),
 }
 
 
@@ -143,5 +150,5 @@ def test_instances_after_each_step(names, steps):
 def test_keep_empty_can_be_disabled():
     view = View(keep_s=0)
     view.load([put("a"), put("b")], 5, 0)
-    view.apply([gone("a"), gone("b")], 6, 1)
+    view.apply([deletion("a"), deletion("b")], 6, 1)
     assert describe(view) == ""

@@ -60,9 +60,9 @@ async def read_chunked(reader):
 
 @pytest.mark.parametrize("seed", range(6))
 async def test_streamed_responses_are_intact_however_they_are_split(seed):
-    generator, is_chunked = random.Random(seed), seed % 2
+    rng, is_chunked = random.Random(seed), seed % 2
     sizes = (1, 100, 5_000, 70_000, 400_000)
-    bodies = [[generator.randbytes(size) for size in generator.sample(sizes * 2, 10)] for _ in range(3)]
+    bodies = [[rng.randbytes(size) for size in rng.sample(sizes * 2, 10)] for _ in range(3)]
 
     async def serve(reader, writer):
         for parts in bodies:  # a second connection would repeat the first body
@@ -73,10 +73,10 @@ async def test_streamed_responses_are_intact_however_they_are_split(seed):
                 rest = b"Content-Length: %d\r\n\r\n%b" % (sum(map(len, parts)), b"".join(parts))
             writer.write(b"HTTP/1.1 200 OK\r\n")
             while rest:
-                size = generator.choice(sizes)
+                size = rng.choice(sizes)
                 writer.write(rest[:size])
                 rest = rest[size:]
-                await asyncio.sleep(generator.choice((0, 0.001)))
+                await asyncio.sleep(rng.choice((0, 0.001)))
 
     async with asyncio.timeout(20), local_proxy(serve) as local:
         reader, writer = await local.connect()

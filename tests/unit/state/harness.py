@@ -1,4 +1,7 @@
-"""A state machine that tests drive entry by entry, the log it applied, and a naive model to compare with."""
+"""A state machine that tests drive entry by entry, the log that it applied, and a naive model to compare with.
+
+A job is long work that the scheduler runs in steps. Its budget limits the items and bytes of one step.
+"""
 
 import os
 from collections import deque
@@ -74,7 +77,9 @@ class Replica:
     """A state machine and the log that it applied. Reopening replays the log, as a member does."""
 
     def __init__(self, directory, backend="sync", budget=None, **options):
-        """Jobs run to their end immediately, unless a test sets `step_s`. Their later slices then wait in `due`."""
+        """Jobs run to their end immediately, unless a test sets `step_s`, the simulated duration of a step. The
+        remaining steps of a job then wait in `due`.
+        """
         self.due, self.step_s, self._time_s = deque(), 0.0, 0.0
         options.setdefault("scheduler", Scheduler(lambda call: self.due.append(call), budget, self._clock))
         os.makedirs(directory, exist_ok=True)
@@ -83,7 +88,7 @@ class Replica:
         self.term = 1
         self.log = []
         self.options = options
-        self._woken = False
+        self._has_new_work = False
         self._open()
 
     def _clock(self):
@@ -108,7 +113,7 @@ class Replica:
         return outcomes
 
     def do(self, kind, request):
-        """Applies one command. Raises its StoreError."""
+        """Applies one command. Raises StoreError if the command is rejected."""
         (outcome,) = self.apply((kind, request))
         if isinstance(outcome, StoreError):
             raise outcome
@@ -146,27 +151,27 @@ class Replica:
         """Runs an iteration of the event loop in which one step of a job uses up the time slice. Returns whether work
         remains."""
         step_s, self.step_s = self.step_s, 1.0
-        self._woken = False
+        self._has_new_work = False
         for _ in range(len(self.due)):
             self.due.popleft()()
         has_more = self.machine.turn()
         self.step_s = step_s
-        return has_more or self._woken or bool(self.due)
+        return has_more or self._has_new_work or bool(self.due)
 
     def _open(self):
         self.machine = open_machine(self.directory, self.backend, **self.options)
         self.machine.on_work.append(self._wake)
 
     def _wake(self):
-        self._woken = True
+        self._has_new_work = True
 
     def turns(self):
         """Calls turn() and runs the jobs until there is nothing left to do."""
         for _ in range(10_000):
-            self._woken = False
+            self._has_new_work = False
             while self.due and not self.step_s:
                 self.due.popleft()()
-            if not (self.machine.turn() or self._woken):
+            if not (self.machine.turn() or self._has_new_work):
                 return
         raise AssertionError("turn() still has work after 10,000 calls")
 
@@ -232,7 +237,7 @@ def matches(candidate, key, range_end):
 
 
 class RecordingSink:
-    """Records what it receives. Refuses events while is_ready is False."""
+    """Records what it receives. Accepts no events while is_ready is False."""
 
     def __init__(self):
         self.is_ready = True

@@ -83,11 +83,11 @@ def test_http2_if_all_instances_support_it(protocols, expected):
 
 def test_snapshot_of_each_zone():
     instances = [instance("10.0.0.1:80", zone="a"), instance("10.0.0.2:80", zone="b")]
-    for prefers in (False, True):
-        catalogue = Catalogue(["web"], prefers_zone=prefers)
+    for prefers_zone in (False, True):
+        catalogue = Catalogue(["web"], prefers_zone=prefers_zone)
         set_instances(catalogue, instances)
-        assert priorities(catalogue.snapshot("b")) == {"a": int(prefers), "b": 0}
-        assert priorities(catalogue.snapshot("a")) == {"a": 0, "b": int(prefers)}
+        assert priorities(catalogue.snapshot("b")) == {"a": int(prefers_zone), "b": 0}
+        assert priorities(catalogue.snapshot("a")) == {"a": 0, "b": int(prefers_zone)}
         assert priorities(catalogue.snapshot()) == {"a": 0, "b": 0}
 
 
@@ -117,9 +117,9 @@ def test_envoy_defaults_that_are_changed():
     catalogue = Catalogue(["web"], listeners)
     set_instances(catalogue, [])
     snapshot = catalogue.snapshot()
-    balance = cluster_pb2.Cluster.FromString(snapshot[Kind.CLUSTER]["web"].body).common_lb_config
-    assert balance.HasField("healthy_panic_threshold")
-    assert balance.HasField("update_merge_window")
+    lb_config = cluster_pb2.Cluster.FromString(snapshot[Kind.CLUSTER]["web"].body).common_lb_config
+    assert lb_config.HasField("healthy_panic_threshold")
+    assert lb_config.HasField("update_merge_window")
     (host,) = route_pb2.RouteConfiguration.FromString(snapshot[Kind.ROUTE]["web"].body).virtual_hosts
     for rule in host.routes:
         assert rule.route.HasField("timeout")
@@ -188,5 +188,5 @@ def _describe(locality):
         text = f"{address.address}:{address.port_value}*{endpoint.load_balancing_weight.value}"
         assert endpoint.health_status in (HEALTHY, DRAINING)
         words.append(text if endpoint.health_status == HEALTHY else f"({text})")
-    place = f"{locality.priority}/{locality.locality.zone}/{locality.locality.sub_zone}"
-    return " ".join([f"{place}={locality.load_balancing_weight.value}", *words])
+    locality_name = f"{locality.priority}/{locality.locality.zone}/{locality.locality.sub_zone}"
+    return " ".join([f"{locality_name}={locality.load_balancing_weight.value}", *words])

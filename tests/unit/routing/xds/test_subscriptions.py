@@ -3,12 +3,14 @@
 have c:web=1 e:web=1    sets the snapshot, as KIND:NAME=VERSION; (l:web=1) is sent only if requested by name
 have nothing            there is no snapshot yet
 at 3.5                  sets the time in seconds
-> c web *               a request, with its kind and names; #1 responds to reply 1, and !text rejects that reply;
+> c web *               a request, with its kind and names; #1 acknowledges (ACK) reply 1;
+                        #1 !text rejects (NACK) reply 1 with that error text;
                         -name unsubscribes; ~name=1 is the version known from an earlier stream
 < 1 c web=1 -api        a reply: nonce, kind, resources, removed names
 refused c web: text     how a rejected reply is reported
 
-The kinds are c (cluster), e (endpoints), l (listener) and r (route).
+The kinds are c (cluster), e (endpoints), l (listener) and r (route). "web@x" is an ordinary resource name: that of
+an Envoy listener for the service web at the address x.
 """
 
 import pytest
@@ -57,19 +59,19 @@ def parse_snapshot(text):
 
 
 def parse_request(variant, text):
-    text, refuses, error = text.partition("!")
+    text, nack_marker, error = text.partition("!")
     letter, *words = text.split()
-    signed = {sign: [word[1:] for word in words if word[0] == sign] for sign in "#-~"}
-    names = [word for word in words if word[0] not in signed]
-    message = variant.REQUEST(type_url=KINDS[letter], response_nonce="".join(signed["#"]))
-    if refuses:
+    words_by_prefix = {prefix: [word[1:] for word in words if word[0] == prefix] for prefix in "#-~"}
+    names = [word for word in words if word[0] not in words_by_prefix]
+    message = variant.REQUEST(type_url=KINDS[letter], response_nonce="".join(words_by_prefix["#"]))
+    if nack_marker:
         message.error_detail.message = error
     if variant is SotwSubscription:
         message.resource_names.extend(names)
     else:
         message.resource_names_subscribe.extend(names)
-        message.resource_names_unsubscribe.extend(signed["-"])
-        message.initial_resource_versions.update(word.split("=") for word in signed["~"])
+        message.resource_names_unsubscribe.extend(words_by_prefix["-"])
+        message.initial_resource_versions.update(word.split("=") for word in words_by_prefix["~"])
     return message
 
 
@@ -79,7 +81,7 @@ def reply_text(reply):
     return " ".join(["<", reply.nonce, LETTERS[reply.type_url], *words])
 
 
-BOTH = {
+BOTH_VARIANTS = {
     "early requests are answered with the first snapshot, clusters before endpoints": """
         have nothing
         > l
@@ -251,7 +253,7 @@ INCREMENTAL = {
         > e api
         < 2 e api=2
         """,
-    "unsubscribing a name beside a wildcard reports whether the wildcard covers it": """
+    "unsubscribing a name while a wildcard is subscribed reports whether the wildcard covers it": """
         have l:web@x=1 (l:web=1)
         > l * web web@x
         < 1 l web=1 web@x=1
@@ -286,7 +288,7 @@ INCREMENTAL = {
 CASES = {
     f"{variant.__name__}, {name}": (variant, script)
     for variant, scripts in ((SotwSubscription, STATE_OF_THE_WORLD), (DeltaSubscription, INCREMENTAL))
-    for name, script in (BOTH | scripts).items()
+    for name, script in (BOTH_VARIANTS | scripts).items()
 }
 
 

@@ -1,4 +1,7 @@
-"""Instances that are announced by streams: their leases, keys and sessions."""
+"""Tests instances that are announced by streams: their leases, keys and sessions.
+
+A session identifies one stream. When the stream closes, the instance remains for a grace period.
+"""
 
 import pytest
 
@@ -67,7 +70,7 @@ def test_other_keys_of_the_lease_are_deleted_with_the_instance(replica):
     assert replica.machine.lessor.keys(7) == [KEY, b"beside"]
     end(replica, session=2, grace_ms=500)
     announce(replica, lease=8, session=3, value=b"other")
-    assert replica.machine.keyspace.get(b"beside") is None, "another announcer does not inherit it"
+    assert replica.machine.keyspace.get(b"beside") is None, "another announcer does not inherit the key"
     replica.put(b"beside", b"x", lease=8)
     end(replica, lease=8, session=3)
     assert replica.machine.keyspace.get(b"beside") is None

@@ -13,7 +13,7 @@ from kvstore.pb.internal_pb2 import Announce, AuthorizedCommand, LeaseCheckpoint
 from tests.unit.state.harness import open_machine
 
 
-def test_the_command_that_stands_for_an_abandoned_one_changes_nothing(replica):
+def test_the_no_op_that_replaces_an_abandoned_command_changes_nothing(replica):
     before = replica.put(b"k", b"v")
     kind, payload = NOTHING
     nothing = kind, pb.TxnRequest.FromString(payload)
@@ -161,36 +161,36 @@ def test_lease_checkpoints_apply_to_their_term_and_grant_only(replica):
     replica.do(Kind.ANNOUNCE, Announce(lease_id=2, ttl_ms=60_000, session=9, key=b"k"))
     leases = [replica.machine.lessor.get(lease_id) for lease_id in (1, 2)]
 
-    def mark(term, left_ms):
+    def checkpoint(term, left_ms):
         request = LeaseCheckpoint(term=term, IDs=[1, 2, 3], remaining_ms=[left_ms] * 3)
         request.grant_indexes.extend([1, leases[1].grant_index, 0])
         replica.do(Kind.LEASE_CHECKPOINT, request)
 
     with pytest.raises(NotLeader):
-        mark(2, 5_000)
+        checkpoint(2, 5_000)
     assert leases[0].remaining_ms == 0
-    mark(1, 30_000)
+    checkpoint(1, 30_000)
     assert (leases[0].remaining_ms, leases[1].remaining_ms) == (30_000, 0), "instances get no checkpoint"
     replica.reopen(crash=False)
     lease = replica.machine.lessor.get(1)
     assert (lease.remaining_ms, lease.grant_index) == (30_000, 1)
     replica.revoke(1)
     replica.grant(1, 60)
-    mark(1, 20_000)
+    checkpoint(1, 20_000)
     assert replica.machine.lessor.get(1).remaining_ms == 0, "the checkpoint is for an earlier grant"
 
 
-@pytest.mark.parametrize("authorized", [False, True], ids=["as it is", "in a user's name"])
-@pytest.mark.parametrize("auth", [False, True], ids=["without authentication", "with it"])
+@pytest.mark.parametrize("authorized", [False, True], ids=["plain", "with a user"])
+@pytest.mark.parametrize("auth", [False, True], ids=["without authentication", "with authentication"])
 def test_unknown_command_stops_the_machine(replica, authorized, auth):
     """Rejecting the command would be wrong, because newer members may accept it. Nothing of its entry is stored, so
     a newer version can resume at that entry."""
     replica.put(b"k", b"before")
     replica.machine.auth.enabled = auth
-    newer = 250
-    command = (newer, b"\x0a\x01x")
+    unknown_kind = 250
+    command = (unknown_kind, b"\x0a\x01x")
     if authorized:
-        wrapped = AuthorizedCommand(user="somebody", revision=1, kind=newer, payload=b"x")
+        wrapped = AuthorizedCommand(user="somebody", revision=1, kind=unknown_kind, payload=b"x")
         command = (Kind.AUTHORIZED, wrapped.SerializeToString())
     put = (Kind.PUT, pb.PutRequest(key=b"k", value=b"in the same entry").SerializeToString())
     entry = encode_batch([put, command], origin=1, incarnation=1, sequence=2)
@@ -204,10 +204,10 @@ def test_unknown_command_stops_the_machine(replica, authorized, auth):
 
 
 def test_older_versions_refuse_a_state_with_a_read_only_member(tmp_path):
-    """This also holds if the member was added by a version that did not record the feature version."""
+    """The state requires the newer feature version even if the release that added the member did not record that."""
     machine = open_machine(str(tmp_path))
-    reader = MemberRecord(member=pb.Member(ID=9, peerURLs=["http://h:9"]), read_only=True)
-    machine.apply_config(1, 1, b"of it", members=(9,), added=[reader])
+    read_only_member = MemberRecord(member=pb.Member(ID=9, peerURLs=["http://h:9"]), read_only=True)
+    machine.apply_config(1, 1, b"of it", members=(9,), added=[read_only_member])
     assert machine.feature_version == READ_ONLY_VERSION
     machine.flush()
     machine.storage.write_buffer.filling.operations[META, FEATURE_VERSION_KEY] = None

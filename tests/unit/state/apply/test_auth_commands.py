@@ -1,4 +1,4 @@
-"""Commands on users, roles and permissions: their effects, refusals, and the state after a restart."""
+"""Commands on users, roles and permissions: their effects, errors, and the state after a restart."""
 
 import base64
 
@@ -107,7 +107,7 @@ def test_refused_commands(replica):
     replica.role("r", permission(Permission.READ, b"k"))
     replica.user("u")
 
-    def refused(error, kind, request):
+    def assert_rejected(error, kind, request):
         before = replica.machine.auth.revision
         with pytest.raises(error):
             replica.do(kind, request)
@@ -116,25 +116,35 @@ def test_refused_commands(replica):
     def grant(**keys):
         return pb.AuthRoleGrantPermissionRequest(name="r", perm=Permission(**keys))
 
-    refused(errors.NoUserName, Kind.USER_ADD, pb.AuthUserAddRequest())
-    refused(errors.UserExists, Kind.USER_ADD, pb.AuthUserAddRequest(name="u"))
-    refused(errors.UserNotFound, Kind.USER_DELETE, pb.AuthUserDeleteRequest(name="x"))
-    refused(errors.UserNotFound, Kind.USER_CHANGE_PASSWORD, pb.AuthUserChangePasswordRequest(name="x"))
-    refused(errors.UserNotFound, Kind.USER_GRANT_ROLE, pb.AuthUserGrantRoleRequest(user="x", role="r"))
-    refused(errors.RoleNotFound, Kind.USER_GRANT_ROLE, pb.AuthUserGrantRoleRequest(user="u", role="x"))
-    refused(errors.RoleNotGranted, Kind.USER_REVOKE_ROLE, pb.AuthUserRevokeRoleRequest(name="u", role="r"))
-    refused(errors.NoRoleName, Kind.ROLE_ADD, pb.AuthRoleAddRequest())
-    refused(errors.RoleExists, Kind.ROLE_ADD, pb.AuthRoleAddRequest(name="r"))
-    refused(errors.RoleNotFound, Kind.ROLE_DELETE, pb.AuthRoleDeleteRequest(role="x"))
-    refused(errors.NoPermissionGiven, Kind.ROLE_GRANT_PERMISSION, pb.AuthRoleGrantPermissionRequest(name="r"))
-    refused(errors.NoPermissionGiven, Kind.ROLE_GRANT_PERMISSION, grant(permType=7, key=b"k"))
-    refused(errors.InvalidAuthManagement, Kind.ROLE_GRANT_PERMISSION, grant(key=b""))
-    refused(errors.InvalidAuthManagement, Kind.ROLE_GRANT_PERMISSION, grant(key=b"k", range_end=b"k"))
+    assert_rejected(errors.NoUserName, Kind.USER_ADD, pb.AuthUserAddRequest())
+    assert_rejected(errors.UserExists, Kind.USER_ADD, pb.AuthUserAddRequest(name="u"))
+    assert_rejected(errors.UserNotFound, Kind.USER_DELETE, pb.AuthUserDeleteRequest(name="x"))
+    assert_rejected(
+        errors.UserNotFound, Kind.USER_CHANGE_PASSWORD, pb.AuthUserChangePasswordRequest(name="x")
+    )
+    assert_rejected(
+        errors.UserNotFound, Kind.USER_GRANT_ROLE, pb.AuthUserGrantRoleRequest(user="x", role="r")
+    )
+    assert_rejected(
+        errors.RoleNotFound, Kind.USER_GRANT_ROLE, pb.AuthUserGrantRoleRequest(user="u", role="x")
+    )
+    assert_rejected(
+        errors.RoleNotGranted, Kind.USER_REVOKE_ROLE, pb.AuthUserRevokeRoleRequest(name="u", role="r")
+    )
+    assert_rejected(errors.NoRoleName, Kind.ROLE_ADD, pb.AuthRoleAddRequest())
+    assert_rejected(errors.RoleExists, Kind.ROLE_ADD, pb.AuthRoleAddRequest(name="r"))
+    assert_rejected(errors.RoleNotFound, Kind.ROLE_DELETE, pb.AuthRoleDeleteRequest(role="x"))
+    assert_rejected(
+        errors.NoPermissionGiven, Kind.ROLE_GRANT_PERMISSION, pb.AuthRoleGrantPermissionRequest(name="r")
+    )
+    assert_rejected(errors.NoPermissionGiven, Kind.ROLE_GRANT_PERMISSION, grant(permType=7, key=b"k"))
+    assert_rejected(errors.InvalidAuthManagement, Kind.ROLE_GRANT_PERMISSION, grant(key=b""))
+    assert_rejected(errors.InvalidAuthManagement, Kind.ROLE_GRANT_PERMISSION, grant(key=b"k", range_end=b"k"))
     revoke = pb.AuthRoleRevokePermissionRequest(role="r", key=b"k", range_end=b"l")
-    refused(errors.PermissionNotGranted, Kind.ROLE_REVOKE_PERMISSION, revoke)
-    refused(errors.RootUserMissing, Kind.AUTH_ENABLE, pb.AuthEnableRequest())
+    assert_rejected(errors.PermissionNotGranted, Kind.ROLE_REVOKE_PERMISSION, revoke)
+    assert_rejected(errors.RootUserMissing, Kind.AUTH_ENABLE, pb.AuthEnableRequest())
     replica.user("root")
-    refused(errors.RootRoleMissing, Kind.AUTH_ENABLE, pb.AuthEnableRequest())
+    assert_rejected(errors.RootRoleMissing, Kind.AUTH_ENABLE, pb.AuthEnableRequest())
 
 
 def test_granting_the_same_keys_again_replaces_the_permission(replica):
@@ -144,10 +154,10 @@ def test_granting_the_same_keys_again_replaces_the_permission(replica):
         permission(Permission.READ, b"a", b"b"),
         permission(Permission.READWRITE, b"a", b"c"),
     )
-    kept = [
+    permissions = [
         (perm.key, perm.range_end, perm.permType) for perm in replica.machine.auth.roles["r"].keyPermission
     ]
-    assert kept == [(b"a", b"b", Permission.READ), (b"a", b"c", Permission.READWRITE)]
+    assert permissions == [(b"a", b"b", Permission.READ), (b"a", b"c", Permission.READWRITE)]
 
 
 def test_root_cannot_be_removed_while_authentication_is_on(replica):
@@ -183,7 +193,7 @@ def test_anonymous_write_after_auth_enable_is_refused(replica):
             assert isinstance(outcome, errors.NoUserName), kind
 
 
-def test_own_commands_of_members_need_no_permission(replica):
+def test_internal_commands_of_members_need_no_permission(replica):
     replica.put(b"k")
     replica.enable()
     kind, payload = own_command(Kind.COMPACT, pb.CompactionRequest(revision=2).SerializeToString())

@@ -1,4 +1,4 @@
-"""Requests that are refused before they are proposed."""
+"""Requests that are rejected before they are proposed."""
 
 import pytest
 
@@ -70,7 +70,7 @@ def test_nested_operations_count_towards_the_limit():
 def test_read_only_and_serializable_transactions():
     assert is_read_only(TxnRequest()) and is_serializable(TxnRequest())
     assert is_read_only(TxnRequest(success=[get(b"k")]))
-    assert not is_read_only(TxnRequest(failure=[nested(get(b"k"))])), "a nested one counts as a write"
+    assert not is_read_only(TxnRequest(failure=[nested(get(b"k"))])), "a nested transaction counts as a write"
     assert not is_serializable(TxnRequest(success=[get(b"k")]))
     assert put_cost(TxnRequest(failure=[nested(put(b"k"))]))
     assert not put_cost(TxnRequest(success=[nested(delete(b"k"))]))

@@ -1,5 +1,7 @@
-"""A large deletion has the same effect however far a member has prepared it, and a prepared one is applied in one
-step."""
+"""Tests the preparation of large deletions, in which a member collects the keys before the command is applied.
+
+A deletion has the same effect however far its preparation has progressed. A prepared deletion takes one step.
+"""
 
 from random import Random
 
@@ -52,7 +54,7 @@ def any_command(random):
 
 def run(folder, seed, between, budget=None):
     """Applies a random log, and returns everything observable. `between(replica)` is called before each entry."""
-    replica, random, seen = Replica(str(folder), budget=budget, now=lambda: 0.0), Random(seed), []
+    replica, random, observations = Replica(str(folder), budget=budget, now=lambda: 0.0), Random(seed), []
     machine, sinks = replica.machine, []
     for number in range(200):
         between(replica)
@@ -64,11 +66,11 @@ def run(folder, seed, between, budget=None):
             commands = [(Kind.COMPACT, pb.CompactionRequest(revision=machine.revision))]
         authors = authors_command([ANN] * len(commands), number)
         outcomes = replica.apply(*commands, authors=authors, between=replica.step)
-        past = random.randint(max(1, machine.compact_revision), machine.revision)
-        seen += [
+        past_revision = random.randint(max(1, machine.compact_revision), machine.revision)
+        observations += [
             repr(outcomes),
             memory_state(machine),
-            replica.range(*random.choice(RANGES), revision=past),
+            replica.range(*random.choice(RANGES), revision=past_revision),
             replica.range(*random.choice(RANGES), limit=1),
         ]
     for _ in range(3):  # a compaction continues after each commit
@@ -76,9 +78,16 @@ def run(folder, seed, between, budget=None):
         machine.flush()
     for sink in sinks:
         revisions = [{event.kv.mod_revision for event in events} for _, events in sink.batches]
-        assert sum(map(len, revisions)) == len(set().union(*revisions)), "a revision came in parts"
-    assert machine.keyspace.removable_revision == machine.revision, "a revision is still held"
-    return [*seen, [sink.received for sink in sinks], database_state(machine), machine.keyspace.key_count]
+        assert sum(map(len, revisions)) == len(set().union(*revisions)), "a revision was split across batches"
+    assert machine.keyspace.removable_revision == machine.revision, (
+        "a revision is still protected from compaction"
+    )
+    return [
+        *observations,
+        [sink.received for sink in sinks],
+        database_state(machine),
+        machine.keyspace.key_count,
+    ]
 
 
 @pytest.mark.parametrize("seed", range(25))
@@ -147,15 +156,15 @@ def test_a_deletion_prepared_twice_is_applied_twice_without_yielding(replica):
 
 
 def test_watchers_of_other_keys_do_not_wait_for_a_large_deletion(replica):
-    hub, inside, outside = replica.machine.hub, RecordingSink(), RecordingSink()
-    watchers = hub.watch(b"k", b"m", 0, sink=inside), hub.watch(b"l", b"", 0, sink=outside)
+    hub, affected_sink, other_sink = replica.machine.hub, RecordingSink(), RecordingSink()
+    watchers = hub.watch(b"k", b"m", 0, sink=affected_sink), hub.watch(b"l", b"", 0, sink=other_sink)
     deleted_at = replica.delete(b"k", b"l")
     replica.put(b"l")
     replica.step()
-    assert (inside.keys, outside.keys) == ([], [(deleted_at + 1, b"l")])
+    assert (affected_sink.keys, other_sink.keys) == ([], [(deleted_at + 1, b"l")])
     assert [hub.synced(watcher) for watcher in watchers] == [False, True]
     replica.turns()
-    assert [revision for revision, _ in inside.keys] == [deleted_at] * 30 + [deleted_at + 1]
+    assert [revision for revision, _ in affected_sink.keys] == [deleted_at] * 30 + [deleted_at + 1]
 
 
 def test_events_of_a_large_deletion_survive_a_snapshot(replica, tmp_path):

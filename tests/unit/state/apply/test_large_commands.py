@@ -1,4 +1,4 @@
-"""Commands that touch many keys run in steps, and take effect atomically: for readers, for watchers, after a crash."""
+"""Commands that touch many keys run in steps, but are atomic for readers, for watchers and across a crash."""
 
 import pytest
 
@@ -33,7 +33,7 @@ TXN = pb.TxnRequest(
         get(*ALL, count_only=True),
     ],
 )
-LARGE = {
+LARGE_COMMANDS = {
     "range delete": [(Kind.DELETE_RANGE, DELETE_ALL)],
     "transaction": [(Kind.TXN, TXN)],
     "many operations": [(Kind.TXN, pb.TxnRequest(success=[put(b"m%d" % number) for number in range(9)]))],
@@ -46,7 +46,7 @@ LARGE = {
 
 
 @pytest.fixture
-def filled(tmp_path):
+def make_replica(tmp_path):
     """Returns a factory for replicas with 20 keys, 13 of them flushed, and half of them on lease 7."""
 
     def make(name, items=3):
@@ -61,55 +61,55 @@ def filled(tmp_path):
     return make
 
 
-@pytest.mark.parametrize("commands", LARGE.values(), ids=LARGE)
-def test_a_large_command_is_invisible_until_it_is_complete(filled, commands):
-    replica, before, seen = filled("in-pieces"), filled("before"), list[int]()
+@pytest.mark.parametrize("commands", LARGE_COMMANDS.values(), ids=LARGE_COMMANDS)
+def test_a_large_command_is_invisible_until_it_is_complete(make_replica, commands):
+    replica, unchanged, step_revisions = make_replica("in-pieces"), make_replica("before"), list[int]()
     machine, revision = replica.machine, replica.machine.revision
-    early, late = RecordingSink(), RecordingSink()
-    machine.hub.watch(*ALL, 0, sink=early)
+    early_sink, late_sink = RecordingSink(), RecordingSink()
+    machine.hub.watch(*ALL, 0, sink=early_sink)
 
     def read_between_steps():
         if machine.revision > revision:
             return  # the next command of the entry
-        if not seen:
-            machine.hub.watch(*ALL, 0, sink=late)
-        seen.append(machine.revision)
+        if not step_revisions:
+            machine.hub.watch(*ALL, 0, sink=late_sink)
+        step_revisions.append(machine.revision)
         replica.step()
         assert machine.flushes.backlog_bytes == 0, (
             "the driver would wait for data that is flushed only after the command"
         )
         for read_revision in (0, revision):
-            assert replica.range(*ALL, revision=read_revision) == before.range(*ALL)
-            assert replica.range(*ALL, revision=read_revision, limit=2) == before.range(*ALL, limit=2)
+            assert replica.range(*ALL, revision=read_revision) == unchanged.range(*ALL)
+            assert replica.range(*ALL, revision=read_revision, limit=2) == unchanged.range(*ALL, limit=2)
             assert replica.range(*ALL, revision=read_revision, count_only=True).count == 20
-            assert replica.range(b"k11", revision=read_revision) == before.range(b"k11")
+            assert replica.range(b"k11", revision=read_revision) == unchanged.range(b"k11")
         with pytest.raises(errors.FutureRevision):
             replica.range(*ALL, revision=revision + 1)
-        assert hash_kv(machine) == hash_kv(before.machine)
-        assert early.received == late.received == []
+        assert hash_kv(machine) == hash_kv(unchanged.machine)
+        assert early_sink.received == late_sink.received == []
 
     outcomes = replica.apply(*commands, between=read_between_steps)
-    assert len(seen) > 2, "the command was not split into steps"
+    assert len(step_revisions) > 2, "the command was not split into steps"
     machine.turn()
     replica.turns()
-    assert early.received == late.received
-    assert [revision for revision, _ in early.batches] == sorted(
-        {event.kv.mod_revision for event in early.received}
+    assert early_sink.received == late_sink.received
+    assert [revision for revision, _ in early_sink.batches] == sorted(
+        {event.kv.mod_revision for event in early_sink.received}
     )
 
-    unsplit, sink = filled("at-once", 1_000), RecordingSink()
+    unsplit, sink = make_replica("at-once", 1_000), RecordingSink()
     unsplit.machine.hub.watch(*ALL, 0, sink=sink)
     assert unsplit.apply(*commands) == outcomes
     unsplit.turns()
     assert unsplit.range(*ALL) == replica.range(*ALL)
     assert hash_kv(unsplit.machine) == hash_kv(machine)
-    assert sink.received == early.received
+    assert sink.received == early_sink.received
 
 
-@pytest.mark.parametrize("commands", LARGE.values(), ids=LARGE)
-def test_a_crash_within_a_large_command_leaves_nothing_of_it(filled, commands):
-    replica, crashes = filled("crashing"), 0
-    expected = filled("expected")
+@pytest.mark.parametrize("commands", LARGE_COMMANDS.values(), ids=LARGE_COMMANDS)
+def test_a_crash_within_a_large_command_leaves_nothing_of_it(make_replica, commands):
+    replica, crashes = make_replica("crashing"), 0
+    expected = make_replica("expected")
     expected.apply(*commands)
 
     def crash():
@@ -143,18 +143,18 @@ def test_a_crash_within_a_large_command_leaves_nothing_of_it(filled, commands):
     ],
     ids=["ends", "is taken over"],
 )
-def test_the_keys_of_an_instance_are_deleted_in_steps(filled, command, left):
-    replica, seen = filled("instance"), []
+def test_the_keys_of_an_instance_are_deleted_in_steps(make_replica, command, left):
+    replica, key_counts = make_replica("instance"), []
     replica.do(Kind.ANNOUNCE, Announce(lease_id=8, ttl_ms=1, session=1, key=b"i"))
     for number in range(9):
         replica.put(b"i%d" % number, lease=8)
-    replica.apply(command, between=lambda: seen.append(replica.range(b"i", b"j").count))
-    assert set(seen) == {10}
+    replica.apply(command, between=lambda: key_counts.append(replica.range(b"i", b"j").count))
+    assert set(key_counts) == {10}
     assert replica.range(b"i", b"j").count == left
 
 
-def test_quota_usage_freed_by_a_transaction_is_counted_in_steps(filled):
-    replica, steps = filled("quota"), []
+def test_quota_usage_freed_by_a_transaction_is_counted_in_steps(make_replica):
+    replica, steps = make_replica("quota"), []
     replica.do(Kind.QUOTA_SET, QuotaSetRequest(prefix=b"k", keys_max=5))
     overlapping = [
         *(put(b"kk%d" % number) for number in range(16)),
@@ -169,23 +169,23 @@ def test_quota_usage_freed_by_a_transaction_is_counted_in_steps(filled):
     assert refusal.text.endswith("20 in use, 1 more requested")
 
 
-def test_an_entry_of_many_commands_is_applied_in_steps(filled):
-    replica, revisions = filled("batch"), list[int]()
+def test_an_entry_of_many_commands_is_applied_in_steps(make_replica):
+    replica, revisions = make_replica("batch"), list[int]()
     first = replica.machine.revision
     puts = [(Kind.PUT, pb.PutRequest(key=b"p%d" % number)) for number in range(8)]
-    refused = (Kind.LEASE_REVOKE, pb.LeaseRevokeRequest(ID=404))
+    rejected_command = (Kind.LEASE_REVOKE, pb.LeaseRevokeRequest(ID=404))
     outcomes = replica.apply(
-        *puts, refused, *puts, between=lambda: revisions.append(replica.machine.revision - first)
+        *puts, rejected_command, *puts, between=lambda: revisions.append(replica.machine.revision - first)
     )
-    assert revisions == [3, 6, 8, 11, 14], "others see complete commands"
+    assert revisions == [3, 6, 8, 11, 14], "readers see only complete commands"
     assert isinstance(outcomes.pop(8), errors.LeaseNotFound)
     assert [revision for revision, _ in outcomes if isinstance(revision, int)] == list(
         range(first + 1, first + 17)
     )
 
 
-def test_leases_that_expire_together_end_one_by_one(filled):
-    replica, revisions = filled("leases"), list[int]()
+def test_leases_that_expire_together_end_one_by_one(make_replica):
+    replica, revisions = make_replica("leases"), list[int]()
     for lease_id in range(10, 20):
         replica.grant(lease_id)
         replica.put(b"l%d" % lease_id, lease=lease_id)
@@ -199,8 +199,8 @@ def test_leases_that_expire_together_end_one_by_one(filled):
     assert replica.range(b"l", b"m").count == 0
 
 
-def test_a_revision_with_many_events_is_read_in_steps_and_delivered_whole(filled):
-    replica = filled("history")
+def test_a_revision_with_many_events_is_read_in_steps_and_delivered_whole(make_replica):
+    replica = make_replica("history")
     deleted_at = replica.delete(b"k", b"l")
     replica.put(b"k1")
     sinks = [RecordingSink(), RecordingSink(), RecordingSink()]
@@ -221,8 +221,8 @@ def test_a_revision_with_many_events_is_read_in_steps_and_delivered_whole(filled
         assert len(next(events for revision, events in sink.batches if revision >= deleted_at)) >= 20
 
 
-def test_history_that_is_compacted_while_it_is_read(filled):
-    replica, sink = filled("compacted"), RecordingSink()
+def test_history_that_is_compacted_while_it_is_read(make_replica):
+    replica, sink = make_replica("compacted"), RecordingSink()
     replica.machine.hub.watch(*ALL, 2, sink=sink)
     replica.step()
     replica.compact(15)

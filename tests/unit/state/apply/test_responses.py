@@ -21,7 +21,7 @@ MANY_KEYS = [b"k%03d" % number for number in range(200)]
 
 
 @pytest.mark.parametrize("seed", range(scaled(6)))
-def test_late_responses_equal_the_model_after_further_writes_and_a_compaction(tmp_path, seed):
+def test_deferred_responses_equal_the_model_after_further_writes_and_a_compaction(tmp_path, seed):
     rng, timeline = Random(seed), Timeline()
     replica = Replica(tmp_path, budget=tiny(rng.choice((2, 50)), bytes_max=rng.choice((1, 200, 1 << 20))))
     source = Transactions(rng, KEYS[: rng.choice((12, 15))], lambda: rng.randbytes(3), deleted_max=6)
@@ -55,7 +55,7 @@ def test_late_responses_equal_the_model_after_further_writes_and_a_compaction(tm
 
 
 @pytest.fixture
-def full(tmp_path):
+def large_replica(tmp_path):
     """A replica with 20 MB of stored values, whose limit for the events of one revision is 16 MiB."""
     replica = Replica(tmp_path, memory_bytes=64 << 20)
     for key in MANY_KEYS:
@@ -84,38 +84,43 @@ ENTRIES = {
 
 
 @pytest.mark.parametrize("shape", ENTRIES)
-def test_an_entry_that_returns_all_values_copies_few_of_them(full, shape):
+def test_an_entry_that_returns_all_values_copies_few_of_them(large_replica, shape):
     tracemalloc.start()
     try:
-        outcomes = full.apply_only(*ENTRIES[shape])
+        outcomes = large_replica.apply_only(*ENTRIES[shape])
         peak = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()
     assert peak < 20 * VALUE_BYTES
-    assert sum(len(whole(full.machine, outcome)[1]) for outcome in outcomes) > len(MANY_KEYS) * VALUE_BYTES
+    assert (
+        sum(len(whole(large_replica.machine, outcome)[1]) for outcome in outcomes)
+        > len(MANY_KEYS) * VALUE_BYTES
+    )
 
 
 @pytest.mark.parametrize("is_live", [True, False], ids=["live", "from the history"])
 @pytest.mark.parametrize(
     "operations", [list(map(put, MANY_KEYS)), [delete(b"k", b"l")]], ids=["puts", "deletion"]
 )
-def test_a_watcher_is_canceled_where_the_previous_values_do_not_fit(full, operations, is_live):
-    first, sinks = full.machine.revision + 1, [RecordingSink() for _ in range(3)]
+def test_a_watcher_is_canceled_if_the_previous_values_exceed_the_event_limit(
+    large_replica, operations, is_live
+):
+    first, sinks = large_replica.machine.revision + 1, [RecordingSink() for _ in range(3)]
 
     def watch():
         for sink, start, prev_kv in zip(sinks, (first, first + 2, first), (True, True, False), strict=True):
-            full.machine.hub.watch(b"k", b"l", start, prev_kv=prev_kv, sink=sink)
+            large_replica.machine.hub.watch(b"k", b"l", start, prev_kv=prev_kv, sink=sink)
 
     if is_live:
         watch()
-    full.put(b"k")
-    full.apply(transaction(*operations))
-    full.put(b"kz")
+    large_replica.put(b"k")
+    large_replica.apply(transaction(*operations))
+    large_replica.put(b"kz")
     if not is_live:
         watch()
-    full.turns()
+    large_replica.turns()
     canceled, later, without_previous = sinks
     assert (canceled.keys, canceled.too_large_at) == ([(first, b"k")], first + 1)
     assert (later.keys, later.too_large_at) == ([(first + 2, b"kz")], None)
     assert {key for _, key in without_previous.keys} == {b"k", *MANY_KEYS, b"kz"}
-    assert full.machine.hub.watcher_count == 2
+    assert large_replica.machine.hub.watcher_count == 2

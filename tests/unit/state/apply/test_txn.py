@@ -16,7 +16,7 @@ GREATER, LESS, NOT_EQUAL = Compare.GREATER, Compare.LESS, Compare.NOT_EQUAL
 
 @pytest.fixture
 def replica(tmp_path):
-    """k=1 (lease 5) and l=2, at revisions 2 and 3."""
+    """A replica with k=1 (on lease 5) at revision 2, and l=2 at revision 3."""
     replica = Replica(str(tmp_path))
     replica.grant(5)
     replica.put(b"k", b"1", lease=5)
@@ -73,8 +73,9 @@ def test_one_failing_operation_aborts_all(replica, failing, error):
 
 
 def test_range_below_the_compaction_revision_aborts(replica):
-    """etcd 18667: compaction is an entry of the log, so the outcome is the same on every member, whatever its physical
-    compaction has removed."""
+    """Compaction is an entry of the log, so the outcome is the same on every member, whatever its physical
+    compaction has removed. etcd's issue 18667 describes members that diverged in this case.
+    """
     replica.put(b"k", b"3")
     replica.compact(3)
     for _ in range(2):
@@ -105,7 +106,7 @@ def test_negative_revisions(replica):
         replica.txn(TxnRequest(success=[get(b"k", revision=-1)]))
 
 
-def test_ranges_are_left_to_the_member_that_answers(replica):
+def test_ranges_are_read_later_by_the_member_that_responds(replica):
     """Reading ranges while applying would delay all other writes. Each range is read later, but sees exactly the
     writes that precede it."""
     everything = get(b"\0", b"\0")

@@ -1,4 +1,4 @@
-"""Physical compaction: what is removed, in slices, and across restarts."""
+"""Tests physical compaction, which removes old versions in batches (slices), also across restarts."""
 
 import pytest
 
@@ -10,14 +10,14 @@ from kvstore.shared.scheduler import STEP_ITEMS, run_to_end
 from tests.unit.state.harness import Replica, hash_kv
 
 
-def stored(replica):
-    """The revisions in LMDB's history table."""
+def stored_revisions(replica):
+    """Returns the revisions in LMDB's history table."""
     replica.machine.flush()
     return [REVISION.unpack(position)[0] for position, _ in replica.machine.storage.reader.history(bytes(12))]
 
 
 def test_current_versions_and_a_tombstone_at_the_compaction_revision_stay(replica):
-    replica.put(b"a")  # 2
+    replica.put(b"a")  # revision 2
     replica.put(b"a")  # 3
     replica.put(b"b")  # 4
     replica.delete(b"b")  # 5
@@ -26,12 +26,12 @@ def test_current_versions_and_a_tombstone_at_the_compaction_revision_stay(replic
     replica.put(b"a")  # 8
     replica.compact(7)
     replica.turns()
-    assert stored(replica) == [3, 7, 8]
+    assert stored_revisions(replica) == [3, 7, 8]
     assert replica.machine.storage.reader.latest(b"b") is None, "the key is removed with its tombstone"
     assert replica.machine.storage.reader.latest(b"c") is not None
     replica.compact(8)
     replica.turns()
-    assert stored(replica) == [8]
+    assert stored_revisions(replica) == [8]
     assert replica.machine.storage.reader.latest(b"c") is None
     assert replica.machine.compactor.removed_revision == replica.machine.compact_revision == 8
 
@@ -52,7 +52,7 @@ def test_compaction_in_slices_continues_after_a_crash(replica):
     assert replica.values(count) == expected
     replica.turns()
     assert replica.machine.compactor.removed_revision == count
-    assert stored(replica) == [count - 2, count - 1, count, count + 1]
+    assert stored_revisions(replica) == [count - 2, count - 1, count, count + 1]
     assert (hash_kv(replica.machine), replica.values(count)) == (before, expected)
 
 
@@ -73,31 +73,33 @@ def test_rate_limit():
 
 def test_compaction_is_spread_over_time(tmp_path):
     """Slices follow a single timer, however often turn() is called."""
-    now, timers, woken = [0.0], [], []
+    now, timers, wakeups = [0.0], [], []
     replica = Replica(
         tmp_path,
         now=lambda: now[0],
         call_later=lambda delay, call: timers.append(call),
     )
-    replica.machine.on_work.append(lambda: woken.append(1))
+    replica.machine.on_work.append(lambda: wakeups.append(1))
     machine, count, steps = replica.machine, STEP_ITEMS * 10, 0
     replica.apply(*((Kind.PUT, PutRequest(key=b"k%d" % (number % 3))) for number in range(count)))
     machine.flush()
     replica.compact(count)
     while machine.compactor.removed_revision < count:
         machine.turn()
-        reached = machine.compactor.removed_revision
-        assert not machine.turn(), "another turn would do nothing, and is not asked for"
-        assert machine.compactor.removed_revision == reached
+        removed_before = machine.compactor.removed_revision
+        assert not machine.turn(), "turn() requests another call although no slice is due"
+        assert machine.compactor.removed_revision == removed_before
         assert len(timers) <= 1
         now[0] += SLICE_EVERY_S
-        woken.clear()
+        wakeups.clear()
         if timers:
             timers.pop()()
-            assert woken and machine.compactor.removed_revision > reached, "a slice needs no turn"
+            assert wakeups and machine.compactor.removed_revision > removed_before, (
+                "the timer alone runs a slice"
+            )
         steps += 1
     assert 5 <= steps < 100
-    assert stored(replica) == [count - 2, count - 1, count, count + 1]
+    assert stored_revisions(replica) == [count - 2, count - 1, count, count + 1]
     assert not machine.turn()
     assert not timers, "an idle member has no timer"
 
@@ -118,26 +120,26 @@ def test_space_counts_as_freed_even_if_the_last_slice_removes_nothing(replica):
 def test_a_client_gets_the_same_hash_before_and_after_a_compaction(replica, last):
     """The hash is also stable while versions are being removed, and if the compaction revision is a deletion."""
     machine = replica.machine
-    points = []
+    compact_revisions = []
     for number in range(3 * STEP_ITEMS):
         replica.put(b"k%d" % (number % 3), b"%d" % number)
         if number % STEP_ITEMS == STEP_ITEMS - 1:
             replica.put(last)
             replica.delete(last)
-            points.append(machine.revision)
+            compact_revisions.append(machine.revision)
     replica.put(b"later")
     machine.flush()
     hashes = {}
-    for point in points:
-        before = hashes[point] = run_to_end(machine.compactor.hash_for_client(point))
-        replica.compact(point)
-        assert run_to_end(machine.compactor.hash_for_client(point)) == before
+    for compact_revision in compact_revisions:
+        before = hashes[compact_revision] = run_to_end(machine.compactor.hash_for_client(compact_revision))
+        replica.compact(compact_revision)
+        assert run_to_end(machine.compactor.hash_for_client(compact_revision)) == before
         replica.step()
         assert {
             revision: run_to_end(machine.compactor.hash_for_client(revision)) for revision in hashes
         } == hashes
     replica.turns()
-    assert machine.compactor.removed_revision == points[-1]
+    assert machine.compactor.removed_revision == compact_revisions[-1]
     assert {
-        revision: run_to_end(machine.compactor.hash_for_client(revision)) for revision in points
+        revision: run_to_end(machine.compactor.hash_for_client(revision)) for revision in compact_revisions
     } == hashes

@@ -1,3 +1,5 @@
+"""KeyCounts, which caches the number of keys between boundary keys (fences), counts ranges like a sorted list."""
+
 from bisect import bisect_left
 
 from hypothesis import settings
@@ -23,8 +25,8 @@ class Model:
             self.visited += 1
             yield key
 
-    def look(self, start, end):
-        """Yields a deleted key after each existing one."""
+    def scan(self, start, end):
+        """Yields (key, whether it exists). A deleted key follows each existing key."""
         for key in self.keys_in(start, end):
             yield key, True
             yield key + b"\0", False
@@ -57,17 +59,17 @@ class Counting(RuleBasedStateMachine):
 
     @rule(start=KEY, end=st.none() | KEY)
     def count(self, start, end):
-        assert self.counts.count(start, end, self.model.look) == self.model.count(start, end)
+        assert self.counts.count(start, end, self.model.scan) == self.model.count(start, end)
 
     @rule(start=KEY, end=st.none() | KEY, keys_max=st.integers(1, 9))
     def learn(self, start, end, keys_max):
-        at = start
-        while at is not None:
+        cursor = start
+        while cursor is not None:
             self.model.visited = 0
-            following = self.counts.learn(at, end, self.model.look, keys_max)
+            next_cursor = self.counts.learn(cursor, end, self.model.scan, keys_max)
             assert self.model.visited <= keys_max + 1
-            assert following is None or following > at
-            at = following
+            assert next_cursor is None or next_cursor > cursor
+            cursor = next_cursor
 
     @rule()
     def continue_with_a_copy(self):

@@ -65,16 +65,16 @@ class KeyspaceAgainstModel(RuleBasedStateMachine):
         request = TxnRequest(compare=[Compare(key=guard, target=Compare.VERSION, result=Compare.GREATER)])
         deletes = sorted(gone - puts.keys())
         request.success.extend([*map(delete, deletes), *starmap(put, puts.items()), get(b"\0", b"\0")])
-        holds = guard in self.model.now
-        if holds:
+        guard_exists = guard in self.model.now
+        if guard_exists:
             self.model.write({key: (value, 0) for key, value in puts.items()}, set(deletes))
         response = self.replica.txn(request)
-        assert response.succeeded == holds
+        assert response.succeeded == guard_exists
         assert response.header.revision == self.model.revision
-        if holds:
-            seen = response.responses[-1].response_range
-            assert list(seen.kvs) == self.model.within(b"\0", b"\0")
-            assert seen.header.revision == self.model.revision
+        if guard_exists:
+            range_response = response.responses[-1].response_range
+            assert list(range_response.kvs) == self.model.within(b"\0", b"\0")
+            assert range_response.header.revision == self.model.revision
 
     @rule(key=keys, end=ends, back=st.integers(-1, 60), limit=st.integers(0, 4), keys_only=st.booleans())
     def range(self, key, end, back, limit, keys_only):

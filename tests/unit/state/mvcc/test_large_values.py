@@ -24,9 +24,9 @@ def value_of(key):
     return key[::-1] * (VALUE_BYTES // len(key))
 
 
-def filled(folder, lease_of=lambda number: 1):
+def replica_with_large_values(folder, lease_of=lambda number: 1):
     replica = Replica(folder)
-    replica.put(b"k")  # a small first value must not be taken as typical
+    replica.put(b"k")  # the size of this first value must not be used to estimate the others
     for number, key in enumerate(KEYS, 1):
         replica.grant(number)
         replica.put(key, value_of(key), lease=lease_of(number))
@@ -36,7 +36,7 @@ def filled(folder, lease_of=lambda number: 1):
 
 @pytest.fixture
 def replica(tmp_path):
-    replica = filled(tmp_path)
+    replica = replica_with_large_values(tmp_path)
     yield replica
     replica.machine.abandon()
 
@@ -58,7 +58,7 @@ def with_peak(work):
         tracemalloc.stop()
 
 
-def test_a_piece_of_a_range_copies_little_more_than_it_returns(replica):
+def test_a_page_of_a_range_copies_little_more_than_it_returns(replica):
     keyspace = replica.machine.keyspace
     keyspace.budget.bytes_max = 128 << 10
     page, peak = with_peak(lambda: read_page(keyspace, b"k", b"l", bulk=False))
@@ -85,7 +85,7 @@ def test_compaction(replica):
     assert len(list(itertools.takewhile(bool, iter(replica.step, None)))) >= STEPS_MIN
 
 
-def test_a_count_at_an_earlier_revision_does_not_undo_all_that_followed(replica):
+def test_a_count_at_an_earlier_revision_does_not_load_all_later_versions(replica):
     response, peak = with_peak(lambda: replica.range(**ALL, count_only=True, revision=3))
     assert response.count == 2
     assert peak < COUNT / 2
@@ -124,7 +124,7 @@ def test_revoking_a_lease_with_large_values(replica, tmp_path):
 
 
 def test_expiry_of_many_leases_with_one_large_value_each(tmp_path):
-    replica = filled(tmp_path, lambda number: number)
+    replica = replica_with_large_values(tmp_path, lambda number: number)
     apply_in_steps(replica, (Kind.LEASE_EXPIRE, LeaseExpire(term=1, IDs=range(1, COUNT + 1))))
     assert replica.values() == {b"k": b""}
     replica.machine.abandon()

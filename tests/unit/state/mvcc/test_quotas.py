@@ -1,4 +1,4 @@
-"""Quotas of prefixes: refusals, and exact usage compared with a naive model."""
+"""Quotas of prefixes: rejected writes, and exact usage compared with a naive model."""
 
 import os
 import shutil
@@ -88,14 +88,14 @@ class QuotasAgainstModel(RuleBasedStateMachine):
                     return False
         return True
 
-    def write(self, after, do):
-        if self.fits(after):
-            do()
-            self.values = after
+    def write(self, new_values, apply_write):
+        if self.fits(new_values):
+            apply_write()
+            self.values = new_values
             return True
         before = self.replica.values()
         with pytest.raises(PrefixQuotaExceeded):
-            do()
+            apply_write()
         assert self.replica.values() == before
         return False
 
@@ -142,9 +142,9 @@ class QuotasAgainstModel(RuleBasedStateMachine):
     @rule(key=keys, end=st.sampled_from([b"", b"", b"\0", *KEYS]))
     def delete(self, key, end):
         self.replica.delete(key, end)
-        for gone in [each for each in self.values if matches(each, key, end)]:
-            del self.values[gone]
-            self.attach(gone, 0)
+        for deleted_key in [candidate for candidate in self.values if matches(candidate, key, end)]:
+            del self.values[deleted_key]
+            self.attach(deleted_key, 0)
 
     @rule(
         puts=st.dictionaries(keys, values, max_size=4),
@@ -152,14 +152,14 @@ class QuotasAgainstModel(RuleBasedStateMachine):
         is_nested=st.booleans(),
     )
     def txn(self, puts, ranges, is_nested):
-        puts = {key: v for key, v in puts.items() if not any(matches(key, *each) for each in ranges)}
-        operations = [delete(*each) for each in ranges] + [put(*each) for each in puts.items()]
+        puts = {key: v for key, v in puts.items() if not any(matches(key, *pair) for pair in ranges)}
+        operations = [delete(*pair) for pair in ranges] + [put(*pair) for pair in puts.items()]
         if is_nested:
             operations = [nested(*operations, otherwise=[put(b"a/never", b"x" * 100)])]
-        gone = [key for key in self.values if any(matches(key, *each) for each in ranges)]
-        after = {key: value for key, value in self.values.items() if key not in gone} | puts
+        deleted_keys = [key for key in self.values if any(matches(key, *pair) for pair in ranges)]
+        after = {key: value for key, value in self.values.items() if key not in deleted_keys} | puts
         if self.write(after, lambda: self.replica.txn(TxnRequest(success=operations))):
-            for key in [*gone, *puts]:
+            for key in [*deleted_keys, *puts]:
                 self.attach(key, 0)
 
     @rule(key=keys, value=values)
@@ -223,7 +223,7 @@ class QuotasAgainstModel(RuleBasedStateMachine):
     @invariant()
     def agrees(self):
         assert self.replica.values() == self.values
-        quotas = {each.prefix: each for each in self.replica.machine.quotas.all()}
+        quotas = {quota.prefix: quota for quota in self.replica.machine.quotas.all()}
         assert set(quotas) == set(self.limits)
         for prefix, quota in quotas.items():
             assert (quota.used_keys, quota.used_bytes) == self.used(prefix, self.values), prefix
@@ -239,20 +239,20 @@ def set_quota(replica, prefix, **limits):
     return QuotaSetResponse.FromString(replica.do(Kind.QUOTA_SET, request)[1]).quota
 
 
-def refusal(do):
-    with pytest.raises(PrefixQuotaExceeded) as refused:
+def rejection_message(do):
+    with pytest.raises(PrefixQuotaExceeded) as raised:
         do()
-    return refused.value.text.removeprefix("kvstore: ")
+    return raised.value.text.removeprefix("kvstore: ")
 
 
-def test_refusal_names_prefix_limit_and_usage(replica):
+def test_rejection_names_prefix_limit_and_usage(replica):
     set_quota(replica, b"/team-a/", keys_max=2, bytes_max=100)
     replica.put(b"/team-a/1", b"x" * 41)
-    assert refusal(lambda: replica.put(b"/team-a/2", b"x" * 60)) == (
+    assert rejection_message(lambda: replica.put(b"/team-a/2", b"x" * 60)) == (
         'quota on "/team-a/" exceeded: 100 bytes allowed, 50 in use, 69 more requested'
     )
     replica.put(b"/team-a/2", b"x")
-    assert refusal(lambda: replica.put(b"/team-a/3")) == (
+    assert rejection_message(lambda: replica.put(b"/team-a/3")) == (
         'quota on "/team-a/" exceeded: 2 keys allowed, 2 in use, 1 more requested'
     )
     replica.put(b"/team-b/3", b"x" * 1000)
@@ -281,6 +281,6 @@ def test_invalid_prefixes(replica, prefix):
 def test_only_the_result_of_a_transaction_counts(replica):
     set_quota(replica, b"p", keys_max=2)
     replica.put(b"p1")
-    refusal(lambda: replica.txn(TxnRequest(success=[put(b"p2"), put(b"p3")])))
+    rejection_message(lambda: replica.txn(TxnRequest(success=[put(b"p2"), put(b"p3")])))
     assert replica.values() == {b"p1": b""}
     replica.txn(TxnRequest(success=[put(b"p2"), put(b"p3"), delete(b"p1", b"p2")]))

@@ -12,7 +12,7 @@ NONE, ASCEND, DESCEND = range(3)
 
 @pytest.fixture(params=[1, 2_000], ids=["key by key", "in one piece"])
 def replica(tmp_path, request):
-    """a=3 b=2 c=1 d=0 at revisions 2 to 5, and b put again at 6. Half of it is in LMDB, half in the write buffer."""
+    """a=3 b=2 c=1 d=0 at revisions 2 to 5, and b put again at 6. The first three puts are flushed to LMDB."""
     replica = Replica(str(tmp_path), budget=tiny(request.param))
     for key, value in ((b"a", b"3"), (b"b", b"2"), (b"c", b"1")):
         replica.put(key, value)
@@ -54,8 +54,9 @@ def test_counts_without_keys(replica):
 
 @pytest.mark.parametrize("later", [0, STEP_BULK_ITEMS])
 def test_total_count_at_a_past_revision(tmp_path, later):
-    """Keys were created, deleted, created again and changed since. A few changes are undone from the current counts;
-    after many, all keys are counted."""
+    """Keys were created, deleted, created again and changed after that revision. If there are few later changes, the
+    count is the current count with those changes undone. Otherwise all keys are counted.
+    """
     replica = Replica(str(tmp_path))
     for number in range(600):
         replica.put(b"k%03d" % number, b"v")
@@ -94,8 +95,8 @@ def test_a_page_stops_at_the_limit_in_bytes(replica):
     unflushed = read_page(keyspace, b"a", None)
     assert (unflushed.count, unflushed.next_key) == (2, b"b\0")
     replica.machine.flush()
-    stored = read_page(keyspace, b"a", None)
-    assert (stored.fields, stored.next_key) == (unflushed.fields, b"b\0")
+    flushed = read_page(keyspace, b"a", None)
+    assert (flushed.fields, flushed.next_key) == (unflushed.fields, b"b\0")
 
 
 @pytest.mark.parametrize("options", [{"limit": 2}, {"count_only": True}, {}])

@@ -1,4 +1,7 @@
-"""kvstore/member/state/storage/change_log.py: the author of each revision, in memory and on disk."""
+"""Tests the change log, which records the author of each revision, in memory and on disk.
+
+A piece is one stored record of the change log, and covers several changes. "-" marks a deletion.
+"""
 
 import random
 
@@ -54,7 +57,7 @@ def test_consecutive_entries_of_one_client_share_an_author_record(log):
     log.put(b"z", named=False)
     log.put(b"z")
     assert len(log.machine.storage.write_buffer.filling.authors) == 5
-    names = [who for *_, who in durable_changes(log)]
+    names = [name for *_, name in durable_changes(log)]
     assert names == ["ann", "ann", "ann", "ann", "bob", "ann", "bob", "", "ann"]
 
 
@@ -124,33 +127,33 @@ def test_excluded_keys_are_not_stored(tmp_path):
 
 @pytest.mark.parametrize("seed", range(scaled(6)))
 def test_generated_changes_have_their_own_author_and_time(tmp_path, monkeypatch, seed):
-    """Each change that is not excluded is logged with its author and time, and nothing else is stored or charged."""
+    """Each change that is not excluded is logged with its author and time, and nothing else is stored or counted."""
     monkeypatch.setattr(change_log, "PIECE_KEYS", 9)
     monkeypatch.setattr(change_log, "EXCLUDED_RUN", 4)
-    generator, log, writes = random.Random(seed), Log(str(tmp_path), excluded=(b"x",)), []
+    rng, log, writes = random.Random(seed), Log(str(tmp_path), excluded=(b"x",)), []
     for step in range(1, 120):
-        named, commands = generator.random() < 0.9, []
-        for _ in range(generator.choice([1, 1, 3, 12])):
-            key = generator.choice([b"a", b"b", b"x", b"x", b"x", b"x"]) + b"%d" % generator.randrange(3)
-            name, who = generator.choice([("ann", ANN), ("bob", BOB)])
-            commands.append((who, *put(key)))
+        named, commands = rng.random() < 0.9, []
+        for _ in range(rng.choice([1, 1, 3, 12])):
+            key = rng.choice([b"a", b"b", b"x", b"x", b"x", b"x"]) + b"%d" % rng.randrange(3)
+            name, client = rng.choice([("ann", ANN), ("bob", BOB)])
+            commands.append((client, *put(key)))
             writes.append((len(writes) + 2, key, name * named, step * named))
         log.apply(*commands, at_ms=step, named=named)
-        if generator.random() < 0.1:
+        if rng.random() < 0.1:
             log.machine.flush()
-    logged = [each for each in writes if not each[1].startswith(b"x")]
+    logged = [write for write in writes if not write[1].startswith(b"x")]
     assert durable_changes(log) == [(revision, key, "", name) for revision, key, name, _ in logged]
     for revision, key, name, at_ms in writes:
         recorded_ms, recorded = log.machine.storage.change_log.author_of(key, revision, 0)
         expected = (0, "") if key.startswith(b"x") else (at_ms, name)
         assert (recorded_ms, recorded.user or recorded.certificate) == expected
-    stored = [
-        ChangedKeys.FromString(each) for _, each in log.machine.storage.reader.table(change_log.CHANGES)
+    pieces = [
+        ChangedKeys.FromString(value) for _, value in log.machine.storage.reader.table(change_log.CHANGES)
     ]
-    assert stored[-1].logged_bytes == len(logged) * (2 + change_log.CHANGE_BYTES)
+    assert pieces[-1].logged_bytes == len(logged) * (2 + change_log.CHANGE_BYTES)
     times = {}
-    for each in stored:
-        for first, last, at_ms in change_log.Piece(each, bound(len(writes) + 1)).times():
+    for piece in pieces:
+        for first, last, at_ms in change_log.Piece(piece, bound(len(writes) + 1)).times():
             times |= dict.fromkeys(range(first, last + 1), at_ms)
     assert times.items() <= {(revision, at_ms) for revision, _, _, at_ms in writes}
     assert set(times.values()) == {at_ms for *_, at_ms in logged if at_ms}
@@ -165,7 +168,7 @@ def test_expiry_keeps_up_with_the_small_pieces_between_excluded_keys(tmp_path):
     assert len(log.changes()) <= 60 + 1_000 // change_log.CHANGE_BYTES + 1
 
 
-def test_nothing_is_logged_without_room(tmp_path):
+def test_nothing_is_logged_if_the_size_limit_is_zero(tmp_path):
     log = Log(str(tmp_path), bytes_max=0)
     log.put(b"a")
     log.machine.flush()
