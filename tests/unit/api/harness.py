@@ -55,15 +55,16 @@ def renewing(ttl_ms):
 
 
 def ask(service, path, request, metadata=None):
-    """Calls a unary method of a service, through the guard."""
+    """Calls a unary method of a service, through the guard, which authenticates and authorizes calls."""
     call = FakeCall(metadata)
     service._context.guard.wrap(service.methods())[path].handler(call, request.SerializeToString())
     return call
 
 
 class Serving:
-    """The context of services, built on a replica. Proposals are applied immediately, and deferred work waits in
-    `due`."""
+    """The Context that services need, built on a replica. Proposals are applied immediately, and deferred work waits
+    in `due`.
+    """
 
     step_s = 1.0
     """The duration in seconds of each step of a long call, which exceeds a time slice."""
@@ -104,11 +105,11 @@ class Serving:
 
     def run(self):
         """Runs callbacks until none is left. Returns how many ran."""
-        turns = 0
+        callback_count = 0
         while self.due:
-            turns += 1
+            callback_count += 1
             self.due.popleft()()
-        return turns
+        return callback_count
 
 
 class ApiHarness(Serving):
@@ -122,7 +123,7 @@ class ApiHarness(Serving):
         self.answers_reads = True  # if False, the callbacks of linearizable reads wait in `reads`
         self.proposed = []
         self.waiting = []  # the callbacks of `proposed`
-        self.graces = []  # (lease, session, when its stream broke)
+        self.graces = []  # started grace periods: (lease, session, when its stream broke)
         self.timers = []
         replica, config = Replica(directory, budget=budget), load([], {})
         machine, tokens = replica.machine, simple_tokens(config, replica.machine, lambda: self.now, random)
@@ -146,9 +147,9 @@ class ApiHarness(Serving):
             for path in (*RULES, "/etcdserverpb.KV/Forgotten")
         }
         services.update(self.watches.methods())
-        routers = Hints(machine), DelayedProposals(self.context.driver, self.context.call_later)
-        self.instance_expiry = InstanceExpiry(machine, *routers)
-        self.readiness = ReadinessService(self.context, lease_manager, *routers, random)
+        hint_senders = Hints(machine), DelayedProposals(self.context.driver, self.context.call_later)
+        self.instance_expiry = InstanceExpiry(machine, *hint_senders)
+        self.readiness = ReadinessService(self.context, lease_manager, *hint_senders, random)
         # Keep the echo for Hints, because the real method sends nothing until there is an announcement.
         hints = services["/kvstore.v1.Readiness/Hints"]
         services.update({**self.readiness.methods(), "/kvstore.v1.Readiness/Hints": hints})

@@ -21,19 +21,19 @@ from kvstore.pb.readiness_pb2 import Announcement, AnnounceRequest, HintsRequest
 from tests.unit.api.harness import ApiHarness
 
 USERS = ("nobody", "root", "reader", "writer", "both", "idle")
-ALL, NAMED, ROOT = "nobody root reader writer both idle", "root reader writer both idle", "root"
+EVERYONE, AUTHENTICATED, ROOT = "nobody root reader writer both idle", "root reader writer both idle", "root"
 READERS, WRITERS, READ_WRITERS = "root reader both", "root writer both", "root both"
 LEADER = election.LeaderKey(name=b"a", key=b"a/1")
 
 # Methods whose requests do not matter to the rule.
 ANY_REQUEST = {
-    ALL: """
+    EVERYONE: """
         etcdserverpb.Auth/AuthStatus etcdserverpb.Auth/Authenticate
         grpc.reflection.v1.ServerReflection/ServerReflectionInfo
         grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo grpc.health.v1.Health/Check
         grpc.health.v1.Health/Watch
     """,
-    NAMED: """
+    AUTHENTICATED: """
         etcdserverpb.Cluster/MemberList etcdserverpb.Maintenance/Status kvstore.v1.Overview/Watch
         kvstore.v1.Overview/Routed kvstore.v1.Quota/List
     """,
@@ -62,7 +62,7 @@ EXPECTED = {
         pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"a", range_end=b"b")),
         READERS,
     ),
-    "/etcdserverpb.Lease/LeaseGrant": (pb.LeaseGrantRequest(TTL=10), NAMED),
+    "/etcdserverpb.Lease/LeaseGrant": (pb.LeaseGrantRequest(TTL=10), AUTHENTICATED),
     "/etcdserverpb.Lease/LeaseRevoke": (pb.LeaseRevokeRequest(ID=5), WRITERS),
     "/etcdserverpb.Lease/LeaseKeepAlive": (pb.LeaseKeepAliveRequest(ID=5), WRITERS),
     "/etcdserverpb.Lease/LeaseTimeToLive": (pb.LeaseTimeToLiveRequest(ID=5, keys=True), READERS),
@@ -71,7 +71,7 @@ EXPECTED = {
     "/kvstore.Cluster/MemberAddReadOnly": (pb.MemberAddRequest(), ROOT),
     "/kvstore.Cluster/Cutover": (pb.AlarmRequest(), ROOT),
     "/kvstore.Cluster/Successor": (None, ROOT),
-    "/etcdserverpb.Maintenance/Alarm": (pb.AlarmRequest(action=pb.AlarmRequest.GET), NAMED),
+    "/etcdserverpb.Maintenance/Alarm": (pb.AlarmRequest(action=pb.AlarmRequest.GET), AUTHENTICATED),
     "/etcdserverpb.Auth/UserGet": (pb.AuthUserGetRequest(name="reader"), "root reader"),
     "/etcdserverpb.Auth/RoleGet": (pb.AuthRoleGetRequest(role="writes"), WRITERS),
     "/v3lockpb.Lock/Lock": (lock.LockRequest(name=b"a"), READ_WRITERS),
@@ -117,9 +117,9 @@ def api(tmp_path_factory):
     return ApiHarness(str(tmp_path_factory.mktemp("api")), Random(1))
 
 
-OTHERS = [
-    ("/etcdserverpb.Lease/LeaseTimeToLive", pb.LeaseTimeToLiveRequest(ID=5), NAMED),
-    ("/etcdserverpb.Lease/LeaseRevoke", pb.LeaseRevokeRequest(ID=6), NAMED),
+EXTRA_CASES = [
+    ("/etcdserverpb.Lease/LeaseTimeToLive", pb.LeaseTimeToLiveRequest(ID=5), AUTHENTICATED),
+    ("/etcdserverpb.Lease/LeaseRevoke", pb.LeaseRevokeRequest(ID=6), AUTHENTICATED),
     ("/etcdserverpb.Maintenance/Alarm", pb.AlarmRequest(action=pb.AlarmRequest.ACTIVATE), ROOT),
     ("/kvstore.v1.Readiness/Hints", HintsRequest(key=b"a", range_end=b"\0"), ROOT),
 ]
@@ -127,16 +127,18 @@ OTHERS = [
 
 
 @pytest.mark.parametrize(
-    ("path", "request_", "allowed"), [*((path, *row) for path, row in EXPECTED.items()), *OTHERS]
+    ("path", "request_", "allowed"), [*((path, *row) for path, row in EXPECTED.items()), *EXTRA_CASES]
 )
 def test_allowed_users(api, path, request_, allowed):
     request = request_ or REQUESTS.get(path, pb.StatusRequest)()
     errors = {user: api.call(user, path, request) for user in USERS}
     assert [user for user in USERS if errors[user] == ""] == allowed.split()
-    refusals = {text for user, text in errors.items() if text and user != "nobody"}
-    assert refusals <= {"etcdserver: permission denied"}
+    rejections = {text for user, text in errors.items() if text and user != "nobody"}
+    assert rejections <= {"etcdserver: permission denied"}
     assert errors["nobody"] in ("", "etcdserver: user name is empty")
-    assert api.call("forged", path, request) == ("" if allowed == ALL else "etcdserver: invalid auth token")
+    assert api.call("forged", path, request) == (
+        "" if allowed == EVERYONE else "etcdserver: invalid auth token"
+    )
 
 
 def test_method_without_a_rule_is_refused(api):

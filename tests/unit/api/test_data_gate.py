@@ -1,4 +1,4 @@
-"""Tests which calls wait for the cluster's data, and which events end the wait."""
+"""Tests the gate at which calls wait until a new member has the cluster's data, and the events that open it."""
 
 from types import SimpleNamespace
 
@@ -47,7 +47,7 @@ def test_status_passes_after_an_election_timeout_without_a_leader():
     assert member.gate.holds(RANGE)
 
 
-def test_an_own_write_in_the_replayed_log_opens_the_gate_without_a_quorum():
+def test_a_write_of_this_member_in_the_replayed_log_opens_the_gate_without_a_quorum():
     member = NewMember(leader_id=0)
     member.last_batch = (2, 1)
     member.run_until(0.1)

@@ -114,5 +114,5 @@ def test_every_error_is_used():
 
 def test_every_error_has_a_text():
     """The exceptions are base classes, which are never raised themselves."""
-    silent = [kind for kind in error_classes() if not kind.text and "__init__" not in vars(kind)]
-    assert silent == [errors.StoreError, errors.InvalidRequest]
+    without_text = [kind for kind in error_classes() if not kind.text and "__init__" not in vars(kind)]
+    assert without_text == [errors.StoreError, errors.InvalidRequest]

@@ -18,13 +18,13 @@ from kvstore.pb import v3lockpb_pb2 as lock
 from tests.unit.api.harness import ApiHarness, ask
 
 
-class Steps:
+class PendingServices:
     """The services, with reads, hashes and proposals that stay pending until a test completes them."""
 
     def __init__(self, folder):
         self.api = ApiHarness(str(folder), Random(1))
         self.api.answers_reads = False
-        self.hashing = []
+        self.pending_hashes = []
         self.changes = []
         self._context = context = self.api.context
         passwords = Passwords(
@@ -44,7 +44,7 @@ class Steps:
         }
 
     def _run(self, work, done):
-        self.hashing.append(lambda: done(b"hash"))
+        self.pending_hashes.append(lambda: done(b"hash"))
 
     def request(self, change, done, deadline):
         self.changes.append(change)
@@ -57,12 +57,12 @@ class Steps:
         """Completes the pending reads and hashes, and the last proposal."""
         for read in self.api.reads:
             read(None)
-        for finish in self.hashing:
+        for finish in self.pending_hashes:
             finish()
         if self.api.waiting:
             self.api.waiting[-1]((1, b""))
 
-    def written(self):
+    def write_count(self):
         return len(self.api.proposed) + len(self.changes)
 
 
@@ -80,22 +80,24 @@ WRITES = {
 @pytest.mark.parametrize("gives_up", [False, True])
 @pytest.mark.parametrize("name", WRITES)
 def test_steps_before_the_write(tmp_path, name, gives_up):
-    steps = Steps(tmp_path)
+    services = PendingServices(tmp_path)
     path, request = WRITES[name]
-    future_token = f"letters.{steps.api.replica.machine.applied_index + 1}" if "token" in name else ""
-    call = steps.begin(
+    future_token = f"letters.{services.api.replica.machine.applied_index + 1}" if "token" in name else ""
+    call = services.begin(
         f"/{'v3electionpb' if 'Election' in path else 'etcdserverpb'}.{path}", request, future_token
     )
-    steps.api.context.auth.tokens[future_token] = steps.api.context.auth.tokens[steps.api.tokens["root"]]
-    before = steps.written()
+    services.api.context.auth.tokens[future_token] = services.api.context.auth.tokens[
+        services.api.tokens["root"]
+    ]
+    before = services.write_count()
     call.cancelled = gives_up
-    steps.complete_pending()
-    assert steps.written() - before == (not gives_up)
+    services.complete_pending()
+    assert services.write_count() - before == (not gives_up)
 
 
 def test_waiting_writes_report_that_they_are_abandoned(tmp_path):
     """Abandoned writes are dropped when there is a leader again (replication/proposals.py)."""
-    steps = Steps(tmp_path)
+    services = PendingServices(tmp_path)
     requests = {
         "etcdserverpb.KV/Put": pb.PutRequest(key=b"a"),
         "etcdserverpb.KV/DeleteRange": pb.DeleteRangeRequest(key=b"a"),
@@ -114,21 +116,21 @@ def test_waiting_writes_report_that_they_are_abandoned(tmp_path):
         "v3electionpb.Election/Resign": election.ResignRequest(leader=election.LeaderKey(key=b"n/1", rev=1)),
     }
     large = pb.RequestOp(request_put=pb.PutRequest(key=b"a", value=bytes(100_000)))
-    ranged = pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=b"b", range_end=b"c"))
+    range_deletion = pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=b"b", range_end=b"c"))
     cases = [
         *requests.items(),
         ("etcdserverpb.KV/Put", large.request_put),
-        ("etcdserverpb.KV/DeleteRange", ranged.request_delete_range),
+        ("etcdserverpb.KV/DeleteRange", range_deletion.request_delete_range),
         ("etcdserverpb.KV/Txn", pb.TxnRequest(success=[large])),
-        ("etcdserverpb.KV/Txn", pb.TxnRequest(success=[large, ranged])),
+        ("etcdserverpb.KV/Txn", pb.TxnRequest(success=[large, range_deletion])),
         ("etcdserverpb.KV/Compact", pb.CompactionRequest(revision=1, physical=True)),
         ("v3lockpb.Lock/Lock", lock.LockRequest(name=b"n")),
     ]
     for path, request in cases:
-        call = steps.begin(f"/{path}", request)
-        done = steps.api.waiting[-1]
+        call = services.begin(f"/{path}", request)
+        done = services.api.waiting[-1]
         assert not done.is_abandoned, path
         call.cancelled = True
         assert done.is_abandoned, path
         done(errors.NoLeader())
-    assert len(steps.api.waiting) == len(cases)
+    assert len(services.api.waiting) == len(cases)

@@ -89,17 +89,17 @@ def test_certificate_names_the_user_only_if_configured(api, tmp_path):
 def test_call_waits_until_its_token_is_known(api):
     api.answers_reads = False
     future_token = {"token": f"letters.{api.replica.machine.applied_index + 1}"}
-    known, unknown, failed = (api.begin(future_token, RANGE, READ_A) for _ in range(3))
-    assert known.ended is None and len(api.reads) == 3
+    known_call, unknown_call, failed_call = (api.begin(future_token, RANGE, READ_A) for _ in range(3))
+    assert known_call.ended is None and len(api.reads) == 3
     api.reads[1](None)  # the member has caught up, and the token is still unknown
-    assert unknown.ended == BAD_TOKEN
+    assert unknown_call.ended == BAD_TOKEN
     api.context.auth.tokens[future_token["token"]] = api.context.auth.tokens[api.tokens["reader"]]
     api.reads[0](None)
-    assert known.ended == (0, "")
+    assert known_call.ended == (0, "")
     api.reads[2](errors.NoLeader())
-    assert failed.ended == (Status.UNAVAILABLE, "etcdserver: no leader")
-    past = api.begin({"token": "letters.1"}, RANGE, READ_A)
-    assert past.ended == BAD_TOKEN and len(api.reads) == 3
+    assert failed_call.ended == (Status.UNAVAILABLE, "etcdserver: no leader")
+    old_token_call = api.begin({"token": "letters.1"}, RANGE, READ_A)
+    assert old_token_call.ended == BAD_TOKEN and len(api.reads) == 3
 
 
 def test_stream_waits_until_its_token_is_known_and_keeps_its_messages(api):
@@ -138,7 +138,7 @@ CHANGES = {
 @pytest.mark.parametrize("change", CHANGES)
 @pytest.mark.parametrize("stream", STREAMS)
 def test_open_streams_end_with_the_permission_and_not_with_the_token(api, stream, change):
-    """Clients learn a changed password only later, so only new streams require it."""
+    """Open streams survive a password change, because clients get the new password only later."""
     (path, first, later_request), (make_change, ended) = STREAMS[stream], CHANGES[change]
     call = api.begin(api.metadata("both"), path, first)
     make_change(api)
@@ -179,24 +179,26 @@ def test_watches_of_anonymous_users_are_cancelled(tmp_path):
 def test_streams_with_a_certificate_outlast_changes_of_their_user(tmp_path):
     """The streams also survive while authentication is disabled. The client has no token that it could renew."""
     api = ApiHarness(str(tmp_path), Random(1), certificates=True)
-    watching = api.begin({}, WATCH, CREATE, common_name="root")
-    renewing = api.begin({}, KEEP_ALIVE, RENEW, common_name="root")
+    watch_call = api.begin({}, WATCH, CREATE, common_name="root")
+    keep_alive_call = api.begin({}, KEEP_ALIVE, RENEW, common_name="root")
     command = AuthorizedCommand(user="root", revision=api.context.auth.revision, kind=Kind.AUTH_DISABLE)
     api.replica.do(Kind.AUTHORIZED, command)
     api.replica.do(Kind.AUTH_ENABLE, pb.AuthEnableRequest())
     api.replica.machine.turn()
     api.handler.message(RENEW.SerializeToString())
-    assert [response.canceled for response in responses(watching)] == [False]
-    assert renewing.ended is None and len(renewing.sent) == 2
+    assert [response.canceled for response in responses(watch_call)] == [False]
+    assert keep_alive_call.ended is None and len(keep_alive_call.sent) == 2
 
 
 def test_refused_watch_has_etcds_text(api):
-    (refused,) = responses(watch(api, "writer"))
-    assert (refused.watch_id, refused.created, refused.canceled) == (-1, True, True)
-    assert refused.cancel_reason == "rpc error: code = PermissionDenied desc = etcdserver: permission denied"
+    (rejection,) = responses(watch(api, "writer"))
+    assert (rejection.watch_id, rejection.created, rejection.canceled) == (-1, True, True)
+    assert (
+        rejection.cancel_reason == "rpc error: code = PermissionDenied desc = etcdserver: permission denied"
+    )
 
 
-def test_nothing_is_passed_on_after_the_end(api):
+def test_no_message_reaches_the_handler_after_the_stream_is_rejected(api):
     call = api.begin(api.metadata("reader"), OBSERVE, OBSERVE_A)
     revoke(api, "reader", "reads")
     api.replica.machine.turn()
@@ -226,14 +228,16 @@ def test_announced_instance_when_its_user_changes(api):
 
 def test_no_takeover_while_a_member_is_too_old(api):
     """An old member would ignore `take_over`, and keep the instance that the other members have dropped."""
-    older = api.replica.machine.cluster.members[0xAB] = MemberRecord(member=pb.Member(ID=0xAB), data_id=1)
+    old_member = api.replica.machine.cluster.members[0xAB] = MemberRecord(
+        member=pb.Member(ID=0xAB), data_id=1
+    )
     text = "kvstore: upgrade all members first: ab runs a version that does not know this"
-    for level, take_over, ended in (
+    for feature_version, take_over, ended in (
         (0, True, (Status.FAILED_PRECONDITION, text)),
         (0, False, None),
         (1, True, None),
     ):
-        older.level = level
+        old_member.level = feature_version
         announcement = Announcement(key=b"a", lease_id=9, take_over=take_over)
         call = api.begin(api.metadata("writer"), ANNOUNCE, AnnounceRequest(announce=announcement))
         assert call.ended == ended

@@ -10,7 +10,7 @@ from kvstore.member.api import passwords as module
 from kvstore.member.api.passwords import Passwords, PasswordThread
 
 COST = 4
-RIGHT = bcrypt.hashpw(b"right", bcrypt.gensalt(COST))
+RIGHT_HASH = bcrypt.hashpw(b"right", bcrypt.gensalt(COST))
 
 
 class PasswordHarness:
@@ -25,12 +25,12 @@ class PasswordHarness:
             run=lambda work, done: self.work.append((work, done)),
             now=lambda: self.now,
             call_later=lambda delay, call: self.timers.append((self.now + delay, call)),
-            on_accepted=lambda *times: self.accepted.append(times),
+            on_accepted=lambda *times: self.accepted_times.append(times),
         )
-        self.accepted = []
+        self.accepted_times = []
         self.answers = []
 
-    def check(self, user, password, hashed=RIGHT, name=""):
+    def check(self, user, password, hashed=RIGHT_HASH, name=""):
         self.passwords.check(user, hashed, password, lambda right: self.answers.append((name or user, right)))
 
     def step(self):
@@ -39,7 +39,7 @@ class PasswordHarness:
             self.timers.sort(key=lambda timer: timer[0])
             self.now, wake = self.timers.pop(0)
             wake()
-        assert len(self.work) <= 1, "one at a time"
+        assert len(self.work) <= 1, "only one hash is computed at a time"
         if self.work:
             work, done = self.work.pop(0)
             done(work())
@@ -59,7 +59,7 @@ def harness():
 
 def test_right_and_wrong_passwords(harness):
     harness.check("u", "right")
-    harness.passwords.check("u", RIGHT, "cancelled", lambda right: pytest.fail("asked"), lambda: False)
+    harness.passwords.check("u", RIGHT_HASH, "cancelled", lambda right: pytest.fail("asked"), lambda: False)
     harness.check("u", "wrong")
     harness.check("nobody", "right", None)
     harness.check("broken", "", b"")
@@ -73,15 +73,15 @@ def test_right_and_wrong_passwords(harness):
     ]
 
 
-def test_unknown_users_take_as_long(harness, monkeypatch):
+def test_checks_of_unknown_users_take_as_long_as_others(harness, monkeypatch):
     hash_prefixes = []
-    real = bcrypt.checkpw
+    real_checkpw = bcrypt.checkpw
 
-    def counted(password, hashed):
+    def recording_checkpw(password, hashed):
         hash_prefixes.append(hashed[:7])
-        return real(password, hashed)
+        return real_checkpw(password, hashed)
 
-    monkeypatch.setattr(bcrypt, "checkpw", counted)
+    monkeypatch.setattr(bcrypt, "checkpw", recording_checkpw)
     harness.check("nobody", "guess", None)
     harness.check("broken", "guess", b"junk")
     harness.check("u", "guess")
@@ -110,7 +110,7 @@ def test_failed_attempts_delay_this_user_only(harness):
     assert harness.now - before < 2, "a correct password resets the delay"
 
 
-@pytest.mark.parametrize("hashed", [RIGHT, None], ids=["right", "none"])
+@pytest.mark.parametrize("hashed", [RIGHT_HASH, None], ids=["right", "none"])
 def test_an_old_password_delays_no_other_client(harness, hashed):
     """A password was changed, and many clients still log in with the old one."""
     for _ in range(module.WAITING_PER_USER_MAX + 1):
@@ -118,7 +118,7 @@ def test_an_old_password_delays_no_other_client(harness, hashed):
     harness.check("app", "right", name="new")
     assert len(harness.run()) == module.WAITING_PER_USER_MAX + 2
     assert ("new", True) in harness.answers
-    assert harness.now < 0.2, "each hash is computed once, or twice"
+    assert harness.now < 0.2, "a repeated wrong password is hashed at most twice"
     with pytest.raises(errors.AuthenticationFailed):
         harness.check("app", "old", hashed)
     changed_back = bcrypt.hashpw(b"old", bcrypt.gensalt(COST))
@@ -141,14 +141,14 @@ def test_new_hash(harness):
 
 def test_hashes_made_elsewhere(harness):
     """Go and OpenBSD ignore the last four bits of a salt. Excessive costs are rejected: cost 31 takes a day."""
-    last = module._LETTERS.index(RIGHT[28:29])
+    last = module._LETTERS.index(RIGHT_HASH[28:29])
     for bits in range(16):
         letter = module._LETTERS[last | bits : (last | bits) + 1]
-        harness.check("u", "right", RIGHT[:28] + letter + RIGHT[29:])
+        harness.check("u", "right", RIGHT_HASH[:28] + letter + RIGHT_HASH[29:])
     assert harness.run() == [("u", True)] * 16
     harness.answers.clear()
     for cost in (b"00", b"03", b"17", b"31", b"32", b"99"):
-        harness.check("u", "right", RIGHT[:4] + cost + RIGHT[6:])
+        harness.check("u", "right", RIGHT_HASH[:4] + cost + RIGHT_HASH[6:])
     assert harness.run() == [("u", False)] * 6
 
 
@@ -166,11 +166,11 @@ async def test_an_exception_does_not_keep_others_waiting(monkeypatch):
         with monkeypatch.context() as patched:
             patched.setattr(bcrypt, "checkpw", broken)
             patched.setattr(bcrypt, "hashpw", broken)
-            passwords.check("u", RIGHT, "right", answers.put_nowait)
+            passwords.check("u", RIGHT_HASH, "right", answers.put_nowait)
             assert await answers.get() is False
             passwords.make("new", answers.put_nowait)
             assert isinstance(await answers.get(), errors.Internal)
-        passwords.check("other", RIGHT, "right", answers.put_nowait)
+        passwords.check("other", RIGHT_HASH, "right", answers.put_nowait)
         assert await answers.get() is True
     finally:
         thread.close()
@@ -184,7 +184,7 @@ def test_only_correct_passwords_are_reported_as_delays(harness):
     while harness.work:
         harness.now += 1.0
         harness.step()
-    assert harness.accepted == [(3.0, 1.0)]
+    assert harness.accepted_times == [(3.0, 1.0)]
 
 
 @pytest.mark.parametrize("hash_s", [0.1, 0.4])
@@ -194,16 +194,16 @@ def test_hashes_are_not_wasted_on_clients_that_are_about_to_give_up(harness, mon
     next_attempts = {f"user{number}": number * 0.03 for number in range(200)}
     hashes = 0
     while next_attempts:
-        for user, began in list(next_attempts.items()):
-            if began <= harness.now:
-                next_attempts[user] = began + 6.0
+        for user, began_at in list(next_attempts.items()):
+            if began_at <= harness.now:
+                next_attempts[user] = began_at + 6.0
                 harness.passwords.check(
                     user,
-                    RIGHT,
+                    RIGHT_HASH,
                     "right",
                     lambda right, user=user: next_attempts.pop(user),
-                    lambda began=began: harness.now < began + 2.0,
-                    began + 2.0,
+                    lambda began_at=began_at: harness.now < began_at + 2.0,
+                    began_at + 2.0,
                 )
         harness.now += hash_s
         if harness.work:
@@ -216,7 +216,7 @@ def test_login_with_the_most_time_left_goes_first_if_all_are_about_to_time_out(h
     order = []
     for user, deadline in (("running", 9.0), ("early", 1.5), ("late", 2.5), ("middle", 2.0)):
         harness.passwords.check(
-            user, RIGHT, "right", lambda _, user=user: order.append(user), deadline=deadline
+            user, RIGHT_HASH, "right", lambda _, user=user: order.append(user), deadline=deadline
         )
     harness.now = 1.0
     harness.step()

@@ -1,4 +1,4 @@
-"""Quotas of requests per second: buckets, each member's share, and what is counted."""
+"""Quotas of requests per second: token buckets, each member's share, and which requests count."""
 
 import pytest
 
@@ -27,7 +27,7 @@ def limits(members=1, **rates):
     return Limits(quotas, members), quotas
 
 
-def admitted(rates, key, now, tries):
+def admitted_count(rates, key, now, tries):
     count = 0
     for _ in range(tries):
         try:
@@ -40,28 +40,28 @@ def admitted(rates, key, now, tries):
 
 def test_burst_of_one_second_and_then_the_rate():
     rates, quotas = limits(p=10)
-    assert admitted(rates, b"p1", 100.0, 50) == 10
-    assert admitted(rates, b"p1", 100.05, 50) == 0
-    assert admitted(rates, b"p1", 100.35, 50) == 3
-    assert admitted(rates, b"p1", 1000.0, 50) == 10, "the bucket holds one second's worth of requests"
-    assert admitted(rates, b"q", 1000.0, 50) == 50
+    assert admitted_count(rates, b"p1", 100.0, 50) == 10
+    assert admitted_count(rates, b"p1", 100.05, 50) == 0
+    assert admitted_count(rates, b"p1", 100.35, 50) == 3
+    assert admitted_count(rates, b"p1", 1000.0, 50) == 10, "the bucket holds one second's worth of requests"
+    assert admitted_count(rates, b"q", 1000.0, 50) == 50
     quota = quotas.get(b"p")
     assert quota is not None and quota.refused["qps"] == 4
 
 
 def test_member_admits_its_share():
     rates, _ = limits(3, p=10)
-    assert admitted(rates, b"p", 0.0, 50) == 3
-    with pytest.raises(PrefixQuotaExceeded) as refused:
+    assert admitted_count(rates, b"p", 0.0, 50) == 3
+    with pytest.raises(PrefixQuotaExceeded) as raised:
         rates.admit((b"p",), 0.0)
-    assert refused.value.text == (
+    assert raised.value.text == (
         'kvstore: quota on "p" exceeded: 10 requests per second allowed, 3.333 of them at this member, all in use; '
         "the next in 200 ms"
     )
-    slow, _ = limits(5, p=1)
-    assert admitted(slow, b"p", 0.0, 50) == 1, "a share of 0.2 admits one request every 5 s"
-    assert admitted(slow, b"p", 4.9, 50) == 0
-    assert admitted(slow, b"p", 5.0, 50) == 1
+    slow_rates, _ = limits(5, p=1)
+    assert admitted_count(slow_rates, b"p", 0.0, 50) == 1, "a share of 0.2 admits one request every 5 s"
+    assert admitted_count(slow_rates, b"p", 4.9, 50) == 0
+    assert admitted_count(slow_rates, b"p", 5.0, 50) == 1
 
 
 def test_request_counts_once_per_quota_unless_it_is_refused():
@@ -70,21 +70,23 @@ def test_request_counts_once_per_quota_unless_it_is_refused():
         rates.admit((b"px1", b"px2", b"p"), 0.0)
     with pytest.raises(PrefixQuotaExceeded):
         rates.admit((b"p", b"px"), 0.0)
-    assert admitted(rates, b"p", 0.0, 50) == 2, "a rejected request does not count for the outer quota"
+    assert admitted_count(rates, b"p", 0.0, 50) == 2, "a rejected request does not count for the outer quota"
 
 
 def test_changed_and_removed_quotas():
     rates, quotas = limits(p=10)
-    assert admitted(rates, b"p", 0.0, 50) == 10
+    assert admitted_count(rates, b"p", 0.0, 50) == 10
     quotas.put_in(Quota(b"p", qps_max=2))
-    assert admitted(rates, b"p", 0.5, 50) == 2
+    assert admitted_count(rates, b"p", 0.5, 50) == 2
     quota = quotas.get(b"p")
     quotas.take_out(quota)
-    assert not quotas.rated and admitted(rates, b"p", 0.5, 50) == 50
+    assert not quotas.rated and admitted_count(rates, b"p", 0.5, 50) == 50
     quotas.put_in(Quota(b"q", qps_max=1))
-    assert admitted(rates, b"q", 0.5, 50) == 1
+    assert admitted_count(rates, b"q", 0.5, 50) == 1
     quotas.put_in(Quota(b"p", qps_max=10))
-    assert admitted(rates, b"p", 0.5, 50) == 10, "a new quota on the same prefix starts with a full bucket"
+    assert admitted_count(rates, b"p", 0.5, 50) == 10, (
+        "a new quota on the same prefix starts with a full bucket"
+    )
 
 
 def test_keys_of_a_transaction():

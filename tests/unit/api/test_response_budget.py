@@ -65,7 +65,7 @@ def test_only_returned_data_counts_against_the_budget(member, fields):
     assert outcomes(member, RANGE, pb.RangeRequest(**ALL, **fields)) == [OK]
 
 
-def test_unsent_responses_crowd_out_large_ranges_only(member, monkeypatch):
+def test_unsent_responses_cause_only_large_ranges_to_be_rejected(member, monkeypatch):
     monkeypatch.setattr(member.context.long_calls, "unsent_bytes", lambda: 4 << 20)
     large, small = (pb.RangeRequest(**ALL, limit=limit) for limit in (35, 15))
     busy = (Status.RESOURCE_EXHAUSTED, errors.TooManyRequests.text)

@@ -1,4 +1,4 @@
-"""When a member raises and disarms its NOSPACE alarm."""
+"""Tests when a member raises and disarms (clears) its NOSPACE alarm."""
 
 from types import SimpleNamespace
 
@@ -97,7 +97,7 @@ def test_leader_disarms_the_alarms_of_removed_members_only():
     assert member.tick(5) == []
 
 
-def test_refused_write_is_answered_when_the_alarm_is_raised():
+def test_rejected_write_gets_its_response_when_the_alarm_is_raised():
     """A write that is larger than the whole quota is rejected immediately, and by itself raises no alarm."""
     member, answered = Member(), []
     for used, number in ((0, 0), (950, 1), (950, 2)):
@@ -118,12 +118,12 @@ def test_write_refused_during_a_disarm_waits_for_the_next_alarm():
     member.apply()
     member.used = 0
     member.tick(15)
-    disarming = member.proposed.pop()
+    disarm_proposal = member.proposed.pop()
     member.machine.alarms.clear()
     member.used = 1000
     member.alarm.raise_if_full(lambda: answered.append(True))
     assert (member.proposed, answered) == ([], [])
-    disarming[1]((1, b""))
+    disarm_proposal[1]((1, b""))
     assert answered == []
     member.apply()
     assert answered == [True]

@@ -44,7 +44,7 @@ def auth():
     return auth
 
 
-# Simple
+# Simple tokens
 
 
 @pytest.fixture
@@ -82,9 +82,9 @@ def test_token_ends_with_a_change_of_its_user_only(simple, auth):
 
 def test_malformed_tokens(simple):
     for text in ("", "abc", "abc.", "abc.10", ".", "abc.-1", "abc.99999999999999999999999", "abc.\u0663"):
-        with pytest.raises(errors.InvalidAuthToken) as refused:
+        with pytest.raises(errors.InvalidAuthToken) as raised:
             simple.identity(text)
-        assert not isinstance(refused.value, TokenAhead), text
+        assert not isinstance(raised.value, TokenAhead), text
     with pytest.raises(TokenAhead):
         simple.identity("abc.11")
 
@@ -216,15 +216,15 @@ def test_invalid_options(text):
 
 def test_wrong_key_files(tmp_path, auth, clock):
     (tmp_path / "other").mkdir()
-    one, other = write_keys(tmp_path, "RS256"), write_keys(tmp_path / "other", "RS256")
-    curve = write_keys(tmp_path, "ES256")
+    rsa_keys, other_rsa_keys = write_keys(tmp_path, "RS256"), write_keys(tmp_path / "other", "RS256")
+    ec_keys = write_keys(tmp_path, "ES256")
     (tmp_path / "junk").write_text("junk")
-    mixed = TokenOptions("jwt", "RS256", one.public_file, other.private_file)
+    mixed = TokenOptions("jwt", "RS256", rsa_keys.public_file, other_rsa_keys.private_file)
     for options in (
         mixed,
-        TokenOptions("jwt", "RS256", curve.public_file, curve.private_file),
+        TokenOptions("jwt", "RS256", ec_keys.public_file, ec_keys.private_file),
         TokenOptions("jwt", "RS256", str(tmp_path / "junk")),
-        TokenOptions("jwt", "ES256", one.public_file),
+        TokenOptions("jwt", "ES256", rsa_keys.public_file),
     ):
         with pytest.raises(ValueError, match=options.method):
             open_tokens(options, auth, clock)

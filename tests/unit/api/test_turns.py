@@ -26,11 +26,11 @@ CALLS = {
     "sorted": ("KV/Range", pb.RangeRequest(**ALL, sort_order="DESCEND", sort_target="MOD")),
     "sorted, with a limit": ("KV/Range", SORTED.request_range),
     "filtered": ("KV/Range", pb.RangeRequest(**ALL, min_mod_revision=5)),
-    "names": ("KV/Range", pb.RangeRequest(**ALL, keys_only=True)),
-    "number": ("KV/Range", pb.RangeRequest(**ALL, count_only=True)),
+    "keys only": ("KV/Range", pb.RangeRequest(**ALL, keys_only=True)),
+    "count": ("KV/Range", pb.RangeRequest(**ALL, count_only=True)),
     "deleted": ("KV/Range", pb.RangeRequest(**DELETED)),
     "deleted, with a limit": ("KV/Range", pb.RangeRequest(**DELETED, limit=1)),
-    "number of deleted": ("KV/Range", pb.RangeRequest(**DELETED, count_only=True)),
+    "count of deleted": ("KV/Range", pb.RangeRequest(**DELETED, count_only=True)),
     "transaction of ranges": ("KV/Txn", pb.TxnRequest(success=[SORTED] * 3)),
     "transaction with a put": ("KV/Txn", pb.TxnRequest(success=[PUT, SORTED])),
     "leases": ("Lease/LeaseLeases", pb.LeaseLeasesRequest()),
@@ -54,7 +54,7 @@ def replica(tmp_path_factory):
 
 
 @pytest.mark.parametrize("name", CALLS)
-def test_long_calls_take_many_turns(replica, name):
+def test_long_calls_take_many_iterations(replica, name):
     replica.machine.keyspace._counts = None
     serving = Serving(replica)
     context = serving.context

@@ -1,4 +1,7 @@
-"""A write waits behind only a few large transactions, however many another client has sent."""
+"""A write waits behind only a few large transactions, however many another client has sent.
+
+The window limits the total weight of the large writes that are proposed but not yet applied.
+"""
 
 from types import SimpleNamespace
 
@@ -49,7 +52,7 @@ class PipelineHarness:
         return [payload for payload, _ in proposed]
 
 
-def test_a_few_are_proposed_at_a_time_and_clients_take_turns():
+def test_few_large_writes_are_proposed_at_a_time_and_clients_alternate():
     harness = PipelineHarness()
     calls = [harness.send("greedy", b"%d" % number) for number in range(6)]
     harness.send("modest", b"modest")
@@ -60,7 +63,7 @@ def test_a_few_are_proposed_at_a_time_and_clients_take_turns():
     assert calls[5].ended is None
 
 
-def test_others_are_proposed_alongside_a_huge_one():
+def test_other_writes_are_proposed_alongside_a_huge_write():
     harness = PipelineHarness()
     harness.send("a", b"huge", 10 * WINDOW_WEIGHT)
     harness.send("a", b"next")

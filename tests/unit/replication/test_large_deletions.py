@@ -1,4 +1,6 @@
-"""A large deletion is proposed when the members have prepared it, or when the wait for them times out."""
+"""A large deletion is proposed when the members have prepared it (collected its keys), or when the wait for them
+times out.
+"""
 
 import heapq
 from itertools import count
@@ -53,7 +55,7 @@ class Members:
     ("takes_s", "proposed_at"),
     [((1, 0.5, 0.5), 1), ((1, 0.5, 1.5), 1.5), ((1, 60, 0.5), 2.05), ((60, 1, 1), KEPT_S)],
 )
-def test_a_slow_member_is_waited_for_only_a_while(takes_s, proposed_at):
+def test_the_wait_for_a_slow_member_is_limited(takes_s, proposed_at):
     members, proposed = Members(*takes_s), []
     members.first.prepare(SELECTIONS, lambda: proposed.append(members.now))
     members.run()

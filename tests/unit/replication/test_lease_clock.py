@@ -1,4 +1,7 @@
-"""The lease clock stops while renewals cannot be accepted, and clients cannot stop it forever."""
+"""The lease clock, by which leases expire, stops while renewals cannot be accepted. Clients cannot stop it forever.
+
+There are two kinds of trouble: in a stall the member cannot work at all, and in a delay it handles requests late.
+"""
 
 import math
 import struct
@@ -17,7 +20,7 @@ UNNOTICED_S = 0.45
 
 
 class Harness:
-    """The lease clock of member 1 of three, which has leases and begins as a settled leader."""
+    """The lease clock of member 1 of three, which has leases and has been the leader for 5 s."""
 
     def __init__(self):
         self.now = 100.0
@@ -49,7 +52,8 @@ class Harness:
             assert -1e-9 <= self.clock.now() - before <= TICK_S + late_s + 1e-9
         return self.clock.now() - began
 
-    # Each kind of trouble lasts for the given seconds, and returns how far the lease clock has advanced.
+    # Each of these methods causes one kind of trouble for `seconds`, and returns how far the lease clock has
+    # advanced.
 
     def full_write_buffer(self, seconds):
         self.driver.unapplied = 1

@@ -1,4 +1,8 @@
-"""The LeaseManager and its LeaseExpiry, on a real state machine."""
+"""Tests the LeaseManager and its LeaseExpiry on a real state machine.
+
+A checkpoint records the remaining TTL of a lease in the log, and must be cleared before the lease is renewed. An
+instance is a lease that an announcer holds. `level` is the feature version of a member.
+"""
 
 import math
 from types import SimpleNamespace
@@ -31,7 +35,7 @@ class LeaderHarness:
         self.replica = Replica(directory, budget=Budget())
         self.budget = self.replica.machine.scheduler.budget
         self.now = 100.0
-        self.later = []
+        self.timers = []
         self.next_iteration = []
         self.proposed = []
         self.requests = []  # to other members: (member, kind, payload, time limit, done)
@@ -44,14 +48,14 @@ class LeaderHarness:
             enqueue=lambda kind, payload, done, author=b"": self.proposed.append((kind, payload, done)),
             read=lambda done: done(None),
         )
-        self.preparing = []  # large deletions: (selections, callback)
+        self.preparations = []  # large deletions: (selections, callback)
         self.end_instance_calls = []  # the leases that were passed to `end_instance`
         clock = LeaseClock(self.driver, None, now=lambda: self.now, interval_s=0.1)
         expiry = LeaseExpiry(
             self.driver,
             self.replica.machine,
             now=clock.now,
-            prepare_deletions=lambda *arguments: self.preparing.append(arguments),
+            prepare_deletions=lambda *arguments: self.preparations.append(arguments),
             end_instance=self._end_instance,
         )
         self.lease_manager = LeaseManager(
@@ -61,7 +65,7 @@ class LeaderHarness:
             clock,
             expiry,
             now=lambda: self.now,
-            call_later=lambda delay, call: (self.later if delay else self.next_iteration).append(call),
+            call_later=lambda delay, call: (self.timers if delay else self.next_iteration).append(call),
             timeout_s=7.0,
         )
         self.lead()
@@ -116,8 +120,8 @@ class LeaderHarness:
 
     def run_timers(self):
         """Runs the callbacks that were scheduled with a delay."""
-        later, self.later = self.later, []
-        for call in later:
+        timers, self.timers = self.timers, []
+        for call in timers:
             call()
 
     def apply(self):
@@ -140,8 +144,8 @@ class LeaderHarness:
 
     def run_next_iteration(self):
         """Runs the callbacks that were scheduled without a delay."""
-        later, self.next_iteration = self.next_iteration, []
-        for call in later:
+        callbacks, self.next_iteration = self.next_iteration, []
+        for call in callbacks:
             call()
 
 
@@ -155,7 +159,7 @@ def harness(tmp_path):
 def test_leases_with_many_keys_expire_apart_from_others(harness):
     """Lease 1 is large, and expires once its deletion is prepared. The others expire in entries of a few keys."""
     harness.budget.bulk_items = 3
-    replica, preparing = harness.replica, harness.preparing
+    replica, preparations = harness.replica, harness.preparations_x
     harness.grant((1, 2, 3, 4))
     for number, lease in enumerate((1, 1, 1, 1, 2, 2, 3, 3, 4, 4)):
         replica.put(b"%d" % number, lease=lease)
@@ -164,7 +168,7 @@ def test_leases_with_many_keys_expire_apart_from_others(harness):
         harness.apply()
         harness.run_timers()
         assert replica.machine.lessor.leases() == remaining
-    ((selections, propose),) = preparing
+    ((selections, propose),) = preparations
     assert selections == [deletions.Selection(lease=1)]
     propose()
     harness.apply()
@@ -220,17 +224,17 @@ def test_renewal_does_not_wait_for_a_leader_that_has_been_replaced(harness):
     """A leader that lost power never responds, and the new leader is already counting down the lease's TTL."""
     harness.follow(2)
     results = harness.renew(7)
-    ((first, _, _, _, late),) = harness.requests
+    ((first, _, _, _, late_reply),) = harness.requests
     harness.follow(0)
     harness.run_next_iteration()
     harness.follow(3)
     harness.run_timers()
     second, _, _, _, done = harness.requests[-1]
     assert (first, second, len(harness.requests)) == (2, 3, 2)
-    late(None, TimeoutError())
+    late_reply(None, TimeoutError())
     done(b"\x01" + (2000).to_bytes(8, "big"), None)
     assert results == [(2000, None)]
-    assert harness.later == []
+    assert harness.timers == []
 
 
 def test_instances_expire_first_and_in_one_entry(harness):
@@ -262,13 +266,13 @@ def test_lease_granted_again_while_queued_does_not_expire(harness):
     proposed = {
         lease_id for _, payload, _ in harness.proposed for lease_id in LeaseExpire.FromString(payload).IDs
     }
-    waiting = min(set(ids) - proposed)
-    replica.do(Kind.LEASE_REVOKE, LeaseRevokeRequest(ID=waiting))
-    replica.grant(waiting, 100)
+    queued_id = min(set(ids) - proposed)
+    replica.do(Kind.LEASE_REVOKE, LeaseRevokeRequest(ID=queued_id))
+    replica.grant(queued_id, 100)
     harness.apply()
     harness.run_timers()
     harness.apply()
-    assert replica.machine.lessor.leases() == [waiting]
+    assert replica.machine.lessor.leases() == [queued_id]
 
 
 @pytest.mark.parametrize("how", ["lost", "failed"])
@@ -297,11 +301,13 @@ def test_queue_is_dropped_in_a_new_term(harness):
 
 
 def test_deadlines_start_when_the_whole_log_is_applied(harness):
-    """The last entries may clear the checkpoint of a renewed lease. If the deadlines had started before, the lease
-    would have expired although its holder was promised a full TTL (seed 476 of the member simulation)."""
+    """The last entries may clear the checkpoint of a renewed lease. If the deadlines started before these entries
+    were applied, the lease would expire although its holder was promised a full TTL (seed 476 of the member
+    simulation).
+    """
     harness.checkpoint()
     results = harness.renew(1)
-    (_, clearing, _), harness.proposed = harness.proposed[0], []
+    (_, clear_payload, _), harness.proposed = harness.proposed[0], []
     harness.driver.term, harness.now = 2, 150.0
     for hook in harness.driver.on_role:  # the clearing is committed, but not applied here yet
         hook(Role.FOLLOWER, 0)
@@ -309,7 +315,7 @@ def test_deadlines_start_when_the_whole_log_is_applied(harness):
     harness.turn()
     harness.tick(300.0)
     assert (results, harness.proposed) == ([], []), "deadlines have not started, so nothing expires"
-    harness.replica.apply((Kind.LEASE_CHECKPOINT, LeaseCheckpoint.FromString(clearing)))
+    harness.replica.apply((Kind.LEASE_CHECKPOINT, LeaseCheckpoint.FromString(clear_payload)))
     harness.lead()
     assert harness.replica.machine.lessor.remaining_ms(1, 300.0) == 100_000
 
@@ -335,8 +341,9 @@ def test_no_checkpoints_while_a_member_is_too_old_for_them(harness):
 
 @pytest.mark.parametrize("level", [1, 2])
 def test_lease_granted_again_before_the_expiry_entry_is_kept(harness, level):
-    """While a member does not know the field that tells the two leases apart, no such entry is proposed: that member
-    alone would revoke the new lease."""
+    """The field grant_indexes tells the two leases apart. It is not sent while any member is too old to know it,
+    because that member alone would revoke the new lease.
+    """
     replica = harness.replica
     replica.machine.cluster.members[7] = MemberRecord(member=Member(ID=7), data_id=70, level=level)
     replica.grant(1, 3)
@@ -406,15 +413,15 @@ def test_few_checkpoints_while_renewals_clear_others(harness):
     ids = range(1, 2 * CHECKPOINTS_MAX + 1)
     harness.grant(ids, 100)
     harness.tick(100.0, 110.0)
-    (marked,) = sent_checkpoints(harness)
-    assert len(marked) == CHECKPOINTS_MAX
+    (checkpointed_ids,) = sent_checkpoints(harness)
+    assert len(checkpointed_ids) == CHECKPOINTS_MAX
     harness.apply()
-    first, second, third = (harness.renew(lease_id) for lease_id in marked[:3])
+    first, second, third = (harness.renew(lease_id) for lease_id in checkpointed_ids[:3])
     harness.run_timers()
     assert [len(ids) for ids in sent_checkpoints(harness)] == [1, CHECKPOINTS_MAX_WHILE_CLEARING]
     harness.apply()
     assert (first, second, third) == ([(100_000, None)], [], [])
-    assert sent_checkpoints(harness) == [marked[1:3]]
+    assert sent_checkpoints(harness) == [checkpointed_ids[1:3]]
     harness.apply()
     assert second == third == [(100_000, None)]
 
@@ -448,14 +455,16 @@ def test_failed_clearing_of_a_checkpoint_is_repeated(harness):
     (_, _, done), harness.proposed = harness.proposed[0], []
     done(errors.RequestTimeout())
     assert results == []
-    harness.later.pop()()
+    harness.timers.pop()()
     harness.run_next_iteration()
     harness.apply()
     assert results == [(100_000, None)]
 
 
 def test_outcome_of_an_earlier_term_does_not_clear_a_checkpoint(harness):
-    """Cleared in term 1, and checkpointed again in term 2: the outcome from term 1 must not count."""
+    """The checkpoint is cleared in term 1, and a new one is made in term 2. The late outcome from term 1 must not
+    clear the new checkpoint.
+    """
     harness.checkpoint()
     results = harness.renew(1)
     harness.driver.term = 2
@@ -475,5 +484,5 @@ def test_lease_that_expires_while_its_checkpoint_is_cleared_is_not_renewed(harne
     assert results == []
     harness.tick(200.2)
     harness.apply()
-    harness.later.pop()()
+    harness.timers.pop()()
     assert results == [(None, None)]

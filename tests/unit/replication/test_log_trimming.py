@@ -1,5 +1,9 @@
-"""The log keeps a tail, all entries that are not durable in LMDB, and the entries that followers need. These tests also
-cover which member sends a snapshot to a follower."""
+"""The log keeps a tail, all entries that are not durable in LMDB, and the entries that followers need. These tests
+also cover which member sends a snapshot to a follower.
+
+A mark is an index at which the log can be trimmed, and a cut removes the entries up to a mark. A notice tells the
+other members which entries the followers need.
+"""
 
 import pytest
 
@@ -13,7 +17,7 @@ from kvstore.member.replication.log_trimming import (
     LogRetention,
 )
 
-LARGE = {"commands": 10, "size": MARK_BYTES, "mark_commands": 1_000, "tail_bytes_max": 3 * MARK_BYTES}
+LARGE_ENTRIES = {"commands": 10, "size": MARK_BYTES, "mark_commands": 1_000, "tail_bytes_max": 3 * MARK_BYTES}
 
 
 @pytest.mark.parametrize(
@@ -24,8 +28,8 @@ LARGE = {"commands": 10, "size": MARK_BYTES, "mark_commands": 1_000, "tail_bytes
         ({"commands": 78}, [((78,), 25), ((78,), 0)]),
         ({"commands": 78}, [((4,), 0), ((14,), 10), ((78,), 0)]),  # too little is left for another cut
         ({"commands": 78}, [((78, 12), 10)]),
-        (LARGE, [((10,), 6)]),
-        (LARGE, [((10, 2, 20 * MARK_BYTES), 2), ((10, 2, 5 * MARK_BYTES), 6)]),
+        (LARGE_ENTRIES, [((10,), 6)]),
+        (LARGE_ENTRIES, [((10, 2, 20 * MARK_BYTES), 2), ((10, 2, 5 * MARK_BYTES), 6)]),
     ],
 )
 def test_the_log_is_cut_at_marks(options, cuts):
@@ -34,22 +38,22 @@ def test_the_log_is_cut_at_marks(options, cuts):
     defaults = {"trim_commands": 20, "tail_commands": 50, "tail_bytes_max": 1 << 30, "mark_commands": 5}
     settings = defaults | options
     commands, size = settings.pop("commands"), settings.pop("size", 1)
-    tail = LogRetention(**settings)
+    retention = LogRetention(**settings)
     for index in range(1, commands + 1):
-        tail.commands += 1
-        tail.bytes += size
-        tail.applied_to(index)
-    for needs, last in cuts:
-        assert tail.cut(*needs) == last
-    tail.restart()
-    assert tail.cut(commands) == 0, "a snapshot has replaced the log"
+        retention.commands += 1
+        retention.bytes += size
+        retention.applied_to(index)
+    for arguments, last in cuts:
+        assert retention.cut(*arguments) == last
+    retention.restart()
+    assert retention.cut(commands) == 0, "a snapshot has replaced the log"
 
 
 CAUGHT_UP = (2, 90)
 
 
 def notified_by(sender, now):
-    """Returns the needs that another member knows after a notice of member 1."""
+    """Returns the FollowerNeeds of another member that has received a notice from `sender`."""
     other, notice = FollowerNeeds(), sender.notice(100, now)
     other.noticed(1, notice, now)
     return other
@@ -102,7 +106,7 @@ def test_more_log_is_kept_after_a_snapshot_until_the_follower_has_caught_up():
     assert not needs.is_catching_up
 
 
-def test_others_keep_the_log_as_long_as_the_leader_says_so():
+def test_other_members_keep_the_log_while_the_notice_of_the_leader_is_valid():
     leader = FollowerNeeds()
     leader.first_needed([CAUGHT_UP, (3, 40)], 100, 0.0)
     other = notified_by(leader, 0.0)
@@ -148,7 +152,7 @@ def test_a_malformed_notice_is_ignored():
     assert needs.first_needed([], 100, 0.0) == log_trimming.NOTHING
 
 
-def test_one_lost_notice_brings_no_second_snapshot():
+def test_one_lost_notice_causes_no_second_snapshot():
     leader, successor = FollowerNeeds(), FollowerNeeds()
     assert leader.snapshot_begins(3, 50, 40, 0.0)
     assert leader.notice(100, 0.0)  # this notice is lost

@@ -31,7 +31,8 @@ class Node:
 
 
 class LeaderHarness:
-    """Member 1 as the leader of `conf`. All members have started and are connected unless a test changes that."""
+    """Member 1 as the leader of `conf`. The harness also acts as the driver, the state and the network.
+    All members have started and are connected unless a test changes that."""
 
     def __init__(self, conf, *, strict=True):
         self.node = Node(conf)
@@ -47,9 +48,9 @@ class LeaderHarness:
         self.cluster = self
         self.down = set()
         self.proposed = []
-        self.asked = []
-        self.later = []
-        self.refusals = []  # errors with which the next proposals fail
+        self.peer_requests = []
+        self.timers = []
+        self.proposal_errors = []  # errors with which the next proposals fail
         self.time = 0.0
         self.changes = MemberChanges(
             self,
@@ -60,13 +61,13 @@ class LeaderHarness:
             token="t",
             now=lambda: self.time,
             wall_s=lambda: 1_700_000_000.0,
-            call_later=lambda delay, call: self.later.append(call),
+            call_later=lambda delay, call: self.timers.append(call),
             timeout_s=7.0,
         )
 
     def change_members(self, changes, context, done):
-        if self.refusals:
-            done(self.refusals.pop())
+        if self.proposal_errors:
+            done(self.proposal_errors.pop())
             return
         self.proposed.append((list(changes), list(ConfigContext.FromString(context).added)))
         done((0, b""))
@@ -75,9 +76,9 @@ class LeaderHarness:
         return node_id not in self.down
 
     def request(self, to_id, kind, payload, timeout_s, done):
-        self.asked.append((to_id, payload, done))
+        self.peer_requests.append((to_id, payload, done))
 
-    def unstarted(self, *nodes):
+    def mark_unstarted(self, *nodes):
         for node in nodes:
             self.members[node].member.name = ""
 
@@ -150,7 +151,7 @@ def test_members_that_are_down_do_not_prevent_additions(strict):
     for member_id in (8, 9):  # future voters do not count towards --max-learners
         harness.members[member_id].voter = True
     harness.down = {3, 8}
-    harness.unstarted(3, 8, 9)
+    harness.mark_unstarted(3, 8, 9)
     assert harness.ask(action=MemberChange.ADD, peerURLs=NEW)[1] is None
     assert harness.ask(action=MemberChange.ADD, peerURLs=["http://l:1"], learner=True)[1] is None
 
@@ -174,7 +175,7 @@ def test_members_that_are_down_do_not_prevent_additions(strict):
 def test_removals(conf, down, unstarted, who, strict, refusal):
     harness = LeaderHarness(conf, strict=strict)
     harness.down = set(down)
-    harness.unstarted(*unstarted)
+    harness.mark_unstarted(*unstarted)
     _, problem = harness.ask(action=MemberChange.REMOVE, ID=who)
     assert type(problem) is (refusal or type(None))
     assert [changes for changes, _ in harness.proposed] == (
@@ -214,7 +215,7 @@ def test_automatic_promotion():
 
 
 def test_automatic_promotion_waits_while_a_member_is_down():
-    """With one of three members down, the other two are a majority. With one of four down, all three others would be
+    """With one of three members down, the other two are a quorum. With one of four down, all three others would be
     needed."""
     harness = LeaderHarness(ConfState((1, 2, 3), learners=(7,)))
     harness.members[7].promote = True
@@ -231,15 +232,15 @@ def test_automatic_promotion_waits_while_a_member_is_down():
 def test_change_is_retried_while_another_one_is_under_way():
     """The other change may be an automatic promotion, which the caller does not know of."""
     harness = LeaderHarness(THREE)
-    harness.refusals = [errors.ChangeUnderWay(), errors.ChangeUnderWay()]
+    harness.proposal_errors = [errors.ChangeUnderWay(), errors.ChangeUnderWay()]
     results = []
     replies = []
     change = MemberChange(action=MemberChange.REMOVE, ID=3)
     harness.changes.request(change, lambda *result: results.append(result))
     harness.changes.serve(change.SerializeToString(), replies.append)
     assert (results, replies) == ([], [])
-    while harness.later:
-        harness.later.pop()()
+    while harness.timers:
+        harness.timers.pop()()
     assert results == [(3, None)]
     assert MemberChanged.FromString(replies[0]) == MemberChanged(ID=3)
 
@@ -247,24 +248,24 @@ def test_change_is_retried_while_another_one_is_under_way():
 @pytest.mark.parametrize("where", ["leader", "forwarded", "no leader"])
 def test_no_change_is_proposed_after_the_deadline_of_its_call(where):
     harness = LeaderHarness(THREE)
-    harness.refusals = [errors.ChangeUnderWay()]
+    harness.proposal_errors = [errors.ChangeUnderWay()]
     change, replies = MemberChange(action=MemberChange.REMOVE, ID=3), list[bytes]()
     if where == "forwarded":
         harness.is_leader, harness.leader_id = False, 2
         harness.changes.request(change, lambda *result: None, 0.2)
-        (_, payload, _) = harness.asked.pop()
+        (_, payload, _) = harness.peer_requests.pop()
         harness.is_leader = True  # the same harness now plays the leader
         harness.changes.serve(payload, replies.append)
     else:
         harness.is_leader, harness.leader_id = where == "leader", int(where == "leader")
         harness.changes.request(change, lambda *result: None, 0.2)
     harness.time, harness.is_leader = 0.3, True
-    while harness.later:
-        harness.later.pop()()
+    while harness.timers:
+        harness.timers.pop()()
     assert harness.proposed == []
 
 
-def test_follower_forwards_and_repeats_only_what_had_no_effect():
+def test_follower_forwards_changes_and_retries_only_those_that_had_no_effect():
     harness = LeaderHarness(THREE)
     harness.is_leader, harness.leader_id = False, 2
     results = []
@@ -274,7 +275,7 @@ def test_follower_forwards_and_repeats_only_what_had_no_effect():
         harness.changes.request(
             MemberChange(action=MemberChange.REMOVE, ID=3), lambda *result: results.append(result)
         )
-        return harness.asked.pop()
+        return harness.peer_requests.pop()
 
     to_id, payload, done = ask()
     assert (to_id, MemberChange.FromString(payload).ID) == (2, 3)
@@ -288,9 +289,9 @@ def test_follower_forwards_and_repeats_only_what_had_no_effect():
     assert isinstance(results[0][1], errors.OutcomeUnknown)
     _, _, done = ask()
     done(MemberChanged(error="NotLeader").SerializeToString(), None)
-    assert results == [] and len(harness.later) == 1  # the request had no effect, so it is retried
-    harness.later.pop()()
-    assert len(harness.asked) == 1
+    assert results == [] and len(harness.timers) == 1  # the request had no effect, so it is retried
+    harness.timers.pop()()
+    assert len(harness.peer_requests) == 1
     replies = []
     harness.changes.serve(payload, replies.append)
     assert MemberChanged.FromString(replies[0]).error == "NotLeader"

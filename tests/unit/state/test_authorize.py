@@ -84,11 +84,11 @@ def test_operations_need_the_same_permissions_in_a_transaction(lessor, request_,
 def test_compare_needs_read_permission(lessor, depth):
     assert permits(LIMITED_USER, nested_in_txns(txn(put(b"w"), compare=b"r"), depth), lessor)
     assert not permits(LIMITED_USER, nested_in_txns(txn(put(b"w"), compare=b"w"), depth), lessor)
-    ranged = pb.TxnRequest(compare=[pb.Compare(key=b"b", range_end=b"s")])
-    assert not permits(LIMITED_USER, nested_in_txns(ranged, depth), lessor)
+    range_compare = pb.TxnRequest(compare=[pb.Compare(key=b"b", range_end=b"s")])
+    assert not permits(LIMITED_USER, nested_in_txns(range_compare, depth), lessor)
 
 
-def test_every_key_of_a_lease_counts():
+def test_revoking_a_lease_needs_write_permission_for_all_its_keys():
     lessor = Lessor()
     lessor.grant(LEASE, 1000)
     owner = access((WRITE, b"a", b"b"), (WRITE, b"x", b""))

@@ -1,4 +1,6 @@
-"""The state machine's jobs: they share the scheduler with clients, pause when they must, and report their failures."""
+"""The state machine's jobs (long work that runs in steps) share the scheduler with clients, pause when they must,
+and report their failures. A turn is one call of StateMachine.turn().
+"""
 
 import pytest
 
@@ -66,7 +68,7 @@ def test_live_events_do_not_wait_for_jobs(replica):
     assert sink.keys == [(revision, b"k")]
 
 
-def test_catching_up_takes_turns_with_clients(replica):
+def test_catching_up_alternates_with_the_jobs_of_clients(replica):
     sink, steps = watch(replica, 2), occupy_scheduler(replica, 2)
     while len(sink.received) < VERSIONS:
         assert len(steps) < 10 * VERSIONS
@@ -86,16 +88,16 @@ def test_catching_up_pauses_until_changed_permissions_are_checked(replica):
 
 
 def test_catching_up_pauses_within_a_revision(replica):
-    sink, seen = watch(replica, 2), set()
+    sink, received_counts = watch(replica, 2), set()
     replica.step()
 
     def between():
         if replica.machine.keyspace.changing:
             run_jobs_only(replica)
-            seen.add(len(sink.received))
+            received_counts.add(len(sink.received))
 
     replica.apply((Kind.TXN, pb.TxnRequest(success=[put(b"k%d" % n) for n in range(20)])), between=between)
-    assert len(seen) == 1 and max(seen) < VERSIONS
+    assert len(received_counts) == 1 and max(received_counts) < VERSIONS
     replica.turns()
     assert len(sink.received) == VERSIONS + 20
 
@@ -110,12 +112,12 @@ def test_jobs_end_when_the_database_is_closed(replica):
 
 
 def test_the_next_turn_raises_the_exception_of_a_job(replica):
-    sink, woken = watch(replica, 2), []
+    sink, wakeups = watch(replica, 2), []
     replica.step()
-    replica.machine.on_work.append(lambda: woken.append(1))
+    replica.machine.on_work.append(lambda: wakeups.append(1))
     sink.ready = lambda watcher: 1 / 0
     run_jobs_only(replica)
-    assert woken
+    assert wakeups
     sink.ready = lambda watcher: True
     with pytest.raises(ZeroDivisionError):
         replica.machine.turn()

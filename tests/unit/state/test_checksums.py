@@ -1,5 +1,9 @@
-"""Corruption is detected when the database is opened and when it is read. Versions without checksums can still
-use the database."""
+"""Corruption is detected when the database is opened and when it is read. Releases without checksums can still use
+the database.
+
+A check is the checksum at the end of a record. A place is an LMDB key. A bucket is one LMDB entry that holds the
+records of several long keys with a common prefix.
+"""
 
 import re
 from contextlib import contextmanager
@@ -52,7 +56,7 @@ def replica(tmp_path):
 
 
 @contextmanager
-def opened(replica):
+def write_transaction(replica):
     """Opens the database of a closed replica, and yields a write transaction and the tables."""
     env = open_environment(str(Path(replica.directory) / DATABASE), map_bytes=MAP_BYTES, sync=False)
     tables = [env.open_db(name) for name in TABLES]
@@ -69,7 +73,7 @@ def without_checks(place, stored):
 
 def test_each_table_is_checked_when_it_is_opened(replica):
     for number in set(range(len(TABLES))) - {CHECKS}:
-        with opened(replica) as (txn, tables):
+        with write_transaction(replica) as (txn, tables):
             items = [(key, value) for key, value in txn.cursor(tables[number]) if value]
             if not items:
                 continue
@@ -77,7 +81,7 @@ def test_each_table_is_checked_when_it_is_opened(replica):
             txn.put(key, bytes((value[0] ^ 16,)) + value[1:], db=tables[number])
         with pytest.raises(Damaged, match="differs from what was written"):
             replica.reopen(crash=True)
-        with opened(replica) as (txn, tables):
+        with write_transaction(replica) as (txn, tables):
             txn.put(key, value, db=tables[number])
     replica.reopen(crash=True)
     assert replica.values() == VALUES
@@ -100,7 +104,7 @@ def salvage_and_reopen(replica, *, may_lose=False):
 
 
 def test_corrupt_tables_are_rebuilt_from_the_others(replica):
-    """The result is exactly what was written."""
+    """The rebuilt database equals what was written."""
     replica.reopen(crash=True)
     expected_hash, newest = hash_kv(replica.machine), replica.range(b"k7").kvs[0].mod_revision
     replica.machine.abandon()
@@ -110,7 +114,7 @@ def test_corrupt_tables_are_rebuilt_from_the_others(replica):
         (HISTORY, REVISION.pack(newest, 0)),
         (LEASE_KEYS, attachment(7, LONG)[0]),
     ):
-        with opened(replica) as (txn, tables):
+        with write_transaction(replica) as (txn, tables):
             corrupt_entry(txn, tables[number], key)
         assert not salvage_and_reopen(replica)
         assert hash_kv(replica.machine) == expected_hash
@@ -119,7 +123,7 @@ def test_corrupt_tables_are_rebuilt_from_the_others(replica):
 
 
 def test_single_member_continues_without_a_corrupt_history(replica):
-    with opened(replica) as (txn, tables):
+    with write_transaction(replica) as (txn, tables):
         corrupt_entry(txn, tables[HISTORY], REVISION.pack(20, 0))
     with pytest.raises(Damaged, match="does not add up"):
         salvage_and_reopen(replica)
@@ -133,18 +137,18 @@ def test_single_member_continues_without_a_corrupt_history(replica):
 
 
 def test_corruption_of_data_without_a_second_copy_is_not_repaired(replica):
-    with opened(replica) as (txn, tables):
+    with write_transaction(replica) as (txn, tables):
         corrupt_entry(txn, tables[LEASES], lease_place(7))
     with pytest.raises(Damaged, match="lost: leases"):
         salvage_and_reopen(replica, may_lose=True)
 
 
 def test_missing_and_older_entries_are_noticed(replica):
-    with opened(replica) as (txn, tables):
+    with write_transaction(replica) as (txn, tables):
         value = txn.pop(b"k7", db=tables[KEYS])
     with pytest.raises(Damaged):
         replica.reopen(crash=True)
-    with opened(replica) as (txn, tables):
+    with write_transaction(replica) as (txn, tables):
         txn.put(b"k7", value, db=tables[KEYS])
         txn.delete(SUMS_KEY, db=tables[META])
     with pytest.raises(Damaged, match="sums of the tables are missing"):
@@ -152,10 +156,10 @@ def test_missing_and_older_entries_are_noticed(replica):
 
 
 def test_damaged_size_of_a_key_is_noticed(replica):
-    """LMDB refuses to look for a key of no bytes."""
+    """The key size is corrupted to 0, and LMDB rejects a lookup of an empty key."""
     database = Path(replica.directory) / DATABASE
-    flags, size, none = bytes(2), b"\2\0", b"\0\0"
-    database.write_bytes(database.read_bytes().replace(flags + size + b"k7", flags + none + b"k7"))
+    flags, size, zero_size = bytes(2), b"\2\0", b"\0\0"
+    database.write_bytes(database.read_bytes().replace(flags + size + b"k7", flags + zero_size + b"k7"))
     with pytest.raises(Damaged):
         replica.reopen(crash=True)
 
@@ -164,9 +168,9 @@ def test_damaged_size_of_a_key_is_noticed(replica):
 @pytest.mark.parametrize("size", [0, 3, 30])
 def test_damaged_size_of_a_record_is_noticed(replica, place, size):
     """This includes an empty record, whose checksum is trivially correct."""
-    with opened(replica) as (txn, tables):
+    with write_transaction(replica) as (txn, tables):
         txn.put(place, txn.get(place, db=tables[KEYS])[:size], db=tables[KEYS])
-    with read_unchecked(replica) as keyspace:
+    with unverified_keyspace(replica) as keyspace:
         for read in (
             lambda: read_page(keyspace, b"k", b"l").fields,
             lambda: read_page(keyspace, b"k", b"l", 500).fields,
@@ -180,7 +184,7 @@ def test_damaged_size_of_a_record_is_noticed(replica, place, size):
 
 
 def test_impossible_number_of_pages_is_noticed(replica):
-    """A member would believe that its quota is exceeded, and raise the alarm."""
+    """Otherwise a member would believe that its quota is exceeded, and raise the alarm."""
     database = Path(replica.directory) / DATABASE
     content = bytearray(database.read_bytes())
     for record in re.finditer(b"\4\0keys", bytes(content)):
@@ -205,8 +209,8 @@ def test_damaged_list_of_free_pages_is_noticed(replica):
 
 
 @contextmanager
-def read_unchecked(replica):
-    """The key space of a database that was damaged after it was opened."""
+def unverified_keyspace(replica):
+    """Yields the key space without verifying the database, as if it was corrupted after it was opened."""
     env = open_environment(str(Path(replica.directory) / DATABASE), map_bytes=MAP_BYTES, sync=False)
     reader = Reader(env, open_tables(env, create=False))
     try:
@@ -217,10 +221,10 @@ def read_unchecked(replica):
 
 
 def test_damaged_record_is_not_served(replica):
-    with opened(replica) as (txn, tables):
+    with write_transaction(replica) as (txn, tables):
         value = txn.get(b"k7", db=tables[KEYS])
         txn.put(b"k7", value.replace(b"value 7", b"value 6"), db=tables[KEYS])
-    with read_unchecked(replica) as keyspace:
+    with unverified_keyspace(replica) as keyspace:
         for read in (
             lambda: keyspace.get(b"k7"),
             lambda: keyspace.get(b"k7", 500),
@@ -240,7 +244,7 @@ def test_damaged_record_is_not_served(replica):
 def test_damaged_older_version_is_not_served(replica, damage):
     newest = 17  # the revision of the newest version of k7
     place = REVISION.pack(newest - 1, 0)
-    with opened(replica) as (txn, tables):
+    with write_transaction(replica) as (txn, tables):
         table = tables[CHECKS if "check" in damage else HISTORY]
         if "missing" in damage:
             txn.delete(place, db=table)
@@ -248,7 +252,7 @@ def test_damaged_older_version_is_not_served(replica, damage):
             stored = bytearray(txn.get(place, db=table))
             stored[0 if damage == "link" else -1] ^= 1
             txn.put(place, bytes(stored), db=table)
-    with read_unchecked(replica) as keyspace:
+    with unverified_keyspace(replica) as keyspace:
         for read in (
             lambda: keyspace.get(b"k7", newest - 1),
             lambda: read_page(keyspace, b"k", b"l", newest - 1).fields,
@@ -265,6 +269,7 @@ def test_damaged_older_version_is_not_served(replica, damage):
 
 
 def killed_after(count, function):
+    """Returns a wrapper of `function` that raises KeyboardInterrupt after `count` calls."""
     calls = iter(range(count))
 
     def call(argument):
@@ -278,7 +283,7 @@ def killed_after(count, function):
 def test_database_of_a_version_without_checks(replica, monkeypatch):
     """All records get checksums, even if an earlier start was killed or the older version has written again."""
     monkeypatch.setattr(verification, "_COMMIT_BYTES_MAX", 1_000)
-    with opened(replica) as (txn, tables):
+    with write_transaction(replica) as (txn, tables):
         for place, stored in list(txn.cursor(tables[KEYS])):
             txn.put(place, without_checks(place, stored), db=tables[KEYS])
         txn.delete(SUMS_KEY, db=tables[META])
@@ -286,13 +291,13 @@ def test_database_of_a_version_without_checks(replica, monkeypatch):
     with pytest.raises(KeyboardInterrupt):
         replica.reopen(crash=True)
     monkeypatch.setattr(verification, "with_check", with_check)
-    with opened(replica) as (txn, tables):
+    with write_transaction(replica) as (txn, tables):
         records = [record for place, record in txn.cursor(tables[KEYS]) if not is_bucket(place)]
         assert 0 < sum(map(has_check, records)) < len(records)
     replica.reopen(crash=True)
     assert replica.values() == VALUES
     replica.machine.flush_and_close()
-    with opened(replica) as (txn, tables):
+    with write_transaction(replica) as (txn, tables):
         for place, stored in list(txn.cursor(tables[KEYS]))[::3]:
             txn.put(place, without_checks(place, stored), db=tables[KEYS])
         index, *others = APPLIED.unpack(txn.get(APPLIED_KEY, db=tables[META]))
@@ -300,13 +305,13 @@ def test_database_of_a_version_without_checks(replica, monkeypatch):
     replica.reopen(crash=True)
     assert replica.values() == VALUES
     replica.machine.flush_and_close()
-    with opened(replica) as (txn, tables):
+    with write_transaction(replica) as (txn, tables):
         records = [record for place, record in txn.cursor(tables[KEYS]) if not is_bucket(place)]
     assert all(map(has_check, records))
 
 
 def test_corrupt_applied_index_is_corrected(replica):
-    with opened(replica) as (txn, tables):
+    with write_transaction(replica) as (txn, tables):
         position = txn.get(APPLIED_KEY, db=tables[META])
         index, *others = APPLIED.unpack(position)
         txn.put(APPLIED_KEY, APPLIED.pack(index ^ 1024, *others), db=tables[META])

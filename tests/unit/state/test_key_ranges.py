@@ -12,21 +12,21 @@ RANGES = st.one_of(
 )
 
 
-def holds(within, key):
-    start, end = within
+def contains(bounds, key):
+    start, end = bounds
     return start <= key and (end is None or key < end)
 
 
-def covered(ranges, request):
+def is_covered(ranges, request):
     """The reference implementation. A gap can begin only at the request's start or at the end of a range."""
     start = request[0]
-    edges = [end for _, end in ranges if end is not None and holds(request, end)]
-    return all(any(holds(bounds, key) for bounds in ranges) for key in (start, *edges))
+    edges = [end for _, end in ranges if end is not None and contains(request, end)]
+    return all(any(contains(bounds, key) for bounds in ranges) for key in (start, *edges))
 
 
 @given(st.lists(RANGES, max_size=6), RANGES)
 def test_cover(ranges, request_):
-    assert KeyRanges(ranges).cover(*request_) == covered(ranges, request_)
+    assert KeyRanges(ranges).cover(*request_) == is_covered(ranges, request_)
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,8 @@
-"""Leases with explicit times: deadlines, renewals, grace periods and checkpoints."""
+"""Tests leases with explicit times: deadlines, renewals, grace periods and checkpoints.
+
+A grace period replaces the TTL after an announcer's stream has closed. A checkpoint records the remaining TTL in the
+log, so that a new leader does not restart the TTL.
+"""
 
 from random import Random
 
@@ -9,7 +13,7 @@ from kvstore.member.state.lessor import EXPIRED, HAS_CHECKPOINT, NO_LEASE, Lesso
 from kvstore.shared.scheduler import run_to_end
 
 
-def leading(*leases):
+def leader_lessor(*leases):
     """Returns a lessor with these (ID, TTL in ms) leases, promoted to leader at time 100.0."""
     lessor = Lessor()
     for lease_id, ttl_ms in leases:
@@ -19,7 +23,7 @@ def leading(*leases):
 
 
 def test_expired_lease_cannot_be_renewed():
-    lessor = leading((1, 2000))
+    lessor = leader_lessor((1, 2000))
     assert lessor.renew([1], 102.0) == [EXPIRED]
     assert lessor.is_expired(1, 102.0)
     assert lessor.remaining_ms(1, 102.5) == 0
@@ -31,7 +35,7 @@ def test_expired_lease_cannot_be_renewed():
 
 
 def test_new_lease_starts_at_the_next_tick():
-    lessor = leading()
+    lessor = leader_lessor()
     lessor.grant(7, 1000)
     lessor.grant(8, 1000)
     lessor.revoke(8)
@@ -43,7 +47,7 @@ def test_new_lease_starts_at_the_next_tick():
 
 
 def test_promotion_restarts_every_ttl():
-    lessor = leading((1, 2000))
+    lessor = leader_lessor((1, 2000))
     lessor.demote()
     assert lessor.tick(500.0) == []
     assert lessor.remaining_ms(1, 500.0) == 2000
@@ -55,7 +59,7 @@ def test_promotion_restarts_every_ttl():
 
 
 def test_renewal_adds_no_heap_entry():
-    lessor = leading((1, 2000))
+    lessor = leader_lessor((1, 2000))
     for step in range(1000):
         lessor.renew([1], 100 + step / 1000)
     assert lessor.next_deadline() == 102.0
@@ -63,8 +67,8 @@ def test_renewal_adds_no_heap_entry():
     assert lessor.next_deadline() == 102.999
 
 
-def test_refused_grants_and_revocations():
-    lessor = leading((1, 2000))
+def test_rejected_grants_and_revocations():
+    lessor = leader_lessor((1, 2000))
     with pytest.raises(LeaseExists):
         lessor.grant(1, 1000)
     with pytest.raises(LeaseNotFound):
@@ -74,7 +78,7 @@ def test_refused_grants_and_revocations():
 
 
 def test_grace_period_is_at_most_the_remaining_time():
-    lessor = leading((1, 2000), (2, 2000))
+    lessor = leader_lessor((1, 2000), (2, 2000))
     assert lessor.begin_grace(1, 500).grace_ms == 500
     assert lessor.unscheduled
     lessor.schedule(101.0)
@@ -95,7 +99,7 @@ def test_grace_period_is_at_most_the_remaining_time():
     ],
 )
 def test_grace_period_counts_from_the_end_of_the_stream(applied_at, due):
-    lessor = leading((1, 2000))
+    lessor = leader_lessor((1, 2000))
     lessor.claim(1, 7)
     lessor.schedule(100.0)
     lessor.begin_grace(1, 500)
@@ -107,7 +111,7 @@ def test_grace_period_counts_from_the_end_of_the_stream(applied_at, due):
 
 
 def test_no_grace_period_after_the_instance_returned():
-    lessor = leading((1, 2000))
+    lessor = leader_lessor((1, 2000))
     lessor.claim(1, 7)
     lessor.begin_grace(1, 500)
     lessor.claim(1, 7)
@@ -116,7 +120,7 @@ def test_no_grace_period_after_the_instance_returned():
 
 
 def test_claimed_lease_has_its_whole_ttl_again():
-    lessor = leading((1, 2000))
+    lessor = leader_lessor((1, 2000))
     for session in range(2, 10):
         lessor.begin_grace(1, 500)
         lessor.schedule(101.0)
@@ -129,7 +133,7 @@ def test_claimed_lease_has_its_whole_ttl_again():
 
 
 def test_renewal_in_the_grace_period_restarts_that_period():
-    lessor = leading((1, 2000))
+    lessor = leader_lessor((1, 2000))
     lessor.begin_grace(1, 500)
     lessor.schedule(100.0)
     assert lessor.renew([1], 100.4) == [2000]
@@ -141,16 +145,16 @@ def checkpoints(lessor, now):
     return [(lease.id, left_ms) for lease, left_ms in lessor.due_checkpoints(now)]
 
 
-def granted(lessor, lease_id, ttl_ms, now):
+def grant_at(lessor, lease_id, ttl_ms, now):
     lessor.grant(lease_id, ttl_ms)
     lessor.schedule(now)
 
 
 def test_checkpoints_of_a_lease_that_is_not_renewed():
-    lessor = leading()
-    granted(lessor, 1, 100_000, 100.0)
-    granted(lessor, 2, 5_000, 100.0)
-    granted(lessor, 3, 2_000, 100.0)  # too short for checkpoints
+    lessor = leader_lessor()
+    grant_at(lessor, 1, 100_000, 100.0)
+    grant_at(lessor, 2, 5_000, 100.0)
+    grant_at(lessor, 3, 2_000, 100.0)  # too short for checkpoints
     assert checkpoints(lessor, 101.9) == []
     assert checkpoints(lessor, 102.0) == [(2, 3_000)]
     assert checkpoints(lessor, 103.9) == []
@@ -162,7 +166,7 @@ def test_checkpoints_of_a_lease_that_is_not_renewed():
 
 
 def test_next_leader_continues_at_the_checkpoint():
-    lessor = leading((1, 100_000), (2, 100_000))
+    lessor = leader_lessor((1, 100_000), (2, 100_000))
     lessor.get(1).remaining_ms = 30_000
     lessor.demote()
     lessor.promote(500.0)
@@ -172,8 +176,8 @@ def test_next_leader_continues_at_the_checkpoint():
 
 
 def test_lease_with_a_checkpoint_is_renewed_after_clearing_it():
-    lessor = leading()
-    granted(lessor, 1, 100_000, 100.0)
+    lessor = leader_lessor()
+    grant_at(lessor, 1, 100_000, 100.0)
     assert checkpoints(lessor, 110.0) == [(1, 90_000)]
     assert lessor.renew([1], 111.0) == [HAS_CHECKPOINT]
     lease = lessor.get(1)
@@ -191,12 +195,12 @@ def test_lease_with_a_checkpoint_is_renewed_after_clearing_it():
 
 
 def test_checkpoint_of_a_revoked_lease_does_not_affect_its_successor():
-    lessor = leading()
-    granted(lessor, 1, 100_000, 100.0)
+    lessor = leader_lessor()
+    grant_at(lessor, 1, 100_000, 100.0)
     lease = lessor.get(1)
     lessor.clear_checkpoint(lease)
     lessor.revoke(1)
-    granted(lessor, 1, 100_000, 105.0)
+    grant_at(lessor, 1, 100_000, 105.0)
     lessor.checkpoint_cleared(lease, done=True)
     assert checkpoints(lessor, 110.0) == []
     assert checkpoints(lessor, 115.0) == [(1, 90_000)]
@@ -204,7 +208,7 @@ def test_checkpoint_of_a_revoked_lease_does_not_affect_its_successor():
     assert checkpoints(lessor, 200.0) == []
 
 
-def test_all_are_listed_after_grants_and_revocations():
+def test_all_leases_are_listed_after_grants_and_revocations():
     lessor, random = Lessor(), Random(1)
     for _ in range(500):
         lease_id = random.choice((-1, 1)) * random.randint(1, 15)

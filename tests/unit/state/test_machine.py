@@ -19,7 +19,7 @@ from kvstore.pb.quota_pb2 import QuotaSetRequest
 from tests.unit.state.harness import Replica, hash_kv
 
 
-@pytest.mark.parametrize("wanted_by", ["nobody", "a listing of much that is not stored", "a compaction"])
+@pytest.mark.parametrize("wanted_by", ["nobody", "a listing of much unflushed data", "a compaction"])
 def test_memtable_is_flushed_by_size_or_age(tmp_path, wanted_by):
     clock = [10.0]
     replica = Replica(str(tmp_path), now=lambda: clock[0])
@@ -155,17 +155,17 @@ def test_invalid_snapshot_is_not_installed(replica, tmp_path):
     assert Replica(str(tmp_path)).values() == {b"k": b"1"}
 
 
-def test_members_store_the_same_changes_at_different_moments(tmp_path):
-    def stored_at(seed):
-        now, moments = 0.0, set()
+def test_members_flush_the_same_changes_at_different_times(tmp_path):
+    def flush_steps(seed):
+        now, steps = 0.0, set()
         replica = Replica(str(tmp_path / str(seed)), now=lambda: now, uniform=Random(seed).uniform)
         for step in range(400):
             now = step / 10
             replica.put(b"k")
             replica.turns()
             if replica.machine.durable_index == replica.machine.applied_index:
-                moments.add(step)
-        return moments
+                steps.add(step)
+        return steps
 
-    first, second = stored_at(1), stored_at(2)
+    first, second = flush_steps(1), flush_steps(2)
     assert len(first) >= 7 and len(first & second) <= 2

@@ -34,7 +34,7 @@ def test_put_with_key_value_and_lease(key, value, lease):
     assert plain_put(PutRequest(key=key, value=value, lease=lease).SerializeToString()) == (key, value, lease)
 
 
-@given(st.binary(max_size=40) | st.binary(max_size=8).map(lambda some: b"\x0a\x01k\x12" + some))
+@given(st.binary(max_size=40) | st.binary(max_size=8).map(lambda tail: b"\x0a\x01k\x12" + tail))
 @example(b"\x0a\x01k\x12\x81")
 @example(b"\x0a\x01k\x12\x81\x80\x01")
 @example(b"\x0a\x01k\x12\x80\x00")
@@ -56,7 +56,7 @@ def test_get_with_a_key(key, serializable):
     assert plain_get(request.SerializeToString()) == (key, serializable)
 
 
-OTHERS = [
+UNSUPPORTED_REQUESTS = [
     PutRequest(),
     PutRequest(key=b"k"),
     PutRequest(value=b"v"),
@@ -78,13 +78,15 @@ OTHERS = [
 ]
 
 
-@pytest.mark.parametrize("request_", OTHERS, ids=lambda request: f"{request}"[:30].replace("\n", " "))
+@pytest.mark.parametrize(
+    "request_", UNSUPPORTED_REQUESTS, ids=lambda request: f"{request}"[:30].replace("\n", " ")
+)
 def test_other_requests_are_left_to_protobuf(request_):
     decode = plain_put if isinstance(request_, PutRequest) else plain_get
     assert decode(request_.SerializeToString()) is None
 
 
-@given(st.binary(max_size=8).map(lambda some: b"\x0a\x01k" + some) | st.binary(max_size=12))
+@given(st.binary(max_size=8).map(lambda tail: b"\x0a\x01k" + tail) | st.binary(max_size=12))
 def test_plain_get_agrees_with_protobuf(payload):
     decoded = plain_get(payload)
     if decoded is not None:

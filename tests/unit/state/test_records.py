@@ -20,8 +20,10 @@ class EmptyStore:
         return None
 
 
-def chain(count):
-    """The records of a key that was put `count` times, at revisions 2, 3, …, and a dictionary of them by position."""
+def version_chain(count):
+    """Returns the records of a key that was put `count` times, at revisions 2, 3, …, and a dictionary of them by
+    position (their encoded revision).
+    """
     write_buffer = WriteBuffer()
     keyspace = Keyspace(EmptyStore(), write_buffer, revision=1, compact_revision=0)
     for number in range(count):
@@ -33,7 +35,7 @@ def chain(count):
 
 @pytest.mark.parametrize("count", [1, 2, 63, 64, 65, 128, 129, 1000])
 def test_any_version_is_found_in_few_steps(count):
-    records, by_position = chain(count)
+    records, by_position = version_chain(count)
     for index, record in enumerate(records):
         steps = []
 

@@ -1,4 +1,7 @@
-"""The watch hub against the nine properties that etcd's own tests check, with sinks that are sometimes full."""
+"""Checks the watch hub against the nine properties that etcd's own tests check.
+
+A sink receives the events of a watcher, and is sometimes full. A turn is one call of StateMachine.turn().
+"""
 
 import tempfile
 
@@ -42,7 +45,7 @@ STEPS = st.one_of(
 
 
 class Watch:
-    """A watcher and when it was created. With the model this determines which events it must receive."""
+    """A watcher with its sink and start revision. These and the model determine which events it must receive."""
 
     def __init__(self, sink, watcher, start):
         self.sink = sink
@@ -70,17 +73,19 @@ class Watch:
         This covers etcd's properties filter, order, uniqueness, atomicity, prevKV and isCreate. With `complete`, the
         sink must have all events, which covers reliability.
         """
-        expected, got = self.expected(model), self.sink.received
-        for event, expected_event in zip(got, expected):
+        expected, received = self.expected(model), self.sink.received
+        for event, expected_event in zip(received, expected):
             if event.prev_kv != expected_event.prev_kv:
                 assert not event.HasField("prev_kv"), "prev_kv is not the previous version"
                 assert event.kv.mod_revision <= model.compacted, "prev_kv missing, not compacted"
                 event.prev_kv.CopyFrom(expected_event.prev_kv)
-        assert got == expected[: len(got)]
-        if len(got) < len(expected) and got:
-            assert got[-1].kv.mod_revision < expected[len(got)].kv.mod_revision, "a revision was split"
+        assert received == expected[: len(received)]
+        if len(received) < len(expected) and received:
+            assert received[-1].kv.mod_revision < expected[len(received)].kv.mod_revision, (
+                "a revision was split"
+            )
         if complete and self.sink.compacted_at is None and self.cancelled_at is None:
-            assert len(got) == len(expected), "events are missing"
+            assert len(received) == len(expected), "events are missing"
 
 
 class Run:
@@ -109,11 +114,11 @@ class Run:
     def turn(self):
         self.replica.step()
 
-    def ready(self, number, room):
+    def ready(self, number, has_room):
         if number < len(self.watches):
             watch = self.watches[number]
-            watch.sink.is_ready = room
-            if room:
+            watch.sink.is_ready = has_room
+            if has_room:
                 self.replica.machine.hub.resume(watch.watcher)
 
     def cancel(self, number):
@@ -148,9 +153,11 @@ class Run:
                 watch.check(self.model, complete=True)  # bookmarkable: a synced watcher has all events
                 assert watch.start <= self.model.revision + 1, "a future watch must not report progress"
             if watch.sink.compacted_at is not None:
-                seen = watch.sink.received
-                resume = seen[-1].kv.mod_revision + 1 if seen else watch.start
-                assert resume < watch.sink.compacted_at, "nothing it needs was compacted"
+                received = watch.sink.received
+                resume_revision = received[-1].kv.mod_revision + 1 if received else watch.start
+                assert resume_revision < watch.sink.compacted_at, (
+                    "the watcher was canceled although it needs no compacted revision"
+                )
 
 
 @settings(max_examples=scaled(200))
@@ -171,24 +178,24 @@ def test_against_the_model(steps, one_by_one):
         run.replica.machine.abandon()
 
 
-def watched(replica, key, start=0):
+def start_watch(replica, key, start=0):
     sink = RecordingSink()
     return sink, replica.machine.hub.watch(key, b"", start, sink=sink)
 
 
-def test_watch_from_a_past_revision_asks_for_the_turn_that_serves_it(replica):
+def test_watch_from_a_past_revision_requests_a_turn(replica):
     replica.put(b"k", b"1")
     replica.turns()
-    woken = []
-    replica.machine.on_work.append(lambda: woken.append(1))
-    sink, _ = watched(replica, b"k", start=2)
-    assert woken and not sink.batches, "watch() itself delivers no events"
+    wakeups = []
+    replica.machine.on_work.append(lambda: wakeups.append(1))
+    sink, _ = start_watch(replica, b"k", start=2)
+    assert wakeups and not sink.batches, "watch() itself delivers no events"
 
 
 def test_slow_watcher_takes_no_memory_for_events(replica):
-    slow, watcher = watched(replica, b"k")
+    slow, watcher = start_watch(replica, b"k")
     slow.is_ready = False
-    fast, _ = watched(replica, b"k")
+    fast, _ = start_watch(replica, b"k")
     for _ in range(3000):
         replica.put(b"k", b"x")
         replica.machine.turn()
@@ -223,15 +230,15 @@ def test_sink_may_cancel_and_create_watchers_during_events(replica):
 
 
 def test_watchers_continue_after_a_snapshot_is_installed(tmp_path):
-    """etcd 15271, 20221: a lagging follower installs its leader's state."""
+    """A lagging follower installs its leader's state, as in etcd's issues 15271 and 20221."""
     leader, follower = Replica(str(tmp_path / "leader")), Replica(str(tmp_path / "follower"))
     for replica in (leader, follower):
         replica.put(b"k", b"1")
-    current, _ = watched(follower, b"k")
-    future, _ = watched(follower, b"k", start=6)
-    old, _ = watched(follower, b"k", start=2)
+    current, _ = start_watch(follower, b"k")
+    future, _ = start_watch(follower, b"k", start=6)
+    old, _ = start_watch(follower, b"k", start=2)
     follower.turns()
-    stale, stale_watcher = watched(follower, b"k")
+    stale, stale_watcher = start_watch(follower, b"k")
     stale.is_ready = False
     follower.put(b"k", b"2")
     leader.put(b"k", b"2")
@@ -260,7 +267,7 @@ def test_thousands_of_watchers_are_notified_over_several_iterations(replica, sta
     per_step = STEP_ITEMS
     if start:
         replica.put(b"k")
-    watches = [watched(replica, b"k", start=start) for _ in range(4 * per_step)]
+    watches = [start_watch(replica, b"k", start=start) for _ in range(4 * per_step)]
     if not start:
         replica.put(b"k")
     notified = 0
@@ -273,7 +280,7 @@ def test_thousands_of_watchers_are_notified_over_several_iterations(replica, sta
 
 def test_thousands_of_watchers_that_have_missed_nothing_go_live_over_several_turns(replica):
     replica.put(b"other")
-    watches = [watched(replica, b"k", start=2) for _ in range(4_000)]
+    watches = [start_watch(replica, b"k", start=2) for _ in range(4_000)]
     live = 0
     while live < len(watches):
         replica.step()

@@ -1,4 +1,4 @@
-"""The watchers of a key, among many on ranges that come and go."""
+"""The index finds the watchers of a key while many range watchers are added and removed."""
 
 from random import Random
 
@@ -25,6 +25,8 @@ def test_the_index_agrees_with_a_linear_search(monkeypatch, seed):
         key = random.choice(keys)
         actual = [watcher for group in index.groups_of(key) for watcher in group.watchers]
         expected = [
-            each for each in watchers if each.key <= key and (each.range_end == b"\0" or key < each.range_end)
+            watcher
+            for watcher in watchers
+            if watcher.key <= key and (watcher.range_end == b"\0" or key < watcher.range_end)
         ]
         assert sorted(actual, key=id) == sorted(expected, key=id)

@@ -31,8 +31,8 @@ def api(api):
     return api
 
 
-def put(api, key, who, at_ms):
-    authors = Authors.FromString(authors_command([who], at_ms)[COMMAND_SIZE:])
+def put(api, key, encoded_author, at_ms):
+    authors = Authors.FromString(authors_command([encoded_author], at_ms)[COMMAND_SIZE:])
     api.replica.apply((Kind.PUT, pb.PutRequest(key=key, value=b"%d" % at_ms)), (Kind.AUTHORS, authors))
 
 
@@ -44,7 +44,7 @@ def call(api, name, request):
     return rpc
 
 
-def listed(api, **fields):
+def list_changes(api, **fields):
     rpc = call(api, "List", ChangesListRequest(**EVERYTHING, **fields))
     return ChangesListResponse.FromString(rpc.sent[0])
 
@@ -57,31 +57,31 @@ def revisions(response):
 def test_filters(api, stored):
     if stored:
         api.replica.machine.flush()
-    assert revisions(listed(api)) == [12, 11, 10, 9, 8, 7, 6, 5, 4, 3, 2]
-    assert revisions(listed(api, user="bob")) == [12, 10, 8, 6, 4]
-    assert revisions(listed(api, address="10.0.0.0", since_ms=5_000)) == [11, 9, 7]
-    assert revisions(listed(api, since_ms=3_000, until_ms=4_000, max_revision=-1)) == [6, 5]
-    assert revisions(listed(api, min_revision=4, max_revision=6)) == [6, 5, 4]
+    assert revisions(list_changes(api)) == [12, 11, 10, 9, 8, 7, 6, 5, 4, 3, 2]
+    assert revisions(list_changes(api, user="bob")) == [12, 10, 8, 6, 4]
+    assert revisions(list_changes(api, address="10.0.0.0", since_ms=5_000)) == [11, 9, 7]
+    assert revisions(list_changes(api, since_ms=3_000, until_ms=4_000, max_revision=-1)) == [6, 5]
+    assert revisions(list_changes(api, min_revision=4, max_revision=6)) == [6, 5, 4]
     one_key = call(api, "List", ChangesListRequest(key=b"k1", until_ms=7_000))
     assert revisions(ChangesListResponse.FromString(one_key.sent[0])) == [7, 4]
     assert call(api, "List", ChangesListRequest()).ended == status_of(errors.EmptyKey())
-    pages = [listed(api, limit=2, user="bob")]
+    pages = [list_changes(api, limit=2, user="bob")]
     while pages[-1].next:
-        pages.append(listed(api, limit=2, user="bob", next=pages[-1].next))
+        pages.append(list_changes(api, limit=2, user="bob", next=pages[-1].next))
     assert [revisions(page) for page in pages] == [[12, 10], [8, 6], [4]]
 
 
 def test_long_search_is_split_into_pages(api, monkeypatch):
-    """The search is limited, so that a rare key in a long log does not occupy a member for long."""
+    """Each page searches a limited part of the log, so that a search for a rare key does not block a member."""
     monkeypatch.setattr(changes, "SEARCHED_PIECES_MAX", 2)
     for number in range(5):
         api.replica.machine.flush()
         put(api, b"other", ANN, 20_000 + number)
-    first = listed(api, user="bob")
+    first = list_changes(api, user="bob")
     assert revisions(first) == [] and first.next
-    second = listed(api, user="bob", next=first.next)
+    second = list_changes(api, user="bob", next=first.next)
     assert revisions(second) == [] and second.next
-    assert revisions(listed(api, user="bob", next=second.next)) == [12, 10, 8, 6, 4]
+    assert revisions(list_changes(api, user="bob", next=second.next)) == [12, 10, 8, 6, 4]
 
 
 def versions(api, key, **fields):

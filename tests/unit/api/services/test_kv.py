@@ -10,9 +10,9 @@ from tests.support.fakes import FakeCall
 from tests.unit.api.harness import Serving
 from tests.unit.state.harness import Replica
 
-KEYS = 3 * STEP_BULK_ITEMS
-WHOLE = {"key": b"k", "range_end": b"l"}
-PAGE = WHOLE | {"limit": 10}
+KEY_COUNT = 3 * STEP_BULK_ITEMS
+WHOLE_RANGE = {"key": b"k", "range_end": b"l"}
+PAGE = WHOLE_RANGE | {"limit": 10}
 
 
 class Store(Serving):
@@ -20,7 +20,7 @@ class Store(Serving):
 
     def __init__(self, folder):
         super().__init__(Replica(folder))
-        for number in range(KEYS):
+        for number in range(KEY_COUNT):
             self.replica.put(b"k%06d" % number, b"")
         self.replica.machine.flush()
         self.service = KvService(self.context)
@@ -44,19 +44,19 @@ def store(tmp_path_factory):
     store.replica.machine.abandon()
 
 
-def test_first_page_takes_several_turns_and_the_next_one_is_immediate(store):
+def test_first_page_takes_several_iterations_and_the_next_one_is_immediate(store):
     revision = store.replica.machine.revision
     first = store.ask(**PAGE)
     assert not first.sent
     store.replica.put(b"k000000x", b"")  # a write in between is included in the response
     assert store.run() >= 2
     response = pb.RangeResponse.FromString(first.sent[0])
-    assert (len(response.kvs), response.count, response.more) == (10, KEYS + 1, True)
+    assert (len(response.kvs), response.count, response.more) == (10, KEY_COUNT + 1, True)
     second = store.ask(**PAGE | {"key": response.kvs[-1].key + b"\0", "revision": revision})
     store.run()
-    assert pb.RangeResponse.FromString(second.sent[0]).count == KEYS - 9
+    assert pb.RangeResponse.FromString(second.sent[0]).count == KEY_COUNT - 9
     third = store.ask(**PAGE | {"key": b"k000100", "revision": revision})
-    assert pb.RangeResponse.FromString(third.sent[0]).count == KEYS - 100, (
+    assert pb.RangeResponse.FromString(third.sent[0]).count == KEY_COUNT - 100, (
         "the counts from the second page are cached"
     )
 
@@ -81,7 +81,7 @@ def test_a_long_range_is_complete_though_its_revision_is_compacted_meanwhile(sto
     machine = store.replica.machine
     store.replica.put(b"k000001", b"then")
     revision = machine.revision
-    calls = [store.ask("one", **WHOLE), store.ask("another", **WHOLE, revision=revision)]
+    calls = [store.ask("one", **WHOLE_RANGE), store.ask("another", **WHOLE_RANGE, revision=revision)]
     for _ in range(len(store.due)):  # let the second client's call start
         store.due.popleft()()
     store.replica.put(b"k000001", b"later")
@@ -101,9 +101,14 @@ def test_a_long_range_is_complete_though_its_revision_is_compacted_meanwhile(sto
 
 def test_a_transaction_of_long_ranges_is_read_at_one_revision_while_others_write(store):
     machine = store.replica.machine
-    revision, before = machine.revision, store.replica.range(**WHOLE)
-    all_exist = pb.Compare(target=pb.Compare.VERSION, result=pb.Compare.GREATER, version=0, **WHOLE)
-    range_fields = [WHOLE, {"key": b"k000001"}, WHOLE | {"limit": 3}, WHOLE | {"count_only": True}]
+    revision, before = machine.revision, store.replica.range(**WHOLE_RANGE)
+    all_exist = pb.Compare(target=pb.Compare.VERSION, result=pb.Compare.GREATER, version=0, **WHOLE_RANGE)
+    range_fields = [
+        WHOLE_RANGE,
+        {"key": b"k000001"},
+        WHOLE_RANGE | {"limit": 3},
+        WHOLE_RANGE | {"count_only": True},
+    ]
     ranges = [pb.RequestOp(request_range=pb.RangeRequest(**fields)) for fields in range_fields]
     store.run()
     call = store.transact(pb.TxnRequest(compare=[all_exist], success=ranges))
@@ -116,9 +121,15 @@ def test_a_transaction_of_long_ranges_is_read_at_one_revision_while_others_write
     assert iterations >= 2 * (before.count // STEP_BULK_ITEMS) - 1
     response = pb.TxnResponse.FromString(call.sent[0])
     assert (response.header.revision, response.succeeded) == (revision, True)
-    whole, single, few, count = (operation.response_range for operation in response.responses)
-    assert (list(whole.kvs), whole.count) == (list(before.kvs), before.count)
-    assert [single.kvs[0]] == [kv for kv in before.kvs if kv.key == b"k000001"]
-    assert single.header.revision == revision
-    assert (list(few.kvs), few.count, few.more) == (list(before.kvs[:3]), before.count, True)
-    assert (list(count.kvs), count.count) == ([], before.count)
+    full_range, single_key, limited_range, count_only = (
+        operation.response_range for operation in response.responses
+    )
+    assert (list(full_range.kvs), full_range.count) == (list(before.kvs), before.count)
+    assert [single_key.kvs[0]] == [kv for kv in before.kvs if kv.key == b"k000001"]
+    assert single_key.header.revision == revision
+    assert (list(limited_range.kvs), limited_range.count, limited_range.more) == (
+        list(before.kvs[:3]),
+        before.count,
+        True,
+    )
+    assert (list(count_only.kvs), count_only.count) == ([], before.count)

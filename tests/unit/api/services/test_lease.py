@@ -28,21 +28,21 @@ def test_replies_keep_the_order_of_the_requests(api):
     """Some renewals take longer: those of leases that have a checkpoint, or have expired."""
     batches, call = [], FakeCall({})
     stream = KeepAliveStream(api.context, SimpleNamespace(renew_all=batches.append), call)
-    requests = [pb.LeaseKeepAliveRequest(ID=each).SerializeToString() for each in (1, 2, 3, 4)]
+    requests = [pb.LeaseKeepAliveRequest(ID=item).SerializeToString() for item in (1, 2, 3, 4)]
     stream.messages(requests[:3])
     stream.message(requests[3])
     stream.half_closed()
     first, second = batches
 
-    def answered(renewals, *ttls_ms):
+    def answered_ids(renewals, *ttls_ms):
         renewals.ttls_ms[:] = ttls_ms
         renewals.progressed(renewals, None)
-        return [pb.LeaseKeepAliveResponse.FromString(each).ID for each in call.sent]
+        return [pb.LeaseKeepAliveResponse.FromString(item).ID for item in call.sent]
 
-    assert answered(second, 2000) == []
-    assert answered(first, 2000, WAITING, 2000) == [1]
+    assert answered_ids(second, 2000) == []
+    assert answered_ids(first, 2000, WAITING, 2000) == [1]
     assert call.ended is None
-    assert answered(first, 2000, 2000, 2000) == [1, 2, 3, 4]
+    assert answered_ids(first, 2000, 2000, 2000) == [1, 2, 3, 4]
     assert call.ended == (0, "")
 
 
@@ -53,19 +53,19 @@ def test_leases_are_listed_by_expiry(api):
     for lease_id, ttl_ms in ((1, 3000), (2, 1000), (3, 2000)):
         lessor.grant(lease_id, ttl_ms)
 
-    def listed():
+    def listed_ids():
         service = LeaseService(api.context, api.lease_manager, Random(1))
         call = ask(service, "/etcdserverpb.Lease/LeaseLeases", pb.LeaseLeasesRequest())
         while api.timers:
             api.timers.pop(0)[1]()
         return [lease.ID for lease in pb.LeaseLeasesResponse.FromString(call.sent[0]).leases]
 
-    assert listed() == [1, 2, 3], "a follower does not track expiry"
+    assert listed_ids() == [1, 2, 3], "a follower does not track expiry"
     lessor.promote(0.0)
     lessor.grant(4, 1500)
-    assert listed() == [2, 4, 3, 1]
+    assert listed_ids() == [2, 4, 3, 1]
     api.replica.machine.scheduler.budget.items = 1
-    assert listed() == [2, 4, 3, 1]
+    assert listed_ids() == [2, 4, 3, 1]
 
 
 def test_a_new_lease_has_less_than_its_ttl_left(api):
@@ -82,21 +82,21 @@ def test_time_to_live_during_a_revocation_lists_all_keys_or_none(api):
     api.replica.grant(9)
     for key in (b"x", b"y", b"z"):
         api.replica.put(key, lease=9)
-    waiting = []
-    api.lease_manager.remaining = lambda lease_id, done: waiting.append(done)
+    pending_callbacks = []
+    api.lease_manager.remaining = lambda lease_id, done: pending_callbacks.append(done)
     service = LeaseService(api.context, api.lease_manager, Random(1))
     request = pb.LeaseTimeToLiveRequest(ID=9, keys=True)
     calls = [ask(service, "/etcdserverpb.Lease/LeaseTimeToLive", request) for _ in range(30)]
 
     def continue_one_call():
-        waiting.pop(0)(60_000, None)
+        pending_callbacks.pop(0)(60_000, None)
 
     api.answers_reads = False  # from now on, a read index waits for the revocation
     continue_one_call()
     api.replica.apply_only((Kind.LEASE_REVOKE, pb.LeaseRevokeRequest(ID=9)), between=continue_one_call)
     for done in api.reads:
         done(None)
-    while waiting:
+    while pending_callbacks:
         continue_one_call()
     while api.timers:
         api.timers.pop(0)[1]()

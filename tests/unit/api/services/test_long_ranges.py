@@ -1,4 +1,7 @@
-"""Tests how the ranges of a write are evaluated before the write is proposed."""
+"""Tests how the ranges of a write are evaluated before the write is proposed.
+
+A mark is a ComparedRange that is attached to a compare, and holds the result of that evaluation.
+"""
 
 from random import Random
 
@@ -42,7 +45,7 @@ def run_call(member, path, request):
 
 @pytest.mark.parametrize("is_nested", [False, True])
 @pytest.mark.parametrize("last", [b"v", b"other"])
-def test_others_do_not_wait_for_a_long_compare(member, is_nested, last):
+def test_other_writes_do_not_wait_for_a_long_compare(member, is_nested, last):
     replica, steps = member.replica, []
     replica.put(b"k29", last)
     request = pb.TxnRequest(compare=[ALL_ARE_V], success=[put(b"done")])
@@ -58,8 +61,7 @@ def test_others_do_not_wait_for_a_long_compare(member, is_nested, last):
 
 @pytest.mark.parametrize("seed", range(40))
 def test_a_mark_never_changes_the_result(member, seed):
-    """prepare() marks a compare with its result (ComparedRange). Writes and compactions happen during and after that
-    evaluation."""
+    """Writes and compactions happen during and after the evaluation that produces the mark."""
     replica, random = member.replica, Random(seed)
 
     def change():
@@ -101,7 +103,7 @@ def test_a_mark_supplied_by_a_client_is_ignored(member):
         (TXN, lambda end: pb.TxnRequest(success=[nested(delete(b"k", end))])),
     ],
 )
-def test_a_deletion_that_does_not_fit_into_memory_is_refused(member, monkeypatch, path, request_of):
+def test_a_deletion_that_does_not_fit_into_memory_is_rejected(member, monkeypatch, path, request_of):
     monkeypatch.setattr(long_ranges, "KEY_COST", 4 << 20)
     member.replica.machine.memory_bytes = 128 << 20
     status, text = run_call(member, path, request_of(b"l")).ended
@@ -126,12 +128,12 @@ def test_a_deletion_that_does_not_fit_into_memory_is_refused(member, monkeypatch
 def test_a_large_deletion_is_proposed_when_it_is_prepared(member, service, path, asked, large):
     member.replica.grant(7)
     member.replica.txn(pb.TxnRequest(success=[put(b"m%02d" % number, lease=7) for number in range(11)]))
-    preparing = []
-    member.context.writes._prepare_deletions = lambda *arguments: preparing.append(arguments)
+    preparations = []
+    member.context.writes._prepare_deletions = lambda *arguments: preparations.append(arguments)
     call = ask(service(member.context), path, asked)
     member.run()
-    assert [selection for selections, _ in preparing for selection in selections] == large
-    for _, propose in preparing:
+    assert [selection for selections, _ in preparations for selection in selections] == large
+    for _, propose in preparations:
         assert call.ended is None
         propose()
     member.run()
@@ -139,10 +141,10 @@ def test_a_large_deletion_is_proposed_when_it_is_prepared(member, service, path,
 
 
 def test_a_deletion_cancelled_during_preparation_deletes_nothing(member):
-    preparing = []
-    member.context.writes._prepare_deletions = lambda _, propose: preparing.append(propose)
+    preparations = []
+    member.context.writes._prepare_deletions = lambda _, propose: preparations.append(propose)
     call = run_call(member, DELETE, pb.DeleteRangeRequest(**RANGE))
     call.cancelled = True
-    (propose,) = preparing
+    (propose,) = preparations
     propose()
     assert member.replica.range(**RANGE).count == 30

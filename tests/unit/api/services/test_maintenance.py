@@ -56,13 +56,13 @@ def test_move_leader_responds_immediately(leader, target, leads, ended):
 
 
 def test_move_leader_waits_until_the_target_leads(leader):
-    moved, late = leader.move(2), leader.move(3)
+    successful_call, timed_out_call = leader.move(2), leader.move(3)
     leader.run_timers()
-    assert leader.transfer_targets == [2, 3] and moved.ended is late.ended is None
+    assert leader.transfer_targets == [2, 3] and successful_call.ended is timed_out_call.ended is None
     leader.driver.leader_id, leader.api.now = 2, 1.0
     leader.run_timers()
     text = "etcdserver: request timed out, leader transfer took too long"
-    assert (moved.ended, late.ended) == ((0, ""), (Status.UNAVAILABLE, text))
+    assert (successful_call.ended, timed_out_call.ended) == ((0, ""), (Status.UNAVAILABLE, text))
     assert not leader.api.timers
 
 
@@ -73,7 +73,7 @@ def test_unknown_alarm_is_refused(leader):
 
 
 def test_defragment_waits_until_space_is_free(leader):
-    """To recover from a full quota, users compact, defragment and disarm. The next write must then succeed."""
+    """After a full quota, users compact, defragment and disarm the alarm. The next write must then succeed."""
     replica = leader.api.replica
     for _ in range(3):
         revision = replica.put(b"key", bytes(1000))

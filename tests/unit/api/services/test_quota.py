@@ -1,4 +1,4 @@
-"""The quota service: visible quotas, and refused requests."""
+"""Tests which quotas a user of the quota service can see, and which requests it rejects."""
 
 from random import Random
 
@@ -29,18 +29,20 @@ def call(api, name, request, user="root"):
 
 
 def test_list_has_only_readable_prefixes(api):
-    seen = {}
+    prefixes_by_user = {}
     for user in ("root", "reader", "writer"):
         rpc = call(api, "List", pb.QuotaListRequest(), user)
-        seen[user] = [entry.prefix for entry in pb.QuotaListResponse.FromString(rpc.sent[0]).quotas]
-    assert seen == {"root": [b"a", b"b/", b"z"], "reader": [b"a", b"b/"], "writer": []}
+        prefixes_by_user[user] = [
+            entry.prefix for entry in pb.QuotaListResponse.FromString(rpc.sent[0]).quotas
+        ]
+    assert prefixes_by_user == {"root": [b"a", b"b/", b"z"], "reader": [b"a", b"b/"], "writer": []}
     quota = pb.QuotaGetResponse.FromString(call(api, "Get", pb.QuotaGetRequest(prefix=b"a")).sent[0]).quota
     assert (quota.keys_max, quota.used_keys, quota.used_bytes) == (5, 1, 2)
 
 
 def test_refusals(api):
     """Invalid requests are rejected, and so are Set and Remove while a member runs too old a version."""
-    older = api.replica.machine.cluster.members[0xAB] = MemberRecord(member=Member(ID=0xAB), data_id=1)
+    old_member = api.replica.machine.cluster.members[0xAB] = MemberRecord(member=Member(ID=0xAB), data_id=1)
     text = "kvstore: upgrade all members first: ab runs a version that does not know this"
     for name, request, ended in (
         ("Set", pb.QuotaSetRequest(prefix=b"c", keys_max=5), (Status.FAILED_PRECONDITION, text)),
@@ -51,6 +53,6 @@ def test_refusals(api):
     code, text = call(api, "Set", pb.QuotaSetRequest(keys_max=1)).ended
     assert code == Status.INVALID_ARGUMENT and "a prefix of at least one byte" in text
     assert not api.proposed
-    older.level = 1
+    old_member.level = 1  # its feature version
     call(api, "Set", pb.QuotaSetRequest(prefix=b"c", keys_max=5))
     assert [kind for kind, _ in api.proposed] == [Kind.AUTHORIZED]

@@ -15,6 +15,7 @@ ALL = {"key": b"k", "range_end": b"l"}
 
 class Call(FakeCall):
     reads = True
+    """Whether the client reads the messages. If not, they accumulate in the buffer."""
 
     def send(self, message):
         super().send(message)
@@ -32,7 +33,7 @@ class Store(Serving):
         stream.message(RangeRequest(**fields).SerializeToString())
         return stream
 
-    def whole(self, **fields):
+    def unary_response(self, **fields):
         revision, body = self.replica.machine.reads.range(RangeRequest(**fields))
         return RangeResponse.FromString(self.context.headers.encode(revision) + body)
 
@@ -82,13 +83,13 @@ def test_chunks_together_equal_the_range(store, fields):
     store.ask(call, **fields)
     store.run()
     assert call.ended == (0, "")
-    assert joined(call.responses) == store.whole(**fields)
+    assert joined(call.responses) == store.unary_response(**fields)
     assert all(not chunk.HasField("header") and not chunk.count for chunk in call.responses[:-1])
 
 
 @pytest.mark.parametrize("is_compacted", [False, True])
 def test_chunks_have_one_revision_or_the_stream_ends(store, is_compacted):
-    expected, call = store.whole(**ALL), Call()
+    expected, call = store.unary_response(**ALL), Call()
     store.ask(call, **ALL)
     assert len(call.responses[0].kvs) == FIRST_KEYS
     store.replica.put(b"k0059", b"later")
@@ -114,7 +115,7 @@ def test_stream_waits_for_a_slow_client(store):
     call.reads, call.buffered_bytes = True, 0
     stream.drained()
     store.run()
-    assert joined(call.responses) == store.whole(**ALL)
+    assert joined(call.responses) == store.unary_response(**ALL)
 
 
 def test_cancelled_stream_reads_nothing_more(store):

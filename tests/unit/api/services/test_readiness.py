@@ -1,4 +1,8 @@
-"""kvstore.v1.Readiness: hints to routers, the checks of an announcement, grace periods and TTLs."""
+"""Tests kvstore.v1.Readiness: hints to routers, the checks of an announcement, grace periods and TTLs.
+
+A hint tells routers about an announcement or withdrawal before it is committed. After its stream has broken, an
+instance remains for a grace period.
+"""
 
 from types import SimpleNamespace
 
@@ -126,11 +130,11 @@ def test_expired_instance_is_withdrawn_unless_it_has_returned(api, is_back):
 def test_earlier_stream_does_not_withdraw_the_instance_of_a_later_one(api):
     """The instance returned on another stream before this member noticed that the first one broke."""
     call, _ = open_hints(api, b"s/one")
-    old = announce(api, b"s/one", grace_ms=0)
+    old_stream = announce(api, b"s/one", grace_ms=0)
     apply_last_proposal(api)
     announce(api, b"s/one", grace_ms=0)
     apply_last_proposal(api)
-    old.cancelled()
+    old_stream.cancelled()
     assert {kind for kind, _, _ in received_hints(call)} == {"ANNOUNCING"}
 
 
@@ -178,7 +182,7 @@ def test_oversized_announcement_is_rejected(api):
 
 
 @pytest.mark.parametrize("value, is_accepted", [(b"v", True), (b"changed", False)])
-def test_quotas_do_not_keep_an_instance_from_reconnecting(api, monkeypatch, value, is_accepted):
+def test_quotas_do_not_prevent_an_instance_from_reconnecting(api, monkeypatch, value, is_accepted):
     def admit(keys):
         if keys:
             raise errors.PrefixQuotaExceeded("too many requests per second")
@@ -225,7 +229,7 @@ def test_grace_period_starts_only_if_the_announcer_is_probably_dead(api, cause, 
 
 
 @pytest.mark.parametrize("error", [errors.NoLeader, errors.RequestTimeout, errors.TooManyRequests])
-def test_renewal_that_the_store_fails_starts_no_grace_period(api, error):
+def test_renewal_that_fails_in_the_store_starts_no_grace_period(api, error):
     call = api.begin({}, ANNOUNCE, AnnounceRequest(announce=Announcement(key=b"k", lease_id=9)))
     api.waiting.pop()((2, b""))
     api.lease_manager.renew = lambda lease_id, done: done(None, error())
@@ -276,10 +280,10 @@ def test_grace_period_counts_from_the_end_of_the_process(api):
 
 def test_failed_proposal_is_repeated_while_the_lease_may_exist(api):
     announce_and_disconnect(api)
-    for now, timers in ((10.1, 1), (12.0, 0)):
+    for now, timer_count in ((10.1, 1), (12.0, 0)):
         api.now = now
         api.waiting.pop()(errors.RequestTimeout())
-        assert [delay_s for delay_s, _ in api.timers] == [RETRY_S] * timers
+        assert [delay_s for delay_s, _ in api.timers] == [RETRY_S] * timer_count
         while api.timers:
             api.timers.pop()[1]()
     assert not api.graces and not api.waiting
@@ -322,7 +326,9 @@ def test_ttl_grows_with_the_number_of_instances_and_shrinks_again(api):
     ],
 )
 def test_shortest_ttl_that_a_member_can_afford(began, late, count, now, ttl_ms):
-    """`began` announcements arrive in the first second. `late` has the start and end times of others."""
+    """`began` is the number of announcements that arrive in the first second. `late` has the start and end times of
+    further announcements. `count` is the number of instances.
+    """
     load = AnnouncementLoad()
     for number in range(began):
         load.began(number / began)

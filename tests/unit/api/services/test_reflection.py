@@ -34,12 +34,12 @@ def test_refusals(asked, status):
 
 def test_a_stream_ends_when_the_client_closes_it_or_stops_reading():
     for method in SERVICE.methods().values():
-        reading, stalled = FakeCall(), FakeCall()
-        stalled.buffered_bytes = 1 << 30
-        for call in (reading, stalled):
+        reading_call, stalled_call = FakeCall(), FakeCall()
+        stalled_call.buffered_bytes = 1 << 30
+        for call in (reading_call, stalled_call):
             stream = method.opener(call)
             stream.message(ServerReflectionRequest(list_services="").SerializeToString())
             stream.half_closed()
-        (reply,) = map(ServerReflectionResponse.FromString, reading.sent)
-        assert reply.HasField("list_services_response") and reading.ended == (Status.OK, "")
-        assert stalled.ended[0] == Status.RESOURCE_EXHAUSTED and not stalled.sent
+        (reply,) = map(ServerReflectionResponse.FromString, reading_call.sent)
+        assert reply.HasField("list_services_response") and reading_call.ended == (Status.OK, "")
+        assert stalled_call.ended[0] == Status.RESOURCE_EXHAUSTED and not stalled_call.sent

@@ -53,7 +53,7 @@ class Call(FakeCall):
         self.finished.set()
 
 
-class Exports(Exporter):
+class FakeExporter(Exporter):
     """A fake exporter that waits for `allowed`, and then writes `content` or fails with `problem`."""
 
     def __init__(self, folder, content=b"", problem=""):
@@ -113,21 +113,21 @@ def begin(snapshots, *, reads=True):
 @pytest.mark.parametrize("size", [1, CHUNK_BYTES, BLOCK_BYTES, 3 * BLOCK_BYTES + 5])
 async def test_chunks_and_digest(tmp_path, size):
     content = os.urandom(size)
-    call = begin(service(Exports(tmp_path, content))[0])
+    call = begin(service(FakeExporter(tmp_path, content))[0])
     await call.finished.wait()
     *chunks, last = map(SnapshotResponse.FromString, call.sent)
     assert b"".join(chunk.blob for chunk in chunks) == content
     assert (last.blob, last.remaining_bytes) == (hashlib.sha256(content).digest(), 0)
-    left = size
+    remaining_bytes = size
     for chunk in chunks:
-        left -= len(chunk.blob)
-        assert chunk.remaining_bytes == left
-        assert len(chunk.blob) == CHUNK_BYTES or not left
+        remaining_bytes -= len(chunk.blob)
+        assert chunk.remaining_bytes == remaining_bytes
+        assert len(chunk.blob) == CHUNK_BYTES or not remaining_bytes
     assert call.ended == (0, "")
 
 
 async def test_slow_client_is_served_and_a_stalled_one_is_dropped(tmp_path, monkeypatch):
-    snapshots, _ = service(Exports(tmp_path, bytes(4 * BLOCK_BYTES)))
+    snapshots, _ = service(FakeExporter(tmp_path, bytes(4 * BLOCK_BYTES)))
     slow = begin(snapshots, reads=False)
     for block in range(1, 5):
         await until(lambda block=block: len(slow.sent) >= block * BLOCK_BYTES // CHUNK_BYTES)
@@ -143,7 +143,7 @@ async def test_slow_client_is_served_and_a_stalled_one_is_dropped(tmp_path, monk
 
 async def test_the_stream_yields_after_each_block(tmp_path):
     """The stream yields to the event loop even if flow control never makes it wait."""
-    call = begin(service(Exports(tmp_path, bytes(4 * BLOCK_BYTES)))[0], reads=False)
+    call = begin(service(FakeExporter(tmp_path, bytes(4 * BLOCK_BYTES)))[0], reads=False)
     call.count_buffered = False
     most_per_iteration = before = 0
     while not call.finished.is_set():
@@ -153,7 +153,7 @@ async def test_the_stream_yields_after_each_block(tmp_path):
 
 
 async def test_snapshot_waits_until_applied_entries_are_stored(tmp_path):
-    exports = Exports(tmp_path, b"x")
+    exports = FakeExporter(tmp_path, b"x")
     snapshots, machine = service(exports)
     machine.applied_index = 9
     call = begin(snapshots)
@@ -168,7 +168,7 @@ async def test_snapshot_waits_until_applied_entries_are_stored(tmp_path):
 
 
 async def test_one_export_at_a_time_and_limited_clients(tmp_path):
-    exports = Exports(tmp_path, b"x")
+    exports = FakeExporter(tmp_path, b"x")
     exports.allowed.clear()
     snapshots, machine = service(exports)
     calls = [begin(snapshots) for _ in range(STREAMS_MAX)]
@@ -194,7 +194,7 @@ async def test_full_disk_of_the_member(tmp_path):
             await output.readexactly(1 << 20)
 
 
-async def test_damaged_database_is_checked(tmp_path):
+async def test_corrupt_database_triggers_a_verification(tmp_path):
     (tmp_path / DATABASE).write_bytes(b"\xff" * 8192)
     checks = []
     with pytest.raises(ExportFailed, match="MDB_INVALID"):
@@ -203,7 +203,7 @@ async def test_damaged_database_is_checked(tmp_path):
 
 
 async def test_errors(tmp_path):
-    snapshots, _ = service(Exports(tmp_path, problem="no space left"))
+    snapshots, _ = service(FakeExporter(tmp_path, problem="no space left"))
     call, unary = begin(snapshots), Call()
     await call.finished.wait()
     assert call.ended == (Status.INTERNAL, "kvstore: snapshot: no space left")
@@ -239,12 +239,12 @@ async def test_export(tmp_path, monkeypatch):
     response = HashResponse.FromString(unary.sent[0])
     assert response.hash > 0 and response.header.revision == machine.revision
 
-    cancelled = exporter.snapshot()
-    task = asyncio.create_task(cancelled.make())
-    await cancelled.size()
+    cancelled_export = exporter.snapshot()
+    task = asyncio.create_task(cancelled_export.make())
+    await cancelled_export.size()
     task.cancel()
     await asyncio.wait((task,))
-    cancelled.close()
+    cancelled_export.close()
     replica.machine.database.release_dead_readers()
     readers = replica.machine.storage.reader.env.readers().split("\n")[1:]
     assert {line.split()[0] for line in readers if line} <= {str(os.getpid())}

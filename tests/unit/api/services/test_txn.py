@@ -45,16 +45,16 @@ class Member(Serving):
 
 @pytest.fixture
 def members(tmp_path):
-    both = Member(tmp_path / "plain"), Member(tmp_path / "protobuf")
-    for member in both:
+    pair = Member(tmp_path / "plain"), Member(tmp_path / "protobuf")
+    for member in pair:
         member.replica.grant(7)
         member.replica.grant(1 << 62)
         member.replica.put(b"a", b"1", lease=7)
         member.replica.put(b"b", b"2")
         member.replica.put(b"c")
         member.replica.delete(b"c")
-    yield both
-    for member in both:
+    yield pair
+    for member in pair:
         member.replica.machine.abandon()
 
 
@@ -97,7 +97,9 @@ def random_txn(random, revision):
 
 
 def encoded(message, random, oddness):
-    """Returns a valid encoding. `oddness` is the probability of each deviation from the canonical one."""
+    """Returns a valid protobuf encoding of the message. `oddness` is the probability of each deviation from the
+    canonical encoding.
+    """
 
     def number(value):
         shortest = varint(value)
@@ -138,7 +140,7 @@ def corrupted(payload, random):
 @pytest.mark.parametrize(("oddness", "damage"), [(0.0, 0.0), (0.01, 0.0), (0.0, 0.5)])
 def test_both_decoders_agree(members, seed, oddness, damage):
     random, (plain, general) = Random(seed), members
-    decoded = written = 0
+    fast_path_count = write_count = 0
     for _ in range(300):
         revision = plain.replica.machine.revision
         payload = encoded(random_txn(random, revision), random, oddness)
@@ -146,17 +148,17 @@ def test_both_decoders_agree(members, seed, oddness, damage):
             payload = corrupted(payload, random)
         response = plain.txn(payload)
         assert response == general.txn(UNKNOWN_FIELD + payload), payload
-        decoded += plain_write_cost(payload, 4) is not None
-        written += plain.replica.machine.revision > revision
+        fast_path_count += plain_write_cost(payload, 4) is not None
+        write_count += plain.replica.machine.revision > revision
         assert plain.state() == general.state(), payload
-    assert decoded > 40 and written > 40, (decoded, written)
+    assert fast_path_count > 40 and write_count > 40, (fast_path_count, write_count)
 
 
 @pytest.mark.parametrize("seed", range(2))
 def test_both_decoders_agree_on_many_large_operations(tmp_path, seed):
     """Some transactions exceed the limits of one step, in their operations or in the values that they replace."""
     random, plain, general = Random(seed), Member(tmp_path / "plain", 300), Member(tmp_path / "protobuf", 300)
-    decoded = 0
+    fast_path_count = 0
     for _ in range(25):
         keys = [b"%d" % key for key in random.sample(range(310), random.choice((5, 100, 250, 251, 300, 301)))]
         value = random.randbytes(random.choice((1, 4100)))
@@ -169,18 +171,18 @@ def test_both_decoders_agree_on_many_large_operations(tmp_path, seed):
         ).SerializeToString()
         assert plain.txn(payload) == general.txn(UNKNOWN_FIELD + payload)
         assert plain.state() == general.state()
-        decoded += plain_write_cost(payload, 300) is not None
+        fast_path_count += plain_write_cost(payload, 300) is not None
         for member in (plain, general):
             member.replica.turns()
-    assert decoded > 10
+    assert fast_path_count > 10
     for member in (plain, general):
         member.replica.machine.abandon()
 
 
-def test_a_compare_behind_the_operations_counts(members):
+def test_a_compare_that_is_encoded_after_the_operations_is_evaluated(members):
     """The lease is missing, but the put does not run."""
-    written = pb.TxnRequest(success=[put(b"a", b"1", lease=99)])
-    never = pb.TxnRequest(compare=[pb.Compare(key=b"a", target=pb.Compare.VERSION, version=5)])
+    put_part = pb.TxnRequest(success=[put(b"a", b"1", lease=99)])
+    false_compare_part = pb.TxnRequest(compare=[pb.Compare(key=b"a", target=pb.Compare.VERSION, version=5)])
     for member in members:
-        sent, ended = member.txn(written.SerializeToString() + never.SerializeToString())
+        sent, ended = member.txn(put_part.SerializeToString() + false_compare_part.SerializeToString())
         assert ended == (0, "") and not pb.TxnResponse.FromString(sent[0]).succeeded

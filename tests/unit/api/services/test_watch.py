@@ -1,4 +1,4 @@
-"""kvstore/member/api/services/watch.py: progress notifications, responses that many watches share.
+"""Tests progress notifications, and responses that many watches share.
 tests/compat/conformance compares the rest with etcd."""
 
 import sys
@@ -75,9 +75,9 @@ def test_watches_share_a_response_only_if_it_is_equal(api):
     for call in calls:
         responses = [WatchResponse.FromString(sent) for sent in call.sent[2:]]
         assert [
-            (each.watch_id, each.header.revision, each.header.raft_term) for each in responses
+            (item.watch_id, item.header.revision, item.header.raft_term) for item in responses
         ] == expected
-        assert [each.events[0].kv.mod_revision for each in responses] == [each[1] for each in expected]
+        assert [item.events[0].kv.mod_revision for item in responses] == [item[1] for item in expected]
     one, other = (
         api.begin({}, WATCH, WatchRequest(create_request=WatchCreateRequest(key=b"b"))) for _ in "12"
     )
@@ -106,11 +106,11 @@ def test_a_stream_that_is_not_checked_yet_gets_no_forbidden_event(tmp_path):
     create = WatchRequest(create_request=WatchCreateRequest(key=b"a"))
     calls = [api.begin(api.metadata("reader"), WATCH, create) for _ in range(3 * STEP_ITEMS)]
     revoke = AuthUserRevokeRoleRequest(name="reader", role="reads")
-    as_member = [(Kind.USER_REVOKE_ROLE, revoke), (Kind.PUT, PutRequest(key=b"a"))]
+    commands = [(Kind.USER_REVOKE_ROLE, revoke), (Kind.PUT, PutRequest(key=b"a"))]
     api.replica.apply(
         *[
-            (Kind.AUTHORIZED, AuthorizedCommand(member=True, kind=kind, payload=each.SerializeToString()))
-            for kind, each in as_member
+            (Kind.AUTHORIZED, AuthorizedCommand(member=True, kind=kind, payload=request.SerializeToString()))
+            for kind, request in commands
         ]
     )
     api.replica.turns()

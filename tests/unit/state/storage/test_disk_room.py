@@ -10,14 +10,14 @@ from kvstore.member.state.storage.backend import BackendOptions, ProcessBackend,
 from kvstore.member.state.storage.disk_room import is_full, lmdb_errors
 from kvstore.member.state.storage.process import open_environment
 
-FAILED = "mdb_txn_commit: Input/output error"
+IO_ERROR_TEXT = "mdb_txn_commit: Input/output error"
 
 
 def fail_allocations(monkeypatch, code):
-    def refuse(*arguments):
+    def fail_allocation(*arguments):
         raise OSError(code, os.strerror(code))
 
-    monkeypatch.setattr(os, "posix_fallocate", refuse)
+    monkeypatch.setattr(os, "posix_fallocate", fail_allocation)
 
 
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EDQUOT])
@@ -25,7 +25,7 @@ def test_full_disk(tmp_path, monkeypatch, code):
     fail_allocations(monkeypatch, code)
     assert is_full(str(tmp_path)) == code
     with pytest.raises(OSError, match=os.strerror(code)) as raised, lmdb_errors(str(tmp_path)):
-        raise lmdb.Error(FAILED)
+        raise lmdb.Error(IO_ERROR_TEXT)
     assert (raised.value.errno, raised.value.filename) == (code, str(tmp_path))
     assert os.listdir(tmp_path) == []
 
@@ -34,11 +34,11 @@ def test_failing_disk(tmp_path, monkeypatch):
     assert is_full(str(tmp_path)) == 0
     fail_allocations(monkeypatch, errno.EIO)
     assert is_full(str(tmp_path)) == 0
-    with pytest.raises(OSError, match=FAILED), lmdb_errors(str(tmp_path)):
-        raise lmdb.Error(FAILED)
+    with pytest.raises(OSError, match=IO_ERROR_TEXT), lmdb_errors(str(tmp_path)):
+        raise lmdb.Error(IO_ERROR_TEXT)
 
 
-def test_database_that_a_full_disk_cut_short_at_its_creation(tmp_path):
+def test_database_that_a_full_disk_truncated_at_its_creation_can_be_opened(tmp_path):
     path = str(tmp_path / "state.mdb")
     open_environment(path, map_bytes=1 << 20, sync=False).close()
     os.truncate(path, 4096)
@@ -51,7 +51,7 @@ def test_storage_process_that_ends_on_a_full_disk(tmp_path, monkeypatch):
     with pytest.raises(StorageFailed, match=f"{tmp_path}/state.mdb: No space left on device"):
         ProcessBackend(
             str(tmp_path / "state.mdb"),
-            BackendOptions(in_process=False, map_bytes=-1, sync=False),  # LMDB refuses it
+            BackendOptions(in_process=False, map_bytes=-1, sync=False),  # LMDB rejects this map size
             call_soon=print,
             committed=print,
             failed=print,

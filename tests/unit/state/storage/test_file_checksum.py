@@ -37,8 +37,8 @@ CHANGES = {
     "a bit of the database": flip,
     "a bit of the checksum": lambda path: flip(path.with_name("state.mdb.crc32")),
     "no checksum": lambda path: path.with_name("state.mdb.crc32").unlink(),
-    "killed while it was written": lambda path: path.with_name("state.mdb.crc32").write_bytes(b"a"),
-    "written since": write_as_another_version,
+    "a truncated checksum": lambda path: path.with_name("state.mdb.crc32").write_bytes(b"a"),
+    "a write by another version": write_as_another_version,
 }
 
 
@@ -62,14 +62,14 @@ def test_damage_outside_the_records_is_noticed(tmp_path):
     open_machine(str(tmp_path), "lmdb").abandon()  # no record is damaged
 
 
-def test_checksum_is_good_for_one_start(database):
+def test_checksum_is_valid_for_only_one_start(database):
     """A member that finds corruption restarts to replace its database, so the second start must verify it."""
     open_machine(str(database.parent), "lmdb").abandon()
     with pytest.raises(DatabaseDamaged):
         open_machine(str(database.parent), "lmdb")
 
 
-def test_slow_disk_delays_no_stop(database, monkeypatch):
+def test_slow_disk_does_not_delay_the_shutdown(database, monkeypatch):
     database.with_name("state.mdb.crc32").unlink()
     monkeypatch.setattr(file_checksum, "PROGRESS_EVERY_S", 0.0)
     monkeypatch.setattr(file_checksum, "STOP_MAX_S", -1.0)

@@ -1,4 +1,8 @@
-"""Data format 2 stores large records once. Clients and other members cannot tell it from format 1."""
+"""Data format 2 stores large records once. Clients and other members cannot tell it from format 1.
+
+A large record is split into a head and a body, and the body is stored in the table BODIES. `level` is the feature
+version of a member.
+"""
 
 import os
 import random
@@ -52,7 +56,7 @@ def body_count(replica):
     return len(list(replica.machine.storage.reader.table(BODIES)))
 
 
-def visible(replica):
+def visible_state(replica):
     """Returns everything that clients, watchers, other members and snapshots can see."""
     machine = replica.machine
     replica.turns()
@@ -97,14 +101,14 @@ def test_both_formats_hold_the_same_state(new_replica, seed):
             else:
                 replica.reopen(crash=True)  # verifies the whole database
         if step % 40 == 0:
-            assert visible(replicas[0]) == visible(replicas[1])
+            assert visible_state(replicas[0]) == visible_state(replicas[1])
     assert body_count(replicas[0]) == 0 < body_count(replicas[1])
-    last = replicas[1]
-    last.delete(b"\0", b"\0")
-    last.compact(last.put(b"small"))
-    visible(last)
-    last.reopen(crash=True)
-    assert body_count(last) == 0
+    format_2_replica = replicas[1]
+    format_2_replica.delete(b"\0", b"\0")
+    format_2_replica.compact(format_2_replica.put(b"small"))
+    visible_state(format_2_replica)
+    format_2_replica.reopen(crash=True)
+    assert body_count(format_2_replica) == 0
 
 
 def test_format_changes_with_the_first_large_value_after_the_last_upgrade(new_replica):
@@ -128,12 +132,12 @@ def test_defragmentation_splits_older_records_only_in_format_2(new_replica, leve
     replica.machine.flush()
     replica.do(Kind.MEMBER_PUBLISH, member_at(level))
     replica.put(b"after", VALUE)
-    before, copy = visible(replica), replica.machine.database.path + ".copy"
+    before, copy = visible_state(replica), replica.machine.database.path + ".copy"
     replica.machine.abandon()
     repack(replica.machine.database.path, copy)
     install(replica.directory, copy)
     replica.reopen(crash=True)
-    assert (visible(replica), body_count(replica)) == (before, bodies)
+    assert (visible_state(replica), body_count(replica)) == (before, bodies)
 
 
 @pytest.mark.parametrize("size", [3_000, 4_100, 5_000, 10_000, 100_000])
@@ -148,7 +152,9 @@ def test_file_is_not_much_larger_than_the_data(new_replica, size):
 
 
 def test_database_without_the_table_of_bodies_can_be_read_without_writing(new_replica):
-    """The child processes of a running older member do this after an upgrade has replaced its files."""
+    """After an upgrade has replaced the program files of a running older member, its child processes run the new
+    code on such a database.
+    """
     replica = new_replica(SPLIT_VERSION - 1)
     replica.put(b"k", VALUE)
     replica.machine.flush_and_close()
@@ -171,7 +177,8 @@ def flipped(value, at):
 
 
 def corrupt(replica, number, change):
-    """Stores one large value, and replaces its entry in a table. If `change` returns None, the entry is deleted."""
+    """Stores one large value, and replaces its entry in the table `number`.
+    If `change` returns None, the entry is deleted."""
     replica.put(b"k", VALUE)
     replica.machine.flush()
     env, table = (
@@ -227,9 +234,9 @@ def test_lost_body_is_reported_and_never_served(new_replica, change):
 
 
 def test_any_single_byte_is_corrected():
-    rng, stored = random.Random(1), with_check(VALUE)
-    assert corrected(stored) == stored
-    for at in [0, len(stored) - 1, *rng.sample(range(len(stored)), 30)]:
-        wrong = bytearray(stored)
-        wrong[at] ^= rng.randrange(1, 256)
-        assert corrected(bytes(wrong)) == stored
+    rng, record = random.Random(1), with_check(VALUE)
+    assert corrected(record) == record
+    for at in [0, len(record) - 1, *rng.sample(range(len(record)), 30)]:
+        corrupt_record = bytearray(record)
+        corrupt_record[at] ^= rng.randrange(1, 256)
+        assert corrected(bytes(corrupt_record)) == record

@@ -18,10 +18,10 @@ def pairs(count, size=1, first=0):
     return result
 
 
-def cache_with(start, end, read):
+def cache_with(start, end, cached_pairs):
     cache = RangeCache()
     for _ in range(2):
-        cache.offer(start, end, read)
+        cache.offer(start, end, cached_pairs)
     return cache
 
 
@@ -40,7 +40,7 @@ def test_ranges_beyond_the_cached_keys_or_the_bounds_are_misses(start, end, limi
     assert cache_with(b"0000", b"0100", pairs(100)).find(start, end, limit, bounds) is None
 
 
-def test_one_pass_through_a_large_store_displaces_nothing():
+def test_one_pass_through_a_large_store_evicts_nothing():
     cache = cache_with(b"0000", b"0100", pairs(100))
     for number in range(100, 9_000, 100):
         cache.offer(b"%04d" % number, b"%04d" % (number + 100), pairs(100, 10_000, number))

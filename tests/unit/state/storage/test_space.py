@@ -1,4 +1,4 @@
-"""The storage quota: which writes are admitted, and what is refused while an alarm is on."""
+"""Tests the storage quota: which writes are admitted, and which are rejected while an alarm is active."""
 
 import pytest
 
@@ -24,7 +24,7 @@ def test_large_write_that_does_not_fit_raises_no_alarm():
     assert space.is_full
 
 
-def test_the_file_is_never_full_whatever_the_quota_counts():
+def test_the_file_size_limit_applies_even_below_the_quota():
     space = Space(1000, 1800, lambda: 0)
     space.file_measured(700, 1400)
     assert space.admit(300)
@@ -77,8 +77,10 @@ def test_map_size_is_the_limit_without_a_quota(quota):
 
 
 def test_cost_of_a_transaction_is_that_of_its_larger_branch():
-    one = put(b"k", bytes(99))
-    assert put_cost(TxnRequest(success=[one], failure=[nested(one, one)])) == 2 * (PUT_COST_BYTES + 100)
+    small_put = put(b"k", bytes(99))
+    assert put_cost(TxnRequest(success=[small_put], failure=[nested(small_put, small_put)])) == 2 * (
+        PUT_COST_BYTES + 100
+    )
     assert put_cost(TxnRequest(success=[get(b"k")])) == 0
 
 

@@ -1,4 +1,6 @@
-"""The storage process: frames, the state after a kill, and the report of a failure."""
+"""Tests the storage process, which writes LMDB: its frames (the batches of writes that a member sends to it), the
+state after a kill, and the report of a failure.
+"""
 
 import os
 import queue
@@ -56,7 +58,7 @@ def test_repeated_frame_changes_nothing(tmp_path):
     env.close()
 
 
-def filled(directory, backend):
+def replica_with_keys(directory, backend):
     """Returns a replica that has stored 2,600 keys with values of 256 bytes."""
     replica = Replica(str(directory), backend)
     for first in range(0, 2600, 100):
@@ -72,7 +74,7 @@ def test_the_tombstones_of_a_large_deletion_share_pages(tmp_path):
         reader = replica.machine.storage.reader
         return reader._txn.stat(reader._tables[KEYS])["leaf_pages"]
 
-    replica = filled(tmp_path, "sync")
+    replica = replica_with_keys(tmp_path, "sync")
     before, revision = leaf_pages(), replica.machine.revision
     replica.delete(b"k00010", b"k02590")
     replica.machine.flush()
@@ -84,7 +86,7 @@ def test_the_tombstones_of_a_large_deletion_share_pages(tmp_path):
 
 @pytest.mark.parametrize("delay_s", [0.004, 0.012, 0.03])
 def test_a_large_deletion_is_atomic_if_the_storage_process_is_killed(tmp_path, delay_s):
-    replica = filled(tmp_path, "lmdb")
+    replica = replica_with_keys(tmp_path, "lmdb")
     replica.delete(b"k00010", b"k02590")
     expected_hash, storage = hash_kv(replica.machine), replica.machine.storage
     storage.flush()
@@ -123,13 +125,13 @@ def test_killed_storage_process_is_reported_and_loses_nothing_durable(tmp_path, 
     replica.machine.flush_and_close()
 
 
-def test_storage_process_serves_its_member_alone(tmp_path, monkeypatch, caplog):
+def test_lifecycle_of_the_storage_process(tmp_path, monkeypatch, caplog):
     """The process may start slowly, runs under SCHED_BATCH, inherits the lock, ignores SIGTERM and SIGINT, and exits
     when the member closes it."""
     lock = os.open(tmp_path / "lock", os.O_CREAT | os.O_RDWR)
     monkeypatch.setattr(backend, "SLOW_START_MS", 5)
     replica = Replica(tmp_path, "lmdb", inherit_fds=[lock])
-    assert COMPILED or "waiting for the disk" in caplog.text  # a compiled constant stays as it is
+    assert COMPILED or "waiting for the disk" in caplog.text  # a compiled constant cannot be patched
     os.close(lock)
     process = replica.machine.storage.backend._process.popen
     assert os.sched_getscheduler(process.pid) == os.SCHED_BATCH
@@ -152,7 +154,7 @@ def test_storage_process_has_few_imports():
     assert not {"typing", "enum", "re", "socket", "signal", "contextlib", "site", "google"} & set(modules)
 
 
-@pytest.mark.parametrize("many_bytes", [0, 1 << 40], ids=["in a thread", "at once"])
+@pytest.mark.parametrize("many_bytes", [0, 1 << 40], ids=["in a thread", "synchronously"])
 def test_read_pages_are_unmapped(tmp_path, monkeypatch, many_bytes):
     """Pages stay mapped while a snapshot is being read from the same map."""
     monkeypatch.setattr(mapped_pages, "MANY_BYTES", many_bytes)
@@ -203,11 +205,11 @@ def test_reply_after_the_state_was_replaced_is_ignored(tmp_path):
     assert replica.values() == {b"k": b"2"}
     machine.flush_and_close()
     calls.clear()
-    late = open_machine(tmp_path, "lmdb", call_soon_threadsafe=_closed_loop)
-    replica.machine = late
+    reopened = open_machine(tmp_path, "lmdb", call_soon_threadsafe=_closed_loop)
+    replica.machine = reopened
     replica.put(b"k", b"3")
     replica.put(b"k", b"4")
-    late.flush_and_close()
+    reopened.flush_and_close()
     assert Replica(str(tmp_path)).values() == {b"k": b"4"}
 
 
@@ -225,7 +227,7 @@ def _closed_loop(call):
     raise RuntimeError("Event loop is closed")
 
 
-READS_SLOWLY = """
+SLOW_READER_SCRIPT = """
 import sys
 import time
 from kvstore.member.state.storage.process import BODIES, open_environment, open_tables
@@ -247,7 +249,7 @@ def test_another_process_still_reads_the_former_database(tmp_path):
     for _ in range(20):
         replica.put(b"k", bytes(1 << 20))
     replica.machine.flush()
-    command = [sys.executable, "-c", READS_SLOWLY, replica.machine.database.path]
+    command = [sys.executable, "-c", SLOW_READER_SCRIPT, replica.machine.database.path]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as reader:
         assert reader.stdout.readline() == "begun\n"
         replica.machine.switch_to(replica.machine.database.open_snapshot(str(tmp_path / "copy")))()
