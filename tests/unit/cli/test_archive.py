@@ -1,4 +1,7 @@
-"""Tests kvctl's output about an archive, and how it keeps only the newest snapshots in a directory."""
+"""Tests kvctl's output about an archive, and how it keeps only the newest snapshots in a directory.
+
+A history is one directory of the archive. A drill is a trial restore.
+"""
 
 import errno
 import json
@@ -15,7 +18,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.backup import offline, point_in_time
-from kvstore.backup import restore as restoring
+from kvstore.backup import restore as restore_module
 from kvstore.backup.point_in_time import Moment
 from kvstore.cli.commands.backup.snapshot import next_path, remove_old
 from kvstore.member.archive.stores import Folder
@@ -68,8 +71,8 @@ def test_both_listed_times_and_the_printed_position_can_be_restored(world):
     assert " 0 keys in" in restore(world, "--at", row["from"])[1]
     status, out, err = restore(world, "--at", row["to"])
     assert (status, err) == (0, "") and " 3 keys in" in out and f"history {cluster.history} (store0)" in out
-    again = restore(world, *re.search(r"--position \S+", out)[0].split())[1]
-    assert re.search(r"of cluster \w+", again)[0] == re.search(r"of cluster \w+", out)[0]
+    second_output = restore(world, *re.search(r"--position \S+", out)[0].split())[1]
+    assert re.search(r"of cluster \w+", second_output)[0] == re.search(r"of cluster \w+", out)[0]
 
 
 def test_restore_asks_which_history_is_meant(world):
@@ -106,7 +109,7 @@ def test_before_revision_excludes_that_change(world):
 
 
 def test_drill_fails_when_the_archive_is_stale(world):
-    stopped = fill(world.start())
+    stopped_cluster = fill(world.start())
     drill = "archive", "verify", world.url, "--restore"
     assert kvctl(*drill, "--max-age=10m")[0] == 0
     world.now_ms -= 3_600_000
@@ -114,15 +117,15 @@ def test_drill_fails_when_the_archive_is_stale(world):
     assert status == 1 and "in the future" in err
     world.now_ms += 3_600_000 + 10 * 86_400_000
     status, _, err = kvctl(*drill, "--max-age=10m")
-    assert status == 1 and f"{stopped.history} is stale" in err and "10 days" in err
+    assert status == 1 and f"{stopped_cluster.history} is stale" in err and "10 days" in err
     status, _, err = kvctl(*drill)
-    assert status == 0 and err.startswith(f"Warning: {stopped.history} is stale")
+    assert status == 0 and err.startswith(f"Warning: {stopped_cluster.history} is stale")
 
-    other = fill(world.start())
+    other_cluster = fill(world.start())
     status, _, err = kvctl(*drill, "--max-age=10m")
     assert status == 1 and "--history ID" in err
-    assert kvctl(*drill, "--max-age=10m", "--history", stopped.history)[0] == 1
-    assert kvctl(*drill, "--max-age=10m", "--history", other.history)[0] == 0
+    assert kvctl(*drill, "--max-age=10m", "--history", stopped_cluster.history)[0] == 1
+    assert kvctl(*drill, "--max-age=10m", "--history", other_cluster.history)[0] == 0
 
 
 @pytest.fixture
@@ -133,11 +136,11 @@ def volume(tmp_path):
 
 def decrypting_commands(world, volume):
     """Returns commands that keep their temporary files in `volume`."""
-    restoring_to = "snapshot", "restore", "--archive", world.url, "--data-dir"
+    restore_words = "snapshot", "restore", "--archive", world.url, "--data-dir"
     return [
-        (*restoring_to, volume),
-        (*restoring_to, volume / "new"),
-        (*restoring_to, world.path(), "--temp-dir", volume),
+        (*restore_words, volume),
+        (*restore_words, volume / "new"),
+        (*restore_words, world.path(), "--temp-dir", volume),
         ("archive", "verify", world.url, "--restore", "--temp-dir", volume),
     ]
 
@@ -156,7 +159,7 @@ def test_stopped_restore_leaves_nothing(world, volume, monkeypatch, request, sig
     previous, finished = signal.signal(signal_number, signal.SIG_DFL), []
     request.addfinalizer(lambda: signal.signal(signal_number, previous))
     fill(world.start())
-    monkeypatch.setattr(restoring, step, stop)
+    monkeypatch.setattr(restore_module, step, stop)
     for count, command in enumerate(decrypting_commands(world, volume), 1):
         assert (kvctl(*command)[0], os.listdir(volume), len(finished)) == (128 + signal_number, [], count), (
             command
@@ -167,11 +170,11 @@ def test_restore_under_nohup_survives_sighup(world, monkeypatch, request):
     previous = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     request.addfinalizer(lambda: signal.signal(signal.SIGHUP, previous))
     fill(world.start())
-    monkeypatch.setattr(restoring, "_record_parent", lambda *_: signal.raise_signal(signal.SIGHUP))
+    monkeypatch.setattr(restore_module, "_record_parent", lambda *_: signal.raise_signal(signal.SIGHUP))
     assert restore(world)[0] == 0
 
 
-KILLED = """
+KILLED_RESTORE_SCRIPT = """
 import os, signal
 from kvstore.backup import restore
 from kvstore.cli.start import main
@@ -184,7 +187,7 @@ main()
 def test_retry_removes_what_a_killed_restore_left(world, volume, index):
     fill(world.start())
     command = decrypting_commands(world, volume)[index]
-    killed = subprocess.run([sys.executable, "-c", KILLED, *command], capture_output=True)
+    killed = subprocess.run([sys.executable, "-c", KILLED_RESTORE_SCRIPT, *command], capture_output=True)
     assert killed.returncode == -signal.SIGKILL and list(volume.rglob("snapshot"))
     assert kvctl(*command)[0] == 0
     assert not list(world.directory.rglob(".kvctl-*"))
@@ -206,14 +209,14 @@ def test_target_is_checked_before_the_replay(world, volume, monkeypatch):
 
 
 def test_full_disk_is_named(world, volume, monkeypatch):
-    def full(*_, **__):
+    def fail_with_full_disk(*_, **__):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     fill(world.start())
     flags = "--data-dir", volume / "new", "--temp-dir", volume
-    monkeypatch.setattr(restoring, "adopt", full)
+    monkeypatch.setattr(restore_module, "adopt", fail_with_full_disk)
     assert restore(world, *flags)[2].startswith(f"Error: {volume}/new does not have enough space")
-    monkeypatch.setattr(point_in_time, "save_database", full)
+    monkeypatch.setattr(point_in_time, "save_database", fail_with_full_disk)
     assert restore(world, *flags)[2].startswith(f"Error: {volume} does not have enough space")
 
 
@@ -221,40 +224,47 @@ def test_keys_can_be_rotated(world):
     cluster = fill(world.start(keys=[KEY]))
     cluster.elect(keys=[NEW_KEY, KEY])
     fill(cluster)
-    old, new = (("--archive-key-file", *world.archive([key]).key_file) for key in (KEY, NEW_KEY))
-    assert kvctl("archive", "verify", world.url, *old, *new)[0] == 0
-    assert " 6 keys in" in restore(world, *new)[1], (
+    old_key_flags, new_key_flags = (
+        ("--archive-key-file", *world.archive([key]).key_file) for key in (KEY, NEW_KEY)
+    )
+    assert kvctl("archive", "verify", world.url, *old_key_flags, *new_key_flags)[0] == 0
+    assert " 6 keys in" in restore(world, *new_key_flags)[1], (
         "the base snapshot under the new key makes the old key unnecessary"
     )
-    assert " 1 keys in" in restore(world, *old, *new, "--revision", 2)[1]
+    assert " 1 keys in" in restore(world, *old_key_flags, *new_key_flags, "--revision", 2)[1]
     for (status, _, err), reason in (
         (restore(world), "is encrypted; name the key"),
-        (restore(world, *new, "--revision", 2), "encrypted with another key"),
-        (kvctl("archive", "verify", world.url, *new), "encrypted with another key"),
+        (restore(world, *new_key_flags, "--revision", 2), "encrypted with another key"),
+        (kvctl("archive", "verify", world.url, *new_key_flags), "encrypted with another key"),
     ):
         assert status == 1 and reason in err and "corrupt" not in err
 
 
 def test_encryption_can_be_turned_on_but_not_off(world):
     cluster = fill(world.start())
-    plain = cluster.history
+    plaintext_history = cluster.history
     cluster.elect(keys=[KEY])
     fill(cluster)
-    key = "--archive-key-file", *world.archive([KEY]).key_file
-    assert " 6 keys in" in restore(world, *key)[1]
-    status, _, err = kvctl("archive", "verify", world.url, "--history", plain, "--restore", *key)
+    key_flags = "--archive-key-file", *world.archive([KEY]).key_file
+    assert " 6 keys in" in restore(world, *key_flags)[1]
+    status, _, err = kvctl(
+        "archive", "verify", world.url, "--history", plaintext_history, "--restore", *key_flags
+    )
     assert status == 0 and err.count("Restored") == 1
-    assert f"Restored history {plain} as a test: revision 7, 6 keys\n" in err
+    assert f"Restored history {plaintext_history} as a test: revision 7, 6 keys\n" in err
     rows = json.loads(kvctl("archive", "list", world.url, "-w", "json")[1])
     assert [(row["history"], row["directory"], row["parent"]) for row in rows] == [
-        (plain, plain, None),
-        (plain, cluster.history, None),
+        (plaintext_history, plaintext_history, None),
+        (plaintext_history, cluster.history, None),
     ]
-    for name in (plain, cluster.history):
-        assert f"history {plain} (store0), position 8:{plain}" in restore(world, "--history", name, *key)[1]
-        assert " 6 keys in" in restore(world, "--archive", f"{world.url}/{name}", *key)[1]
+    for name in (plaintext_history, cluster.history):
+        assert (
+            f"history {plaintext_history} (store0), position 8:{plaintext_history}"
+            in restore(world, "--history", name, *key_flags)[1]
+        )
+        assert " 6 keys in" in restore(world, "--archive", f"{world.url}/{name}", *key_flags)[1]
         assert " 1 keys in" in restore(world, "--history", name, "--revision", 2)[1]
-        assert "omit --archive-key-file" in restore(world, "--history", name, "--revision", 2, *key)[2]
+        assert "omit --archive-key-file" in restore(world, "--history", name, "--revision", 2, *key_flags)[2]
         assert "is encrypted; name the key" in restore(world, "--history", name)[2]
     files = world.store.list()
     cluster.elect(keys=[])
@@ -282,17 +292,19 @@ def test_retention_keeps_the_new_file_and_the_newest_snapshots(tmp_path, seed):
     rng = random.Random(seed)
     keep = rng.randint(1, 4)
     for day in rng.sample(range(100), 30):
-        new = Path(next_path(str(tmp_path), NOON + timedelta(days=day)) + rng.choice(["", "", ".corrupt"]))
-        new.touch()
-        before = set(tmp_path.iterdir())
-        remove_old(str(tmp_path), keep, new.name)
-        after = set(tmp_path.iterdir())
-        assert {path for path in before if path >= new} <= after
-        snapshots = sorted(path for path in before if path <= new and path.suffix == ".db")
-        assert sorted(after.intersection(snapshots)) == (
-            snapshots[-keep:] if new.suffix == ".db" else snapshots
+        new_path = Path(
+            next_path(str(tmp_path), NOON + timedelta(days=day)) + rng.choice(["", "", ".corrupt"])
         )
-        assert sum(path <= new and path.suffix == ".corrupt" for path in after) <= keep
+        new_path.touch()
+        before = set(tmp_path.iterdir())
+        remove_old(str(tmp_path), keep, new_path.name)
+        after = set(tmp_path.iterdir())
+        assert {path for path in before if path >= new_path} <= after
+        snapshots = sorted(path for path in before if path <= new_path and path.suffix == ".db")
+        assert sorted(after.intersection(snapshots)) == (
+            snapshots[-keep:] if new_path.suffix == ".db" else snapshots
+        )
+        assert sum(path <= new_path and path.suffix == ".corrupt" for path in after) <= keep
 
 
 def test_keep_warns_about_future_snapshots(tmp_path, monkeypatch):

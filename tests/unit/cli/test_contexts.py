@@ -43,7 +43,7 @@ def path(tmp_path, monkeypatch):
 
 
 @pytest.fixture
-def saved(path):
+def saved_config(path):
     path.parent.mkdir()
     path.write_text(FILE)
     return path
@@ -62,8 +62,8 @@ def test_set_use_list_and_delete(path):
     }
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     assert kvctl(path, "context list")[1].splitlines()[1].split() == ["*", "a", "a:2", "bob"]
-    listed = json.loads(kvctl(path, "context list -w json")[1])
-    assert listed["contexts"] == {"a": {"endpoints": "a:2", "user": "bob"}}
+    listing = json.loads(kvctl(path, "context list -w json")[1])
+    assert listing["contexts"] == {"a": {"endpoints": "a:2", "user": "bob"}}
     assert "`unset KVCTL_ENDPOINTS`" in kvctl(path, "context use a", KVCTL_ENDPOINTS="b:1")[2]
     assert "Removed the stored password" in kvctl(path, "context set a --user eve")[2]
     assert "unchanged" in kvctl(path, "context set a --user eve")[1]
@@ -87,17 +87,17 @@ def test_set_use_list_and_delete(path):
         ("get a --context=", "--context is empty"),
     ],
 )
-def test_a_mistake_is_explained_and_changes_nothing(saved, line, message):
-    status, _, err = kvctl(saved, line)
+def test_a_mistake_is_explained_and_changes_nothing(saved_config, line, message):
+    status, _, err = kvctl(saved_config, line)
     assert status != 0 and message in err and err.count("\n") == 1
-    assert saved.read_text() == FILE
+    assert saved_config.read_text() == FILE
 
 
-def test_a_symbolic_link_is_kept_and_a_directory_is_not_replaced(saved, tmp_path):
+def test_a_symbolic_link_is_kept_and_a_directory_is_not_replaced(saved_config, tmp_path):
     link = tmp_path / "link"
-    link.symlink_to(saved)
+    link.symlink_to(saved_config)
     assert kvctl(link, "context use dev")[0] == 0
-    assert link.is_symlink() and contexts.load(str(saved)).current == "dev"
+    assert link.is_symlink() and contexts.load(str(saved_config)).current == "dev"
     assert "not a regular file" in kvctl(tmp_path, "context use --none")[2]
 
 
@@ -112,22 +112,22 @@ def test_a_symbolic_link_is_kept_and_a_directory_is_not_replaced(saved, tmp_path
         ({"KVCTL_PASSWORD": "own"}, ("prod:1", "alice", "own", True)),
     ],
 )
-def test_kvctl_and_python_agree_on_precedence(saved, monkeypatch, variables, expected):
+def test_kvctl_and_python_agree_on_precedence(saved_config, monkeypatch, variables, expected):
     monkeypatch.setattr(Tls, "context", lambda self: None)
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
-    tls = Tls(str(saved.parent / "ca.pem")) if expected[3] else None
+    tls = Tls(str(saved_config.parent / "ca.pem")) if expected[3] else None
     for client in from_environment(os.environ).with_context().client(), Client(context="current"):
-        used = client.caller.settings
-        assert (*client.endpoints, used.user, used.password, used.tls) == (*expected[:3], tls)
+        settings = client.caller.settings
+        assert (*client.endpoints, settings.user, settings.password, settings.tls) == (*expected[:3], tls)
 
 
-def test_discovered_endpoints_get_no_credentials(saved):
+def test_discovered_endpoints_get_no_credentials(saved_config):
     settings = from_environment({"KVCTL_DISCOVERY_SRV": "example.com"}).with_context()
     assert (settings.user, settings.cacert) == ("", "")
 
 
-def test_python_uses_a_context_only_on_request(saved, monkeypatch):
+def test_python_uses_a_context_only_on_request(saved_config, monkeypatch):
     monkeypatch.setattr(Tls, "context", lambda self: None)
     assert Client("127.0.0.1:2379", context="current").caller.settings.user == ""
     assert Client(context="prod", token="t").caller.settings.user == ""
@@ -141,12 +141,12 @@ def test_python_uses_a_context_only_on_request(saved, monkeypatch):
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_files_as_editors_save_them(saved, encoding):
+def test_files_as_editors_save_them(saved_config, encoding):
     text = (
         "contexts:\r\n  no:\r\n    endpoints: [a:1,\tb:2]\r\n    user:\tno # comment\r\n    password: 010\r\n"
     )
-    saved.write_bytes(text.encode(encoding))
-    assert contexts.load(str(saved)).contexts == {
+    saved_config.write_bytes(text.encode(encoding))
+    assert contexts.load(str(saved_config)).contexts == {
         "no": {"endpoints": "a:1,b:2", "user": "no", "password": "010"}
     }
 
@@ -161,15 +161,15 @@ def test_files_as_editors_save_them(saved, encoding):
         ("  empty:", 'line 10: context "empty" has no endpoints'),
     ],
 )
-def test_an_invalid_file_stops_only_the_commands_that_need_it(saved, line, message):
-    saved.write_text(FILE + line)
-    status, _, err = kvctl(saved, "get a")
-    assert status == 1 and f"{saved}: {message}" in err and "secret" not in err
-    assert kvctl(saved, "version")[0] == 0
+def test_an_invalid_file_stops_only_the_commands_that_need_it(saved_config, line, message):
+    saved_config.write_text(FILE + line)
+    status, _, err = kvctl(saved_config, "get a")
+    assert status == 1 and f"{saved_config}: {message}" in err and "secret" not in err
+    assert kvctl(saved_config, "version")[0] == 0
 
 
-def test_fast_path_takes_only_contexts_without_credentials(saved):
-    environment = {"KVCTL_CONFIG": str(saved)}
+def test_fast_path_takes_only_contexts_without_credentials(saved_config):
+    environment = {"KVCTL_CONFIG": str(saved_config)}
     assert quick.parse(["--context", "dev", "get", "a"], environment)[0].name == "dev:2"
     assert quick.parse(["get", "a", "--endpoints=b:1"], environment)[0].name == "b:1"
     for words in ["get", "a"], ["get", "a", "--context=prod", "--endpoints=b:1"]:
@@ -182,10 +182,10 @@ def test_fast_path_takes_only_contexts_without_credentials(saved):
     subprocess.run([sys.executable, "-c", program], check=True)
 
 
-PIECES = st.text(" a1:#'\"/.~-,[{&*!|>\t\\é\u2028", max_size=5)
+FRAGMENTS = st.text(" a1:#'\"/.~-,[{&*!|>\t\\é\u2028", max_size=5)
 
 
-@given(PIECES, PIECES, st.sampled_from(["", "a", "'"]))
+@given(FRAGMENTS, FRAGMENTS, st.sampled_from(["", "a", "'"]))
 def test_the_simple_reader_agrees_with_yaml_or_declines(value, line, quote):
     for text in f"{FILE}    user: {quote}{value}{quote}\n", f"{FILE}{line}\n":
         try:
@@ -195,9 +195,9 @@ def test_the_simple_reader_agrees_with_yaml_or_declines(value, line, quote):
         assert simple == contexts.read_yaml(text.encode())
 
 
-def test_the_simple_reader_reads_what_kvctl_writes(saved):
-    assert kvctl(saved, "context use dev")[0] == 0
-    assert read_simple(saved.read_bytes()) == ("dev", yaml.safe_load(FILE)["contexts"])
+def test_the_simple_reader_reads_what_kvctl_writes(saved_config):
+    assert kvctl(saved_config, "context use dev")[0] == 0
+    assert read_simple(saved_config.read_bytes()) == ("dev", yaml.safe_load(FILE)["contexts"])
 
 
 @pytest.mark.parametrize(
@@ -215,15 +215,15 @@ def test_location(monkeypatch, system, variables, directory):
     assert location(variables) == f"{directory}/kvctl/config.yaml"
 
 
-def test_the_pytest_fixture_hides_the_developers_file(saved, tmp_path):
+def test_the_pytest_fixture_hides_the_developers_file(saved_config, tmp_path):
     (tmp_path / "test_app.py").write_text(
         "from kvstore.client import Client\n"
         "def test_app(kvstore_endpoint): assert Client(context='current').endpoints == ['127.0.0.1:2379']\n"
     )
     command = [sys.executable, "-m", "pytest", "-q", "-p", "kvstore.testing.fixtures", "test_app.py"]
     environment = {**os.environ, "KVCTL_CONTEXT": "dev", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
-    done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
-    assert done.returncode == 0, done.stdout
+    result = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
+    assert result.returncode == 0, result.stdout
 
 
 def test_the_context_flag_ignores_variables_for_another_cluster(path):
@@ -233,15 +233,19 @@ def test_the_context_flag_ignores_variables_for_another_cluster(path):
     assert status == 1 and "127.0.0.1:1" in errors and "127.0.0.1:2" not in errors, errors
 
 
-def test_the_context_flag_ignores_a_token_and_disabled_verification_in_variables(saved):
-    leftover = from_environment({"KVCTL_AUTH_JWT_TOKEN": "other", "ETCDCTL_INSECURE_SKIP_TLS_VERIFY": "true"})
-    assert (leftover.auth_jwt_token, leftover.insecure_skip_tls_verify) == ("other", True)
-    selected = replace(leftover, context="prod", sources={**leftover.sources, "context": "--context"})
-    settings = selected.with_context()
+def test_the_context_flag_ignores_a_token_and_disabled_verification_in_variables(saved_config):
+    leftover_settings = from_environment(
+        {"KVCTL_AUTH_JWT_TOKEN": "other", "ETCDCTL_INSECURE_SKIP_TLS_VERIFY": "true"}
+    )
+    assert (leftover_settings.auth_jwt_token, leftover_settings.insecure_skip_tls_verify) == ("other", True)
+    selected_settings = replace(
+        leftover_settings, context="prod", sources={**leftover_settings.sources, "context": "--context"}
+    )
+    settings = selected_settings.with_context()
     assert (settings.user, settings.auth_jwt_token, settings.insecure_skip_tls_verify) == ("alice", "", False)
 
 
-def test_a_missing_named_file_is_an_error_and_not_localhost(path):
+def test_a_missing_explicit_config_file_is_an_error_and_does_not_fall_back_to_localhost(path):
     with pytest.raises(Unusual):
         quick.parse(["put", "a", "1"], os.environ)
     with pytest.raises(CommandFailed, match=f"cannot read {path}: no such file.*KVCTL_CONFIG"):
@@ -270,12 +274,12 @@ def test_an_endless_file_is_rejected():
         ("--cert= --key=", {"cert": "", "key": ""}),
     ],
 )
-def test_setting_one_file_keeps_the_other_files_of_the_directory(saved, flags, changes):
-    saved.write_text(FILE + "    certs-dir: certs\n")
-    assert kvctl(saved, f"context set dev {flags.format(saved)}")[0] == 0
+def test_setting_one_file_keeps_the_other_files_of_the_directory(saved_config, flags, changes):
+    saved_config.write_text(FILE + "    certs-dir: certs\n")
+    assert kvctl(saved_config, f"context set dev {flags.format(saved_config)}")[0] == 0
     expected = {"cacert": "certs/ca.crt", "cert": "certs/client.crt", "key": "certs/client.key"} | changes
-    expected = {key: value.format(saved) for key, value in expected.items() if value}
-    assert contexts.load(str(saved)).contexts["dev"] == {"endpoints": "dev:2", **expected}
+    expected = {key: value.format(saved_config) for key, value in expected.items() if value}
+    assert contexts.load(str(saved_config)).contexts["dev"] == {"endpoints": "dev:2", **expected}
 
 
 @pytest.mark.parametrize(
@@ -290,9 +294,9 @@ def test_setting_one_file_keeps_the_other_files_of_the_directory(saved, flags, c
     ],
 )
 def test_every_command_warns_if_a_variable_overrides_the_current_context(
-    saved, monkeypatch, capsys, variable, value, warns
+    saved_config, monkeypatch, capsys, variable, value, warns
 ):
-    saved.write_text(FILE.replace(": prod\n", ": dev\n") + "  other:\n    endpoints: other:3\n")
+    saved_config.write_text(FILE.replace(": prod\n", ": dev\n") + "  other:\n    endpoints: other:3\n")
     monkeypatch.setenv(variable, value)
     from_environment(os.environ).with_context()
     warning = capsys.readouterr().err

@@ -7,17 +7,19 @@ from kvstore.cli.failures import CommandFailed
 from kvstore.shared.instance import Instance, drain_key, drain_value, encode
 
 FIRST = Instance("web", "a:web-1", "10.0.0.1:80", name="web-1")
-TWIN = Instance("web", "b:web-1", "10.0.0.2:80", name="web-1")
+SAME_NAME_AS_FIRST = Instance("web", "b:web-1", "10.0.0.2:80", name="web-1")
 SECOND = Instance("web", "a:web-2", "10.0.0.1:81", name="web-2")
 
 
-def stored(*instances):
+def keys_of(*instances):
     return {instance.key: encode(instance) for instance in instances}
 
 
 @pytest.mark.parametrize("wanted", ["a:web-2", "web-2", "web/web-2", "10.0.0.1:81", "web/10.0.0.1:81"])
 def test_container_is_found(wanted):
-    assert find_instances(wanted, stored(FIRST, TWIN, SECOND), undo=False).keys() == {SECOND.key}
+    assert find_instances(wanted, keys_of(FIRST, SAME_NAME_AS_FIRST, SECOND), undo=False).keys() == {
+        SECOND.key
+    }
 
 
 @pytest.mark.parametrize(
@@ -25,33 +27,37 @@ def test_container_is_found(wanted):
 )
 def test_ambiguous_or_unknown_name_is_rejected(wanted, error):
     with pytest.raises(CommandFailed, match=error):
-        find_instances(wanted, stored(FIRST, TWIN, SECOND), undo=False)
+        find_instances(wanted, keys_of(FIRST, SAME_NAME_AS_FIRST, SECOND), undo=False)
 
 
 def test_id_takes_precedence_over_a_name():
     plain = Instance("web", "web-2", "10.0.0.3:80")
-    assert find_instances("web-2", stored(SECOND, plain), undo=False) == {plain.key: []}
+    assert find_instances("web-2", keys_of(SECOND, plain), undo=False) == {plain.key: []}
 
 
 @pytest.mark.parametrize("wanted", ["web-2", "10.0.0.1:81"])
 def test_drain_of_a_stopped_container_can_be_ended(wanted):
-    ((key, aliases),) = find_instances(wanted, stored(SECOND), undo=False).items()
+    ((key, aliases),) = find_instances(wanted, keys_of(SECOND), undo=False).items()
     successor = Instance("web", "a:web-3", SECOND.address, name="web-3")
-    keys = {drain_key(key): drain_value(0, aliases), drain_key(TWIN.key): b"x", **stored(successor)}
+    keys = {
+        drain_key(key): drain_value(0, aliases),
+        drain_key(SAME_NAME_AS_FIRST.key): b"x",
+        **keys_of(successor),
+    }
     assert find_instances(wanted, keys, undo=True).keys() == {SECOND.key}
 
 
 def test_container_name_refers_to_all_of_its_services():
     admin = Instance("admin", SECOND.id, "10.0.0.1:82", name="web-2")
-    found = find_instances("web-2", stored(SECOND, admin), undo=False)
-    assert found.keys() == {SECOND.key, admin.key}
-    assert find_instances("admin/web-2", stored(SECOND, admin), undo=False).keys() == {admin.key}
-    stopped = {drain_key(key): drain_value(0, aliases) for key, aliases in found.items()}
-    assert find_instances("web-2", stopped, undo=True) == found
+    matches = find_instances("web-2", keys_of(SECOND, admin), undo=False)
+    assert matches.keys() == {SECOND.key, admin.key}
+    assert find_instances("admin/web-2", keys_of(SECOND, admin), undo=False).keys() == {admin.key}
+    drain_keys = {drain_key(key): drain_value(0, aliases) for key, aliases in matches.items()}
+    assert find_instances("web-2", drain_keys, undo=True) == matches
 
 
 @pytest.mark.parametrize("name", ["", "db"])
 def test_same_id_on_different_hosts_is_ambiguous(name):
     twins = [Instance(host, "primary", "10.0.0.1:80", host=host, name=name) for host in "ab"]
     with pytest.raises(CommandFailed, match="use a/primary or b/primary"):
-        find_instances("primary", stored(*twins), undo=False)
+        find_instances("primary", keys_of(*twins), undo=False)

@@ -29,7 +29,7 @@ def outcome(*, rate=150, slowest_s=0.01, spread_s=0.0, errors=0):
     return Outcome(60.0, latencies_s, Counter({"etcdserver: request timed out": errors} if errors else {}))
 
 
-GOOD = (
+PASSING_OUTPUT = (
     "PASS: Throughput is 151 writes/s\nPASS: Slowest request took 0.010000s\n"
     "PASS: Stddev is 0.000000s\nPASS\n"
 )
@@ -38,24 +38,29 @@ GOOD = (
 @pytest.mark.parametrize(
     ("result", "printed"),
     [
-        (outcome(), GOOD),
-        (outcome(rate=135), GOOD.replace("PASS: Throughput is 151", "FAIL: Throughput too low: 136")),
+        (outcome(), PASSING_OUTPUT),
+        (
+            outcome(rate=135),
+            PASSING_OUTPUT.replace("PASS: Throughput is 151", "FAIL: Throughput too low: 136"),
+        ),
         (
             outcome(slowest_s=0.6),
-            GOOD.replace("PASS: Slowest request took 0.01", "Slowest request took too long: 0.60"),
+            PASSING_OUTPUT.replace("PASS: Slowest request took 0.01", "Slowest request took too long: 0.60"),
         ),
         (
             outcome(slowest_s=0.4, spread_s=0.15),
-            GOOD.replace("0.010000", "0.400000").replace("PASS: Stddev is 0.00", "Stddev too high: 0.15"),
+            PASSING_OUTPUT.replace("0.010000", "0.400000").replace(
+                "PASS: Stddev is 0.00", "Stddev too high: 0.15"
+            ),
         ),
         (
             outcome(errors=3),
-            "FAIL: too many errors\nFAIL: ERROR(etcdserver: request timed out) -> 3\n" + GOOD,
+            "FAIL: too many errors\nFAIL: ERROR(etcdserver: request timed out) -> 3\n" + PASSING_OUTPUT,
         ),
     ],
 )
 def test_check_perf_passes_or_fails_like_etcdctl(capsys, result, printed):
-    passes = printed == GOOD
+    passes = printed == PASSING_OUTPUT
     assert judge(result, PERF["s"]) is passes
     expected = printed if passes else printed.removesuffix("PASS\n") + "FAIL\n"
     assert capsys.readouterr().out == expected

@@ -32,7 +32,7 @@ def test_every_example_can_be_pasted(name, command):
     """The command and its flags exist, and explanations are shell comments."""
     text = re.sub(r"\\\n *", "", command.epilog or "")
     for line in re.findall(r"^  (?:\w+=\S+ )*(kvctl .*)", text, re.MULTILINE):
-        assert not re.search(r"\S {3,}[^# ]", line), f"no comment: {line}"
+        assert not re.search(r"\S {3,}[^# ]", line), f"the explanation is not a shell comment: {line}"
         words = shlex.shlex(line, posix=True, punctuation_chars=True)
         words.whitespace_split = True
         parse(list(itertools.takewhile(lambda word: word not in ("|", "<", ">", "<<", "&"), words)))
@@ -106,7 +106,7 @@ def context_of(flags):
     return root.get_command(click.Context(root), "get").make_context("get", flags.split())
 
 
-def test_values_are_written_as_in_go():
+def test_flag_values_use_gos_syntax():
     def flags(words):
         context = context_of(words)
         return context.obj.write_out, context.params["limit"], context.params["prefix"]

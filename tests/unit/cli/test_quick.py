@@ -32,8 +32,8 @@ async def test_a_response_is_returned():
         assert fields["grpc-timeout"] == "99999999m", "gRPC allows at most eight digits"
         peer.answer(stream, pb.RangeResponse(count=3).SerializeToString())
 
-    async with serving(answers) as running:
-        assert (await ask(running.endpoint, write=False, timeout_s=200_000.0)).count == 3
+    async with serving(answers) as server:
+        assert (await ask(server.endpoint, write=False, timeout_s=200_000.0)).count == 3
 
 
 @pytest.mark.parametrize(("data", "text"), [(b"\xff", "cannot be read"), (None, "no message")])
@@ -46,20 +46,22 @@ async def test_a_write_without_a_readable_response_has_an_unknown_outcome(data, 
             peer.message(stream, data)
         peer.end(stream)
 
-    async with serving(responds_badly) as running:
+    async with serving(responds_badly) as server:
         with pytest.raises(OutcomeUnknown, match=text):
-            await ask(running.endpoint, write=True)
+            await ask(server.endpoint, write=True)
 
 
 async def test_a_silent_endpoint_is_skipped():
-    async with serving(Peer.until_gone) as silent, serving(answers) as running:
-        settings = Settings(endpoints=(silent.endpoint, running.endpoint))
+    async with serving(Peer.until_gone) as silent_server, serving(answers) as healthy_server:
+        settings = Settings(endpoints=(silent_server.endpoint, healthy_server.endpoint))
         await asyncio.to_thread(run.ask, settings, PUT, pb.PutRequest(key=b"k"))
-        assert (silent.connections, running.connections) == (1, 1), "no fallback to the full client"
+        assert (silent_server.connections, healthy_server.connections) == (1, 1), (
+            "no fallback to the full client"
+        )
 
 
-def run_quick(running, words):
-    return asyncio.to_thread(quick.run, [*words.split(), f"--endpoints={running.endpoint}"], {})
+def run_quick(server, words):
+    return asyncio.to_thread(quick.run, [*words.split(), f"--endpoints={server.endpoint}"], {})
 
 
 LEFT_TO_CLICK = (
@@ -97,17 +99,17 @@ def server_ending_with(*frame):
     ids=["closed", "reset", "without headers"],
 )
 async def test_a_write_that_may_have_taken_effect_is_not_repeated(frame, capfd):
-    async with server_ending_with(*frame) as running:
-        assert await run_quick(running, "put a b") == 1
+    async with server_ending_with(*frame) as server:
+        assert await run_quick(server, "put a b") == 1
         assert "it is unknown whether this took effect" in capfd.readouterr().err
-        assert await run_quick(running, "get a") is None
+        assert await run_quick(server, "get a") is None
 
 
 @pytest.mark.parametrize(
     "frame",
     [(h2.RST_STREAM, 0, 1, h2.U32.pack(h2.REFUSED_STREAM)), (h2.GOAWAY, 0, 0, bytes(8))],
-    ids=["refused", "not seen"],
+    ids=["refused", "GOAWAY before the stream"],
 )
 async def test_a_write_that_had_no_effect_is_repeated(frame):
-    async with server_ending_with(*frame) as running:
-        assert await run_quick(running, "put a b") is None
+    async with server_ending_with(*frame) as server:
+        assert await run_quick(server, "put a b") is None

@@ -1,5 +1,6 @@
-"""The full parser reads every command line that the fast path accepts in the same way, and both print the same
-result."""
+"""If the fast path accepts a command line, the full parser reads that line in the same way, and both print the same
+result.
+"""
 
 import contextlib
 import os
@@ -147,7 +148,7 @@ def test_both_parsers_read_the_same_command():
         assert (endpoint.name, endpoint.target) == (server.name, "{}:{}".format(*server._address)), case
         write_out = "json" if quick.JSON in switches else "simple"
         assert replace(context.obj, endpoints=()) == Settings(endpoints=(), write_out=write_out), case
-        given = {
+        given_parameters = {
             parameter.opts[-1] if isinstance(parameter, click.Option) else "arguments": context.params[
                 parameter.name
             ]
@@ -155,8 +156,8 @@ def test_both_parsers_read_the_same_command():
             if context.get_parameter_source(parameter.name) is click.core.ParameterSource.COMMANDLINE
             and context.params.get(parameter.name)
         }
-        assert list(given.pop("arguments", ())) == arguments, case
-        assert given == dict.fromkeys(switches - {quick.JSON}, True), case
+        assert list(given_parameters.pop("arguments", ())) == arguments, case
+        assert given_parameters == dict.fromkeys(switches - {quick.JSON}, True), case
     assert accepted > scaled(4000) // 20
 
 
@@ -197,7 +198,7 @@ def test_both_paths_print_the_same():
                 continue
             if name == "lease list" or (name == "lease keep-alive" and not switches):
                 continue  # Leases expire between the two runs, and a keep-alive without --once does not end.
-            fast = result(member, words)
+            fast_result = result(member, words)
             with mock.patch.object(quick, "run", lambda words, environment: None):
-                assert result(member, words) == fast, words
+                assert result(member, words) == fast_result, words
             compared += 1

@@ -99,13 +99,13 @@ def lines(page):
 def test_page_shows_leader_lag_and_write_rate():
     text = "\n".join(lines(page(3)))
     assert "2 of 3 members · leader m1 · 250 writes/s · 2 of 3 instances ready" in text
-    (behind,) = [line.split() for line in text.splitlines() if line.lstrip().startswith("m2 ")]
-    assert behind[:5] == ["m2", "follower", "etcd", "3.5.21", "20"]
+    (lagging_row,) = [line.split() for line in text.splitlines() if line.lstrip().startswith("m2 ")]
+    assert lagging_row[:5] == ["m2", "follower", "etcd", "3.5.21", "20"]
     assert "no answer" in text
 
 
 def test_page_names_the_busiest_clients():
-    """Usage is summed over all members. A client of a member that has restarted and reset its counters is omitted."""
+    """Usage is summed over all members. A client whose counter has decreased, as after a restart, is omitted."""
 
     def usage_sample(at_s, *cpu_s):
         """Returns a sample. Each of `cpu_s` holds one member's CPU seconds by client address."""
@@ -132,13 +132,13 @@ def test_page_names_the_busiest_clients():
 
 
 def test_page_fits_the_terminal_and_scrolls():
-    many = page(200)
-    screen = lines(many)
+    long_page = page(200)
+    screen = lines(long_page)
     assert len(screen) <= 24
     assert max(map(len, screen)) <= 80
     (first,) = [index for index, line in enumerate(screen) if "starting" in line]
     assert "ready" in screen[first + 1], "instances that are not ready come first"
     assert "1 to 12 of 200" in screen[-1]
-    many.first = 10**6
-    assert "189 to 200 of 200" in lines(many)[-1]
-    assert "10.0.1.9:8080" in lines(many)[-3], "the last instance by name ends the list"
+    long_page.first = 10**6
+    assert "189 to 200 of 200" in lines(long_page)[-1]
+    assert "10.0.1.9:8080" in lines(long_page)[-3], "the last instance by name ends the list"

@@ -14,7 +14,7 @@ from kvstore.cli.run import _reach, _report_background_error
 from tests.unit.client.server import Peer, serving
 from tools.launcher.waiting import until
 
-PROGRAM = """
+INTERRUPTED_IMPORT_SCRIPT = """
 import os, signal, sys
 
 signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -34,12 +34,12 @@ sys.exit(main())
 
 @pytest.mark.parametrize("module", ["click", "kvstore.cli.commands.watch"])
 def test_early_interrupt_ends_kvctl_without_a_traceback(module):
-    words = [sys.executable, "-c", PROGRAM, "watch", "key", module]
-    done = subprocess.run(words, capture_output=True, text=True)
-    assert (done.stdout, done.stderr, done.returncode) == ("", "", -signal.SIGINT)
+    words = [sys.executable, "-c", INTERRUPTED_IMPORT_SCRIPT, "watch", "key", module]
+    result = subprocess.run(words, capture_output=True, text=True)
+    assert (result.stdout, result.stderr, result.returncode) == ("", "", -signal.SIGINT)
 
 
-LIMITED = """
+FAILING_IMPORT_SCRIPT = """
 import errno, resource, sys
 
 resource.setrlimit(resource.RLIMIT_DATA, (1 << 36, resource.getrlimit(resource.RLIMIT_DATA)[1]))
@@ -69,9 +69,11 @@ sys.exit(main())
     ],
 )
 def test_failed_allocation_is_reported_in_one_line(error, is_memory):
-    done = subprocess.run([sys.executable, "-c", LIMITED, "version", error], capture_output=True, text=True)
-    assert done.returncode == 1
-    assert done.stderr.startswith("Error: out of memory" if is_memory else "Traceback")
+    result = subprocess.run(
+        [sys.executable, "-c", FAILING_IMPORT_SCRIPT, "version", error], capture_output=True, text=True
+    )
+    assert result.returncode == 1
+    assert result.stderr.startswith("Error: out of memory" if is_memory else "Traceback")
 
 
 async def test_failed_allocation_in_a_callback_has_no_traceback(capsys, caplog):
@@ -104,16 +106,16 @@ def test_interrupt_within_a_class_statement(monkeypatch):
 async def test_interrupt_while_the_server_starts_leaves_no_error():
     loop_errors = []
     asyncio.get_running_loop().set_exception_handler(lambda loop, context: loop_errors.append(context))
-    async with serving(Peer.until_gone) as running:
-        settings = Settings(endpoints=(running.endpoint,))
+    async with serving(Peer.until_gone) as server:
+        settings = Settings(endpoints=(server.endpoint,))
         async with settings.client() as client:
-            reaching = asyncio.ensure_future(_reach(client, settings))
-            await until(lambda: running.connections)
-            reaching.cancel()
-            await asyncio.wait((reaching,))
+            connect_task = asyncio.ensure_future(_reach(client, settings))
+            await until(lambda: server.connections)
+            connect_task.cancel()
+            await asyncio.wait((connect_task,))
         await until(
             lambda: not any("reach" in str(task) for task in asyncio.all_tasks() - {asyncio.current_task()})
         )
-        del reaching  # also frees the objects that its frames refer to
+        del connect_task  # also frees the objects that its frames refer to
         gc.collect()
     assert loop_errors == []

@@ -29,12 +29,14 @@ def listener(folder: Path, first: bytes = b"", context: ssl.SSLContext | None = 
     server = socket.create_server(("127.0.0.1", 0))
 
     def serve() -> None:
-        kept = []
+        connections = []
         while True:
             with contextlib.suppress(OSError):  # the client rejects the certificate
                 connection = server.accept()[0]
-                kept.append(context.wrap_socket(connection, server_side=True) if context else connection)
-                kept[-1].sendall(first)
+                connections.append(
+                    context.wrap_socket(connection, server_side=True) if context else connection
+                )
+                connections[-1].sendall(first)
 
     threading.Thread(target=serve, daemon=True).start()
     return f"--endpoints=127.0.0.1:{server.getsockname()[1]}"
@@ -44,8 +46,8 @@ def listener(folder: Path, first: bytes = b"", context: ssl.SSLContext | None = 
 def faults(tmp_path_factory):
     """Maps the pattern of each expected error message to the flags that provoke it."""
     folder = tmp_path_factory.mktemp("troubles")
-    ours, other = Authority(folder / "a"), Authority(folder / "b")
-    pair, expired = ours.issue("server"), ours.issue("expired", expired=True)
+    trusted_ca, other_ca = Authority(folder / "a"), Authority(folder / "b")
+    pair, expired = trusted_ca.issue("server"), trusted_ca.issue("expired", expired=True)
     contexts = []
     for key_pair in (pair, expired):
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -64,10 +66,10 @@ def faults(tmp_path_factory):
                 listener(folder, b"HTTP/1.1 400 Bad Request\r\n\r\n"),
                 short_timeout,
             ],
-            "certificate has expired": [listener(folder, context=contexts[1]), f"--cacert={ours.cert}"],
+            "certificate has expired": [listener(folder, context=contexts[1]), f"--cacert={trusted_ca.cert}"],
             "certificate is not accepted: .*--cacert": [
                 listener(folder, context=contexts[0]),
-                f"--cacert={other.cert}",
+                f"--cacert={other_ca.cert}",
             ],
             "open .*/nowhere: no such file": [store, f"--cacert={folder}/nowhere"],
             "is a directory": [store, f"--cacert={folder}"],
@@ -96,15 +98,15 @@ def test_long_running_command_warns_and_exits_cleanly(name, tmp_path):
     (tmp_path / "template").touch()
     flags = LONG_RUNNING[name].replace("=out template", f"={tmp_path}/out {tmp_path}/template")
     command = [*KVCTL, *name.split(), *flags.split(), "--endpoints=127.0.0.1:1"]
-    started = Process(name, "", command, tmp_path / "log")
-    started.start()
+    process = Process(name, "", command, tmp_path / "log")
+    process.start()
     try:
-        started.wait_output("warning: the store cannot be reached: ")
-        started.signal(signal.SIGINT)
-        assert started.wait_exit() == 0
+        process.wait_output("warning: the store cannot be reached: ")
+        process.signal(signal.SIGINT)
+        assert process.wait_exit() == 0
     finally:
-        started.close()
-    assert "Traceback" not in started.log_tail()
+        process.close()
+    assert "Traceback" not in process.log_tail()
 
 
 @pytest.mark.parametrize(
@@ -125,8 +127,8 @@ def kvctl(*words, output="/dev/null"):
     """Runs kvctl in a subprocess. Returns the exit status and the lines on stderr."""
     with open(output, "wb") as out:
         command = [sys.executable, "-m", "kvstore.cli.main", *words]
-        ended = subprocess.run(command, stdout=out, stderr=subprocess.PIPE, text=True, timeout=30)
-    return ended.returncode, ended.stderr.splitlines()
+        result = subprocess.run(command, stdout=out, stderr=subprocess.PIPE, text=True, timeout=30)
+    return result.returncode, result.stderr.splitlines()
 
 
 @pytest.mark.parametrize("words", [("version",), ("options",), ("help", "get"), ("completion", "bash")])
@@ -136,8 +138,8 @@ def test_output_that_cannot_be_written(words):
 
 
 def test_a_port_that_is_taken():
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        address = f"127.0.0.1:{taken.getsockname()[1]}"
+    with socket.create_server(("127.0.0.1", 0)) as occupying_socket:
+        address = f"127.0.0.1:{occupying_socket.getsockname()[1]}"
         words = ("route", "builtin", "--service", "web", "--listen", address, "--endpoints", "127.0.0.1:1")
         status, lines = kvctl(*words)
     assert status == 1

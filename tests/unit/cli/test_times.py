@@ -29,21 +29,21 @@ def set_zone():
 @pytest.mark.parametrize("zone", ["UTC0", BERLIN, "NPT-5:45", "HST10"])
 def test_printed_times_round_trip(set_zone, zone):
     set_zone(zone)
-    generator = random.Random(zone)
+    rng = random.Random(zone)
     clock_change_ms = parse_time_ms("2026-10-25T01:00:00Z", NOW_MS)
     for _ in range(scaled(500)):
         for at_ms in (
-            generator.randrange(10**12, 4 * 10**12),
-            clock_change_ms + generator.randrange(-(10**7), 10**7),
+            rng.randrange(10**12, 4 * 10**12),
+            clock_change_ms + rng.randrange(-(10**7), 10**7),
         ):
-            for printed in (format_time, instance.format_time, str):
-                assert parse_time_ms(printed(at_ms), NOW_MS) == at_ms, printed(at_ms)
+            for formatter in (format_time, instance.format_time, str):
+                assert parse_time_ms(formatter(at_ms), NOW_MS) == at_ms, formatter(at_ms)
 
 
 def test_printed_durations_round_trip():
-    generator = random.Random(1)
+    rng = random.Random(1)
     for _ in range(scaled(2_000)):
-        nanoseconds = generator.randrange(10 ** generator.randrange(1, 16))
+        nanoseconds = rng.randrange(10 ** rng.randrange(1, 16))
         text = format_duration(nanoseconds / 1e9)
         assert (parse_duration_ns(text), format_duration(parse_duration_s(text))) == (nanoseconds, text)
         assert parse_time_ms(text, NOW_MS) == NOW_MS - nanoseconds // 10**6
@@ -65,7 +65,7 @@ def test_printed_durations_round_trip():
         ("9" * 30 + "d", "1970-01-01T00:00:00.001Z"),
     ],
 )
-def test_typed_times(set_zone, text, expected):
+def test_times_that_users_type_are_parsed(set_zone, text, expected):
     set_zone(BERLIN)
     assert instance.format_time(parse_time_ms(text, NOW_MS)) == expected
 

@@ -35,7 +35,7 @@ def tree(bucket):
     return contents
 
 
-def written(path, content):
+def write_file(path, content):
     with path.open("wb") as file:
         assert write_database(file, content) == file.tell()
     return path
@@ -54,15 +54,17 @@ def read(path):
 @given(expected=trees)
 def test_any_tree_round_trip(tmp_path, expected):
     """Trees have nested buckets, inline or not, and values that span many pages. Every page is used exactly once."""
-    assert read(written(tmp_path / "x.db", items(expected))) == expected
+    assert read(write_file(tmp_path / "x.db", items(expected))) == expected
 
 
 @pytest.mark.parametrize(
     ("count", "size"), [(0, 0), (1, 9), (100, 9), (101, 9), (12_100, 5), (24_300, 5), (43, 70_000)]
 )
 def test_layout_is_known_before_the_largest_bucket_is_read(tmp_path, count, size):
-    """Each run becomes one leaf with the declared number of pages. Some counts need one or two levels of branch pages,
-    or leave a single child for the last branch. Only small buckets are inline."""
+    """A run is a list of consecutive keys with their values, and becomes one leaf with the declared number of pages.
+    Some counts need one or two levels of branch pages, or leave a single child for the last branch. Only small
+    buckets are inline.
+    """
     expected = {b"%017d" % number: b"%d" % number + b"v" * size for number in range(count)}
     names = list(expected)
     runs = [
@@ -70,8 +72,8 @@ def test_layout_is_known_before_the_largest_bucket_is_read(tmp_path, count, size
         for start in range(0, max(count, 1), 100 if size < 9 else 3)
     ]
     sizes = [40 + sum(16 + 18 + len(expected[name]) for name in run) for run in runs]
-    others = {b"a": {b"k": b"v"}, b"z": {b"%05d" % number: b"v" * 30 for number in range(3000)}}
-    layout = Layout([(name, items(content)) for name, content in others.items()], b"key", sizes, 18)
+    other_buckets = {b"a": {b"k": b"v"}, b"z": {b"%05d" % number: b"v" * 30 for number in range(3000)}}
+    layout = Layout([(name, items(content)) for name, content in other_buckets.items()], b"key", sizes, 18)
     path = tmp_path / "x.db"
     with path.open("wb") as file:
         layout.write(
@@ -79,7 +81,7 @@ def test_layout_is_known_before_the_largest_bucket_is_read(tmp_path, count, size
             ((run, [expected[name] for name in run]) for run in runs),
         )
     assert path.stat().st_size == layout.size
-    assert read(path) == {**others, b"key": expected}
+    assert read(path) == {**other_buckets, b"key": expected}
 
 
 def test_runs_that_differ_from_the_declared_sizes_are_rejected():
@@ -93,13 +95,11 @@ def test_runs_that_differ_from_the_declared_sizes_are_rejected():
 
 
 def test_every_branch_has_two_children(tmp_path):
-    """bbolt expects at least two. Long keys make pages with few elements."""
-    random_ = random.Random(1)
+    """bbolt expects at least two children. Long keys make pages with few elements."""
+    rng = random.Random(1)
     for count in range(2, 40):
-        expected = sorted(
-            {random_.randbytes(random_.choice([20, 1500, 4000])): b"" for _ in range(count)}.items()
-        )
-        path = written(tmp_path / "x.db", [(b"key", expected)])
+        expected = sorted({rng.randbytes(rng.choice([20, 1500, 4000])): b"" for _ in range(count)}.items())
+        path = write_file(tmp_path / "x.db", [(b"key", expected)])
         assert read(path) == {b"key": dict(expected)}
         data = path.read_bytes()
         offset = 0
@@ -119,7 +119,7 @@ def test_unordered_and_too_long_keys_are_refused(wrong):
 
 
 def test_the_newest_valid_meta_page_is_used(tmp_path):
-    path = written(tmp_path / "x.db", [(b"key", [(b"a", b"1")])])
+    path = write_file(tmp_path / "x.db", [(b"key", [(b"a", b"1")])])
     data = bytearray(path.read_bytes())
     first = decode_meta(bytes(data[:META_BYTES]))
     assert first.transaction == 2
@@ -136,7 +136,7 @@ def test_the_newest_valid_meta_page_is_used(tmp_path):
 
 def test_cycle_of_pages_is_detected(tmp_path):
     """The root branch refers to its first child twice, so the keys do not ascend."""
-    path = written(tmp_path / "x.db", [(b"key", [(b"%05d" % number, b"v" * 50) for number in range(500)])])
+    path = write_file(tmp_path / "x.db", [(b"key", [(b"%05d" % number, b"v" * 50) for number in range(500)])])
     data = bytearray(path.read_bytes())
     branch = next(
         offset for offset in range(0, len(data), PAGE_BYTES) if HEADER.unpack_from(data, offset)[1] == 1

@@ -32,8 +32,8 @@ def request(index, data=b"x"):
 def snapshot(folder, index, voters, v2_store=""):
     metadata = SnapshotMetadata(index=index, term=1, conf_state=ConfState(voters=voters))
     data = Snapshot(data=v2_store.encode(), metadata=metadata).SerializeToString()
-    stored = SnapshotFile(crc=google_crc32c.value(data), data=data).SerializeToString()
-    (folder / "member" / "snap" / f"{1:016x}-{index:016x}.snap").write_bytes(stored)
+    content = SnapshotFile(crc=google_crc32c.value(data), data=data).SerializeToString()
+    (folder / "member" / "snap" / f"{1:016x}-{index:016x}.snap").write_bytes(content)
 
 
 def read(folder):

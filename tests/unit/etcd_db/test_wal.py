@@ -67,12 +67,14 @@ def test_a_growing_log_is_read_incrementally(tmp_path):
 def test_damaged_log_is_reported(tmp_path):
     writer = Writer(tmp_path)
     first = writer.file(0, entries(1, 5))
-    good = first.read_bytes()
-    first.write_bytes(good.replace(b"\x22\x013", b"\x22\x01!"))
+    intact_data = first.read_bytes()
+    first.write_bytes(intact_data.replace(b"\x22\x013", b"\x22\x01!"))
     with pytest.raises(BadLog, match="fails its checksum"):
         read(str(tmp_path), 0)
     writer.file(6, entries(6, 6))
-    first.write_bytes(good[: good.index(b"\x22\x014")])  # a truncated segment that is not the last
+    first.write_bytes(
+        intact_data[: intact_data.index(b"\x22\x014")]
+    )  # a truncated segment that is not the last
     with pytest.raises(BadLog, match="does not follow"):
         read(str(tmp_path), 0)
 

@@ -1,4 +1,8 @@
-"""The link between two members works if either of them can reach the other."""
+"""The link between two members works if either of them can reach the other.
+
+Each member dials the other, so a link has up to two connections. The dialer sends a hello, and the other side
+responds with a welcome.
+"""
 
 import asyncio
 import random
@@ -55,7 +59,7 @@ async def test_wrong_url_of_one_member_does_not_break_the_link(kind):
 @pytest.mark.parametrize("seed", range(5))
 async def test_link_recovers_if_one_member_can_dial(seed):
     """The link recovers after random faults: connections break and URLs change while messages are exchanged."""
-    rng, nowhere = random.Random(seed), unused_url()
+    rng, dead_url = random.Random(seed), unused_url()
     one, two = Member(1), Member(2)
     sent = 0
 
@@ -68,7 +72,7 @@ async def test_link_recovers_if_one_member_can_dial(seed):
             await asyncio.sleep(rng.choice([0, 0, 0.001]))
 
     async with running(one, two):
-        sending = asyncio.create_task(send_heartbeats())
+        sender_task = asyncio.create_task(send_heartbeats())
         for _ in range(20):
             member, other = rng.sample([one, two], 2)
             link = member.transport._links[other.self_id]
@@ -76,18 +80,18 @@ async def test_link_recovers_if_one_member_can_dial(seed):
             if connection is not None:
                 connection.abort()
             else:
-                member.transport.set_peer(other.self_id, [rng.choice([nowhere, other.url])])
+                member.transport.set_peer(other.self_id, [rng.choice([dead_url, other.url])])
             await asyncio.sleep(rng.choice([0, 0.001, 0.01, 0.03]))
         dialer, acceptor = rng.sample([one, two], 2)
         dialer.transport.set_peer(acceptor.self_id, [acceptor.url])
-        acceptor.transport.set_peer(dialer.self_id, [nowhere])
+        acceptor.transport.set_peer(dialer.self_id, [dead_url])
         acceptor.transport.disconnect(dialer.self_id)
-        last = sent
+        last_sent = sent
         for member in (one, two):
-            await member.until(lambda m=member: m.batches[-1][-1].context > last)
+            await member.until(lambda m=member: m.batches[-1][-1].context > last_sent)
             contexts = [message.context for message in member.messages if isinstance(message, Heartbeat)]
             assert len(contexts) == len(set(contexts)), "a message arrived twice"
-        sending.cancel()
+        sender_task.cancel()
 
 
 @pytest.mark.parametrize("wrong", ["", "http://localhost:99999"])
@@ -131,14 +135,14 @@ async def test_connection_to_an_earlier_process_is_replaced():
     one, two = Member(1), Member(2)
     two.transport.incarnation = 5
     async with (
-        fake_peer(PeerWelcome(hello=hello(2, 1, incarnation=4))) as former,
-        fake_peer(None) as silent,
+        fake_peer(PeerWelcome(hello=hello(2, 1, incarnation=4))) as former_process,
+        fake_peer(None) as silent_peer,
         running(one),
         running(two),
     ):
-        one.transport.set_peer(2, [former.url])
-        await one.until(lambda: one.transport._links[2].reached_at == former.url)
-        one.transport.set_peer(2, [silent.url])
+        one.transport.set_peer(2, [former_process.url])
+        await one.until(lambda: one.transport._links[2].reached_at == former_process.url)
+        one.transport.set_peer(2, [silent_peer.url])
         two.transport.set_peer(1, [one.url])
         await two.until(lambda: two.transport.connected(1))
         await one.until(lambda: 2 in one.unreachable)
@@ -154,7 +158,7 @@ def encoded(message):
 
 async def test_no_messages_to_an_older_member_on_the_connection_that_it_dialed():
     one = Member(1)
-    async with fake_peer(PeerWelcome()) as older, running(one):
+    async with fake_peer(PeerWelcome()) as old_member, running(one):
         reader, writer = await asyncio.open_connection("127.0.0.1", one.sock.getsockname()[1])
         writer.write(protocol.encode_hello(hello(2, 1, minor=0)))
         assert (await reader.readexactly(5))[4] == protocol.WELCOME
@@ -162,20 +166,20 @@ async def test_no_messages_to_an_older_member_on_the_connection_that_it_dialed()
         await one.until(lambda: len(one.messages) == 1)
         one.transport.set_peer(2, [unused_url()])
         assert not one.transport.connected(2)
-        one.transport.set_peer(2, [older.url])
+        one.transport.set_peer(2, [old_member.url])
         await one.until(lambda: one.transport.connected(2))
         one.transport.send([heartbeat(2)])
-        await one.until(lambda: bool(older.frames))
-        ((kind, _),) = older.frames
+        await one.until(lambda: bool(old_member.frames))
+        ((kind, _),) = old_member.frames
         assert kind == protocol.RAFT, "an older member would not understand a WELCOME from the dialer"
-        older.writer.write(encoded(heartbeat(3, to=1)))  # its welcome did not identify it
+        old_member.writer.write(encoded(heartbeat(3, to=1)))  # its welcome did not identify it
         await one.until(lambda: 2 in one.unreachable)
         assert len(one.messages) == 1
         writer.close()
 
 
 async def test_member_that_lost_its_data_is_refused_by_the_dialer():
-    """The member cannot dial its peers, so only this rejection tells it that it must not vote under its old ID."""
+    """The member cannot dial its peers, so only this rejection stops it from voting under its old ID."""
     one, two = Member(1), Member(2, data_id=8)
     one.known_data[2] = 7
     async with running(one, two, urls={(2, 1): [unused_url()]}):
@@ -221,23 +225,23 @@ async def test_redial_waits_after_a_dropped_connection():
 
 
 async def test_snapshot_to_a_member_that_cannot_be_dialed(tmp_path):
-    one, receiving, transfers = Member(1), Receiver(tmp_path / "two"), sender(tmp_path)
-    two = receiving.member
-    transfers.meter, receiving.transfers.meter = one.transport.meter, two.transport.meter
+    one, receiver, transfers = Member(1), Receiver(tmp_path / "two"), sender(tmp_path)
+    two = receiver.member
+    transfers.meter, receiver.transfers.meter = one.transport.meter, two.transport.meter
     async with running(one, two, urls={(1, 2): [unused_url()]}):
         await until_connected(one, two)
         path = snapshot(tmp_path, 3 << 20)
         snapshot_hello = one.transport.hello(2, "snapshot")
         snapshot_hello.level = 3
         await transfers.send(one.transport.connect, snapshot_hello, MESSAGE, str(path))
-        ((_, _, arrived),) = receiving.arrived
+        ((_, _, arrived),) = receiver.arrived
         assert Path(arrived).read_bytes() == path.read_bytes()
         assert two.greeted[-1].level == 3, "the receiver must learn the snapshot's feature version"
         sent, received = one.transport.meter(2).snapshots_sent, two.transport.meter(1).snapshots_received
         assert (sent.successes, sent.failures, sent.in_flight) == (1, 0, 0)
         assert (received.successes, received.failures, received.in_flight) == (1, 0, 0)
         assert (await probe(one.url, hello(2, 1, channel="fetch", ticket=5))).code == "not-invited"
-        await receiving.transfers.close()
+        await receiver.transfers.close()
 
 
 async def test_host_with_several_addresses(monkeypatch):
@@ -303,13 +307,15 @@ async def test_http_requests_on_the_peer_port():
     one, request = Member(1), b"GET /version HTTP/1.1\r\n"
     async with running(one):
         for split_at in (len(request), 2):
-            received = asyncio.StreamReader()
-            served = asyncio.StreamReaderProtocol(received, lambda _, server_writer: server_writer.close())
-            one.replace_callbacks(http=lambda served=served: served)
+            server_reader = asyncio.StreamReader()
+            http_protocol = asyncio.StreamReaderProtocol(
+                server_reader, lambda _, server_writer: server_writer.close()
+            )
+            one.replace_callbacks(http=lambda http_protocol=http_protocol: http_protocol)
             _, writer = await asyncio.open_connection("127.0.0.1", one.sock.getsockname()[1])
             writer.write(request[:split_at])
             await asyncio.sleep(0.01)
             writer.write(request[split_at:])
-            assert await asyncio.wait_for(received.readline(), 5) == request
+            assert await asyncio.wait_for(server_reader.readline(), 5) == request
             writer.close()
         assert not one.transport.accepted

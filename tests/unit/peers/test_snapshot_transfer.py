@@ -29,10 +29,10 @@ from tools.launcher.waiting import until
 
 @pytest.fixture
 async def receiver(tmp_path):
-    started = Receiver(tmp_path / "receiving")
-    async with running(started.member):
-        yield started
-        await started.transfers.close()
+    new_receiver = Receiver(tmp_path / "receiving")
+    async with running(new_receiver.member):
+        yield new_receiver
+        await new_receiver.transfers.close()
 
 
 @pytest.mark.parametrize("size", [0, 1, 256 << 10, (256 << 10) + 1, 30 << 20])
@@ -163,11 +163,11 @@ async def test_partial_file_is_not_used_for_another_snapshot(receiver, tmp_path)
 
 
 async def test_rate_limit(receiver, tmp_path):
-    path, slow = snapshot(tmp_path, 2 << 20), sender(tmp_path)
-    slow.bytes_per_s = 8 << 20
+    path, slow_sender = snapshot(tmp_path, 2 << 20), sender(tmp_path)
+    slow_sender.bytes_per_s = 8 << 20
     loop = asyncio.get_running_loop()
     started = loop.time()
-    await slow.send(connector(receiver.url), HELLO, MESSAGE, str(path))
+    await slow_sender.send(connector(receiver.url), HELLO, MESSAGE, str(path))
     assert loop.time() - started >= (2 - 0.25) / 8  # all but the first chunk were delayed by the limit
 
 

@@ -28,7 +28,7 @@ def pair(authority):
 
 
 def peer(self_id, pair, ca, **settings):
-    """A member that listens with TLS if it has a certificate, and otherwise only trusts the CA."""
+    """Returns a member that listens with TLS if it has a certificate, and otherwise only trusts the CA."""
     member = Member(self_id)
     fields = {"trusted_ca_file": str(ca.cert) if ca else "", **settings}
     if pair is not None:
@@ -47,8 +47,8 @@ def logged_errors(caplog):
 
 
 async def test_certificate_of_an_unknown_ca_is_logged_once(authority, pair, tmp_path, caplog):
-    stranger = Authority(tmp_path, "stranger")
-    one, two = peer(1, stranger.issue("one"), stranger), peer(2, pair, authority)
+    unknown_ca = Authority(tmp_path, "stranger")
+    one, two = peer(1, unknown_ca.issue("one"), unknown_ca), peer(2, pair, authority)
     with caplog.at_level(logging.WARNING, logger="kvstore"):
         async with running(one, two):
             await one.until(lambda: len(logged_errors(caplog)) >= 2)
@@ -60,8 +60,8 @@ async def test_certificate_of_an_unknown_ca_is_logged_once(authority, pair, tmp_
 
 
 async def test_address_that_is_not_in_the_certificate(authority, caplog):
-    elsewhere = authority.issue("elsewhere", hosts=("10.9.8.7",))
-    two = peer(2, elsewhere, authority)
+    mismatched_pair = authority.issue("elsewhere", hosts=("10.9.8.7",))
+    two = peer(2, mismatched_pair, authority)
     with caplog.at_level(logging.WARNING, logger="kvstore"):
         async with running(two):
             assert await probe(two.url, hello(), two.transport.security) is None
@@ -88,10 +88,10 @@ async def test_error_between_a_plain_and_a_tls_member_is_clear(authority, pair, 
     with caplog.at_level(logging.WARNING, logger="kvstore"):
         async with running(plain, secure):
             await plain.until(lambda: len(logged_errors(caplog)) >= 1)
-            wrong = secure.url.replace("https:", "http:")
-            assert await probe(wrong, hello()) is None
-            wrong = plain.url.replace("http:", "https:")
-            assert await probe(wrong, hello(), secure.transport.security) is None
+            wrong_url = secure.url.replace("https:", "http:")
+            assert await probe(wrong_url, hello()) is None
+            wrong_url = plain.url.replace("http:", "https:")
+            assert await probe(wrong_url, hello(), secure.transport.security) is None
     logged = " / ".join(logged_errors(caplog))
     assert "its URL is https, but this member has no TLS for peers" in logged
     assert "received TLS instead of plain frames: only one of the two peer URLs is https" in logged
@@ -141,14 +141,14 @@ async def test_allowed_names_apply_to_dialed_members_too(authority, pair, caplog
 
 async def test_separate_client_certificate(authority):
     """--peer-client-cert-file is for CAs that do not issue one certificate for both server and client use."""
-    serving = authority.issue("serving", uses=SERVER_ONLY)
-    dialing = authority.issue("dialing")
-    fields = {"client_cert_file": str(dialing.cert), "client_key_file": str(dialing.key)}
-    one, two = peer(1, serving, authority, **fields), peer(2, serving, authority, **fields)
-    bad = peer(3, serving, authority)
-    async with running(one, two, bad, urls={(1, 2): ["https://127.0.0.1:1"]}):
+    server_pair = authority.issue("serving", uses=SERVER_ONLY)
+    client_pair = authority.issue("dialing")
+    fields = {"client_cert_file": str(client_pair.cert), "client_key_file": str(client_pair.key)}
+    one, two = peer(1, server_pair, authority, **fields), peer(2, server_pair, authority, **fields)
+    without_client_certificate = peer(3, server_pair, authority)
+    async with running(one, two, without_client_certificate, urls={(1, 2): ["https://127.0.0.1:1"]}):
         await until_connected(one, two)  # member 1 cannot dial; the client certificate identifies member 2
-        assert await probe(one.url, hello(3, 1), bad.transport.security) is None
+        assert await probe(one.url, hello(3, 1), without_client_certificate.transport.security) is None
 
 
 async def test_self_signed_certificates(tmp_path):

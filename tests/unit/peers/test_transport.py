@@ -80,7 +80,7 @@ async def test_refused_members(code):
         assert not two.messages
 
 
-async def test_copy_for_a_member_that_has_not_published_its_data_id():
+async def test_copy_of_the_database_is_served_to_a_member_that_has_not_published_its_data_id():
     """This happens if the member's data is corrupted right after its first start."""
     two, requesters = Member(2), []
     two.replace_callbacks(data_id=lambda node_id: 0, on_copy=lambda *copy: requesters.append(copy[0]))
@@ -113,16 +113,16 @@ async def test_removed_peer_gets_the_queued_messages():
 async def test_send_buffer_of_a_peer_that_does_not_read_is_bounded():
     one = Member(1)
     one.transport.send_buffer_bytes_max = 1 << 20
-    async with fake_peer(PeerWelcome(), reads=False) as stuck, running(one):
-        one.transport.set_peer(2, [stuck.url])
+    async with fake_peer(PeerWelcome(), reads=False) as stuck_peer, running(one):
+        one.transport.set_peer(2, [stuck_peer.url])
         await one.until(lambda: one.transport.connected(2))
         message = AppendEntries(1, 2, 1, 0, 0, [Entry(1, 1, b"x" * 300_000)], 0)
-        sent = 0
+        sent_bytes = 0
         while not one.unreachable:
             one.transport.send([message])
-            sent += 300_000
+            sent_bytes += 300_000
             await asyncio.sleep(0)
-            assert sent < 100 << 20
+            assert sent_bytes < 100 << 20
         (link,) = one.transport._links.values()
         assert link._transport.get_write_buffer_size() <= 1 << 20
 

@@ -159,7 +159,7 @@ def harness(tmp_path):
 def test_leases_with_many_keys_expire_apart_from_others(harness):
     """Lease 1 is large, and expires once its deletion is prepared. The others expire in entries of a few keys."""
     harness.budget.bulk_items = 3
-    replica, preparations = harness.replica, harness.preparations_x
+    replica, preparations = harness.replica, harness.preparations
     harness.grant((1, 2, 3, 4))
     for number, lease in enumerate((1, 1, 1, 1, 2, 2, 3, 3, 4, 4)):
         replica.put(b"%d" % number, lease=lease)

@@ -1,5 +1,6 @@
 """Each write and each membership change gets exactly one response, in whatever order batches are applied and
-whatever a client's callback raises."""
+whatever a client's callback raises. A turn is one run of the driver's loop.
+"""
 
 from collections import Counter
 from types import SimpleNamespace
@@ -36,7 +37,7 @@ def test_writes_of_one_turn_are_one_batch():
     assert outbox.take_batches(10.0) == []
 
 
-def test_large_turn_is_split():
+def test_writes_of_one_turn_that_exceed_the_batch_limit_are_split():
     outbox = new_outbox()
     outbox.batch_bytes_max = 100
     for _ in range(5):
@@ -66,7 +67,7 @@ def test_abandoned_writes_do_nothing_when_their_batch_is_sent_later():
     waiters[1].is_abandoned = True
     for _ in range(2):
         outbox.drop_abandoned(pending)
-        # The number of commands stays, because the log may have the first copy.
+        # The number of commands is unchanged, because the log may already have the original batch.
         assert decode_commands(pending.data) == [(1, b"0" * 100), NOTHING, (1, b"2" * 100)]
         assert decode_header(pending.data) == decode_header(before)
     done, _ = outbox.applied(pending.sequence)
@@ -74,7 +75,7 @@ def test_abandoned_writes_do_nothing_when_their_batch_is_sent_later():
     for waiter in pending.waiters:
         waiter((5, b""))
     assert waiters[0].outcomes == waiters[2].outcomes == [(5, b"")]
-    assert [type(each) for each in waiters[1].outcomes] == [errors.OutcomeUnknown]
+    assert [type(result) for result in waiters[1].outcomes] == [errors.OutcomeUnknown]
     assert (outbox.commands_pending, outbox.bytes_pending) == (0, 0)
 
 
@@ -116,11 +117,11 @@ def test_overdue_returns_each_batch_once():
 def test_every_write_is_answered_and_applied_at_most_once(deliveries):
     """The log receives batches in any order and more than once; the state machine ignores those with old sequence
     numbers."""
-    outbox, answered, applied = new_outbox(), Counter(), Counter()
-    last = 0
+    outbox, response_counts, apply_counts = new_outbox(), Counter(), Counter()
+    last_sequence = 0
     for number in range(6):
         payload = bytes([number])
-        outbox.add(1, payload, lambda outcome, payload=payload: answered.update([payload]), NOBODY)
+        outbox.add(1, payload, lambda outcome, payload=payload: response_counts.update([payload]), NOBODY)
         outbox.take_batches(0.0)
     for choice in deliveries:
         waiting = list(outbox.pending())
@@ -128,16 +129,16 @@ def test_every_write_is_answered_and_applied_at_most_once(deliveries):
             break
         batch = waiting[choice % len(waiting)].data
         header = decode_header(batch)
-        if header.sequence <= last:
+        if header.sequence <= last_sequence:
             continue
-        last = header.sequence
-        applied.update(payload for _, payload in decode_commands(batch))
+        last_sequence = header.sequence
+        apply_counts.update(payload for _, payload in decode_commands(batch))
         pending, _ = outbox.applied(header.sequence)
         for done in pending.waiters:
             done((1, b""))
-        assert all(each.sequence > last for each in outbox.pending())
-    assert answered == applied
-    assert set(applied.values()) <= {1}
+        assert all(remaining.sequence > last_sequence for remaining in outbox.pending())
+    assert response_counts == apply_counts
+    assert set(apply_counts.values()) <= {1}
 
 
 def test_batch_records_the_authors_of_its_commands():
@@ -145,8 +146,8 @@ def test_batch_records_the_authors_of_its_commands():
     outbox, waiters = new_outbox(wall_s=lambda: 1.5), [Waiter() for _ in range(2)]
     outbox.records_authors = True
     authors = [author("10.0.0.1", user, "", "/etcdserverpb.KV/Put") for user in ("ann", "bob")]
-    for waiter, who in zip(waiters, authors, strict=True):
-        outbox.add(1, b"x", waiter, who)
+    for waiter, encoded_author in zip(waiters, authors, strict=True):
+        outbox.add(1, b"x", waiter, encoded_author)
     (pending,) = outbox.take_batches(0.0)
     pending.sent = True
     authors_entry = (Kind.AUTHORS, commands.authors_command(authors, 1_500)[commands.COMMAND_SIZE :])
@@ -166,10 +167,10 @@ def test_batch_records_the_authors_of_its_commands():
 def test_an_exception_in_one_callback_is_reported_and_does_not_block_others():
     reported = []
     answered = []
-    idle = SimpleNamespace(leader_id=0)
+    leaderless_stub = SimpleNamespace(leader_id=0)
     proposals = Proposals(
-        idle,
-        idle,
+        leaderless_stub,
+        leaderless_stub,
         member_id=1,
         incarnation=1,
         request_timeout_s=5.0,
@@ -194,10 +195,11 @@ def test_an_exception_in_one_callback_is_reported_and_does_not_block_others():
         ("one", errors.Internal),
         ("other", tuple),
     ]
-    assert [type(each) for each in reported] == [KeyError]
+    assert [type(error) for error in reported] == [KeyError]
 
 
 def applied(index, term=1, **options):
+    """Returns a step that reports this configuration entry as applied to the ConfigWaiters."""
     entry = Entry(index, term, b"", EntryKind.CONFIG)
     return lambda waiters: waiters.applied(entry, **{"is_joint": False} | options)
 
@@ -214,14 +216,14 @@ def applied(index, term=1, **options):
         (applied(4), lambda waiters: waiters.expire(), errors.OutcomeUnknown),
     ],
 )
-def test_a_change_of_the_members_is_answered_once(before, last, answer):
+def test_a_membership_change_gets_exactly_one_response(before, last, answer):
     waiters, outcomes = ConfigWaiters(), []
     waiters.add(5, 1, 10.0, outcomes.append)
     before(waiters)
     assert not outcomes
     last(waiters)
     applied(7)(waiters)
-    assert [type(each) for each in outcomes] == [answer]
+    assert [type(outcome) for outcome in outcomes] == [answer]
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,6 @@
-"""kvstore/member/replication/reads.py: a read never uses the answer of a round that began before it."""
+"""A linearizable read never uses the result of a round that began before the read. A round is one request for a read
+index, which all waiting reads share.
+"""
 
 from kvstore.member.replication.reads import ReadRounds
 

@@ -16,7 +16,7 @@ from kvstore.member.server.process.thread_times import thread_times
 from kvstore.shared.meters import DISK_SECONDS, Histogram, PeerMeter
 from raft import ConfState
 
-SLOW, QUICK = 0.050, 0.002
+SLOW_S, QUICK_S = 0.050, 0.002
 TICK_S = 0.125
 
 
@@ -26,10 +26,10 @@ class Peers:
     def __init__(self):
         self.peer_ids = [2, 3]
         self.clock = 0.0
-        self.round_trip_s = {2: QUICK, 3: QUICK}
-        self.responses = {2: struct.pack(">f", 2 * QUICK), 3: struct.pack(">f", QUICK)}
+        self.round_trip_s = {2: QUICK_S, 3: QUICK_S}
+        self.responses = {2: struct.pack(">f", 2 * QUICK_S), 3: struct.pack(">f", QUICK_S)}
         self.pings = 0
-        self.answer = True
+        self.responds = True
         self.problem = None
         self.meters = {2: PeerMeter(), 3: PeerMeter()}
 
@@ -39,7 +39,7 @@ class Peers:
     def request(self, to_id, kind, payload, timeout_s, done):
         self.clock += self.round_trip_s[to_id]
         self.pings += 1
-        if self.answer:
+        if self.responds:
             done(None, self.problem) if self.problem else done(self.responses[to_id], None)
 
 
@@ -69,7 +69,7 @@ class Member:
         self.delays = MemberDelays(self.driver, self.peers, self.sync_seconds, *clocks)
         self.slow_leader = SlowLeader(self.driver, self.delays, enabled=enabled)
 
-    def run(self, seconds, *, sync_s=QUICK, late_s=0.0, ran_s=0.005, waited_s=0.001):
+    def run(self, seconds, *, sync_s=QUICK_S, late_s=0.0, ran_s=0.005, waited_s=0.001):
         """Ticks for `seconds`. The keyword arguments are per tick, and `sync_s` is None if nothing is written."""
         for _ in range(round(seconds / TICK_S)):
             self.now += TICK_S
@@ -87,7 +87,7 @@ def member():
     return member
 
 
-@pytest.mark.parametrize("slow", [{"sync_s": SLOW}, {"waited_s": 0.080}])
+@pytest.mark.parametrize("slow", [{"sync_s": SLOW_S}, {"waited_s": 0.080}])
 def test_a_slow_leader_hands_over_to_the_quickest_member(member, slow):
     member.run((SLOW_INTERVALS - 1) * TICK_S, **slow)
     assert member.transfers == []
@@ -102,12 +102,12 @@ def test_a_slow_leader_hands_over_to_the_quickest_member(member, slow):
 @pytest.mark.parametrize(
     "phases",
     [
-        [((SLOW_INTERVALS - 1) * TICK_S, {"sync_s": SLOW}), (SLOW_INTERVALS * TICK_S, {})],
-        [(TICK_S, {"sync_s": SLOW}), (5, {"sync_s": None})],
-        [(2 * PAUSE_S, {"sync_s": 1.5 * QUICK})],
-        [(2 * PAUSE_S, {"ran_s": 0.060, "waited_s": 0.060})],  # uses all of its half core
-        [(1, {"late_s": SLOW}), (3, {})],  # a burst of calls
-        [(PAUSE_S, {"late_s": SLOW, "ran_s": TICK_S})],  # long steps, as in a sorted range of large values
+        [((SLOW_INTERVALS - 1) * TICK_S, {"sync_s": SLOW_S}), (SLOW_INTERVALS * TICK_S, {})],
+        [(TICK_S, {"sync_s": SLOW_S}), (5, {"sync_s": None})],
+        [(2 * PAUSE_S, {"sync_s": 1.5 * QUICK_S})],
+        [(2 * PAUSE_S, {"ran_s": 0.060, "waited_s": 0.060})],  # fully uses a limit of half a core
+        [(1, {"late_s": SLOW_S}), (3, {})],  # a burst of calls
+        [(PAUSE_S, {"late_s": SLOW_S, "ran_s": TICK_S})],  # long steps, as in a sorted range of large values
     ],
 )
 def test_brief_delays_small_differences_and_load_cause_no_transfer(member, phases):
@@ -117,20 +117,20 @@ def test_brief_delays_small_differences_and_load_cause_no_transfer(member, phase
 
 
 def test_an_event_loop_that_stays_late_hands_over(member):
-    member.run((LATE_TICKS // 2 + SLOW_INTERVALS) * TICK_S, late_s=SLOW)
+    member.run((LATE_TICKS // 2 + SLOW_INTERVALS) * TICK_S, late_s=SLOW_S)
     assert member.transfers == [3]
 
 
 def test_an_event_loop_that_is_busy_on_a_slow_cpu_causes_a_transfer(member):
     member.delays._clock = itertools.count(step=0.001).__next__  # any work takes a millisecond
-    member.run((LATE_TICKS // 2 + SLOW_INTERVALS) * TICK_S, late_s=SLOW, ran_s=TICK_S)
+    member.run((LATE_TICKS // 2 + SLOW_INTERVALS) * TICK_S, late_s=SLOW_S, ran_s=TICK_S)
     assert member.transfers == [3]
 
 
-def test_members_that_stop_answering_are_not_taken_for_quick(member):
-    """Their disks may hang too."""
-    member.peers.answer = False
-    member.run(PAUSE_S, sync_s=SLOW)
+def test_members_that_stop_responding_do_not_count_as_fast(member):
+    """The disks of those members may hang too, so the leader keeps its role."""
+    member.peers.responds = False
+    member.run(PAUSE_S, sync_s=SLOW_S)
     assert member.transfers == []
 
 
@@ -165,22 +165,22 @@ def test_the_wait_behind_another_process_is_counted():
 
 def test_a_leader_with_a_slow_network_hands_over(member):
     """While only one of its two links is slow, the leader still reaches a quorum quickly."""
-    member.peers.round_trip_s[2] = SLOW
+    member.peers.round_trip_s[2] = SLOW_S
     member.run(10)
     assert member.transfers == []
-    member.peers.round_trip_s[3] = SLOW
+    member.peers.round_trip_s[3] = SLOW_S
     member.run((SLOW_INTERVALS + PINGS) * TICK_S)
     assert member.transfers == [3]
 
 
 def test_a_busy_leader_does_not_blame_the_network(member):
-    member.peers.round_trip_s = {2: SLOW, 3: SLOW}
+    member.peers.round_trip_s = {2: SLOW_S, 3: SLOW_S}
     member.delays._scheduled_s = lambda: (member.peers.clock, 0.0)  # busy for as long as the pings take
     member.run(10)
     assert member.transfers == []
 
 
-def test_a_disk_that_hangs_counts_before_it_has_answered(member):
+def test_a_disk_that_hangs_counts_as_slow_before_its_write_completes(member):
     member.driver.submitted_to += 1
     for _ in range(2 * SLOW_INTERVALS):
         member.now += TICK_S
@@ -195,7 +195,7 @@ def test_writes_that_began_just_before_each_tick_are_not_a_slow_disk(member):
             member.driver.persisted_to = member.driver.submitted_to
             member.driver.submitted_to += pending
             member.run(TICK_S)
-            assert member.delays.own.disk == pytest.approx(QUICK)
+            assert member.delays.own.disk == pytest.approx(QUICK_S)
 
 
 def test_a_write_whose_report_waits_for_a_busy_event_loop_is_not_a_slow_disk(member):
@@ -210,41 +210,43 @@ def test_only_members_that_can_take_over_are_chosen(member):
     """Member 2 is behind, member 3 is a learner, and member 4 has not reported its delay."""
     member.node.matches = lambda: [(2, 0), (3, 5_000), (4, 5_000)]
     member.node.conf = ConfState(voters=(1, 2, 4), learners=(3,))
-    member.run(20, sync_s=SLOW)
+    member.run(20, sync_s=SLOW_S)
     assert member.transfers == []
 
 
-def seconds_passed_over(member):
-    """Makes a leader slow until it transfers leadership. Returns for how long it then reports its former delay."""
+def seconds_avoided_as_leader(member):
+    """Slows the leader down until it transfers leadership. Returns the seconds for which it keeps reporting the
+    delay that it had as the leader, so that it is not chosen again.
+    """
     transfers = len(member.transfers)
     while len(member.transfers) == transfers:
-        member.run(TICK_S, sync_s=SLOW)
+        member.run(TICK_S, sync_s=SLOW_S)
     member.driver.is_leader, began = False, member.now
-    while struct.unpack(">f", member.delays.response())[0] > SLOW:
+    while struct.unpack(">f", member.delays.response())[0] > SLOW_S:
         member.run(1)
     member.driver.is_leader = True
     return member.now - began
 
 
-def test_a_former_leader_is_passed_over_for_longer_only_while_it_cannot_lead(member):
+def test_the_time_for_which_a_former_leader_is_avoided_doubles_until_it_leads_without_delay(member):
     """A follower may be fast only because it has less work."""
-    periods = [seconds_passed_over(member) for _ in range(8)]
+    periods = [seconds_avoided_as_leader(member) for _ in range(8)]
     assert periods == pytest.approx([15, 30, 60, 120, 240, 480, 600, 600], abs=1.5)
     member.run(PAUSE_S + 1)
-    assert seconds_passed_over(member) == pytest.approx(REMEMBERED_S, abs=1.5)
+    assert seconds_avoided_as_leader(member) == pytest.approx(REMEMBERED_S, abs=1.5)
 
 
 def test_a_disk_without_writes_reports_its_last_measurement(member):
-    member.run(TICK_S, sync_s=SLOW)
+    member.run(TICK_S, sync_s=SLOW_S)
     member.run(5, sync_s=None)
-    assert struct.unpack(">f", member.delays.response())[0] > SLOW
+    assert struct.unpack(">f", member.delays.response())[0] > SLOW_S
 
 
 def test_the_flag_disables_transfers():
     member = Member(enabled=False)
-    member.run(60, sync_s=SLOW)
+    member.run(60, sync_s=SLOW_S)
     assert member.transfers == []
-    assert member.delays.own.disk == pytest.approx(SLOW)
+    assert member.delays.own.disk == pytest.approx(SLOW_S)
 
 
 def test_a_member_that_does_not_answer_is_unknown(member):
@@ -254,4 +256,4 @@ def test_a_member_that_does_not_answer_is_unknown(member):
     assert member.delays.others == {}
     member.delays.tick(member.now + 2, 0.0)
     assert member.delays.own.total == math.inf
-    assert member.slow_leader.successor(math.inf, {2: QUICK}) is None
+    assert member.slow_leader.successor(math.inf, {2: QUICK_S}) is None

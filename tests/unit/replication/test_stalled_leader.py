@@ -1,4 +1,4 @@
-"""On complete members, a lease that is being renewed survives a stall of the leader, and an abandoned one expires."""
+"""On simulated members, a lease that is being renewed survives a stall of the leader, and an abandoned one expires."""
 
 from dataclasses import replace
 
@@ -39,7 +39,7 @@ def test_lease_survives_a_full_write_buffer(tmp_path):
     leader.driver.on_turn.append(lambda: turns.append(None))
     keep_renewing(cluster, 5.0)
     assert leader.driver.unapplied
-    assert len(turns) < 1_000, "only ticks and messages cause turns"
+    assert len(turns) < 1_000, "only ticks and messages wake the driver"
 
     leader.machine.storage.is_suspended = False
     leader.machine.wake()
@@ -48,7 +48,9 @@ def test_lease_survives_a_full_write_buffer(tmp_path):
 
 
 def test_lease_survives_a_short_loss_of_the_quorum(tmp_path):
-    """Messages to the leader are lost from when 0.3 s of the leases remain, but not for long enough to depose it."""
+    """Messages to the leader are lost when the leases have 0.3 s left. The loss is too short to depose the
+    leader.
+    """
     cluster = ThreeMembers(tmp_path)
     leader, term = cluster.leader, cluster.leader.driver.term
     grant_leases(cluster)

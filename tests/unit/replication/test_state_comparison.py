@@ -1,4 +1,6 @@
-"""The leader's side of a comparison of the members' data."""
+"""Tests the leader's side of a comparison of the members' checksums. A database that was copied from another member
+is unconfirmed until such a comparison succeeds.
+"""
 
 from types import SimpleNamespace
 

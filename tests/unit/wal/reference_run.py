@@ -1,4 +1,7 @@
-"""A reference run of the write-ahead log, and a check of a log that was recovered after any part of it."""
+"""A reference run of the write-ahead log, and a check of a log that was recovered after any part of that run.
+
+A release deletes old segments. A seal is a frame that proves that the frame before it was completely written.
+"""
 
 from dataclasses import dataclass, field, replace
 from random import Random
@@ -49,7 +52,7 @@ class Step:
 
 
 def plan(seed, count):
-    """Random steps: appends, conflicting appends, snapshots, seals and releases, as raft makes them."""
+    """Returns random steps, in an order that Raft could cause: appends, conflicts, snapshots, seals and releases."""
     rng = Random(seed)
     model, steps, term = Model(), list[Step](), 1
     for _ in range(count):
@@ -120,8 +123,8 @@ def matches_model(recovered, model):
         return False
     if recovered.last_index != model.last_index or recovered.base_index > max(model.released, model.base[0]):
         return False
-    kept = [entry for entry in model.entries if entry.index > recovered.base_index]
-    return recovered.entries == kept and recovered.incarnation > model.incarnation
+    expected_entries = [entry for entry in model.entries if entry.index > recovered.base_index]
+    return recovered.entries == expected_entries and recovered.incarnation > model.incarnation
 
 
 def recover_and_check(disk, promised, where):

@@ -13,7 +13,7 @@ SECTOR = 512
 
 
 class PowerCut(BaseException):
-    """Not an Exception, so that nothing in the program catches it."""
+    """A simulated power cut. It is not an Exception, so that nothing in the program catches it."""
 
 
 @dataclass(slots=True)
@@ -66,7 +66,7 @@ class SimulatedDisk:
     # Faults
 
     def crash(self, rng, mode="random"):
-        """Restarts after a power cut. mode: how much of the unsynced data is kept: none, all, prefix or random."""
+        """Restarts after a power cut. `mode` says how much unsynced data is kept: none, all, prefix or random."""
         inodes = {id(i): i for i in [*self._names.values(), *self._durable_names.values()]}
         for inode in inodes.values():
             for offset, data in _survivors(_sectors(inode.pending), rng, mode):
@@ -92,7 +92,7 @@ class SimulatedDisk:
         return bytes(self._names[path].content)
 
     def copy(self):
-        """The disk after a clean restart of the machine: all data is durable."""
+        """Returns the disk as it is after a clean restart of the host, when all data is durable."""
         other = SimulatedDisk()
         for path, inode in self._names.items():
             duplicate = Inode(bytearray(inode.content), bytearray(inode.content))
@@ -232,11 +232,11 @@ def _sectors(pending):
         if data is None:
             pieces.append((offset, None))
             continue
-        at = 0
-        while at < len(data):
-            size = SECTOR - (offset + at) % SECTOR
-            pieces.append((offset + at, data[at : at + size]))
-            at += size
+        position = 0
+        while position < len(data):
+            size = SECTOR - (offset + position) % SECTOR
+            pieces.append((offset + position, data[position : position + size]))
+            position += size
     return pieces
 
 

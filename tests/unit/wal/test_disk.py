@@ -1,4 +1,4 @@
-"""The calls of the real disk: short writes, full disks, locks."""
+"""Tests the system calls of RealDisk: short writes, full disks, locks."""
 
 import os
 
@@ -14,14 +14,14 @@ def handle(tmp_path):
 
 @pytest.mark.parametrize("durably", [False, True])
 def test_short_write_is_continued(handle, durably, monkeypatch):
-    real = os.pwritev
+    real_pwritev = os.pwritev
     calls = []
 
-    def short(fd, buffers, offset, flags=0):
+    def short_pwritev(fd, buffers, offset, flags=0):
         calls.append(offset)
-        return real(fd, [b"".join(buffers)[:7]], offset, flags)
+        return real_pwritev(fd, [b"".join(buffers)[:7]], offset, flags)
 
-    monkeypatch.setattr(os, "pwritev", short)
+    monkeypatch.setattr(os, "pwritev", short_pwritev)
     disk = RealDisk()
     write = disk.write_durably if durably else disk.write
     write(handle, [b"0123456789", b"abcdefghij"], offset=3)

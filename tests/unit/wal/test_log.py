@@ -1,4 +1,8 @@
-"""The log's format, and its recovery from corruption."""
+"""Tests the log's format, and its recovery from corruption.
+
+A frame is one write of records. `chain` is a checksum that covers a frame and all earlier frames. A seal is a frame
+that proves that the frame before it was completely written. A release deletes old segments.
+"""
 
 import hashlib
 import random
@@ -141,20 +145,20 @@ def test_any_flipped_bit_is_detected_or_harmless():
     detected = harmless = 0
     for name in disk.list(DIRECTORY):
         path = f"{DIRECTORY}/{name}"
-        used = len(disk.contents(path).rstrip(b"\x00"))
+        used_bytes = len(disk.contents(path).rstrip(b"\x00"))
         for offset in sample(range(disk.size(path)), 100):
-            damaged = disk.copy()
-            damaged.flip(path, offset, random.Random(offset).randrange(8))
+            corrupt_disk = disk.copy()
+            corrupt_disk.flip(path, offset, random.Random(offset).randrange(8))
             try:
-                _, recovered = Wal.open(DIRECTORY, damaged, 1024)
-            except WalCorrupt as corrupt:
+                _, recovered = Wal.open(DIRECTORY, corrupt_disk, 1024)
+            except WalCorrupt as error:
                 detected += 1
-                assert corrupt.path == path, f"flip at {path}:{offset} blamed on {corrupt}"
+                assert error.path == path, f"flip at {path}:{offset} blamed on {error}"
                 continue
             harmless += 1
             assert matches_model(recovered, promised[0]), f"flip at {path}:{offset} changed what was found"
             is_last_segment = name == disk.list(DIRECTORY)[-1]
-            assert offset >= used - (HEADER.size if is_last_segment else 0), (
+            assert offset >= used_bytes - (HEADER.size if is_last_segment else 0), (
                 f"flip at {path}:{offset} was not detected"
             )
     assert detected and harmless
@@ -179,11 +183,11 @@ def test_damaged_last_frame_counts_as_torn_unless_sealed():
 
 def test_torn_frame_with_data_that_looks_like_a_frame():
     disk, wal = new_log()
-    fake = b"".join(encode_frame(b"", number=1000, chain=0, salt=0)[0])
+    fake_frame = b"".join(encode_frame(b"", number=1000, chain=0, salt=0)[0])
     wal.append(batch_of(Entry(1, 1, b"first")))
-    wal.append(batch_of(Entry(2, 1, fake * 3)))
+    wal.append(batch_of(Entry(2, 1, fake_frame * 3)))
     disk = disk.copy()
-    disk.flip(SEGMENT_1, disk.contents(SEGMENT_1).index(fake) - 30)
+    disk.flip(SEGMENT_1, disk.contents(SEGMENT_1).index(fake_frame) - 30)
     assert reopen(disk).entries == [Entry(1, 1, b"first")]
 
 
@@ -211,11 +215,11 @@ def test_segment_of_another_copy_of_the_log_is_detected():
             wal.append(batch_of(Entry(index, 1, data * 500)))
         wal.close()
         disks.append(disk)
-    mixed, other = disks
-    handle = mixed.open(f"{DIRECTORY}/{2:016x}.wal", create=True)
-    mixed.write(handle, [other.contents(f"{DIRECTORY}/{2:016x}.wal")], offset=0)
+    mixed_disk, other_disk = disks
+    handle = mixed_disk.open(f"{DIRECTORY}/{2:016x}.wal", create=True)
+    mixed_disk.write(handle, [other_disk.contents(f"{DIRECTORY}/{2:016x}.wal")], offset=0)
     with pytest.raises(WalCorrupt, match="the segment does not continue the one before"):
-        Wal.open(DIRECTORY, mixed, 4096)
+        Wal.open(DIRECTORY, mixed_disk, 4096)
 
 
 def test_truncated_segment_is_detected():

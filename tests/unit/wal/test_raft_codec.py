@@ -16,7 +16,7 @@ from tests.support.depth import scaled
 from tests.support.fixtures.raft_messages import confs, u64
 
 SENDER, TO = 0xA1, 0xB2
-VALUES = {
+FIELD_STRATEGIES = {
     "sender": st.just(SENDER),
     "to": st.just(TO),
     "entries": st.just([]),
@@ -27,7 +27,7 @@ VALUES = {
 
 def messages(kind):
     """Generates messages with arbitrary values in every field, to detect a field that the codec drops."""
-    return st.builds(kind, *(VALUES.get(field.name, u64) for field in fields(kind)))
+    return st.builds(kind, *(FIELD_STRATEGIES.get(field.name, u64) for field in fields(kind)))
 
 
 @st.composite
@@ -85,11 +85,11 @@ def test_layout_is_unchanged():
 
 
 def test_reserved_field_of_an_accepted_append_is_ignored():
-    """Released members set it to 1 while none of their clients waits for a commit."""
-    accepted = m.AppendResponse(SENDER, TO, 4, 9)
-    data = bytearray(encoded(accepted))
+    """Members of earlier releases set the field to 1 while none of their clients waits for a commit."""
+    response = m.AppendResponse(SENDER, TO, 4, 9)
+    data = bytearray(encoded(response))
     data[18:26] = (1).to_bytes(8, "big")
-    assert decode_message(bytes(data), 0, len(data), sender=SENDER, to=TO) == accepted
+    assert decode_message(bytes(data), 0, len(data), sender=SENDER, to=TO) == response
 
 
 def test_entry_data_is_included_by_reference():

@@ -35,9 +35,11 @@ def test_every_entry_is_found_whatever_it_replaced(seed, monkeypatch):
                 term += 1
                 del log[len(log) - rng.randint(0, min(len(log), 8)) :]
             count, size = rng.randint(1, 4), rng.choice((0, 30, 300, 6000))
-            new = [Entry(len(log) + offset, term, rng.randbytes(size)) for offset in range(1, count + 1)]
-            log += new
-            frame.add(None, None, new)
+            new_entries = [
+                Entry(len(log) + offset, term, rng.randbytes(size)) for offset in range(1, count + 1)
+            ]
+            log += new_entries
+            frame.add(None, None, new_entries)
         wal.append(frame)
         if rng.random() < 0.1:
             wal.seal()
@@ -54,9 +56,9 @@ def test_every_entry_is_found_whatever_it_replaced(seed, monkeypatch):
     wal.release(len(log) // 2)
     sizes = wal.marks.sizes()
     assert sizes == sorted(sizes)
-    kept = log[sizes[0][0] :]
-    assert len(log) // 2 <= len(kept) < len(log)
-    assert read_all(wal, kept) == kept
+    remaining_entries = log[sizes[0][0] :]
+    assert len(log) // 2 <= len(remaining_entries) < len(log)
+    assert read_all(wal, remaining_entries) == remaining_entries
 
 
 def test_entries_that_were_released_or_replaced_by_a_snapshot_are_not_found():

@@ -1,4 +1,8 @@
-"""Group commit: reported numbers are durable and in order, and nothing is reported after a failure."""
+"""Tests group commit: the reported numbers are durable and in order, and nothing is reported after a failure.
+
+A Ready is one numbered batch of Raft's output. A frame is one write to the log. A direct write happens in submit()
+instead of the writer's thread.
+"""
 
 import asyncio
 import errno
@@ -59,7 +63,7 @@ class WriterHarness:
         return self.disk.story[since:].count("fdatasync")
 
 
-def unexpected(failure):
+def fail_test(failure):
     pytest.fail(str(failure))
 
 
@@ -215,18 +219,18 @@ def test_reported_numbers_never_decrease():
 
 
 def test_no_direct_writes_while_the_disk_is_slow():
-    slow, fast = 2 * DIRECT_WRITE_LATENCY_MAX_S, DIRECT_WRITE_LATENCY_MAX_S / 2
+    slow_s, fast_s = 2 * DIRECT_WRITE_LATENCY_MAX_S, DIRECT_WRITE_LATENCY_MAX_S / 2
     # One slow frame between quick ones changes nothing.
-    durations = iter((slow, fast, *[slow] * SLOW_WRITES_MAX, fast, fast))
+    durations = iter((slow_s, fast_s, *[slow_s] * SLOW_WRITES_MAX, fast_s, fast_s))
     times = chain.from_iterable((0.0, duration) for duration in durations)  # before and after each frame
     harness = WriterHarness(direct=True, clock=lambda: next(times))
-    left_to_thread = SLOW_WRITES_MAX + 3
-    for number in range(1, left_to_thread + 1):
+    first_threaded_number = SLOW_WRITES_MAX + 3
+    for number in range(1, first_threaded_number + 1):
         harness.submit(number, None, [entry(number)])
-    assert harness.persisted == list(range(1, left_to_thread))
+    assert harness.persisted == list(range(1, first_threaded_number))
     harness.writer.flush()
-    harness.submit(left_to_thread + 1, None, [entry(left_to_thread + 1)])
-    assert harness.persisted == list(range(1, left_to_thread + 2))
+    harness.submit(first_threaded_number + 1, None, [entry(first_threaded_number + 1)])
+    assert harness.persisted == list(range(1, first_threaded_number + 2))
 
 
 def test_only_the_thread_starts_a_new_segment():
@@ -249,8 +253,8 @@ def test_release_deletes_segments():
     before = len(harness.disk.list(DIRECTORY))
     harness.writer.release(39)
     harness.writer.flush()
-    released = [name for name in harness.disk.list(DIRECTORY) if name.endswith(".tmp")]
-    assert len(released) == 1, "a busy writer releases one segment at a time"
+    released_segments = [name for name in harness.disk.list(DIRECTORY) if name.endswith(".tmp")]
+    assert len(released_segments) == 1, "a busy writer releases one segment at a time"
     harness.writer.idle()
     assert len(harness.disk.list(DIRECTORY)) == before - 1
     for _ in range(2 * before):
@@ -269,8 +273,8 @@ def test_released_segment_is_freed_in_steps():
     harness.writer.flush()
     sizes = []
     for _ in range(10):
-        released = [name for name in harness.disk.list(DIRECTORY) if name.endswith(".tmp")]
-        sizes.append(sum(harness.disk.size(f"{DIRECTORY}/{name}") for name in released))
+        released_segments = [name for name in harness.disk.list(DIRECTORY) if name.endswith(".tmp")]
+        sizes.append(sum(harness.disk.size(f"{DIRECTORY}/{name}") for name in released_segments))
         harness.writer.idle()
     steps = [before - after for before, after in pairwise(sizes)]
     assert max(steps) == TRUNCATE_STEP_BYTES
@@ -283,7 +287,7 @@ async def test_thread_reports_in_order_and_close_writes_the_queue(tmp_path):
     directory = str(tmp_path / "wal")
     wal = Wal.create(directory, METADATA, CONF, RealDisk(), 1 << 20)
     persisted, post = [], asyncio.get_running_loop().call_soon_threadsafe
-    writer = WalWriter(wal, post=post, on_persisted=persisted.append, on_failure=unexpected)
+    writer = WalWriter(wal, post=post, on_persisted=persisted.append, on_failure=fail_test)
     for number in range(1, 201):
         writer.submit(ready(number, HardState(1, 1, number - 1), [entry(number)], sync=number % 5 != 0))
         if number % 7 == 0:
@@ -307,7 +311,7 @@ async def test_thread_seals_when_idle(tmp_path, direct):
         wal,
         post=loop.call_soon_threadsafe,
         on_persisted=lambda number: persisted.set(),
-        on_failure=unexpected,
+        on_failure=fail_test,
         idle_s=0.005,
         direct=direct,
     )
