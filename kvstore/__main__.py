@@ -107,7 +107,7 @@ def _serve(settings: Config) -> int:
 
 def _take_over_etcd(settings: Config) -> tuple[DataDir, Predecessor | None]:
     """Opens a data directory that contains etcd's files."""
-    from kvstore.backup.etcd_directory import open_beside  # imports a lot that is rarely needed
+    from kvstore.backup.etcd_directory import open_beside  # imported late because it is large
 
     return open_beside(settings)
 

@@ -1,5 +1,5 @@
-"""The errors of requests. Each error defines the gRPC status and the error string that clients receive. etcd clients
-match on that string.
+"""The errors with which a member fails a request. Each error defines the gRPC status and the error string that clients
+receive. etcd clients match on that string.
 
 The errors follow etcd's api/v3rpc/rpctypes, and docs/reference/compatibility.md lists the differences. Where etcd
 accidentally returns the status Unknown, as it does for "too many requests", kvstore returns the status that etcd
@@ -17,7 +17,7 @@ from kvstore.rpc import Status, UnaryCall
 
 
 class StoreError(Exception):
-    """Base class of all errors of requests."""
+    """The base class of all errors that a member returns to clients."""
 
     definite = True
     status = Status.FAILED_PRECONDITION
@@ -288,7 +288,8 @@ class TransactionTooLarge(InvalidRequest):
 
 
 class ResponseTooLarge(InvalidRequest):
-    """A range does not fit into the member's memory. It has the status of RequestTooLarge, which no client retries."""
+    """The response to a range request does not fit into the member's memory. It has the status of RequestTooLarge,
+    which no client retries."""
 
     def __init__(self, bytes_max: int, memory_bytes: int) -> None:
         super().__init__(bytes_max)

@@ -225,7 +225,7 @@ def info(message: str, **fields: Any) -> None:
 
 
 def routine(message: str, **fields: Any) -> None:
-    """Like info(), but not shown on a terminal unless the level is debug."""
+    """Logs a routine event. It is like info(), but is not shown on a terminal unless the level is debug."""
     _logger.info(message, extra={"fields": _hyphenated(fields), "kind": "routine"}, stacklevel=2)
 
 
@@ -258,7 +258,8 @@ def unexpected(problem: BaseException) -> None:
 
 
 def contained(call: Callable[..., object], *arguments: object) -> None:
-    """Calls a function and logs any exception instead of raising it, so that the callbacks after it still run."""
+    """Calls a function and logs any exception instead of raising it, so that a caller that runs several callbacks can
+    continue with the next one."""
     try:
         call(*arguments)
     except Exception as error:

@@ -2,7 +2,7 @@
 
 A service is a table from gRPC path to method, independent of the transport: kvstore/transport/wire calls these
 methods in production, and tests mount the same tables on grpc.aio. Everything runs on one event loop, as plain
-callbacks, because a task and a future would cost more than an entire put.
+callbacks, because creating a task and a future would take more CPU time than the rest of a put.
 
     unary:   The transport calls UnaryHandler(call, request). The service calls call.reply(message) or
              call.fail(status, text), immediately or later.
@@ -75,8 +75,8 @@ class UnaryCall(Protocol):
     def cancelled(self) -> bool: ...
 
     def when_cancelled(self, tell: Callable[[], None]) -> None:
-        """Calls `tell` once if the client cancels or disconnects before the call has ended. This is for services
-        that hold resources while they wait."""
+        """Calls the callback `tell` once if the client cancels or disconnects before the call has ended. This is for
+        services that hold resources while they wait."""
 
     @property
     def congested(self) -> bool:
@@ -84,15 +84,15 @@ class UnaryCall(Protocol):
         produces a large reply, so that memory stays bounded."""
 
     def when_room(self, go_on: Callable[[], None]) -> None:
-        """Calls `go_on` when the client has read enough replies. It is never called if the client disconnects
-        first."""
+        """Calls the callback `go_on` when the client has read enough replies that the connection is no longer
+        congested. The callback is never called if the client disconnects first."""
 
     @property
     def client(self) -> Hashable:
         """An identifier that is the same for all calls on one connection."""
 
     usage: Usage
-    """The usage counters of this client. They are replaced once the user is known."""
+    """The usage counters of this client. Once the client's user is known, they are replaced by that user's counters."""
 
     def reply(self, message: bytes) -> None:
         """Ends the call with OK and this encoded message."""

@@ -1,4 +1,5 @@
-"""Converts arguments to protobuf messages. An argument of the wrong type, including None, raises TypeError. Pure."""
+"""Converts arguments to protobuf messages. An argument of the wrong type, including None, raises TypeError. This module
+does no I/O."""
 
 from __future__ import annotations
 
@@ -85,7 +86,8 @@ def constructed_from(
     build: Callable[Given, Part],
     call: Callable[..., Part] = lambda build, *given, **named: build(*given, **named),
 ) -> Callable[[Callable[[Owner, Part], None]], Callable[Concatenate[Owner, Given], None]]:
-    """A decorator like made_from(), for constructors. `call` is the function that invokes `build`."""
+    """A decorator like made_from(), for constructors. `call` invokes `build`; the synchronous client passes a function
+    that does so on its event loop."""
 
     def decorate(init: Callable[[Owner, Part], None]) -> Callable[Concatenate[Owner, Given], None]:
         @functools.wraps(init)

@@ -28,7 +28,7 @@ class SessionExpired(LeaseLost):
 
 
 class Turn:
-    """A request for a lock or for leadership.
+    """One client's request for a lock or for leadership, which waits its turn in the queue of requests.
 
     `key` is the request's key, and `revision` is its create revision, or 0 before acquire() and after release().
     `header` is the header of the response that showed that this client holds the lock."""

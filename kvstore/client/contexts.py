@@ -1,4 +1,5 @@
-"""Reads the named contexts of the client configuration file, and combines a context with other settings.
+"""Reads the contexts of the client configuration file, and combines a context with other settings. A context is a named
+set of endpoints and credentials.
 
 kvctl and the Python client share these rules. Settings are mappings from the names in FIELDS to text.
 """
@@ -93,8 +94,9 @@ def with_separate_files(context: Mapping[str, str]) -> dict[str, str]:
 
 
 def select(name: str, given: Mapping[str, str], environment: Mapping[str, str]) -> tuple[str, dict[str, str]]:
-    """Returns the name of the context that applies, or "", and its settings after `given` has overridden them. `name`
-    is the context that the user selected; "" and CURRENT stand for the current context. Raises ValueError."""
+    """Returns the name of the context that applies ("" if none does), and that context's settings. `given` holds the
+    settings from flags, variables or arguments, which override those of the context. `name` is the context that the
+    user selected; "" and CURRENT stand for the current context. Raises ValueError."""
     name = "" if name == CURRENT else name
     if not name and "endpoints" in given:
         # These endpoints may belong to another cluster, which must not get the credentials.
@@ -123,7 +125,7 @@ def select(name: str, given: Mapping[str, str], environment: Mapping[str, str]) 
 
 def load(path: str) -> ConfigFile:
     """Reads the configuration file. A missing file has no contexts. Raises ValueError with the path and the cause."""
-    # This also covers a service whose HOME is another user's directory, which it may not search.
+    # exists() is also false if a service's HOME is another user's directory, which the service may not access.
     if not os.path.exists(path):
         return ConfigFile(path)
     try:
@@ -169,7 +171,8 @@ def read_yaml(content: bytes) -> tuple[str, dict[str, dict[str, str]]]:
 
 
 def _mapping(node: Any, what: str, keys: tuple[str, ...] = ()) -> dict[str, Any]:
-    """Returns the nodes of a YAML mapping by key. Without `keys`, the keys must be names of contexts."""
+    """Returns the nodes of a YAML mapping by key. `keys` lists the allowed keys; if it is empty, each key must be a
+    valid context name. `what` names the mapping in error messages."""
     if node is None or node.value == "":
         return {}
     if node.id != "mapping":

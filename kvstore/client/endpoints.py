@@ -33,7 +33,7 @@ class Endpoint:
 
 
 @dataclass(slots=True)
-class _Record:
+class _BackoffState:
     failure_count: int = 0
     backoff_until: float = 0.0
 
@@ -45,7 +45,7 @@ class EndpointChoice:
         if not endpoints:
             raise ValueError("at least one endpoint is needed")
         self._endpoints = list(endpoints)
-        self._records = {endpoint: _Record() for endpoint in endpoints}
+        self._backoff_states = {endpoint: _BackoffState() for endpoint in endpoints}
         self._pinned = self._endpoints[0]
 
     @property
@@ -54,6 +54,7 @@ class EndpointChoice:
 
     @property
     def pinned(self) -> Endpoint:
+        """The endpoint that responded most recently, or the first endpoint if none has responded yet."""
         return self._pinned
 
     def order(self, now: float) -> list[Endpoint]:
@@ -66,17 +67,17 @@ class EndpointChoice:
     def answered(self, endpoint: Endpoint) -> None:
         """Records that the endpoint served a request, even if it rejected the request as invalid."""
         self._pinned = endpoint
-        record = self._records[endpoint]
-        record.failure_count, record.backoff_until = 0, 0.0
+        state = self._backoff_states[endpoint]
+        state.failure_count, state.backoff_until = 0, 0.0
 
     def failed(self, endpoint: Endpoint, now: float) -> None:
         """Records that the endpoint was unreachable or could not serve a request."""
-        record = self._records[endpoint]
-        record.backoff_until = now + delay_s(BACKOFF_FIRST_S, BACKOFF_LONGEST_S, record.failure_count)
-        record.failure_count += 1
+        state = self._backoff_states[endpoint]
+        state.backoff_until = now + delay_s(BACKOFF_FIRST_S, BACKOFF_LONGEST_S, state.failure_count)
+        state.failure_count += 1
 
     def _backoff_end(self, endpoint: Endpoint, now: float) -> float:
-        end = self._records[endpoint].backoff_until
+        end = self._backoff_states[endpoint].backoff_until
         return end if end > now else 0.0
 
 

@@ -4,9 +4,9 @@ definite:   the request certainly had no effect (or was a read), so retrying it 
 elsewhere:  the failure is specific to this member or connection, so another endpoint may succeed.
 
 A write is retried on another endpoint only if both are true. A read has no effect, so `elsewhere` is enough.
-from_ending() classifies a failed RPC by how far it got, its gRPC status and etcd's error string. It treats the outcome
-of an unrecognized failure as unknown: a wrong guess then costs an error, whereas the opposite guess could apply a write
-twice.
+from_ending() classifies a failed RPC by whether the request was delivered, by its gRPC status and by etcd's error
+string. It treats the outcome of an unrecognized failure as unknown: at worst, the caller gets an avoidable error,
+whereas a retry could apply a write twice.
 """
 
 from __future__ import annotations
@@ -46,15 +46,17 @@ class ClientError(Exception):
 
     advice: str = ""
     code: Status = Status.UNKNOWN
+    # Whether the request certainly had no effect.
     definite: bool = True
+    # Whether the request may succeed on another endpoint.
     elsewhere: bool = False
 
     def __init_subclass__(cls, *, text: str = "", **declared: Unpack[Declared]) -> None:
         """Registers the class for `text`, which is etcd's error string without its prefix, or kvstore's with its
         prefix.
 
-        Errors are matched by string and not by status code, because several errors are sent with a code that differs
-        from their declared code."""
+        Errors are matched by string and not by status code, because etcd sends several errors with a different code
+        than the one that it declares for them."""
         super().__init_subclass__()
         for name, value in declared.items():
             setattr(cls, name, value)
@@ -299,8 +301,9 @@ def from_reason(reason: str) -> ClientError | None:
 
 
 def may_pass(error: ClientError) -> bool:
-    """Returns whether an error may be temporary, given that earlier requests to the store succeeded. Authentication
-    errors count as temporary, because a password may be changed and then changed back."""
+    """Returns whether an error may be transient, so that the caller should keep retrying. The function assumes that
+    earlier requests to the store have succeeded. Authentication errors count as transient, because a password may be
+    changed and then changed back."""
     return error.elsewhere or isinstance(error, (AuthenticationFailed, Unauthenticated))
 
 

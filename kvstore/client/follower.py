@@ -4,9 +4,9 @@
      ▲          │ the revision was compacted, the watch has reconnected, or the store was replaced
      └──────────┘
 
-A store that was restored or started empty has another history, which a watch would silently continue. The keys are
-therefore listed again after a reconnection. A gRPC proxy hides reconnections, so the store's revision and cluster ID
-are also checked periodically.
+A store that was restored or started empty has a different history, and a resumed watch would not notice the difference.
+The keys are therefore listed again after a reconnection. A gRPC proxy hides reconnections, so the store's revision and
+cluster ID are also checked periodically.
 """
 
 from __future__ import annotations
@@ -87,8 +87,8 @@ class Follower:
         self.revision = result.revision
 
     async def follow(self) -> None:
-        """Applies changes, and returns when the keys must be listed again. Raises Compacted, which also calls for a new
-        list, or another error of the watch."""
+        """Applies changes, and returns when the keys must be listed again. Raises the watch's errors. After Compacted,
+        the caller must also list the keys again."""
         watch = self.client.watch(self.prefix, prefix=True, start_revision=self.revision + 1)
         watch.on_resumed = self.resumed
         try:

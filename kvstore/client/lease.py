@@ -55,7 +55,8 @@ async def keep_alive_once(
 
 class Renewals:
     """Sends the renewals of one lease over one stream, for as long as the stream lasts. Members keep accepting renewals
-    on an open stream after the user's password changes."""
+    on an open stream after the user's password changes, so reusing the stream keeps the lease alive across such a
+    change."""
 
     def __init__(self, caller: Caller, lease_id: int) -> None:
         self._caller = caller
@@ -146,7 +147,7 @@ class LeaseSession(Resource):
         self._caller = self._caller.in_this_process()
         sent_at = _now()
         granted = await take(self._grant(), self._revoke)
-        if self._task is not None:  # The object is reused, and the event describes the previous lease.
+        if self._task is not None:  # This object is being reused, so `lost` belongs to the previous lease.
             self.lost = asyncio.Event()
         self.id, self.ttl_s = granted.id, granted.ttl_s
         self._expires_at = sent_at + self.ttl_s

@@ -18,6 +18,7 @@ from kvstore.pb import etcdserverpb_pb2 as pb
 
 DIGEST_BYTES = 32
 ATTEMPTS = 5
+# A progress callback, which receives the bytes downloaded so far and the total size.
 Advance = Callable[[int, int], None]
 log = logging.getLogger(__name__)
 
@@ -70,8 +71,8 @@ async def save_latest(
     advance: Advance = lambda done, total: None,
     chosen: Callable[[Endpoint, bool], None] = lambda endpoint, is_current: None,
 ) -> int:
-    """Saves a snapshot from the member that latest() returns, and reports that member to `chosen`. If the connection is
-    lost, the download restarts, from another member if necessary."""
+    """Saves a snapshot from the member that latest() returns, and passes the result of latest() to the callback
+    `chosen`. If the connection is lost, the download restarts, from another member if necessary."""
     for attempt in range(1, ATTEMPTS + 1):
         endpoint, is_current = await latest(caller)
         chosen(endpoint, is_current)

@@ -34,9 +34,13 @@ from kvstore.client.threads.blocking import (
 from kvstore.client.threads.turns import Turn
 
 T = TypeVar("T")
+# The parameters of a wrapped function.
 Given = ParamSpec("Given")
 
 
+# Each class below wraps the asyncio class named by `of`, and keeps the wrapped object in `_of`. The helpers from
+# threads/blocking.py derive its members: awaited() wraps a coroutine method, iterated() an asynchronous iterator,
+# shown() a property, and made() a method that returns another object to wrap.
 class LeaseSession(BlockingContext[aio.LeaseSession], of=aio.LeaseSession):
     @property
     def id(self) -> int:
@@ -131,7 +135,7 @@ class Counter(Blocking[aio.Counter], of=aio.Counter):
 
 
 class View(BlockingContext[aio.View], Mapping[str, bytes], of=aio.View):
-    # Whether open() has entered a block, which ends when this object is garbage-collected.
+    # Whether open() has been called. The view then stays open until this object is garbage-collected.
     _is_kept_open = False
 
     def open(self) -> Self:
@@ -149,7 +153,7 @@ class View(BlockingContext[aio.View], Mapping[str, bytes], of=aio.View):
             submit(functools.partial(self._of.__aexit__, None, None, None))
 
     def _opened(self) -> aio.View:
-        """Returns the asynchronous view, and opens it if it is read outside a block."""
+        """Returns the asynchronous view, and first opens it if neither open() nor a `with` block has done so."""
         if self._of._task is None:
             self.open()
         return self._of

@@ -108,12 +108,12 @@ class TlsContext:
 
     def __init__(self, tls: Tls) -> None:
         """Reads the files. Raises ValueError."""
-        from kvstore.transport.tls.reloaded import Reloaded
+        from kvstore.transport.tls.reloaded import ReloadableValue
 
         paths = [path for path in (tls.ca_file, tls.cert_file, tls.key_file) if path]
-        self._files = Reloaded(paths, tls.context, ValueError, self._log_reload)
+        self._files = ReloadableValue(paths, tls.context, ValueError, self._log_reload)
         self._cert_file = tls.cert_file
-        self._warned: tuple[float, int] | None = None  # the expiry time, and the days that were left
+        self._warned: tuple[float, int] | None = None  # the last warning's expiry time and days left
         self._timer: asyncio.TimerHandle | None = None
 
     def current(self) -> ssl.SSLContext:

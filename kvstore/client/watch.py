@@ -36,8 +36,9 @@ class Resumed(Exception):
 
 
 def end_on_resume() -> None:
-    """Raises Resumed. As `Watch.on_resumed`, this function protects a reader from a store that was replaced during the
-    outage and has already passed the old revision, which the watch itself cannot detect."""
+    """Raises Resumed. Assign this function to `Watch.on_resumed` to make the reader reload its keys after each
+    reconnection. The store may have been replaced during the outage, and the watch cannot detect that if the new store
+    has already passed the old revision."""
     raise Resumed
 
 
@@ -138,7 +139,7 @@ class Watch:
             self._caller.drop(self._stream)
 
     def _notice_fork(self) -> None:
-        """Leaves the stream to the parent process if this process was forked."""
+        """In a forked process, forgets the inherited stream without closing it, because the parent still uses it."""
         caller = self._caller.in_this_process()
         if caller is not self._caller:
             self._caller, self._stream, self._was_interrupted = caller, None, True
@@ -183,7 +184,7 @@ class Watch:
         seen_revision, cluster_id = self._state.seen_revision, self._state.header.cluster_id
         if replacement(seen_revision, cluster_id, confirmation) is None:
             return
-        try:  # The member may merely lag behind, which a linearizable read rules out.
+        try:  # The member may only be lagging, so confirm with a linearizable read.
             response = await self._caller.read(
                 RANGE, pb.RangeRequest(key=self._state.request.key, count_only=True)
             )
@@ -211,7 +212,7 @@ class Watch:
 
     async def _renewed(self, stream: WatchStream, error: ClientError) -> bool:
         """Returns whether the error was caused by the token and a new token is available. etcd before 3.6 reports an
-        expired token only as "permission denied" (etcd 12385), so one new token is tried after that error too."""
+        expired token only as "permission denied" (etcd issue 12385), so one new token is tried after that error too."""
         caller, token = self._caller, self._token
         if isinstance(error, WatchCanceled) and error.refused and PERMISSION_DENIED in error.reason:
             if not token or token == self._tried_token:

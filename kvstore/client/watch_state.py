@@ -48,7 +48,7 @@ class WatchState:
     """Whether the current stream has confirmed the watch."""
     seen_revision: int = field(init=False, default=0)
     """A revision that the store is known to have reached. Unlike next_revision, it is never in the future."""
-    _held: list[Event] = field(init=False, default_factory=list)
+    _incomplete_events: list[Event] = field(init=False, default_factory=list)
     """Events of one revision whose other fragments are still to come."""
 
     def __post_init__(self) -> None:
@@ -57,7 +57,7 @@ class WatchState:
     def create_request(self) -> pb.WatchRequest:
         """Returns the request that starts or resumes the watch on a new stream. Fragments of an incomplete revision are
         dropped, because the server sends them again."""
-        self._held.clear()
+        self._incomplete_events.clear()
         self.is_created = False
         request = pb.WatchCreateRequest()
         request.CopyFrom(self.request)
@@ -77,19 +77,19 @@ class WatchState:
                 self.next_revision = response.header.revision + 1
             return Step()
         head = header(response.header)
-        if response.events or self._held:
+        if response.events or self._incomplete_events:
             return Step(self._events(response, head))
         return Step(self._progress(head))
 
     def _events(self, response: pb.WatchResponse, head: Header) -> Sequence[WatchBatch]:
         """Returns the events of all complete revisions. If more fragments follow, the last revision is held back."""
-        events = self._held
+        events = self._incomplete_events
         events += [event(e) for e in response.events if e.kv.mod_revision >= self.next_revision]
-        self._held = []
+        self._incomplete_events = []
         if response.fragment and events:
             last = events[-1].kv.mod_revision
             split = next(i for i, e in enumerate(events) if e.kv.mod_revision == last)
-            events, self._held = events[:split], events[split:]
+            events, self._incomplete_events = events[:split], events[split:]
         if not events:
             return ()
         # While a watch is catching up, the header's revision is ahead of the events, so resume after the last event.
@@ -107,7 +107,8 @@ class WatchState:
 
 
 def replacement(seen_revision: int, cluster_id: int, current: Header) -> StoreReplaced | None:
-    """Returns an error if `current` cannot come from the store with this cluster ID that had reached `seen_revision`.
+    """Returns an error if the response header `current` shows that the store was replaced: the header's revision is
+    below `seen_revision`, or its cluster ID differs from `cluster_id`.
     The result is reliable only for the header of a linearizable read, because a member may lag behind."""
     if current.revision < seen_revision:
         reason = f"the store went back from revision {seen_revision} to {current.revision}"

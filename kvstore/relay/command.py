@@ -162,7 +162,9 @@ def _serve(options: dict[str, Any], endpoints: list[str]) -> None:
         min_version=options["tls_min_version"] or "TLS1.2",
         max_version=options["tls_max_version"],
     )
-    listen = _url(options["listen_addr"], "https" if listener_tls.serves or listener_tls.auto else "http")
+    listen = _url(
+        options["listen_addr"], "https" if listener_tls.has_certificate or listener_tls.auto else "http"
+    )
     if listener_tls.auto:
         Path(options["data_dir"]).mkdir(parents=True, exist_ok=True)
     reloader = open_side(listener_tls, options["data_dir"], [listen])

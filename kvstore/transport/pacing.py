@@ -1,7 +1,7 @@
 """Lets a coroutine that sends a large response take turns with a member's other long work.
 
-This is not a method of Scheduler, because a member that is still running 0.1.0 imports the JSON gateway of an upgraded
-installation, and passes it a scheduler of 0.1.0.
+wait_for_turn() is a function instead of a method of Scheduler because of upgrades. A member that is still running 0.1.0
+may import the JSON gateway from the upgraded files, and its Scheduler would lack the new method.
 """
 
 from __future__ import annotations

@@ -17,7 +17,7 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class _Outcome(Generic[T]):
-    """The result of decoding the snapshots up to `number`."""
+    """The result of decoding the view's snapshots, up to the snapshot with the sequence number `number`."""
 
     number: int
     last_valid: tuple[T] | None  # wrapped in a tuple, because None may be a valid value
@@ -78,7 +78,8 @@ class Decoded(Generic[T]):
         return outcome
 
     def _last_valid(self, after: int, before: int) -> tuple[T] | None:
-        """Returns the newest valid value among the snapshots that came and went without being read."""
+        """Returns the newest valid value among the snapshots whose numbers lie between `after` and `before`. These
+        snapshots were replaced before get() could decode them."""
         for snapshot in reversed(self._history()):
             if after < snapshot._number < before and snapshot.revision:
                 try:

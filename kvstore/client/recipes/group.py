@@ -69,7 +69,7 @@ class GroupMember(Resource):
             await stop(self._task)
 
     async def show(self, value: str | bytes) -> None:
-        """Changes the value that other members see."""
+        """Publishes a new value for this member, which the other members see."""
         new = self._value = to_bytes(value)
         await until_known(lambda: self._client.update(self._key, lambda old: None if old is None else new))
 

@@ -1,4 +1,6 @@
-"""Records who holds a lock or has entered a barrier, for recipe objects that threads or tasks share."""
+"""Records who holds a lock or has entered a barrier, for recipe objects that threads or tasks share. A hold is one
+caller's attempt to acquire the lock or enter the barrier, from the request until the release. The caller is a thread,
+task or greenlet."""
 
 from __future__ import annotations
 
@@ -22,10 +24,11 @@ class Hold:
         self.key = b""
         self.token = 0  # the create revision of the key
         self.is_granted = False
-        self.guard: asyncio.Task[None] | None = None  # notices the deletion of the key
+        self.guard: asyncio.Task[None] | None = None  # the task that watches for the deletion of the key
         self.owner = current_owner()
         self.outsiders: weakref.WeakSet[Any] = weakref.WeakSet()
-        """The callers whose own request ended while this one existed. They must not mistake it for theirs."""
+        """The callers whose own hold ended while this hold existed. Holds.current() must not return this hold to
+        them."""
         self._pid = os.getpid()
 
     @property
@@ -67,10 +70,11 @@ class Holds:
         ]
 
     def current(self, *, must_exist: bool = False) -> Hold | None:
-        """Returns the caller's own hold or else the oldest one, because one thread may release what another acquired.
+        """Returns the caller's own granted hold. If the caller has none, returns the oldest granted hold, because one
+        thread may release a lock that another thread acquired.
 
         A caller whose own request has failed or ended gets None instead of another caller's hold, unless `must_exist`
-        says that the caller is exiting a block and therefore has one."""
+        says that the caller is exiting a block and therefore must have a hold."""
         owner = current_owner()
         holds = [
             hold for hold in self._holds if hold.is_granted and (must_exist or owner not in hold.outsiders)

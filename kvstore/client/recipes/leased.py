@@ -23,8 +23,8 @@ from kvstore.client.values import ValueClient
 from kvstore.shared.lock_keys import is_holder, key_of
 
 GUARD_DELAY_S = 0.1
-"""Seconds after which a holder starts to watch its own key. Shorter holds save those requests, and learn of a deletion
-when they release the lock."""
+"""Seconds after which a holder starts to watch its own key. A client that holds the lock for less time avoids the
+requests for that watch, and learns of a deletion when it releases the lock."""
 GUARD_RETRY_S = 1.0
 
 
@@ -70,7 +70,8 @@ class Leased:
             raise self._loss()
 
     async def acquire(self, timeout_s: float | None = None) -> int:
-        """Waits until the lock is acquired, and returns the fencing token. `timeout_s` defaults to the lock's own.
+        """Waits until the lock is acquired, and returns the fencing token. `timeout_s` defaults to the value that the
+        lock was created with.
 
         Raises `TimeoutError` if others still hold the lock after `timeout_s` (0 does not wait), `LeaseLost` if the
         lease expires during the wait, and `ClientError` if a request fails. The lock is not reentrant: a caller that
@@ -163,7 +164,8 @@ class Leased:
         return sum(kv.create_revision < hold.token for kv in first.kvs) < self._limit
 
     async def _ahead(self, hold: Hold) -> RangeResult | None:
-        """Returns the `limit` keys that directly precede the hold in the queue, or None if it has the lock."""
+        """Returns the `limit` keys that directly precede the hold in the queue, or None if fewer keys precede it, which
+        means that the hold has the lock."""
         older = await first_own(
             self._client,
             self._queue_prefix,
@@ -187,8 +189,8 @@ class Leased:
             raise TimeoutError(f"the lock is still held by another client after {timeout_s:g} s") from None
 
     async def _advance(self, hold: Hold, ahead: RangeResult | None) -> None:
-        """Moves up the queue. A waiter reads the queue again only when a key directly before its own is deleted, so the
-        requests for one release do not grow with the number of waiters."""
+        """Waits until the hold reaches the front of the queue. A waiter reads the queue again only when a key directly
+        before its own is deleted, so the requests for one release do not grow with the number of waiters."""
         while ahead is not None:
             keys = {kv.key for kv in ahead.kvs}
             watched = ahead.kvs[0].key if len(keys) == 1 else self._queue_prefix
@@ -222,8 +224,9 @@ class Leased:
         return not hold.is_inherited and await finish(self._leave(hold))
 
     async def _leave(self, hold: Hold) -> bool:
-        """Deletes the key and revokes the lease. Returns whether the lock was lost. Ending the lease would also delete
-        the key, but with a longer delay if the store is unreachable."""
+        """Deletes the key and revokes the lease. Returns whether the lock was lost. Revoking the lease would also
+        delete the key, but the revocation gives up sooner if the store is unreachable, and the key would then stay
+        until the lease expires."""
         try:
             if hold.guard is not None:
                 hold.guard.cancel()
@@ -232,7 +235,8 @@ class Leased:
             await hold.session.__aexit__(None, None, None)
 
     async def _delete_key(self, hold: Hold) -> bool:
-        """Deletes the key, if the store is reachable. Returns True if the key was certainly missing before."""
+        """Deletes the key, if the store is reachable. Returns True if the key was certainly already missing, which
+        means that the lock had been lost."""
         request = [_exists(hold)], [Op.delete(hold.key)]
         with contextlib.suppress(ClientError, TimeoutError):
             async with asyncio.timeout(self._ttl_s):  # After that, the lease has expired anyway.

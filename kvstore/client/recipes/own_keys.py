@@ -28,7 +28,8 @@ async def first_own(
     keys_only: bool = False,
 ) -> RangeResult:
     """Returns the first `count` keys with this prefix that belong to the recipe, or all of them if there are fewer.
-    Unrelated values, which may be large, are read only if they come first."""
+    `is_own` tells which keys belong to the recipe. Unrelated values may be large, so only the first request reads
+    values; requests for a larger page read only keys."""
     limit = count
     while True:
         result = await client.get(

@@ -51,7 +51,7 @@ class Queue:
 
     async def _take(self, timeout_s: float | None) -> KeyValue:
         """Removes and returns the first key. The consumers of one client take turns, so that a new value wakes only one
-        of them. A consumer whose time is up checks the queue once more, out of turn."""
+        of them. A consumer whose timeout expires before its turn still checks the queue once."""
         deadline = None if timeout_s is None else asyncio.get_running_loop().time() + timeout_s
         turn, backoff, has_lost_race = Turn((self._client, "queue", self._prefix)), conflict_backoff(), False
         try:
@@ -81,7 +81,8 @@ class Queue:
         return kv if (await self._client.txn([is_unchanged], [Op.delete(kv.key)])).succeeded else None
 
     async def _put_back(self, kv: KeyValue | None) -> None:
-        """Adds a value again whose consumer was interrupted. The same key keeps the value's priority."""
+        """Returns a removed value to the queue because its consumer was interrupted. Reusing the key preserves the
+        value's priority."""
         try:
             if kv is not None:
                 await self._create(kv.key, kv.value)

@@ -34,7 +34,8 @@ class Campaigns:
         self._backoff.reset()
 
     def pause_s(self, error: ClientError) -> float:
-        """Returns the seconds until the next campaign. Raises the error unless an outage or a loss caused it."""
+        """Returns the seconds until the next campaign. Raises `error` unless it was caused by an outage of the store or
+        by the loss of the leadership."""
         if not error.elsewhere and not isinstance(error, LeaseLost | LeaseNotFound | OutcomeUnknown):
             raise error
         log.warning("campaigning for %r again: %s", self._name, error)
@@ -42,7 +43,8 @@ class Campaigns:
 
 
 def require_plain_function(function: Callable[..., object]) -> None:
-    """Raises TypeError if calling the function would not run its body, which would then run without the lock."""
+    """Raises TypeError for a coroutine or generator function. Calling such a function does not run its body, so the
+    body would run later, without the lock."""
     if inspect.iscoroutinefunction(function):
         raise TypeError(
             f"{function!r} is a coroutine function: use the asyncio client, kvstore.client.Client"

@@ -1,7 +1,7 @@
 """The immutable states of a view. Pure.
 
 A snapshot shares a large base dict with its predecessors, and keeps recent changes in a small overlay. A change then
-costs the square root of the view's size, instead of a copy of all keys.
+takes O(sqrt(n)) time on average for a view of n keys, instead of the O(n) of copying all keys.
 """
 
 from __future__ import annotations

@@ -182,7 +182,8 @@ class View(LocalCopy, Mapping[str, bytes]):
         assert self._task is not None, "the view was opened"
         await stop(self._task)
         if isinstance(self._failure, ClientClosed):
-            self._failure = None  # A closed view keeps its last state, whichever was closed first.
+            # A closed view stays readable, even if the client was closed before the view.
+            self._failure = None
         self._state.wake_readers()
 
     def _start(self, *, is_listed: bool) -> None:

@@ -1,1 +1,1 @@
-"""Makes each RPC: endpoint selection, authentication tokens and retries."""
+"""Sends the client's RPCs, and handles endpoint selection, authentication tokens and retries."""

@@ -29,7 +29,7 @@ from kvstore.client.interceptors import OutgoingCall
 from kvstore.client.rpc.login import Login
 from kvstore.client.rpc.methods import AUTHENTICATE, Method
 from kvstore.client.rpc.permissions import advise
-from kvstore.client.rpc.settings import DefaultEndpoint as DefaultEndpoint  # released in this module
+from kvstore.client.rpc.settings import DefaultEndpoint as DefaultEndpoint  # re-exported for compatibility
 from kvstore.client.rpc.settings import Settings as Settings
 from kvstore.client.threads import forks
 from kvstore.client.tls import Tls, TlsContext
@@ -84,7 +84,9 @@ class Caller:
         settings = self.settings
         if not settings.user and not callable(settings.token):
             return None
-        # Without a placeholder token, a member would use the certificate's user once authentication is enabled.
+        # While authentication is off, a client with a certificate sends the placeholder token "none". Once
+        # authentication is enabled, the member rejects that token and the client logs in. Without any token, the member
+        # would instead treat the client as the user that the certificate names.
         return Login(
             self._authenticate, "none" if settings.tls is not None and settings.tls.cert_file else ""
         )
@@ -203,7 +205,8 @@ class Caller:
                 left_s = deadline - clock()
                 if left_s <= 0 and failures:
                     break
-                # A read keeps half of the time for the other endpoints. A write that times out cannot be retried.
+                # A read keeps half of the time for the other endpoints. A write gets all of the time, because it cannot
+                # be retried after a timeout.
                 share = 0.5 if waiting and not question.write else 1.0
                 attempt_s = min(left_s, max(left_s * share, ATTEMPT_SHORTEST_S))
                 try:
@@ -212,7 +215,8 @@ class Caller:
                     self.note(endpoint, error)
                     if not repeatable(error, write=question.write):
                         raise
-                    # A retry that ran out of time before it was sent says less than the previous attempt did.
+                    # A retry that ran out of time before it was sent has a less informative error than the previous
+                    # attempt, so keep the previous error.
                     if not (isinstance(error, Unreachable) and endpoint in failures and clock() >= deadline):
                         failures[endpoint] = error
                 else:
@@ -237,7 +241,8 @@ class Caller:
         return endpoint.secure
 
     def note(self, endpoint: Endpoint, error: ClientError) -> None:
-        """Records whether a failed attempt was the endpoint's fault, which affects the choice of the next endpoint."""
+        """Updates the endpoint choice after a failed attempt. If the endpoint caused the error, later requests try it
+        last. If the endpoint merely rejected the request, it counts as working."""
         if error.elsewhere or isinstance(error, OutcomeUnknown):
             self.choice.failed(endpoint, asyncio.get_running_loop().time())
             if endpoint in self._channels:
@@ -328,8 +333,8 @@ class Caller:
         return self._fixed_token if self._login is None else self._login.token
 
     async def renewed(self, endpoint: Endpoint, error: ClientError, token: str, timeout_s: float) -> bool:
-        """Returns whether `error` was caused by `token` and a new token is now available. Raises AuthenticationFailed
-        or any other error of an RPC."""
+        """Fetches a new token if `error` means that the server rejected `token`. Returns whether a different token is
+        now available, so that the request can be retried. Raises AuthenticationFailed or any other error of an RPC."""
         if self._login is None:
             return False
         return await self._login.renew(endpoint, error, token, timeout_s)
@@ -355,9 +360,9 @@ class Caller:
         return self.choice.order(asyncio.get_running_loop().time())
 
     async def take(self, waiting: list[Endpoint], timeout_s: float | None = None) -> Endpoint:
-        """Removes and returns the endpoint in `waiting` to connect to next. The result is the first endpoint in the
-        list, unless another endpoint accepts or refuses a connection sooner. Connection attempts start NEXT_ENDPOINT_S
-        apart and run concurrently (RFC 8305)."""
+        """Removes and returns the endpoint to connect to next from `waiting`, the list of endpoints that have not been
+        tried yet. The result is the first endpoint in the list, unless another endpoint accepts or refuses a connection
+        sooner. Connection attempts start NEXT_ENDPOINT_S apart and run concurrently (RFC 8305)."""
         if len(waiting) == 1 or self.closed or self._channel(waiting[0]).is_connected:
             return waiting.pop(0)
         if timeout_s is None:

@@ -47,7 +47,7 @@ class Callers:
         """Closes all callers. Those that belong to loops on other threads are closed asynchronously."""
         self._closed = True
         running = asyncio._get_running_loop()
-        if running is None:  # A forked process is exiting a block that it inherited from its parent's loop.
+        if running is None:  # A forked process is exiting an `async with` block inherited from its parent.
             return
         current = self.current()
         for loop, caller in self._by_loop.items():

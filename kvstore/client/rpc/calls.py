@@ -48,14 +48,15 @@ class Call:
         self.block = block  # the request's header block, until it is sent
         self.listener = listener
         self.deadline = deadline
-        self.holds = holds  # whether messages count against the window until the owner has consumed them
+        self.holds = holds  # whether received messages count against the window until they are consumed
         self.number = 0
         self.window = 0  # the flow-control window for sending, in bytes
         self.pending: deque[memoryview] = deque()  # queued by send(); drained() reports when it is empty
         self.ends = False  # whether the pending messages are the last ones
         self.end_sent = False
+        # The response's header block, once it has arrived.
         self.head: Head | None = None
         self.reader: MessageReader | None = None
-        self.held = 0  # bytes of messages that the call's owner has not consumed yet
+        self.held = 0  # bytes of received messages that the application has not consumed yet
         self.unacknowledged = 0  # bytes received but not yet covered by a WINDOW_UPDATE, including `held`
         self.has_ended = False

@@ -8,9 +8,11 @@ from typing import Protocol, TypeVar
 from kvstore.client.errors import ClientError
 
 PAGE_BYTES = 4 << 20
-"""The intended bytes of keys and values per page. The smallest member accepts responses of this size."""
+"""The intended bytes of keys and values per page. Even a member with the lowest memory limit can send responses of this
+size."""
 FIRST_PAGE_KEYS = 16
-"""Keys in a first page that fits into a member with 128 MiB, even if each value has 1 MB."""
+"""The number of keys in the first page. Even if each value has 1 MB, a member with 128 MiB of memory can serve the
+page."""
 RESPONSE_TOO_LARGE = "kvstore: the response needs more than"
 
 
@@ -32,7 +34,7 @@ AnyPage = TypeVar("AnyPage", bound=Page)
 
 
 class PageSize:
-    """The number of keys to request next, which follows the size of the previous page."""
+    """The number of keys to request next, which adapts to the size of the previous page."""
 
     def __init__(self, keys_max: int, first_keys: int = FIRST_PAGE_KEYS) -> None:
         self.keys = min(first_keys, keys_max)

@@ -19,7 +19,9 @@ MAX_LISTED = 3
 """A transaction that needs more permissions than this is described by one range that contains them all."""
 MAX_PREFIX_BYTES = 200  # bounds the search for that range when keys are huge
 _SERVICES, _ROUTES = b"/kvstore/services/", b"/kvstore/routes/"
+# The methods that every authenticated user may call.
 _ANY_USER = {"LeaseGrant", "MemberList", "Status", "Watch", "Routed", "List"}
+# As a range end, this selects all keys from the start key on.
 _NO_END = b"\0"
 
 

@@ -14,8 +14,8 @@ T = TypeVar("T")
 CONNECT_TIMEOUT_MIN_S = 2.0
 """The least number of seconds for connecting and logging in. A login can take longer than a short dial timeout."""
 LOGIN_TIMEOUT_MAX_S = 8.0
-"""The timeout doubles up to this many seconds while logins time out. A member checks one password at a time, and a
-client that gives up too early wastes its turn."""
+"""The timeout doubles up to this many seconds while logins time out. A member checks one password at a time, so a
+client that gives up too early loses its place in that queue."""
 
 
 async def reconnecting(
@@ -28,7 +28,8 @@ async def reconnecting(
     """Connects to one endpoint after another and calls `use`, which opens the stream, until that call returns.
 
     An error for which `is_final` is true is raised. A rejected token is renewed. When all endpoints have failed, or one
-    has failed in a way that every member would, `pause` receives the errors, and the next round begins."""
+    has returned an error that every member would return, `pause` is called with the errors, and the next round
+    begins."""
     timeout_s = first_timeout_s = max(caller.settings.dial_timeout_s, CONNECT_TIMEOUT_MIN_S)
     while True:
         failures: dict[Endpoint, ClientError] = {}

@@ -12,7 +12,8 @@ from kvstore.client.tls import Tls
 
 
 class DefaultEndpoint(str):
-    """The type of the default endpoint, which a context replaces. The same text as an argument overrides a context."""
+    """Marks the default value of `endpoints`, so that it can be told from an equal string that the user passed. A
+    context replaces the default, but not an explicit argument."""
 
 
 @dataclass(frozen=True)

@@ -13,8 +13,9 @@ from kvstore.client.threads.turns import Turn
 from kvstore.shared.backoff import Backoff
 
 TURN_MAX_S = 1.0
-"""Seconds after which other updates of the key stop waiting for this one. Its function may be slow or may update the
-same key, and during an outage the timeouts must not add up."""
+"""Seconds after which other updates of the key stop waiting for this one. The limit is needed because the user's
+function may be slow or may itself update the same key. It also keeps the timeouts of queued updates from adding up
+during an outage."""
 
 
 def conflict_backoff() -> Backoff:
@@ -74,7 +75,7 @@ class Update:
     async def _after_conflict(self, current: object) -> None:
         assert isinstance(current, RangeResult), "the failure branch reads the key"
         self._conflicts += 1
-        if self._conflicts % 2 == 0:  # The immediate retry has lost too, so the key is busy.
+        if self._conflicts % 2 == 0:  # The immediate retry has conflicted too, so back off.
             await asyncio.sleep(self._backoff.next_s())
             current = await self._client.get(self._key)
         self._remember(current)

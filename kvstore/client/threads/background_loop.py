@@ -7,7 +7,8 @@ Each call switches threads twice: the calling thread wakes the loop, and the end
 thread.
 
 A signal handler or a gevent timeout can raise an exception in the calling thread at any time. The coroutine is then
-canceled. If it had already finished, its result is undone, so that the caller owns nothing that it does not know of.
+canceled. If it had already finished, its result is undone, for example by releasing a lock, so that the caller does not
+hold a resource without knowing it.
 """
 
 from __future__ import annotations
@@ -127,7 +128,8 @@ class _Call(Generic[T]):
             finally:
                 cleaned_up.release()
 
-        # The coroutine always takes its first step before the cancellation, because that step may begin a release.
+        # Let the coroutine run until its first await before canceling it. If it releases a resource, that first step
+        # starts the release, which would otherwise be skipped.
         self._loop.call_soon_threadsafe(lambda: spawn(clean_up(self._start())))
         cleaned_up.acquire(timeout=END_TIMEOUT_S)
 
@@ -163,7 +165,7 @@ def run(coroutine: Coroutine[Any, Any, T], undo: Undo[T] | None = None) -> T:
     try:
         raise pending.error
     finally:
-        pending.error = None  # Its traceback refers to this frame.
+        pending.error = None  # The traceback refers to this frame, which would form a reference cycle.
 
 
 def submit(function: Callable[[], Coroutine[Any, Any, object]]) -> None:

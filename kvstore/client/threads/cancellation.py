@@ -1,7 +1,7 @@
 """Helpers that keep a canceled task from leaking a resource or losing a value.
 
-Invariant: when an operation ends with a cancellation, its caller owns nothing. Cleanup therefore runs in a separate
-task, which a cancellation of the caller does not interrupt.
+Invariant: when an operation ends with a cancellation, its caller holds no resource that the operation acquired, such as
+a lock or lease. Cleanup therefore runs in a separate task, which a cancellation of the caller does not interrupt.
 """
 
 from __future__ import annotations
@@ -82,8 +82,8 @@ async def finish(cleanup: Coroutine[Any, Any, T]) -> T:
 
 
 async def take(operation: Coroutine[Any, Any, T], undo: Callable[[T], Awaitable[object]]) -> T:
-    """Runs an operation that takes something from the store. If the caller is canceled, the operation still runs to its
-    end, and `undo` receives the result."""
+    """Runs an operation that acquires something in the store, such as a lease or a queue's value. If the caller is
+    canceled, the operation still runs to its end, and `undo` receives the result."""
     task = spawn(operation)
 
     async def give_back() -> None:

@@ -13,8 +13,9 @@ from collections.abc import Callable
 
 _hooks: list[Callable[[], None]] = []
 _pid = os.getpid()
-# The thread that pops this item runs the hooks. A lock would not work: another thread may hold it during the fork.
-_turn = [None]
+# Only the thread that has popped this list's single item may run the hooks. A lock would not work: another thread may
+# hold it during the fork.
+_hook_token = [None]
 
 
 def in_child(hook: Callable[[], None]) -> None:
@@ -27,7 +28,7 @@ def notice() -> None:
     global _pid
     while _pid != os.getpid():
         try:
-            _turn.pop()
+            _hook_token.pop()
         except IndexError:  # Another thread is running the hooks.
             time.sleep(0.001)
             continue
@@ -35,7 +36,7 @@ def notice() -> None:
             for hook in _hooks:
                 hook()
             _pid = os.getpid()
-        _turn.append(None)
+        _hook_token.append(None)
 
 
 if hasattr(os, "register_at_fork"):

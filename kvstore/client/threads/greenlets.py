@@ -68,7 +68,7 @@ class EventLoop(event_loop.EventLoop):
 
 
 class Signal:
-    """Lets a greenlet wait for an event on a native thread."""
+    """Lets a greenlet wait until a native thread calls release()."""
 
     def __init__(self) -> None:
         from gevent import get_hub

@@ -1,4 +1,4 @@
-"""The base class of leases, views, group memberships and announcements, which are open for the duration of a block."""
+"""The base class of leases, views, group memberships and announcements, which are open inside an `async with` block."""
 
 from __future__ import annotations
 
@@ -50,12 +50,13 @@ class Resource:
                     await self._close()
 
     def _inherited_blocks(self) -> int:
-        """Returns the number of the parent's blocks that keep the resource open in a forked process."""
+        """Returns the number of the parent's `async with` blocks that keep the resource open in a forked process."""
         return 0
 
 
 class LocalCopy(Resource):
-    """A resource that only reads the store, so that a forked process can open it again."""
+    """A resource that keeps an in-memory copy of data in the store, such as a view. It only reads the store, so a
+    forked process can safely open it again."""
 
     async def _reopen(self) -> None:
         """Opens the resource again. If the store is unavailable, the inherited state stays in use."""

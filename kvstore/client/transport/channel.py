@@ -141,7 +141,7 @@ class Channel:
     def _on_connection_changed(self, connection: Connection) -> None:
         if self._connection is connection:
             self._connection = None
-            if connection.too_many_pings:  # required by gRPC's keepalive specification
+            if connection.too_many_pings:  # gRPC's keepalive specification requires pinging less often.
                 self._keepalive_s *= 2
         if connection.is_gone:
             self._connections.discard(connection)

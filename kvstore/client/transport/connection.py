@@ -39,7 +39,7 @@ class Connection(asyncio.Protocol):
         on_change: Callable[[Connection], None],
     ) -> None:
         self._loop = asyncio.get_running_loop()
-        self._machine = Http2(max_message_bytes)
+        self._http2 = Http2(max_message_bytes)
         self.liveness = Liveness(
             self._loop, self, ping_after_s=keepalive_s, answer_within_s=keepalive_timeout_s
         )
@@ -64,20 +64,22 @@ class Connection(asyncio.Protocol):
 
     @property
     def takes_calls(self) -> bool:
-        return not self._machine.is_draining and self._transport is not None
+        """Whether new RPCs can be started on this connection."""
+        return not self._http2.is_draining and self._transport is not None
 
     @property
     def is_gone(self) -> bool:
+        """Whether the connection was established and has since been closed."""
         return self._was_made and self._transport is None
 
     @property
     def too_many_pings(self) -> bool:
-        return self._machine.too_many_pings
+        return self._http2.too_many_pings
 
     @property
     def why(self) -> str:
         """A readable reason why the connection accepts no RPCs."""
-        return self._machine.goaway_text or words(self.failure) or HUNG_UP
+        return self._http2.goaway_text or words(self.failure) or HUNG_UP
 
     # Calls
 
@@ -93,9 +95,9 @@ class Connection(asyncio.Protocol):
     ) -> Call:
         """Opens a call, like Http2.open(). If `message` is None, the headers are held back until the call's first
         message is sent or the next event-loop iteration begins."""
-        if not self._machine.is_busy:
+        if not self._http2.is_busy:
             self.liveness.waits()
-        call = self._machine.open(block, listener, message=message, ends=ends, deadline=deadline, holds=holds)
+        call = self._http2.open(block, listener, message=message, ends=ends, deadline=deadline, holds=holds)
         if message is not None:
             self._flush()
         else:
@@ -104,20 +106,21 @@ class Connection(asyncio.Protocol):
         return call
 
     def send(self, call: Call, message: bytes) -> None:
-        self._machine.send(call, message)
+        self._http2.send(call, message)
         self._flush()
 
     def half_close(self, call: Call) -> None:
-        self._machine.half_close(call)
+        self._http2.half_close(call)
         self._flush()
 
     def taken(self, call: Call, message: bytes) -> None:
-        self._machine.taken(call, message)
-        if self._machine.output:
+        """Records that the application has consumed a received message, which may reopen the flow-control window."""
+        self._http2.taken(call, message)
+        if self._http2.output:
             self._flush()
 
     def cancel(self, call: Call) -> None:
-        self._machine.cancel(call)
+        self._http2.cancel(call)
         self._flush()
         self._close_when_idle()
 
@@ -129,22 +132,22 @@ class Connection(asyncio.Protocol):
         self._flush()
 
     def data_received(self, data: bytes) -> None:
-        machine, data = self._machine, bytes(data)  # Python 3.11 on Windows passes a bytearray.
+        http2, data = self._http2, bytes(data)  # Python 3.11 on Windows passes a bytearray.
         self.liveness.heard()
-        if not machine.is_ready:
+        if not http2.is_ready:
             self.first_bytes = (self.first_bytes + data)[:64]
         try:
-            machine.receive(data)
+            http2.receive(data)
         except ConnectionFault as fault:
             self.failure = f"the server violated HTTP/2: {fault.reason}"
-            machine.fail(fault)
+            http2.fail(fault)
             self._end()
             return
-        if machine.output:
+        if http2.output:
             self._flush()
-        if machine.is_ready and not self.ready.done():
+        if http2.is_ready and not self.ready.done():
             self.ready.set_result(None)
-        if machine.is_draining:
+        if http2.is_draining:
             self._on_change(self)
             self._close_when_idle()
 
@@ -155,7 +158,7 @@ class Connection(asyncio.Protocol):
         for timer in (self._timer, self._close_timer):
             if timer is not None:
                 timer.cancel()
-        self._machine.lost(words(self.failure))
+        self._http2.lost(words(self.failure))
         if not self.ready.done():
             self.ready.set_result(None)
         if not self._closed_future.done():
@@ -163,17 +166,17 @@ class Connection(asyncio.Protocol):
         self._on_change(self)
 
     def pause_writing(self) -> None:
-        self._machine.socket_full()
+        self._http2.socket_full()
 
     def resume_writing(self) -> None:
-        self._machine.socket_ready()
+        self._http2.socket_ready()
         self._flush()
 
     def _flush(self) -> None:
-        if self._has_written or not self._machine.output:
+        if self._has_written or not self._http2.output:
             return
         if self._transport is None or self._transport.is_closing() or self._loop.is_closed():
-            self._machine.output.clear()
+            self._http2.output.clear()
             return
         self._has_written = True
         self._loop.call_soon(self._next_iteration)
@@ -181,9 +184,9 @@ class Connection(asyncio.Protocol):
 
     def _write(self) -> None:
         assert self._transport is not None, "cannot write without a transport"
-        if not self._machine.output:
+        if not self._http2.output:
             return
-        output = self._machine.output
+        output = self._http2.output
         data = output[0] if len(output) == 1 else b"".join(output)
         output.clear()
         self._transport.write(data)
@@ -200,7 +203,7 @@ class Connection(asyncio.Protocol):
     # Time
 
     def _arm_deadline_timer(self) -> None:
-        deadline = self._machine.next_deadline
+        deadline = self._http2.next_deadline
         if deadline is None or (self._timer is not None and self._timer_at <= deadline):
             return
         if self._timer is not None:
@@ -211,7 +214,7 @@ class Connection(asyncio.Protocol):
     def _expire(self) -> None:
         self._timer = None
         # A loop may call a timer a little early, by the resolution of its clock.
-        self._machine.expire(max(self._loop.time(), self._timer_at))
+        self._http2.expire(max(self._loop.time(), self._timer_at))
         self._flush()
         self._close_when_idle()
         self._arm_deadline_timer()
@@ -219,22 +222,22 @@ class Connection(asyncio.Protocol):
     @property
     def is_busy(self) -> bool:
         """Whether any RPC is in progress on this connection."""
-        return self._machine.is_busy
+        return self._http2.is_busy
 
     def ping(self) -> None:
-        self._machine.ping(_PING)
+        self._http2.ping(_PING)
         self._flush()
 
     # Closing
 
     def retire(self) -> None:
         """Stops accepting RPCs, and closes the connection when the last one completes."""
-        self._machine.is_draining = True
+        self._http2.is_draining = True
         self._on_change(self)
         self._close_when_idle()
 
     def _close_when_idle(self) -> None:
-        if self._machine.is_draining and not self._machine.is_busy:
+        if self._http2.is_draining and not self._http2.is_busy:
             self._end()
 
     def _end(self) -> None:
@@ -250,7 +253,7 @@ class Connection(asyncio.Protocol):
     def abort(self, why: str) -> None:
         """Closes the connection immediately and fails all of its RPCs."""
         self.failure = self.failure or why
-        self._machine.lost(why)
+        self._http2.lost(why)
         if self._transport is None:
             return
         if self._loop.is_closed():  # nothing can be scheduled on it any more
@@ -275,7 +278,7 @@ class Connection(asyncio.Protocol):
     async def close(self, why: str) -> None:
         """Closes the connection, after waiting briefly until everything that was written has been sent."""
         self.failure = self.failure or why
-        self._machine.lost(why)
+        self._http2.lost(why)
         if self._transport is None:
             return
         if not self._transport.is_closing():

@@ -18,7 +18,7 @@ PROBE_TIMEOUT_S = 1.0
 NEXT_ADDRESS_S = 0.25
 _TLS_ALERT = b"\x15\x03"  # the start of a TLS record: the content type "alert", and the major version
 HOSTNAME_MISMATCH = 62  # X509_V_ERR_HOSTNAME_MISMATCH
-UNKNOWN_CA = (18, 19, 20, 21)  # self-signed, or its issuer is not among the trusted ones
+UNKNOWN_CA = (18, 19, 20, 21)  # X509_V_ERR codes for a self-signed certificate or unknown issuer
 
 
 class DialFailed(Exception):
@@ -30,6 +30,7 @@ class DialFailed(Exception):
         self.by_tls = by_tls
 
 
+# Creates the protocol object of a new connection.
 Make = Callable[[], Connection]
 
 

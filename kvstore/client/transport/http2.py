@@ -6,8 +6,9 @@
 Invariants:
 - Everything in `output` was within both of the server's flow-control windows and its stream limit when it was added.
 - A listener's ended() is called exactly once, as its last callback. After cancel(), the listener is not called at all.
-- Messages that a call's owner has not consumed yet (`held`) keep the stream's flow-control window small, so that a slow
-  reader slows the server down. An incomplete message is not counted, because otherwise its rest could never arrive.
+- Messages that the application has not consumed yet (`held`) keep the stream's flow-control window small, so that a
+  slow reader slows the server down. An incomplete message is not counted, because the rest of that message could
+  otherwise never arrive.
 - Every header block is decoded, also for calls that have ended, as HPACK's state depends on all of them.
 - receive() raises no exception other than ConnectionFault, whatever the server sends.
 """
@@ -95,7 +96,8 @@ class Http2:
         """Starts a call with this header block.
 
         `message` is the first message, and `ends` says that it is also the last. `deadline` uses the same clock as
-        expire(). If `holds` is true, the owner calls taken() for each message that it has consumed."""
+        expire(). If `holds` is true, each received message counts against the flow-control window until the caller
+        passes it to taken()."""
         assert not self.is_draining, "cannot open a call on a draining connection"
         call = Call(block, listener, deadline, holds)
         if deadline is not None and (self.next_deadline is None or deadline < self.next_deadline):
@@ -140,7 +142,7 @@ class Http2:
         self.output.append(frame(h2.DATA, h2.END_STREAM, call.number, b""))
 
     def taken(self, call: Call, message: bytes) -> None:
-        """Records that the owner has consumed one message of a call that was opened with `holds`."""
+        """Records that the application has consumed one message of a call that was opened with `holds`."""
         call.held -= len(message) + PREFIX_BYTES
         if not call.has_ended:
             self._acknowledge(call)
@@ -403,6 +405,7 @@ class Http2:
         call.listener.message(message)
 
     def _acknowledge(self, call: Call) -> None:
+        """Sends a WINDOW_UPDATE for a call once the application has consumed half of the stream's window."""
         size = call.unacknowledged - max(call.held, 0)
         if size >= STREAM_WINDOW_BYTES // 2:
             call.unacknowledged -= size
@@ -430,6 +433,7 @@ class Http2:
             self._head(self._block_flags, self._block_stream, block)
 
     def _head(self, flags: int, number: int, block: bytes) -> None:
+        """Handles a complete header block, which holds the headers or the trailers of a response."""
         head = self._heads.read(block)
         call = self._call(number)
         if call is None:

@@ -26,7 +26,8 @@ RETRANSMITS_MAX = 2  # reached after 0.8 s on a fast network, and later on a slo
 PROBED_WITHIN_S = 0.2  # how long to wait for the response to a keepalive probe, on a fast network
 _LAST_READ_S = 0.001
 _TCP_KEEPALIVE = {"TCP_KEEPIDLE": 1, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT": 2}  # seconds, seconds, probes
-"""The kernels handle these probes, so 10,000 idle clients cost a member's host only a few percent of a core."""
+"""The kernel sends and answers these probes, so 10,000 idle clients cost a member's host only a few percent of a
+core."""
 
 
 # The positions of fields in struct tcp_info (linux/tcp.h).
@@ -99,7 +100,7 @@ class Liveness:
             self._ack_timer = self._loop.call_later(ACKNOWLEDGED_WITHIN_S, self._check_acknowledged)
 
     def waits(self) -> None:
-        """Records that the first RPC has started waiting. Silence before this point is normal."""
+        """Records that an RPC has started on an idle connection. Silence before this point is normal."""
         self._waiting_since = self._loop.time()
         self._watch_silence()
         if self._probe_timer is None:
@@ -141,7 +142,8 @@ class Liveness:
         pause_s = _TCP_KEEPALIVE["TCP_KEEPIDLE"] + answers_within_s - silent_s
         if pause_s <= 0:
             if pause_s < -1.9 * answers_within_s and not _has_pending_data(info):
-                # The time for two responses has passed. No data is in flight or queued, so TCP should have sent probes.
+                # Two probes have had time to be answered. TCP sends probes only while no data is in flight or queued,
+                # which is the case here, so the silence means that the connection is dead.
                 self._connection.abort("the connection was lost: the server acknowledged no probe")
                 return
             pause_s = answers_within_s

@@ -82,8 +82,8 @@ def reset_ending(code: int, *, answered: bool) -> Ending:
 class Head:
     """A parsed header block.
 
-    `http` is its :status, or 0 for trailers. `ending` is the RPC's status if this block ends the stream. `refusal` is
-    the error if the response is not gRPC, and None for a gRPC response or for trailers."""
+    `http` is the HTTP status code (:status), or 0 for trailers. `ending` is the RPC's status if this block ends the
+    stream. `refusal` is the error if the response is not gRPC, and None for a gRPC response or for trailers."""
 
     http: int
     encoding: bytes

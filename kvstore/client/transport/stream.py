@@ -168,5 +168,6 @@ class Stream(Generic[Request, Response]):
 
 
 def _release(waiter: asyncio.Future[None] | None) -> None:
+    """Wakes the coroutine that awaits `waiter`, if there is one."""
     if waiter is not None and not waiter.done():
         waiter.set_result(None)

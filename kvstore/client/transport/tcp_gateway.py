@@ -61,7 +61,7 @@ class Gateway:
 class End:
     """One side of a proxied connection. It is aborted if the network drops it, so that the client can fail over."""
 
-    is_busy = True  # the forwarded bytes do not show whether calls are pending
+    is_busy = True  # for Liveness; the proxy cannot see whether RPCs are pending, so it assumes that they are
 
     def __init__(self, writer: asyncio.StreamWriter) -> None:
         self.writer = writer

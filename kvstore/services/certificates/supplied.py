@@ -16,7 +16,7 @@ from kvstore.services.certificates.secret import Secret
 from kvstore.services.routing.builtin.certificates import server_context
 from kvstore.transport.tls.contexts import load_pair
 from kvstore.transport.tls.errors import TlsError
-from kvstore.transport.tls.reloaded import Reloaded
+from kvstore.transport.tls.reloaded import ReloadableValue
 
 POLL_S = 1.0
 
@@ -28,7 +28,9 @@ class SuppliedCertificates:
 
     def __init__(self, pairs: Sequence[tuple[str, str]], secret: Secret) -> None:
         """Reads each pair of a certificate file and a key file. Raises TlsError."""
-        self._files = [Reloaded(pair, partial(_read, *pair, secret), TlsError, _log_reload) for pair in pairs]
+        self._files = [
+            ReloadableValue(pair, partial(_read, *pair, secret), TlsError, _log_reload) for pair in pairs
+        ]
         self.by_name = self._current()
 
     async def run(self, client: Client, mirror: Mirror, on_change: Callable[[], None]) -> None:

@@ -5,10 +5,10 @@ releases the GIL while it works, so even a thousand clients that connect simulta
 contrast, asyncio's TLS performs handshakes on the loop, keeps any number of them open for a minute, and drops the alert
 that would tell a client why it was rejected.
 
-A handshake that takes longer than `handshake_timeout_s` is aborted. If more than `half_open_max` handshakes are open,
-the oldest handshake that is waiting for its client is aborted, because legitimate clients need only a few round trips.
-Handshakes that are waiting for the thread are kept. Otherwise no handshake would complete when thousands of clients
-connect simultaneously.
+A handshake that takes longer than `handshake_timeout_s` is aborted. If more than `half_open_max` handshakes are
+unfinished (half-open), the oldest handshake that is waiting for its client is aborted, because legitimate clients need
+only a few round trips. Handshakes that are waiting for the thread are kept, because otherwise no handshake would
+complete when thousands of clients connect simultaneously.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from kvstore.transport.tls.verification import take_rejected_name
 
 HANDSHAKE_TIMEOUT_S = 10.0
 HALF_OPEN_MAX = 512
-COMPUTED_PER_HALF_OPEN = 8
+HALF_OPEN_BACKLOG_FACTOR = 8
 """The factor by which open handshakes may exceed `half_open_max` if all of them are waiting for the thread."""
 HANDSHAKE_BYTES_MAX = 256 << 10
 """The input limit during a handshake. OpenSSL accepts 100 KiB of certificates, and the first request may follow."""
@@ -43,7 +43,7 @@ NAMES_TIMEOUT_S = 5.0
 _HANDSHAKE_RECORD = b"\x16"  # RFC 8446, 5.1; neither HTTP/2 nor HTTP/1.1 begins with it
 REFUSALS_LOGGED_PER_S, REFUSALS_LOGGED_BURST = 1.0, 20.0
 
-Inner = Callable[[str], asyncio.Protocol]
+InnerProtocolFactory = Callable[[str], asyncio.Protocol]
 """Creates the protocol that runs inside TLS, given the common name of the client's certificate."""
 
 
@@ -66,13 +66,15 @@ class TlsAcceptor:
         self.handshake_timeout_s = handshake_timeout_s
         self.half_open_max = half_open_max
         self.half_open: OrderedDict[Handshake, None] = OrderedDict()
-        self.accepted: WeakKeyDictionary[TlsStream, certificates.Issued] = WeakKeyDictionary()
+        self.accepted: WeakKeyDictionary[TlsStream, certificates.CertificateIdentity] = WeakKeyDictionary()
         self.tasks: set[asyncio.Task[None]] = set()
         self.pool = ThreadPoolExecutor(1, thread_name_prefix=f"tls-{reloader.settings.side}")
         self._log_limit = TokenBucket(per_s=REFUSALS_LOGGED_PER_S, burst=REFUSALS_LOGGED_BURST, now=0.0)
         self._refusals_not_logged = 0  # since the last logged rejection
 
-    def add_tls(self, inner: Inner, *, optional: bool = False) -> Callable[[], asyncio.Protocol]:
+    def add_tls(
+        self, inner: InnerProtocolFactory, *, optional: bool = False
+    ) -> Callable[[], asyncio.Protocol]:
         """Returns a protocol factory for a server. `inner(common_name)` creates the protocol of an accepted connection.
 
         As in etcd, `common_name` is the verified certificate's CN with --client-cert-auth, and "" otherwise. With
@@ -81,8 +83,8 @@ class TlsAcceptor:
 
     def revoke(self, revocations: Mapping[str, int]) -> None:
         """Rejects the certificates that are revoked from now on, and aborts their open connections. `revocations`
-        replaces the previous ones. It maps each holder to a Unix time: the holder's certificates whose validity begins
-        at or before that time are revoked."""
+        replaces all earlier revocations. It maps each holder (clients/USER or members/NAME) to a Unix time: the
+        holder's certificates whose validity begins at or before that time are revoked."""
         self.reloader.revocations = revocations
         closed = [
             (stream, issued.holder)
@@ -98,7 +100,7 @@ class TlsAcceptor:
     def add(self, handshake: Handshake) -> None:
         if len(self.half_open) >= self.half_open_max:
             oldest = next((other for other in self.half_open if not other.is_computing), None)
-            if oldest is None and len(self.half_open) >= self.half_open_max * COMPUTED_PER_HALF_OPEN:
+            if oldest is None and len(self.half_open) >= self.half_open_max * HALF_OPEN_BACKLOG_FACTOR:
                 oldest = next(iter(self.half_open))
             if oldest is not None:
                 oldest.refuse("too many concurrent handshakes, and this one was the oldest")
@@ -129,7 +131,9 @@ class TlsAcceptor:
 class Handshake(asyncio.Protocol):
     """The protocol of a connection during its TLS handshake and certificate checks."""
 
-    def __init__(self, acceptor: TlsAcceptor, inner: Inner, *, is_optional: bool = False) -> None:
+    def __init__(
+        self, acceptor: TlsAcceptor, inner: InnerProtocolFactory, *, is_optional: bool = False
+    ) -> None:
         self._acceptor = acceptor
         self._make_protocol = inner
         self._is_optional = is_optional
@@ -285,8 +289,10 @@ class Handshake(asyncio.Protocol):
         self._end()
         reloader, certificate = self._acceptor.reloader, ssl_object.getpeercert() or {}
         issued = certificates.issued(certificate)
-        # This check runs on the loop, so that no revocation can arrive between it and the entry in `accepted`.
+        # This check runs on the loop, so no revocation can arrive before the stream is added to `accepted`, where
+        # revoke() finds it.
         reason = issued.refusal(reloader.revocations)
+        # A revoked peer is disconnected. A revoked client is told the reason in its own protocol, by Rejection.
         if reason and reloader.settings.side == "peer":
             self.refuse(reason)
             return
@@ -311,6 +317,7 @@ class Handshake(asyncio.Protocol):
         self._transport.close()
 
     def drop(self) -> None:
+        """Aborts the connection without sending pending data or logging."""
         self._end()
         if self._transport is not None:
             self._transport.abort()

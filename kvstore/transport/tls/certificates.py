@@ -17,8 +17,8 @@ Certificate = Mapping[str, Any]
 _MONTHS = "Jan Feb Mar Apr May Jun Jul Aug Sep Oct Nov Dec".split()
 
 
-class Issued(NamedTuple):
-    """What identifies a certificate for `kvctl certs revoke`."""
+class CertificateIdentity(NamedTuple):
+    """The holder of a certificate and the start of its validity, which identify it for `kvctl certs revoke`."""
 
     holder: str  # clients/USER, members/NAME or ""
     not_before_s: int
@@ -30,20 +30,21 @@ class Issued(NamedTuple):
         return ""
 
 
-def issued(certificate: Certificate) -> Issued:
-    """Returns the holder and the start of validity. A member's certificate has its name as the OU, and no CN."""
+def issued(certificate: Certificate) -> CertificateIdentity:
+    """Returns the holder and the start of validity. A member's certificate has the member's name as its organizational
+    unit (OU), and has no common name (CN)."""
     subject = {name: value for attributes in certificate.get("subject", ()) for name, value in attributes}
     if "commonName" in subject:
         holder = f"clients/{subject['commonName']}"
     elif "organizationalUnitName" in subject:
         holder = f"members/{subject['organizationalUnitName']}"
     else:
-        return Issued("", 0)
+        return CertificateIdentity("", 0)
     # ssl.cert_time_to_seconds() would load three more modules.
     month, day, time, year, *_ = certificate["notBefore"].split()
     hour, minute, second = (int(float(part)) for part in time.split(":"))
     start = datetime(max(int(year), 1), _MONTHS.index(month) + 1, int(day), hour, minute, second, tzinfo=UTC)
-    return Issued(holder, int(start.timestamp()))
+    return CertificateIdentity(holder, int(start.timestamp()))
 
 
 def common_name(certificate: Certificate) -> str:

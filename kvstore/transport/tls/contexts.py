@@ -21,7 +21,7 @@ _VERSIONS = {"TLS1.2": ssl.TLSVersion.TLSv1_2, "TLS1.3": ssl.TLSVersion.TLSv1_3}
 
 
 @dataclass(frozen=True)
-class Material:
+class TlsMaterial:
     """The contexts and revoked serial numbers from one reading of the files. `server` is None if there is no
     certificate to listen with. `client` is for dialing peers, and is None on the side that serves clients."""
 
@@ -30,19 +30,20 @@ class Material:
     revoked: frozenset[int]
     expiries: tuple[Expiry, ...] = ()
     certificates: tuple[bytes, ...] = ()  # the server certificate and its chain, in DER
+    # The certificates of the trusted CAs, in DER.
     trusted: tuple[bytes, ...] = ()
 
 
-def load(settings: TlsSettings) -> Material:
+def load(settings: TlsSettings) -> TlsMaterial:
     """Reads the files that `settings` names. Raises TlsError."""
     server = client = None
-    if settings.serves:
+    if settings.has_certificate:
         server = _server(settings)
     if settings.side == "peer":
         client = _client(settings)
     revoked = _revoked(settings.crl_file) if settings.crl_file else frozenset()
     chain, trusted = read_der(settings.cert_file), read_der(settings.trusted_ca_file)
-    return Material(server, client, revoked, read_expiries(settings), chain, trusted)
+    return TlsMaterial(server, client, revoked, read_expiries(settings), chain, trusted)
 
 
 def _server(settings: TlsSettings) -> ssl.SSLContext:
@@ -60,11 +61,12 @@ def _server(settings: TlsSettings) -> ssl.SSLContext:
 
 
 def _client(settings: TlsSettings) -> ssl.SSLContext:
+    """Returns the context with which this member dials its peers."""
     context = new_context(ssl.PROTOCOL_TLS_CLIENT)
     _set_versions(context, settings)
     if settings.client_cert_file:
         load_pair(context, settings.client_cert_file, settings.client_key_file)
-    elif settings.serves:
+    elif settings.has_certificate:
         load_pair(context, settings.cert_file, settings.key_file)
     if settings.self_signed:
         context.check_hostname = False

@@ -1,4 +1,4 @@
-"""Finds out when the certificates of a member expire, and logs warnings in time."""
+"""Finds out when the certificates of a member expire, and logs warnings before they do."""
 
 from __future__ import annotations
 
@@ -57,7 +57,8 @@ class ExpiryLog:
         self._logged_at: dict[tuple[Expiry, bool], float] = {}  # by (certificate, has expired)
 
     def check(self, expiries: Iterable[Expiry], now: float) -> None:
-        """Logs what is due. `now` is the Unix time."""
+        """Logs each expiring or expired certificate that has not been logged in the last day. `now` is the Unix
+        time."""
         self._logged_at = {
             key: logged_at for key, logged_at in self._logged_at.items() if 0 <= now - logged_at < DAY_S
         }

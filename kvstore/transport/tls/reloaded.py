@@ -10,7 +10,7 @@ T = TypeVar("T")
 Stamp = tuple[int, int, int] | None  # inode, size and modification time; None if the file is missing
 
 
-class Reloaded(Generic[T]):
+class ReloadableValue(Generic[T]):
     """Caches the result of `load` until one of the files changes. If a reload fails, the previous value stays in use
     and every later call retries."""
 
@@ -18,14 +18,14 @@ class Reloaded(Generic[T]):
         self,
         paths: Sequence[str],
         load: Callable[[], T],
-        failure: type[Exception],
-        tell: Callable[[list[str], str], None],
+        error_type: type[Exception],
+        on_reload: Callable[[list[str], str], None],
     ) -> None:
-        """`failure` is the exception type that `load` raises. `tell(changed_files, error)` is called after a reload,
-        with "" as `error` if the reload succeeded. The same error is reported only once."""
+        """`error_type` is the exception type that `load` raises. `on_reload(changed_files, error)` is called after a
+        reload, with "" as `error` if the reload succeeded. The same error is reported only once."""
         self._load = load
-        self._error_type = failure
-        self._on_reload = tell
+        self._error_type = error_type
+        self._on_reload = on_reload
         self.problem = ""  # why the changed files are not in use
         self._stamps = {path: _stamp(path) for path in paths}  # before loading, to catch a concurrent change
         self.last = load()

@@ -13,10 +13,10 @@ from collections.abc import Mapping, Sequence
 from typing import Protocol
 
 from kvstore import log
-from kvstore.transport.tls.contexts import Material, load
+from kvstore.transport.tls.contexts import TlsMaterial, load
 from kvstore.transport.tls.errors import TlsError
 from kvstore.transport.tls.expiry import Expiry, ExpiryLog
-from kvstore.transport.tls.reloaded import Reloaded
+from kvstore.transport.tls.reloaded import ReloadableValue
 from kvstore.transport.tls.settings import TlsSettings
 
 
@@ -44,7 +44,7 @@ def open_side(settings: TlsSettings, data_dir: str, urls: Sequence[Url]) -> Cert
     for url in urls:
         if url.scheme != "http":
             continue
-        if settings.serves:
+        if settings.has_certificate:
             log.warn("scheme is HTTP while key and cert files are present; ignoring them", url=str(url))
         if settings.client_cert_auth:
             log.warn(f"scheme is HTTP while {flag} is enabled; ignoring it for this URL", url=str(url))
@@ -54,17 +54,17 @@ def open_side(settings: TlsSettings, data_dir: str, urls: Sequence[Url]) -> Cert
 
 
 class CertificateReloader:
-    """The current TLS material of one side. Thread-safe."""
+    """Holds the current TLS contexts of one side (client or peer), and reloads them. This class is thread-safe."""
 
     def __init__(self, settings: TlsSettings) -> None:
         """Reads all files. Raises TlsError."""
         self.settings = settings
         self.revocations: Mapping[str, int] = {}  # from the cluster; see TlsAcceptor.revoke()
         self._lock = threading.Lock()
-        self._files = Reloaded(settings.files, lambda: load(settings), TlsError, self._log_reload)
+        self._files = ReloadableValue(settings.files, lambda: load(settings), TlsError, self._log_reload)
         self._expiry_log = ExpiryLog(is_self_signed=settings.self_signed)
 
-    def current(self) -> Material:
+    def current(self) -> TlsMaterial:
         """Returns the current material, or the last valid one. This blocks, usually for microseconds."""
         with self._lock:
             return self._files.current()

@@ -25,7 +25,7 @@ def with_certificate(settings: TlsSettings, data_dir: str, hosts: Sequence[str])
     the listen addresses, which become the certificate's names. Raises TlsError."""
     if not settings.auto:
         return settings
-    if settings.serves:
+    if settings.has_certificate:
         log.warn(f"ignoring {settings.side} auto TLS since certs given")
         return settings
     directory = os.path.join(os.path.abspath(data_dir), "fixtures", settings.side)

@@ -26,7 +26,7 @@ class TlsSettings:
     crl_file: str = ""
     allowed_cns: tuple[str, ...] = ()
     allowed_hostnames: tuple[str, ...] = ()
-    checks_address: bool = False  # a member's address must be in the SAN of its certificate
+    checks_address: bool = False  # a connecting peer's address must match its certificate
     auto: bool = False  # --auto-tls or --peer-auto-tls
     self_signed: bool = False  # dialed members' certificates are not verified
     validity_years: int = 1
@@ -35,8 +35,8 @@ class TlsSettings:
     max_version: str = ""
 
     @property
-    def serves(self) -> bool:
-        """Whether there is a certificate to listen with."""
+    def has_certificate(self) -> bool:
+        """Whether a certificate and its key are configured, so that this side can serve TLS."""
         return bool(self.cert_file and self.key_file)
 
     @property
@@ -80,8 +80,8 @@ def from_flags(values: Mapping[str, Any]) -> tuple[TlsSettings, TlsSettings]:
 
 
 def _side(side: Side, prefix: str, values: Mapping[str, Any], common: Mapping[str, Any]) -> TlsSettings:
-    """Returns the settings of one side. Its flags start with `prefix`. However, most of the flags that restrict which
-    clients may connect start with the side's name ("client" or "peer")."""
+    """Returns the settings of one side. Most of its flags start with `prefix` ("" or "peer-"). The flags for the
+    revocation list and the allowed names start with the side's name ("client-" or "peer-") instead."""
     return TlsSettings(
         side=side,
         cert_file=values[f"{prefix}cert-file"],
@@ -118,7 +118,7 @@ def _check_side(side: TlsSettings) -> None:
     if bool(side.client_cert_file) != bool(side.client_key_file):
         pair = f"key: {side.client_key_file}, cert: {side.client_cert_file}"
         raise ValueError(f"ClientKeyFile and ClientCertFile must both be present or both absent: {pair}]")
-    if side.side == "peer" and side.auto and not side.serves:
+    if side.side == "peer" and side.auto and not side.has_certificate:
         if side.client_cert_auth or side.allowed_cns or side.allowed_hostnames:
             raise ValueError(
                 "--peer-auto-tls makes certificates that no member can verify: to use --peer-client-cert-auth "
@@ -134,7 +134,7 @@ def _check_side(side: TlsSettings) -> None:
 def check_listeners(side: TlsSettings, urls: Iterable[Any]) -> None:
     """Raises ValueError if a URL uses TLS but there is no certificate to serve it with."""
     for url in urls:
-        if url.scheme not in ("https", "unixs") or side.serves or side.auto:
+        if url.scheme not in ("https", "unixs") or side.has_certificate or side.auto:
             continue
         if side.side == "client":
             raise ValueError(

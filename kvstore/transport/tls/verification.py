@@ -152,7 +152,7 @@ _rejected = threading.local()
 
 def take_rejected_name() -> str:
     """Returns the common name of the certificate that has just failed verification on this thread, or "" if it is
-    unknown. The ssl module does not expose such a certificate. The name is only a claim, and is meant for the log."""
+    unknown. The ssl module does not expose such a certificate. The name is unverified, so use it only in the log."""
     return str(vars(_rejected).pop("name", ""))
 
 

@@ -1,6 +1,6 @@
 """Penalizes a client address after one of its connections was closed for a protocol violation.
 
-New connections from a penalized address are not read for a while. Every connection starts with full token buckets, so
+New connections from a penalized address are not read for a while. Each connection's rate limits start afresh, so
 without a penalty a client could flood indefinitely by reconnecting. One flood is enough for a penalty. Other violations
 may be mistakes, so they count only if they are frequent. Existing connections from the address are not affected. Pure.
 """

@@ -2,7 +2,8 @@
 
 connection.py and sender.py update the counters directly, because that code runs for every RPC. Latency is measured for
 every sixteenth unary RPC, or for all of them with `exact`. The other RPCs are checked for slowness by comparing their
-start time with `now`, so they never read the system clock. `now` is updated on every input and every tick.
+start time with `now`, so they never read the system clock. `now` is updated on every input and on every tick of the
+member's periodic timer.
 """
 
 from __future__ import annotations
@@ -19,8 +20,8 @@ if TYPE_CHECKING:
 
 CODES: Final = 17  # the number of gRPC status codes
 TIMED: Final = float("-inf")
-"""The value of Stream.opened_at for an RPC whose latency is measured. It precedes any clock reading, so the RPC always
-takes the code path for slow requests."""
+"""The value of Stream.opened_at for an RPC whose latency is measured. The value is lower than any clock reading, so the
+RPC always looks slow and reaches record_latency(). Other RPCs thus need only one comparison."""
 NEVER_S: Final = 1e100
 """The threshold that turns off the logging of slow RPCs. It is finite, so that TIMED is still below now - NEVER_S."""
 SAMPLED: Final = 15  # the bit mask that selects one RPC in sixteen
@@ -44,7 +45,7 @@ class CallCounts:
         self.started = 0
         self.ok = 0  # unary calls that succeeded; all other outcomes are in codes
         self.codes = [0] * CODES
-        self.received = 0  # messages of streams
+        self.received = 0  # messages received on streaming RPCs
         self.sent = 0
         self.handling = Histogram(HANDLING_SECONDS)
         self.requests = Histogram(REQUEST_SECONDS), Histogram(REQUEST_SECONDS)  # failed, succeeded

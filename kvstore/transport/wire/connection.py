@@ -6,7 +6,8 @@ the protocol takes it, so there is one write for each event-loop iteration. Flow
 the fast path too. If the peer breaks the protocol or a limit, receive() raises ConnectionFault.
 
 Invariants:
-  1. Stream numbers are odd and ascending. A stream that is not in `streams` and not above `last_stream` is closed.
+  1. Stream numbers (HTTP/2's stream IDs) are odd and ascending. A stream that is not in `streams` and not above
+     `last_stream` is closed.
   2. Every header block is decoded, even for refused and closed streams, to keep the HPACK table in sync.
 """
 
@@ -36,7 +37,8 @@ from kvstore.transport.wire.messages import (
 from kvstore.transport.wire.sender import Sender, Stream
 
 _WINDOW_UPDATE_AFTER_BYTES: Final = 1 << 20
-_FIELDS_PER_CONTROL: Final = 8  # decoding this many fields beyond FIELDS_FREE counts as one control frame
+# For the rate limit on control frames, decoding this many header fields beyond FIELDS_FREE counts as one frame.
+_FIELDS_PER_CONTROL: Final = 8
 # receive() yields after a budget of work, so that other clients are served. The unit of work is one small DATA frame.
 _BYTES_PER_COST_LOG2: Final = 10
 """1 KiB of data costs as much as a small frame: checking a transaction with a hundred puts takes half a millisecond."""
@@ -48,7 +50,7 @@ _RESET_COST: Final = 20
 """Resets are rare outside a rapid reset attack. The high cost spreads such an attack over more iterations."""
 _DECODED_BYTES_PER_COST: Final = 20  # a Huffman-coded byte takes 0.2 us, and a small frame 4 us
 _MESSAGES_PER_COST: Final = 2
-"""Messages that are delivered in a batch cost less than one frame each."""
+"""This many messages cost one unit of work if they are delivered in a batch."""
 # A client above one of these limits is throttled, because its many small reads or unfinished messages could use a whole
 # core.
 _THROTTLE_ABOVE_STREAMS: Final = 1_000  # streams that are open when the client opens another
@@ -58,7 +60,7 @@ _SMALL_REQUEST_BYTES: Final = 32 << 10
 block ordinary calls."""
 TOO_MANY_REQUESTS: Final = "etcdserver: too many requests"  # clients know that such a request had no effect
 
-# The return types let mypyc compute with machine integers instead of objects.
+# Declaring the return types lets mypyc compute with machine integers instead of objects.
 _unpack_frame: Final[Callable[[bytes, int], tuple[int, int, int, int, int]]] = FRAME.unpack_from
 _unpack_heads: Final[Callable[[bytes, int], tuple[int, int, int, int, int, int, int]]] = (
     MESSAGE_HEADS.unpack_from
@@ -375,6 +377,8 @@ class Connection:
             self._end_of_requests(stream)
 
     def _refuse(self, stream: Stream, flags: int) -> None:
+        """Responds to a request that cannot be served, with the error that was encoded when its headers were
+        decoded."""
         assert stream.head.refusal is not None, "a head without a method must have a refusal"
         end_flags = h2.END_HEADERS | h2.END_STREAM
         self.sender.emit(frame(h2.HEADERS, end_flags, stream.number, stream.head.refusal))
@@ -516,6 +520,7 @@ class Connection:
             raise ConnectionFault(h2.ENHANCE_YOUR_CALM, "too many unfinished messages")
 
     def _end_of_requests(self, stream: Stream) -> None:
+        """Handles END_STREAM from the client: calls a unary handler with its request, or notifies a stream handler."""
         stream.remote_closed = True
         if stream.reader is not None and stream.reader.partial_bytes:
             self.sender.finish(stream, Status.INTERNAL, "the request ended within a message")

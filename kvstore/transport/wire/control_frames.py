@@ -17,7 +17,7 @@ from kvstore.transport.wire.limits import Limits
 if TYPE_CHECKING:
     from kvstore.transport.wire.connection import Connection
 
-_PING_STRIKES_MAX: Final = 2  # the number of too early pings that are tolerated
+_PING_STRIKES_MAX: Final = 2  # how many pings may arrive sooner than the minimum keepalive interval
 _THROTTLE_ABOVE_RESETS: Final = 10  # resets in one burst, or in excess of the allowed rate
 _STREAMS_PER_CONTROL: Final = 100
 """A change of the initial window size counts as one control frame per _STREAMS_PER_CONTROL open streams."""

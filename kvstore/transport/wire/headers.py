@@ -20,8 +20,8 @@ from kvstore.transport.wire.limits import Limits
 
 CLOCK_LAG_S: Final = 0.002
 """The maximum lag of the event loop's clock, in seconds. libuv truncates the time to milliseconds, and may read a clock
-that advances only once per millisecond. Deadlines are extended by this much, because etcd's Go client retries an RPC,
-even a write, if a member fails the RPC with a timeout before the client's own deadline."""
+that advances only once per millisecond. Deadlines are extended by this much, so that a member never reports a timeout
+before the client's own deadline. etcd's Go client would retry such an RPC, even a write."""
 DEADLINE_TEXT: Final = "context deadline exceeded"
 _TIMEOUT: Final = re.compile(rb"(\d{1,8})([HMSmun])")
 _UNITS: Final = {b"H": 3600.0, b"M": 60.0, b"S": 1.0, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}
@@ -70,7 +70,9 @@ class Head:
         self.encoding = b"identity"
         self.refusal: bytes | None = None
         self.is_grpc = True
-        self.author = b""  # cached for RPCs without a user; safe because a head belongs to one connection
+        # The caller's identity for the audit log, cached for RPCs without a user. Caching is safe because a Head
+        # belongs to one connection.
+        self.author = b""
         self._metadata: Mapping[str, str] | None = None
 
     @property
@@ -126,7 +128,7 @@ def _interpret(fields: Fields, methods: Methods, call_metrics: CallMetrics) -> H
         elif name == b"grpc-encoding":
             head.encoding = value
         elif name == b"client-api-version":
-            version = version or value  # the first, as for all metadata
+            version = version or value  # the first value wins, as for all metadata
     head.is_grpc = content_type.startswith(b"application/grpc")
     if verb != b"POST":
         head.refusal = literal(":status", "405")
@@ -135,7 +137,8 @@ def _interpret(fields: Fields, methods: Methods, call_metrics: CallMetrics) -> H
     elif head.timeout_s is not None and head.timeout_s < 0:
         head.refusal = refusal(Status.INTERNAL, "malformed grpc-timeout")
     elif head.timeout_s == 0:
-        # etcd's Go client retries a write that has just timed out. The write must not take effect a second time.
+        # etcd's Go client retries a write that has just timed out, with a timeout of 0. The write must not take effect
+        # a second time.
         head.refusal = refusal(Status.DEADLINE_EXCEEDED, DEADLINE_TEXT)
     elif head.encoding not in (b"identity", b"gzip"):
         text = f'grpc: Decompressor is not installed for grpc-encoding "{head.encoding.decode("latin-1")}"'

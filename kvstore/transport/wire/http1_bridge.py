@@ -84,9 +84,9 @@ class ReplyHead(NamedTuple):
 class ReplyReader:
     """Parses the reply of the HTTP/1.1 server to one request. httptools calls the on_*() methods."""
 
-    def __init__(self, *, to_head: bool) -> None:
-        """`to_head` says whether the request was a HEAD request, whose reply has no body."""
-        self._is_head_request = to_head
+    def __init__(self, *, is_head_request: bool) -> None:
+        """`is_head_request` says whether the request was a HEAD request, whose reply has no body."""
+        self._is_head_request = is_head_request
         self._parser = httptools.HttpResponseParser(self)
         self._fields: list[tuple[str, str]] = []
         self._parts: list[ReplyHead | bytes] = []
@@ -132,7 +132,7 @@ class Http1Bridge(asyncio.Transport):
         self._loop = asyncio.get_running_loop()
         self._protocol: asyncio.Protocol | None = None
         self._factory = factory
-        self._reply = ReplyReader(to_head=(b":method", b"HEAD") in stream.head.fields)
+        self._reply = ReplyReader(is_head_request=(b":method", b"HEAD") in stream.head.fields)
         self._has_body = False
         self._unread: deque[bytes] = deque()  # received while the server has paused reading
         self._is_reading = True

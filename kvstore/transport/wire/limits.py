@@ -21,9 +21,11 @@ class Limits:
     partial_bytes: int = 40 << 20  # unfinished messages on all streams of the connection
     partial_bytes_of_all: int = 1 << 62  # the same for all connections; above it large RPCs are rejected
     turn_bytes: int = 512 << 10
-    """The replies produced per event-loop iteration, which take about 0.5 ms. Guards against many large RPCs."""
+    """The bytes of replies that may be produced per event-loop iteration, which takes about 0.5 ms. Guards against many
+    large RPCs."""
     sent_bytes: int = 1 << 20
-    """The data sent per event-loop iteration. Guards against sending a large reply into a large window."""
+    """The bytes that may be sent per event-loop iteration. Without this limit, a large reply to a client with a large
+    flow-control window would block the loop."""
     queued_bytes: int = 256 << 20  # replies held back because the client does not read or open its window
     congested_bytes: int = 8 << 20  # unsent replies; above this size, further range requests wait
     congested_bytes_of_all: int = 32 << 20  # the same for all connections; affects only slow clients
@@ -32,7 +34,7 @@ class Limits:
     control_frames_per_s: float = 1000.0  # PING, SETTINGS and empty-DATA floods
     control_frames_burst: float = 2000.0
     penalty_s: float = 2.0  # how long new connections from an address that flooded are left unread
-    preface_timeout_s: float = 10.0  # a connection that sends nothing
+    preface_timeout_s: float = 10.0  # guards against a connection that sends nothing
     keepalive_min_time_s: float = 5.0  # --grpc-keepalive-min-time
     keepalive_interval_s: float = 7200.0  # --grpc-keepalive-interval; no pings if this or the timeout is 0
     keepalive_timeout_s: float = 20.0

@@ -38,8 +38,8 @@ _HTTP1_VERBS: Final = (
 PENALTY_BUFFER_BYTES_MAX: Final = 16 << 10
 """A penalized connection is closed if it sends more than this. A normal client's first messages are smaller."""
 READ_YIELD_BYTES: Final = 128 << 10
-"""After a read of this many bytes, the connection yields to other connections. Otherwise libuv would read up to 32
-times as much (uv__read)."""
+"""After a read of this many bytes, the connection yields to other connections. Otherwise libuv would read from the same
+socket up to 32 times in a row (uv__read)."""
 THROTTLE_DELAY_S: Final = 0.002
 """The delay in seconds before reading more from a throttled client, or producing more replies for a slow reader. The
 delay is longer than a put takes, so that other clients are served in between."""
@@ -53,7 +53,7 @@ THROTTLE_ONLY_IF_OTHERS_WITHIN_S: Final = 0.05
 
 
 @dataclass
-class Shared:
+class ServerState:
     """The state that all connections of a server share."""
 
     methods: Methods
@@ -64,14 +64,15 @@ class Shared:
     read_queue: ReadQueue
     penalties: AddressPenalties
     connections: set[WireProtocol] = field(default_factory=set)
-    is_ending: bool = False  # also aborts accepted connections that are still in their TLS handshake
+    # The server is closing, so a connection is aborted when it completes its TLS handshake.
+    is_ending: bool = False
 
 
 class WireProtocol(asyncio.Protocol):
     """The asyncio protocol of one connection on the client port. It detects HTTP/2 or HTTP/1.1 from the first bytes,
     moves data between the socket and the Connection, and runs the deadline and keepalive timers."""
 
-    def __init__(self, shared: Shared, common_name: str = "") -> None:
+    def __init__(self, shared: ServerState, common_name: str = "") -> None:
         """`common_name` is the CN of the client's certificate. It identifies the user only for gRPC requests."""
         self._shared = shared
         self._common_name = common_name
@@ -327,7 +328,8 @@ class WireProtocol(asyncio.Protocol):
             usage.seconds += perf_counter() - began
             usage.sent_bytes += len(data)
             if transport.get_write_buffer_size() > self._shared.limits.queued_bytes:
-                transport.abort()  # the client is not reading, and replies without DATA have no flow control
+                # The client is not reading, and flow control does not limit replies that have no DATA frame.
+                transport.abort()
                 return
         if connection.needs_resume:
             self._schedule_resume()
@@ -424,9 +426,9 @@ class ReadQueue:
     """Divides the event loop's time among connections that receive data simultaneously, for example when the clients of
     a failed member reconnect. Input that fits in the time slice is handled immediately, without queuing.
 
-    Connections that are new in the queue go first. Connections with leftover work follow in round-robin order. While
-    the server has a backlog of accepted requests, only one connection with leftover work runs per BEHIND_ITERATIONS
-    iterations, because more input from those connections would make other clients wait longer.
+    Connections whose new input has not been handled at all go first. Connections with partly handled input follow in
+    round-robin order. While the server has a backlog of accepted requests, only one of the latter runs per
+    BEHIND_ITERATIONS iterations, because more input from those connections would make other clients wait longer.
     """
 
     def __init__(

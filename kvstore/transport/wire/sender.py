@@ -43,7 +43,8 @@ _COPIED_BYTES_MAX: Final = 64 << 10
 
 NO_TRAILERS: Final = b""
 """The value of Stream.trailers for a plain HTTP reply, which ends with its data."""
-CONGESTED: Final = 1 << 62  # above any limit that a handler compares buffered_bytes with
+# The value of Stream.buffered_bytes while the connection is congested.
+CONGESTED: Final = 1 << 62  # higher than any handler's limit, so the handler pauses
 
 
 def _nothing() -> None: ...
@@ -68,7 +69,8 @@ class Sender:
         self.output: list[bytes | memoryview] = []
         self.is_corked = False  # suppresses on_output; the caller that sets it takes `output` afterward
         self.is_over_limit = False  # the client leaves too much unread: the protocol aborts the connection
-        self.is_turn_budget_spent = False  # no more large replies until the connection's next resume()
+        # This iteration has produced its limit of large replies; resume() resets the flag.
+        self.is_turn_budget_spent = False
         self.ping_strikes = 0  # pings that came too early, since the last message was sent
         self.stream_window = h2.DEFAULT_WINDOW  # initial send window of new streams
         self.frame_bytes = h2.MAX_FRAME_BYTES
@@ -224,6 +226,7 @@ class Sender:
             self._send_trailers(stream)
 
     def emit(self, data: bytes | memoryview) -> None:
+        """Appends encoded frames to `output`, without applying flow control."""
         if not self.output and not self.is_corked:
             self._on_output()
         self.output.append(data)
@@ -359,6 +362,8 @@ class Sender:
 
     @property
     def is_congested(self) -> bool:
+        """Whether this connection has too many unsent bytes, or has queued bytes while all connections together have
+        too many."""
         limits, queued = self._limits, self._queued_bytes
         return queued + self._output_bytes > limits.congested_bytes or (
             queued > 0 and self._call_metrics.queued_bytes > limits.congested_bytes_of_all
@@ -366,7 +371,7 @@ class Sender:
 
     @property
     def is_behind(self) -> bool:
-        """Whether replies wait for a window or the socket."""
+        """Whether replies are waiting for a flow-control window or the socket, because the client reads slowly."""
         return self._queued_bytes > 0 and not self._is_held_back
 
     @property
@@ -535,6 +540,7 @@ class Stream:
             self.connection.sender.emit(frame(h2.RST_STREAM, 0, self.number, h2.U32.pack(h2.NO_ERROR)))
 
     def hold_window(self, holds: bool) -> None:
+        """Stops sending WINDOW_UPDATE frames for this stream if `holds` is true, and resumes sending them otherwise."""
         self.holds_window = holds
         if not (self.cancelled or self.remote_closed):
             self.connection.reopen_window(self)

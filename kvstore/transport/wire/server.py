@@ -15,7 +15,7 @@ from kvstore.transport.wire.address_penalties import AddressPenalties
 from kvstore.transport.wire.call_metrics import CallMetrics
 from kvstore.transport.wire.http1_bridge import Http1Factory
 from kvstore.transport.wire.limits import Limits
-from kvstore.transport.wire.protocol import ReadQueue, Shared, WireProtocol, WriteScheduler
+from kvstore.transport.wire.protocol import ReadQueue, ServerState, WireProtocol, WriteScheduler
 
 # Wraps a protocol factory with a TLS handshake. The factory is called with the common name of the client's certificate.
 AddTls = Callable[[Callable[[str], asyncio.Protocol]], Callable[[], asyncio.Protocol]]
@@ -32,7 +32,7 @@ class Server:
     def __init__(
         self,
         sock: socket.socket,
-        shared: Shared,
+        shared: ServerState,
         make_protocol: Callable[[], asyncio.Protocol],
         *,
         is_secure: bool,
@@ -90,7 +90,7 @@ async def serve(
 ) -> Server:
     """Serves gRPC on a bound socket. With `http1_factory`, HTTP/1.1 is served too. With `add_tls`, both use TLS."""
     loop, limits = asyncio.get_running_loop(), limits or Limits()
-    shared = Shared(
+    shared = ServerState(
         methods,
         limits,
         http1_factory,

@@ -18,8 +18,8 @@ def test_flags_of_clients_and_of_peers():
     ]
     config = load(flags, {})
     clients, peers = config.client_tls, config.peer_tls
-    assert clients.serves and clients.client_cert_auth and not clients.checks_address
-    assert not peers.serves and peers.demands_certificates and not peers.client_cert_auth
+    assert clients.has_certificate and clients.client_cert_auth and not clients.checks_address
+    assert not peers.has_certificate and peers.demands_certificates and not peers.client_cert_auth
     assert set(clients.files) == {"c.pem", "k.pem", "l.crl"}, "these files are reloaded when they change"
     assert (clients.allowed_cns, peers.allowed_cns) == ((), ("m1", "m2"))
     assert clients.cipher_suites == peers.cipher_suites == (SUITE,)

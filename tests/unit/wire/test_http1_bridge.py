@@ -47,9 +47,9 @@ def test_malformed_requests(fields):
         request_head(fields, has_body=False)
 
 
-def replies(data, *, to_head=False, size=1):
+def replies(data, *, is_head_request=False, size=1):
     """Parses `data` in fragments of `size` bytes. Returns the status codes, the body and whether the reply ended."""
-    reader, parts = ReplyReader(to_head=to_head), []
+    reader, parts = ReplyReader(is_head_request=is_head_request), []
     for at in range(0, len(data), size):
         parts += reader.feed(data[at : at + size])
     heads = [part.status for part in parts if isinstance(part, ReplyHead)]
@@ -62,7 +62,7 @@ def test_reply_reader_with_any_fragmentation(size):
     chunked = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n2\r\nde\r\n"
     assert replies(length + b"abcde", size=size) == ([200], b"abcde", True)
     assert replies(length + b"abcd", size=size) == ([200], b"abcd", False)
-    assert replies(length, to_head=True, size=size) == ([200], b"", True)
+    assert replies(length, is_head_request=True, size=size) == ([200], b"", True)
     assert replies(chunked, size=size) == ([200], b"abcde", False)
     assert replies(chunked + b"0\r\n\r\n", size=size) == ([200], b"abcde", True)
     interim = b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 204 No Content\r\n\r\n"

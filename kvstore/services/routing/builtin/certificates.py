@@ -11,7 +11,7 @@ import ssl
 
 from kvstore.transport.tls.contexts import load_pair
 from kvstore.transport.tls.errors import TlsError
-from kvstore.transport.tls.reloaded import Reloaded
+from kvstore.transport.tls.reloaded import ReloadableValue
 
 log = logging.getLogger(__name__)
 
@@ -31,7 +31,7 @@ class Certificates:
     def __init__(self, cert_file: str, key_file: str) -> None:
         """Reads both files (PEM). Raises TlsError."""
         self._files = (cert_file, key_file)
-        self._reloaded = Reloaded(self._files, self._load, TlsError, self._log_reload)
+        self._reloaded = ReloadableValue(self._files, self._load, TlsError, self._log_reload)
 
     def context(self) -> ssl.SSLContext:
         """Returns a context for a server socket. Each handshake uses the certificate that is current at that time."""

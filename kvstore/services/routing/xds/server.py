@@ -14,7 +14,7 @@ from kvstore.services.routing.xds.catalogue import Catalogue
 from kvstore.services.routing.xds.session import NackLog, Session
 from kvstore.services.routing.xds.subscriptions import DeltaSubscription, SotwSubscription, Subscription
 from kvstore.shared.instance import join_address
-from kvstore.transport.tls.reloaded import Reloaded
+from kvstore.transport.tls.reloaded import ReloadableValue
 
 SERVICE = "envoy.service.discovery.v3.AggregatedDiscoveryService"
 MAX_STREAMS = 10_000
@@ -97,7 +97,7 @@ def _credentials(tls: Tls) -> grpc.ServerCredentials:
     """Returns credentials that read the files again when they have changed, so that a renewed certificate needs no
     restart."""
     names = (tls.key_file, tls.cert_file, tls.client_ca_file)
-    files: Reloaded[Any] = Reloaded(
+    files: ReloadableValue[Any] = ReloadableValue(
         [name for name in names if name],
         lambda: [Path(name).read_bytes() if name else None for name in names],
         OSError,  # the files are being replaced; keep the previous content
