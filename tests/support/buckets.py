@@ -16,12 +16,14 @@ COMPONENTS = ("s3", "master", "volume", "filer")
 
 def fake_credentials():
     """Returns a context manager that replaces the developer's AWS and proxy settings with the test credentials."""
-    kept = {
+    variables = {
         name: value
         for name, value in os.environ.items()
         if not name.startswith("AWS_") and not name.lower().endswith("_proxy")
     }
-    return mock.patch.dict(os.environ, kept, clear=True, AWS_ACCESS_KEY_ID=KEY, AWS_SECRET_ACCESS_KEY=SECRET)
+    return mock.patch.dict(
+        os.environ, variables, clear=True, AWS_ACCESS_KEY_ID=KEY, AWS_SECRET_ACCESS_KEY=SECRET
+    )
 
 
 @contextlib.contextmanager

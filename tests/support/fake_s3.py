@@ -21,8 +21,8 @@ Request = namedtuple("Request", "operation key headers")
 Reject = namedtuple("Reject", "status code message", defaults=[""])
 """A fault that responds with an S3 error."""
 Cut = namedtuple("Cut", "after stall", defaults=[False])
-"""A fault that executes the request but sends only `after` bytes of the response body (None: no response at all), and
-then closes the connection or stalls."""
+"""A fault that executes the request but sends only `after` bytes of the response body, and
+then closes the connection or stalls. If `after` is None, it sends no response at all."""
 Slow = namedtuple("Slow", "seconds")
 """A fault that spreads the transfer of the request or response body over that many seconds."""
 
@@ -40,8 +40,8 @@ class FakeS3(ThreadingHTTPServer):
         self.fault = lambda request: None
         self.page_size = 1000
         self.sends_tokens = self.honors_start_after = True
-        """A server that implements only the first version of ListObjects does neither."""
-        self.numbers = count()
+        """Set both to false to imitate a server that implements only the first version of ListObjects."""
+        self.numbers = count()  # for the IDs of multipart uploads
         self.stopped = threading.Event()
 
     def __enter__(self):
@@ -94,13 +94,13 @@ class _Handler(BaseHTTPRequestHandler):
         )
 
         size = int(self.headers.get("Content-Length", 0))
-        received = b"".join(self.rfile.read(end - start) for start, end in self._blocks(size, fault))
-        if len(received) < size:
+        request_body = b"".join(self.rfile.read(end - start) for start, end in self._blocks(size, fault))
+        if len(request_body) < size:
             raise ConnectionResetError
         if isinstance(fault, Reject):
             status, body, headers = _error(*fault)
         else:
-            status, body, headers = self._execute(operation, key, query, received)
+            status, body, headers = self._execute(operation, key, query, request_body)
 
         cut = fault if isinstance(fault, Cut) else Cut(len(body))
         if cut.after is not None:
@@ -130,7 +130,7 @@ class _Handler(BaseHTTPRequestHandler):
             if isinstance(fault, Slow):
                 time.sleep(fault.seconds * (end - start) / size)
 
-    def _execute(self, operation, key, query, received):
+    def _execute(self, operation, key, query, request_body):
         objects, uploads = self.server.objects, self.server.uploads
         if "uploadId" in query and query["uploadId"] not in uploads:
             return _error(404, "NoSuchUpload")
@@ -141,7 +141,7 @@ class _Handler(BaseHTTPRequestHandler):
             case "list":
                 xml = self._list(query)
             case "put":
-                objects[key] = received
+                objects[key] = request_body
             case "delete":
                 objects.pop(key, None)
             case "create":
@@ -149,10 +149,12 @@ class _Handler(BaseHTTPRequestHandler):
                 uploads[upload] = {}
                 xml = f"<Result><UploadId>{upload}</UploadId></Result>"
             case "part":
-                uploads[query["uploadId"]][int(query["partNumber"])] = received
+                uploads[query["uploadId"]][int(query["partNumber"])] = request_body
             case "complete":
                 parts = uploads.pop(query["uploadId"])
-                objects[key] = b"".join(parts[int(n)] for n in re.findall(rb"<PartNumber>(\d+)", received))
+                objects[key] = b"".join(
+                    parts[int(n)] for n in re.findall(rb"<PartNumber>(\d+)", request_body)
+                )
                 xml = "<Result><ETag>0</ETag></Result>"
             case "abort":
                 del uploads[query["uploadId"]]
@@ -186,8 +188,10 @@ class _Handler(BaseHTTPRequestHandler):
             if key.startswith(prefix):
                 name, slash, _ = key[len(prefix) :].partition("/")
                 if slash and "delimiter" in query:
-                    common = f"{prefix}{name}/"
-                    rows[common] = f"<CommonPrefixes><Prefix>{escape(common)}</Prefix></CommonPrefixes>"
+                    common_prefix = f"{prefix}{name}/"
+                    rows[common_prefix] = (
+                        f"<CommonPrefixes><Prefix>{escape(common_prefix)}</Prefix></CommonPrefixes>"
+                    )
                 else:
                     rows[key] = (
                         f"<Contents><Key>{escape(key)}</Key><Size>{len(data)}</Size>{MODIFIED}</Contents>"

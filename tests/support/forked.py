@@ -21,7 +21,7 @@ PRELOADED = [
 
 
 def preload(library=None):
-    """Starts the fork server, and waits for its imports. `library` is preloaded into members and their children."""
+    """Starts the fork server, and waits for its imports. `library` becomes the LD_PRELOAD library of the members."""
     if library is not None:
         os.environ["LD_PRELOAD"] = str(library)
     main = sys.modules["__main__"]

@@ -8,7 +8,7 @@ paste them.
 
 An indented block that begins with kvstore or kvctl is run, too. If a block has no output on the page, all its
 commands must succeed. The ports on the page are replaced by free ones, and replaced back in the output. If a page
-does not start kvstore, the test does.
+does not start kvstore, the test starts a member for it.
 """
 
 import contextlib
@@ -78,26 +78,26 @@ def run(page, folder, *, replaced=None, varying=(), more="", only="", endpoints=
         if block.language != "sh" and block.label:
             (folder / block.label).write_text(block.text)
         assert block.language != "sh" or not block.label or block.label in NOT_RUN, block
-    runnable = [
+    runnable_blocks = [
         block for block in (blocks(_replace_ports(only, ports)) if only else page_blocks) if block.is_runnable
     ]
     with _session(folder, ports, varying, ",".join(endpoints), variables or {}) as session:
         if not endpoints and not starts_kvstore(page):
             session.run(Block("sh", "", "kvstore --data-dir store.etcd &\nkvctl get started\n", None))
         to_page_ports = {actual: on_page for on_page, actual in ports.items()}
-        return [_replace_ports(session.run(block), to_page_ports) for block in runnable]
+        return [_replace_ports(session.run(block), to_page_ports) for block in runnable_blocks]
 
 
 def run_readme(folder, variables=None):
     """Runs the README's example, without the installation. Fails if it does not print what a reader expects."""
-    printed, *_ = run("README.md", folder, replaced={INSTALL: ""}, variables=variables)
-    assert printed.splitlines() == ["OK", "greeting", "hello", "hello-from-web"], printed
+    output, *_ = run("README.md", folder, replaced={INSTALL: ""}, variables=variables)
+    assert output.splitlines() == ["OK", "greeting", "hello", "hello-from-web"], output
 
 
 def starts_kvstore(page):
     """Returns whether the page's own commands start a member."""
-    runnable = filter(lambda block: block.is_runnable, blocks((ROOT / page).read_text()))
-    return any(re.search(r"^\s*kvstore\b", block.text, re.MULTILINE) for block in runnable)
+    runnable_blocks = filter(lambda block: block.is_runnable, blocks((ROOT / page).read_text()))
+    return any(re.search(r"^\s*kvstore\b", block.text, re.MULTILINE) for block in runnable_blocks)
 
 
 def _replace_ports(text, ports):
@@ -117,16 +117,16 @@ class _Session:
     def run(self, block):
         """Runs a block, and returns its output. Queries (curl, dig) are repeated until they return the output on the
         page, because a change reaches a proxy after some milliseconds."""
-        printed, retry_deadline = self._run_once(block), time.monotonic() + RETRY_S
+        output, retry_deadline = self._run_once(block), time.monotonic() + RETRY_S
         if block.output is None:
-            return printed
+            return output
         is_query = all(_QUERY.match(line) for line in block.text.splitlines())
-        while self._without_varying(printed) != self._without_varying(block.output):
+        while self._without_varying(output) != self._without_varying(block.output):
             assert is_query and time.monotonic() < retry_deadline, (
-                f"{block.text}prints {printed!r}, not {block.output!r}"
+                f"{block.text}prints {output!r}, not {block.output!r}"
             )
-            printed = self._run_once(block)
-        return printed
+            output = self._run_once(block)
+        return output
 
     def _without_varying(self, text):
         for pattern in self._varying:
@@ -144,9 +144,9 @@ class _Session:
             f"exec 2>{errors}; trap {on_error} ERR\n{{\n{text}\n}} </dev/null; echo '{_END_OF_BLOCK}'\n"
         )
         self._shell.stdin.flush()
-        printed = self._read_output()
+        output = self._read_output()
         assert not self._failed.exists(), f"{self._failed.read_text()}{self.error_output}"
-        return printed
+        return output
 
     def _read_output(self):
         while (end := self._buffer.find(f"{_END_OF_BLOCK}\n".encode())) < 0:
@@ -157,8 +157,8 @@ class _Session:
                 f"{'the shell exited' if ready else 'timed out'}: {self._buffer.decode()}{self.error_output}"
             )
             self._buffer += data
-        printed, self._buffer = self._buffer[:end], self._buffer[end + len(_END_OF_BLOCK) + 1 :]
-        return _NOT_SHOWN.sub("", printed.decode())
+        output, self._buffer = self._buffer[:end], self._buffer[end + len(_END_OF_BLOCK) + 1 :]
+        return _NOT_SHOWN.sub("", output.decode())
 
     @property
     def error_output(self):

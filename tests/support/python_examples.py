@@ -24,14 +24,14 @@ NEED_FULL_DISTRIBUTION = ("running_member(", "from prometheus_client import")
 
 def run(page, endpoint, not_run=NOT_RUN):
     """Runs the examples, and returns how many ran. An exception in an example propagates."""
-    names, count = {"__name__": "__main__"}, 0
+    namespace, count = {"__name__": "__main__"}, 0
     for example in re.findall(r"```python\n(.*?)```", page.read_text(), re.DOTALL):
         source = example.replace("127.0.0.1:2379", endpoint)
         source = re.sub(r'(announce|Instances)\("web"', rf'\1("web", endpoints="{endpoint}"', source)
         code = compile(source, page, "exec")
         if not any(text in example for text in not_run):
-            names["client"] = Client(endpoint)  # an earlier example may have closed the client
-            exec(code, names)
+            namespace["client"] = Client(endpoint)  # an earlier example may have closed the client
+            exec(code, namespace)
             count += 1
     return count
 

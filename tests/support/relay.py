@@ -10,8 +10,8 @@ class Relay(Process):
     def __init__(self, folder, endpoints, *flags):
         (port,) = free_ports(1)
         endpoint = f"127.0.0.1:{port}"
-        words = [f"--listen-addr={endpoint}", f"--advertise-client-url={endpoint}"]
-        command = [*KVSTORE, "grpc-proxy", "start", f"--endpoints={','.join(endpoints)}", *words, *flags]
+        addresses = [f"--listen-addr={endpoint}", f"--advertise-client-url={endpoint}"]
+        command = [*KVSTORE, "grpc-proxy", "start", f"--endpoints={','.join(endpoints)}", *addresses, *flags]
         super().__init__("relay", endpoint, command, folder / f"relay-{port}.log")
         self.start()
         self.wait_output("ready to serve")

@@ -8,6 +8,7 @@ from tools.launcher.cluster import Cluster
 from tools.launcher.programs import program_path
 from tools.launcher.waiting import wait_for
 
+# The message that a member logs when it has caught up with etcd.
 CAUGHT_UP = "level with etcd, which still runs: stop it, and this member takes its place"
 CATCH_UP_TIMEOUT_S = 600.0  # enough for a gigabyte on a few cores
 
@@ -41,7 +42,7 @@ def running_successors(cluster):
 
 def kill_etcd(cluster, after_step):
     """Kills one follower and then the other members, and calls `after_step` after each of the two steps. The leader is
-    not killed first, because etcd would need a second or two to elect another one."""
+    not killed first, because etcd would need a second or two to elect a new leader."""
     members = leader_last(cluster)
     for group in (members[:1], members[1:]):
         for member in group:

@@ -36,7 +36,9 @@ class Transactions:
             )
             for _ in range(rng.choice((0, 0, 1, 2)))
         ]
-        branches = [[self._operation(depth) for _ in range(rng.randint(1, most))] for most in (size, 3)]
+        branches = [
+            [self._operation(depth) for _ in range(rng.randint(1, max_size))] for max_size in (size, 3)
+        ]
         return pb.TxnRequest(compare=compares, success=branches[0], failure=branches[1])
 
     def _operation(self, depth):
@@ -52,12 +54,12 @@ class Transactions:
         return {"key": self._keys[first], "range_end": self._keys[last] + b"\0"}
 
     def _reserve(self, count):
-        """Returns `count` consecutive keys that the transaction has not written, or nothing."""
+        """Returns `count` consecutive keys that the transaction has not written, or an empty list."""
         first = self._rng.randrange(len(self._keys))
-        numbers = set(range(first, first + count))
-        if not numbers <= self._unwritten:
+        key_indexes = set(range(first, first + count))
+        if not key_indexes <= self._unwritten:
             return []
-        self._unwritten -= numbers
+        self._unwritten -= key_indexes
         return self._keys[first : first + count]
 
     def _get(self, **span):
@@ -71,8 +73,8 @@ class Transactions:
             "sort_target": rng.randrange(5),
             "min_mod_revision": max(1, self._revision - 2),
         }
-        chosen = {name: value for name, value in options.items() if rng.random() < 0.15}
-        return pb.RequestOp(request_range=pb.RangeRequest(**span, **chosen))
+        chosen_options = {name: value for name, value in options.items() if rng.random() < 0.15}
+        return pb.RequestOp(request_range=pb.RangeRequest(**span, **chosen_options))
 
     def _get_range(self):
         return self._get(**self._span())

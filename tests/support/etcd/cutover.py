@@ -19,7 +19,7 @@ ETCDCTL = (program_path("etcdctl"),)
 
 
 class CounterLoad:
-    """Two threads, of which one increments a counter and the other watches it."""
+    """A client workload in which one thread increments a counter and another thread watches the counter."""
 
     def __init__(self, endpoints, stack, **options):
         self._client = stack.enter_context(Client(endpoints, timeout_s=1.0, **options))
@@ -33,21 +33,21 @@ class CounterLoad:
         stack.callback(self._stop.set)
 
     def _count(self):
-        last = time.monotonic()
+        last_write_at = time.monotonic()
         while not self._stop.is_set():
             self._count_once()
             now = time.monotonic()
-            self.pause_s, last = max(self.pause_s, now - last), now
+            self.pause_s, last_write_at = max(self.pause_s, now - last_write_at), now
             time.sleep(0.005)
 
     def _count_once(self):
-        wanted, current = str(self.written + 1), str(self.written) if self.written else None
+        next_value, current = str(self.written + 1), str(self.written) if self.written else None
         while not self._stop.is_set():
             with contextlib.suppress(ClientError):
-                if not self._client.compare_and_swap("counter", current, wanted):
-                    stored = self._client.value("counter")
+                if not self._client.compare_and_swap("counter", current, next_value):
+                    actual = self._client.value("counter")
                     # An earlier attempt may have succeeded without a response.
-                    assert stored == wanted.encode(), f"{stored} after {current}"
+                    assert actual == next_value.encode(), f"{actual} after {current}"
                 self.written += 1
                 return
 
@@ -81,14 +81,14 @@ def restore_into_etcd(cluster, folder, stack, prepare=lambda member: None):
     """Restores a snapshot of the cluster into new etcd members at other addresses, and returns their Cluster. They run
     until `stack` exits. `prepare` is called for each member before it starts."""
     folder.mkdir()
-    saved, flags = str(folder / "saved.db"), ["--max-txn-ops=10000"]
-    output_of(ETCDCTL, f"--endpoints={cluster.running[0].endpoint}", "snapshot", "save", saved)
+    snapshot_path, flags = str(folder / "saved.db"), ["--max-txn-ops=10000"]
+    output_of(ETCDCTL, f"--endpoints={cluster.running[0].endpoint}", "snapshot", "save", snapshot_path)
     etcd_cluster = Cluster(
         [new_member(member.name, folder, flags, server=ETCD) for member in cluster.members]
     )
     etcd_cluster.bootstrap()
     for member in etcd_cluster.members:
-        restore((program_path("etcdutl"),), saved, member)
+        restore((program_path("etcdutl"),), snapshot_path, member)
         prepare(member)
     for member in etcd_cluster.members:  # start all before waiting, because the leases begin to expire
         stack.callback(member.close)
@@ -104,5 +104,5 @@ def cutover_command(cluster, etcd_cluster, folder):
     source, target = (
         ",".join(f"http://{endpoint}" for endpoint in side.endpoints) for side in (cluster, etcd_cluster)
     )
-    words = [f"--from={source}", f"--endpoints={target}", f"--state={folder}/state.json", "--cutover"]
-    return [program_path("kvctl"), "migrate", *words]
+    arguments = [f"--from={source}", f"--endpoints={target}", f"--state={folder}/state.json", "--cutover"]
+    return [program_path("kvctl"), "migrate", *arguments]

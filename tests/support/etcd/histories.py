@@ -1,5 +1,8 @@
 """Generates real etcd clusters on which an operator performs random steps, before and during a takeover.
 
+In a takeover, a kvstore member (the successor) follows the files of a running etcd member, and replaces that member
+when it stops.
+
 The steps follow from a seed, but their timing does not. No step has to succeed or to take effect exactly once, because
 the reference is whatever etcd contains at the end.
 """
@@ -26,6 +29,7 @@ FLAGS = (
     "--bcrypt-cost=4",
     f"--quota-backend-bytes={QUOTA_BYTES}",
 )
+# Part of the message with which kvstore rejects a takeover because it cannot tell how etcd applied a request.
 UNCERTAIN = "so kvstore cannot verify its data"
 MEMBERS_MAX = 3
 TIMEOUT_S = 30.0
@@ -76,11 +80,11 @@ class History:
     def __init__(self, seed, folder, server):
         self.random, self.folder, self.server = Random(seed), folder, server
         self.flags = (*FLAGS, f"--snapshot-count={self.random.choice((5, 20, 100_000))}")
-        self.steps, self.created = [], []
+        self.steps, self.created = [], []  # `created` has every etcd member, including removed ones
         self.voters = [self._new_member() for _ in range(self.random.choice((1, 1, 2, 3)))]
         self.learners = []
         self.successors = {}  # maps each etcd member to the kvstore member with the same flags
-        self.compacted = 1
+        self.compacted = 1  # the revision of the latest compaction
 
     @property
     def members(self):
@@ -153,8 +157,10 @@ class History:
         self.request("Auth/UserAdd", pb.AuthUserAddRequest(name="app", password="app"))
         self.request("Auth/RoleAdd", pb.AuthRoleAddRequest(name="app"))
         self.request("Auth/UserGrantRole", pb.AuthUserGrantRoleRequest(user="app", role="app"))
-        writes = Permission(permType=Permission.WRITE, key=b"app")
-        self.request("Auth/RoleGrantPermission", pb.AuthRoleGrantPermissionRequest(name="app", perm=writes))
+        write_permission = Permission(permType=Permission.WRITE, key=b"app")
+        self.request(
+            "Auth/RoleGrantPermission", pb.AuthRoleGrantPermissionRequest(name="app", perm=write_permission)
+        )
         self.request("Auth/AuthEnable", pb.AuthEnableRequest())
         self.request("Lease/LeaseGrant", pb.LeaseGrantRequest(ID=4, TTL=900))
         self.request("KV/Put", pb.PutRequest(key=b"foreign", lease=4))
@@ -226,12 +232,13 @@ class History:
         self._wait_ready()
 
     def fall_behind(self):
-        """Stops a member until the others no longer have its missing entries in memory, so that it may be sent a
-        snapshot."""
+        """Stops a member, writes, and restarts the other members, which drops the missed entries from their memory. The
+        stopped member may then need a snapshot to catch up.
+        """
         if len(self.voters) < 3:
             return self.restart()
-        *others, behind = self.voters
-        self._stop(behind)
+        *others, lagging_member = self.voters
+        self._stop(lagging_member)
         for _ in range(4):
             self.write()
         for member in others:
@@ -271,19 +278,19 @@ class History:
         if len(self.voters) == 1 and not learner:
             self.promote()  # added as a voter, the second member would wait five seconds for a quorum
             return
-        new = self._new_member()
-        request = pb.MemberAddRequest(peerURLs=[new.peer_url], isLearner=learner)
+        joiner = self._new_member()
+        request = pb.MemberAddRequest(peerURLs=[joiner.peer_url], isLearner=learner)
         if self.request("Cluster/MemberAdd", request) is None:
             assert learner  # etcd allows only one learner
             return
         if len(self.voters) > 1:  # the new member may ask any voter for the membership
             wait_for(
-                lambda: all(self._id_of(new, voter) for voter in self.voters),
+                lambda: all(self._id_of(joiner, voter) for voter in self.voters),
                 "all voters to know the new member",
             )
-        new.join(",".join(f"{member.name}={member.peer_url}" for member in (*self.members, new)))
-        new.start()
-        (self.learners if learner else self.voters).append(new)
+        joiner.join(",".join(f"{member.name}={member.peer_url}" for member in (*self.members, joiner)))
+        joiner.start()
+        (self.learners if learner else self.voters).append(joiner)
         self._wait_ready()
 
     def add_learner(self):
@@ -326,10 +333,10 @@ class History:
         same second, the URL yields the same member ID, which etcd rejects because that ID was removed."""
         first, second = (f"http://127.0.0.1:{port}" for port in free_ports(2))
         for _ in range(2):
-            if added := self.request(
+            if response := self.request(
                 "Cluster/MemberAdd", pb.MemberAddRequest(peerURLs=[first], isLearner=True)
             ):
-                member_id = added.member.ID
+                member_id = response.member.ID
                 self.request("Cluster/MemberUpdate", pb.MemberUpdateRequest(ID=member_id, peerURLs=[second]))
                 self.request("Cluster/MemberAdd", pb.MemberAddRequest(peerURLs=[second]))  # rejected
                 self.request("Cluster/MemberRemove", pb.MemberRemoveRequest(ID=member_id))
@@ -383,7 +390,7 @@ class History:
         snapshot if kvstore asks for one, as an operator would."""
         self.steps.append("follow")
         for _ in range(3):
-            waiting = {}
+            caught_up_counts = {}
             for member in self.voters:
                 successor = self.successor(member)
                 if not successor.is_running:
@@ -394,15 +401,15 @@ class History:
                         (member.data_dir / "snapshot.db").write_bytes(
                             retry_while_unavailable(member, _snapshot)
                         )
-                    waiting[successor] = _count_logged(successor, CAUGHT_UP)
+                    caught_up_counts[successor] = _count_logged(successor, CAUGHT_UP)
                     successor.start()
-            for started, count in waiting.items():
+            for started, count in caught_up_counts.items():
                 wait_for(
                     lambda e=started, c=count: _count_logged(e, CAUGHT_UP) > c or not e.is_running,
                     started.log_tail,
                     TIMEOUT_S,
                 )
-            if all(started.is_running for started in waiting):
+            if all(started.is_running for started in caught_up_counts):
                 return
         raise AssertionError("kvstore does not follow etcd")
 
@@ -441,14 +448,14 @@ def _is_serving(member):
     """Returns whether the member serves reads.
 
     If etcd receives its own publish request inside a snapshot, it waits five seconds before it publishes again. Such a
-    member is restarted, which is faster.
+    member is restarted, because that is faster than waiting.
     """
     assert member.is_running, member.log_tail()
     try:
         member.calls.range(b"k", timeout_s=0.7, serializable=True)
     except grpc.RpcError as error:
-        since_start = member.log_path.read_text().rpartition("starting an etcd server")[2]
-        if error.code() == grpc.StatusCode.DEADLINE_EXCEEDED and "applied snapshot" in since_start:
+        log_since_start = member.log_path.read_text().rpartition("starting an etcd server")[2]
+        if error.code() == grpc.StatusCode.DEADLINE_EXCEEDED and "applied snapshot" in log_since_start:
             member.kill()
             member.start()
         return error.code() not in TRANSIENT

@@ -39,6 +39,7 @@ class MigrationPair:
         return process.returncode, out, errors
 
     def pairs(self, calls):
+        """Returns (key, value, lease ID) for every key of a store."""
         return [(kv.key, kv.value, kv.lease) for kv in calls.range_all().kvs]
 
     def assert_equal(self):
@@ -50,18 +51,22 @@ class MigrationPair:
 def migration_pair(old, new, folder, short_ttl_s=6):
     """Yields a MigrationPair whose source runs the server `old` and whose target runs `new`. The target is restored
     from an earlier snapshot of the source, which contains a lease with a TTL of `short_ttl_s`."""
-    saved = folder / "saved.db"
+    snapshot_path = folder / "saved.db"
     with running_cluster(old) as source:
         calls = source.members[0].calls
         populate(calls)
         calls("Lease/LeaseGrant", pb.LeaseGrantRequest(ID=6, TTL=short_ttl_s))
         calls.put(b"brief", b"life", 6)
         output_of(
-            (program_path("etcdctl"),), f"--endpoints={source.endpoints[0]}", "snapshot", "save", str(saved)
+            (program_path("etcdctl"),),
+            f"--endpoints={source.endpoints[0]}",
+            "snapshot",
+            "save",
+            str(snapshot_path),
         )
 
         etcdutl = (program_path("etcdutl"),)
-        with running_cluster(new, prepare=lambda member: restore(etcdutl, saved, member)) as target:
+        with running_cluster(new, prepare=lambda member: restore(etcdutl, snapshot_path, member)) as target:
             pair = MigrationPair(source.members[0], target.members[0], folder)
             for number in range(30):
                 pair.source.put(b"w%d" % (number % 7), b"%d" % number)

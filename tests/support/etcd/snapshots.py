@@ -1,4 +1,8 @@
-"""Fills a store with varied data, and reads all of it back, so that tests can compare a copy with its original."""
+"""Fills a store with varied data, and reads all of it back, so that tests can compare a copy with its original.
+
+A parameter named `calls` is a gRPC client of one member (the launcher's Calls), which is called with the name of an RPC
+and a request. The password of the user NAME is "of NAME".
+"""
 
 import os
 import subprocess
@@ -39,10 +43,12 @@ def populate(calls):
         calls("Auth/RoleAdd", pb.AuthRoleAddRequest(name=name))
         user = pb.AuthUserAddRequest(name=name, password=f"of {name}")
         calls("Auth/UserAdd", user)
-        granted = pb.AuthUserGrantRoleRequest(user=name, role=name)
-        calls("Auth/UserGrantRole", granted)
-    grant = pb.AuthRoleGrantPermissionRequest(name="reader", perm=Permission(key=b"k", range_end=b"l"))
-    calls("Auth/RoleGrantPermission", grant)
+        role_grant = pb.AuthUserGrantRoleRequest(user=name, role=name)
+        calls("Auth/UserGrantRole", role_grant)
+    permission_grant = pb.AuthRoleGrantPermissionRequest(
+        name="reader", perm=Permission(key=b"k", range_end=b"l")
+    )
+    calls("Auth/RoleGrantPermission", permission_grant)
     for lease_id, ttl in LEASES.items():
         calls("Lease/LeaseGrant", pb.LeaseGrantRequest(ID=lease_id, TTL=ttl))
     for number in range(40):
@@ -66,7 +72,7 @@ def populate(calls):
 def contents(calls, since):
     """Reads the store's Contents, with the history from revision `since` on."""
     current = calls.range_all()
-    newest = [
+    current_rows = [
         (kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease) for kv in current.kvs
     ]
     history = []
@@ -76,7 +82,7 @@ def contents(calls, since):
                 (revision, kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease)
             )
     return Contents(
-        current.header.revision, newest, history, leases_of(calls), users_of(calls), roles_of(calls)
+        current.header.revision, current_rows, history, leases_of(calls), users_of(calls), roles_of(calls)
     )
 
 
@@ -130,9 +136,9 @@ def run(program, *words):
 
 def output_of(program, *words):
     """Calls run(), asserts that the command succeeded, and returns its stdout."""
-    finished = run(program, *words)
-    assert finished.returncode == 0, f"{words} exited with {finished.returncode}: {finished.stderr[-2000:]}"
-    return finished.stdout
+    process = run(program, *words)
+    assert process.returncode == 0, f"{words} exited with {process.returncode}: {process.stderr[-2000:]}"
+    return process.stdout
 
 
 def restore(program, snapshot, member, *extra_flags):

@@ -48,8 +48,8 @@ class Application:
 
     async def _respond(self, name, reader, writer):
         """Handles one request, and returns whether the connection stays open."""
-        start, *lines = (await reader.readuntil(b"\r\n\r\n")).decode().split("\r\n")[:-2]
-        method, path, _ = start.split()
+        request_line, *lines = (await reader.readuntil(b"\r\n\r\n")).decode().split("\r\n")[:-2]
+        method, path, _ = request_line.split()
         headers = {}
         for field, _, value in (line.partition(":") for line in lines):
             headers.setdefault(field.lower(), []).append(value.strip())
@@ -97,8 +97,10 @@ async def _echo_message(headers, reader, writer):
     writer.write(b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n")
     writer.write(b"Sec-WebSocket-Accept: %b\r\n\r\n" % base64.b64encode(digest))
     opcode, length, *mask = await reader.readexactly(6)
-    masked = await reader.readexactly(length & 0x7F)
-    writer.write(bytes([opcode, len(masked), *(byte ^ mask[i % 4] for i, byte in enumerate(masked))]))
+    masked_payload = await reader.readexactly(length & 0x7F)
+    writer.write(
+        bytes([opcode, len(masked_payload), *(byte ^ mask[i % 4] for i, byte in enumerate(masked_payload))])
+    )
     await reader.readexactly(2)  # the start of the client's close frame
     writer.write(b"\x88\x00")
 

@@ -1,4 +1,4 @@
-"""Instances that run in the test process and are announced with a put, which is cheaper than starting programs."""
+"""Service instances that run in the test process. A put announces them, which is cheaper than a process."""
 
 import asyncio
 import contextlib
@@ -15,7 +15,7 @@ from tools.launcher.waiting import until
 
 METHOD = "/test.Echo/Name"
 DRAIN_S = 0.05  # kvctl announce's default
-CHUNKS, CHUNK_INTERVAL_S = 5, 0.04  # the chunks of a long response, and the pause after each
+CHUNKS, CHUNK_INTERVAL_S = 5, 0.04  # the number of chunks in a long response, and the pause after each chunk
 
 
 class Backend:
@@ -36,6 +36,7 @@ class Backend:
         self._ip = str(socket.getaddrinfo(host, None)[0][4][0])  # the first address that a client would use
         self.released = asyncio.Event()
         self.is_holding = False
+        # Request counters. `held` counts the requests that have had to wait for `released`.
         self.in_progress = self.long_in_progress = self.held = self.answered = 0
         self.health, self.health_after_s = 200, 0.0
         self._runner = web.ServerRunner(web.Server(self._respond, access_log=None), shutdown_timeout=0.1)

@@ -1,4 +1,4 @@
-"""How a site behaves behind every proxy, and the known differences. sites.py has the cases for matching.
+"""The expected behavior of a site behind any proxy, and the known exceptions. sites.py covers route matching.
 
 tests/integration/routing/behavior/ runs the table against the real proxies, and behavior_page.py renders it.
 """
@@ -114,18 +114,18 @@ BEHAVIORS = [
 
 async def check_behavior(visitor, proxy, behaviors=BEHAVIORS):
     """Runs the probes once each, and fails with all results that differ from the table."""
-    observed = {}
+    results = {}
     for behavior in behaviors:
         try:
-            observed[behavior.name] = await behavior.probe(visitor)
+            results[behavior.name] = await behavior.probe(visitor)
         except Exception as error:  # reported with the other results
-            observed[behavior.name] = error
+            results[behavior.name] = error
     expected = {
         behavior.name: behavior.result(proxy, visitor.url.startswith("https:")) for behavior in behaviors
     }
-    wrong = [
+    mismatches = [
         f"{name}: {result!r}, not {expected[name]!r}"
-        for name, result in observed.items()
+        for name, result in results.items()
         if result != expected[name]
     ]
-    assert not wrong, "\n".join(wrong)
+    assert not mismatches, "\n".join(mismatches)

@@ -101,7 +101,7 @@ class LocalProxy:
 @contextlib.asynccontextmanager
 async def local_proxy(*instances, **options):
     """Yields a proxy with the instances a, b, c and d. Each argument is an address, a request handler, or a connection
-    handler, which has two parameters. `options` are passed to Options or Listener."""
+    handler (recognized by its two parameters). `options` are passed to Options or Listener."""
     listener_options = {name: options.pop(name) for name in signature(Listener).parameters if name in options}
     proxy = BuiltinProxy("web", Options(**options))
     listener = Listener(proxy, "127.0.0.1", 0, **{"stop_timeout_s": 0.0, **listener_options})
@@ -109,14 +109,14 @@ async def local_proxy(*instances, **options):
         await listener.start()
         stack.push_async_callback(listener.stop)
         client = await stack.enter_async_context(aiohttp.ClientSession(f"http://{listener.address}"))
-        local = LocalProxy(proxy, listener, client)
+        harness = LocalProxy(proxy, listener, client)
         for name, target in zip("abcd", instances, strict=False):
             if callable(target):
                 server = tcp_server(target) if len(signature(target).parameters) == 2 else http_server(target)
-                local.announce(name, await stack.enter_async_context(server))
+                harness.announce(name, await stack.enter_async_context(server))
             else:
-                local.announce(name, target)
-        yield local
+                harness.announce(name, target)
+        yield harness
 
 
 async def read_head(reader):

@@ -1,4 +1,7 @@
-"""A model of instances and claims that predicts the route table of every router (docs/how-to/routes.md)."""
+"""A model of instances and claims that predicts the route table of every router (docs/how-to/routes.md).
+
+A claim is a service's request to own a route. The service with the oldest claim is the route's owner.
+"""
 
 from dataclasses import dataclass, field
 
@@ -28,14 +31,16 @@ class Model:
         return {(instance.service, route) for instance in chosen for route in instance.routes}
 
     def settle(self, owners_before):
-        """Updates the claims as the announcers do after a step: drops unlisted claims of running services, and adds the
-        missing claims.
+        """Updates the claims as the announcers do after a step: drops the claims to routes that a running service
+        no longer lists, and adds the missing claims.
 
         A route's previous owner claims first. The other new claims may be made in any order, and are returned.
         """
-        running, listed = {instance.service for instance in self.instances.values()}, self.listed()
-        self.claims = [claim for claim in self.claims if claim in listed or claim[0] not in running]
+        running_services, listed = {instance.service for instance in self.instances.values()}, self.listed()
+        self.claims = [claim for claim in self.claims if claim in listed or claim[0] not in running_services]
         missing = sorted(self.listed(by_ready=True) - set(self.claims))
-        unordered = [(service, route) for service, route in missing if owners_before.get(route) != service]
-        self.claims += [claim for claim in missing if claim not in unordered] + unordered
-        return unordered
+        unordered_claims = [
+            (service, route) for service, route in missing if owners_before.get(route) != service
+        ]
+        self.claims += [claim for claim in missing if claim not in unordered_claims] + unordered_claims
+        return unordered_claims

@@ -1,7 +1,7 @@
 """Runs each proxy for all services, with the shipped configuration, on free loopback ports.
 
-With `https`, the configuration is merged into Debian's default one, if Debian has a package, and gets TLS and a
-redirect to HTTPS. The additions are taken from the proxy's guide.
+With `https`, the configuration gets TLS and a redirect to HTTPS. If Debian packages the proxy, the configuration is
+also merged into Debian's default configuration. The additions are taken from the proxy's guide.
 """
 
 import asyncio
@@ -68,6 +68,7 @@ def certificate(folder):
 
 
 def guide_paths(pair):
+    """Maps the certificate and key paths that the guides use to the files of this key pair."""
     return {"/etc/ssl/sites.pem": pair.cert, "/etc/ssl/private/sites.key": pair.key}
 
 
@@ -133,8 +134,8 @@ async def start_haproxy(env, folder, https=False, rules="", one_service=False):
         (folder / "chroot").mkdir()
         haproxy.config.write_text(debian_default("/etc/haproxy/haproxy.cfg"))
         paths = {"deploy/": f"{ROOT}/deploy/", "/etc/haproxy/haproxy.cfg": haproxy.config}
-        append = snippet("route-haproxy", f"deploy/haproxy{'' if one_service else '-sites'}.cfg >>")
-        await shell(env, replaced(append, paths))
+        append_command = snippet("route-haproxy", f"deploy/haproxy{'' if one_service else '-sites'}.cfg >>")
+        await shell(env, replaced(append_command, paths))
         replacements = {
             "    bind 127.0.0.1:8080\n": snippet("route-haproxy", "bind :443") + rules,
             "bind :80\n": f"bind 127.0.0.1:{redirect_port}\n",
@@ -149,9 +150,9 @@ async def start_haproxy(env, folder, https=False, rules="", one_service=False):
     await haproxy.start()
 
     async def reload():
-        seen = len(haproxy.running.lines)
+        line_count = len(haproxy.running.lines)
         await haproxy.reload()
-        await haproxy.running.wait_line("Proxy (sites|web) stopped", start=seen)
+        await haproxy.running.wait_line("Proxy (sites|web) stopped", start=line_count)
 
     return SiteProxy(haproxy.port, await haproxy.route(), reload, ca_file, redirect_port)
 
@@ -161,8 +162,8 @@ async def start_nginx(env, folder, https=False, one_service=False):
     port, redirect_port = free_ports(2)
     text, ca_file = (ROOT / "deploy/nginx-routes.conf.j2").read_text(), None
     if one_service:
-        in_http = snippet("route-nginx", "events {}").partition("web.conf;\n")[2].removesuffix("}\n")
-        text = snippet("route-nginx", "upstream web") + in_http.replace("127.0.0.1:8080", "8080")
+        http_block = snippet("route-nginx", "events {}").partition("web.conf;\n")[2].removesuffix("}\n")
+        text = snippet("route-nginx", "upstream web") + http_block.replace("127.0.0.1:8080", "8080")
     (folder / "conf.d").mkdir()
     template, output = folder / "routes.j2", folder / "conf.d/routes.conf"
     kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
@@ -209,7 +210,9 @@ async def start_nginx(env, folder, https=False, one_service=False):
 
 
 async def start_caddy(env, folder, https=False, more=""):
-    """The shipped template always has TLS, here from Caddy's own certificate authority. `more` is appended to it."""
+    """The shipped template always has TLS, here from Caddy's own certificate authority. `more` is appended to the
+    template.
+    """
     caddy = require_program("caddy")
     admin, dns, redirect_port, port = free_ports(4)
     options = f"local_certs\ndefault_bind 127.0.0.1\nhttp_port {redirect_port}\nhttps_port {port}"
@@ -230,8 +233,8 @@ async def start_caddy(env, folder, https=False, more=""):
     await router.wait_line("wrote ")
     await server.wait_line("listening on")
     home = dict.fromkeys(("HOME", "XDG_DATA_HOME", "XDG_CONFIG_HOME"), str(folder))
-    running = await env.programs.start("caddy", [caddy, "run", "--config", str(config)], home)
-    await running.wait_line("serving initial configuration")
+    process = await env.programs.start("caddy", [caddy, "run", "--config", str(config)], home)
+    await process.wait_line("serving initial configuration")
     ca_file = folder / "caddy/pki/authorities/local/root.crt"
     return SiteProxy(port, router, lambda: shell(env, f"{command} --force", home), ca_file, redirect_port)
 
@@ -248,16 +251,18 @@ async def start_traefik(env, folder, https=False):
         ca_file, pair = certificate(folder)
         (folder / "tls.yaml").write_text(replaced(snippet("route-traefik", "certFile"), guide_paths(pair)))
         ports = {'":80"': f"127.0.0.1:{redirect_port}", '":443"': f"127.0.0.1:{port}"}
-        static = replaced(snippet("route-traefik", "entryPoints:"), {**etcd, **ports, "/etc/traefik": folder})
-        (folder / "traefik.yaml").write_text(static)
+        static_config = replaced(
+            snippet("route-traefik", "entryPoints:"), {**etcd, **ports, "/etc/traefik": folder}
+        )
+        (folder / "traefik.yaml").write_text(static_config)
         traefik += [f"--configfile={folder}/traefik.yaml"]
     await env.programs.start("traefik", traefik)
     router = await env.kvctl("router", "route", "traefik", f"--entrypoint={'websecure' if https else 'web'}")
 
     async def reload():
         """Traefik reloads when a file of its file provider changes, so the certificate is replaced."""
-        proxy.ca_file, renewed = certificate(Path(tempfile.mkdtemp(dir=folder)))
-        (folder / "new").write_text(replaced(snippet("route-traefik", "certFile"), guide_paths(renewed)))
+        proxy.ca_file, new_pair = certificate(Path(tempfile.mkdtemp(dir=folder)))
+        (folder / "new").write_text(replaced(snippet("route-traefik", "certFile"), guide_paths(new_pair)))
         (folder / "new").replace(folder / "tls.yaml")
         await until(lambda: _has_certificate_from(port, proxy.ca_file), "Traefik to load the certificate")
 

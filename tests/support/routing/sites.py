@@ -68,8 +68,8 @@ SETTLE_S = 20.0
 
 @contextlib.asynccontextmanager
 async def site(client, service, routes):
-    """Runs a web server that responds with its service's name and the request's target. Yields once it is announced and
-    its routes are claimed."""
+    """Runs a web server that responds with its service's name and the request's target. Yields once the server is
+    announced and its service has claimed the routes."""
 
     async def respond(request):
         return web.Response(text=f"{service} {request.raw_path}")

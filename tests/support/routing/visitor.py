@@ -1,4 +1,6 @@
-"""A client of the test application (application.py). Each public probe returns what the client observed."""
+"""A client of the test application (application.py). Its probe methods each test one behavior of a proxy, and return
+what the client observed.
+"""
 
 import asyncio
 import contextlib
@@ -19,7 +21,7 @@ CLIENT_IP = "127.0.0.7"
 AUTHORITY = f"{HTTP_HOST}:8443"
 FORGED_IP = "203.0.113.9"
 UPLOAD_SIZE = 8_000_000
-SET_HEADERS = ("X-Forwarded-For", "X-Forwarded-Host", "X-Forwarded-Proto")
+SET_HEADERS = ("X-Forwarded-For", "X-Forwarded-Host", "X-Forwarded-Proto")  # every proxy must set these
 
 
 class _Loopback(AbstractResolver):
@@ -74,8 +76,8 @@ class Visitor:
 
     async def _field(self, name, *arguments, **options):
         """Returns one field of the description of a request, or the status if it is not 200."""
-        seen = await self.request(*arguments, **options)
-        return seen.get("status") or seen[name]
+        description = await self.request(*arguments, **options)
+        return description.get("status") or description[name]
 
     async def _responders(self):
         # A proxy that chooses at random misses one of two instances with a probability of 2**-29.
@@ -122,8 +124,8 @@ class Visitor:
         """Returns how many of COOKIES reach the client, and how many reach the application."""
         async with self.session.get(f"{self.url}/login") as response:
             received = set(response.headers.getall("Set-Cookie", ()))
-        seen = await self.request(headers={"Cookie": "; ".join(COOKIES)})
-        sent = seen.get("headers", {}).get("cookie", "").split("; ")
+        description = await self.request(headers={"Cookie": "; ".join(COOKIES)})
+        sent = description.get("headers", {}).get("cookie", "").split("; ")
         return [len(set(COOKIES).intersection(cookies)) for cookies in (received, sent)]
 
     async def streamed_response(self, meanwhile=None):
@@ -167,7 +169,7 @@ class Visitor:
             return [*replies, (await call.trailing_metadata()).get("client")]
 
     async def upgrade_offers(self):
-        """Sends the offers of Apache HttpClient 5.4 and of `curl --http2`, which the application ignores."""
+        """Sends the Upgrade headers of Apache HttpClient 5.4 and of `curl --http2`, which the application ignores."""
         offers = [
             {"Connection": "Upgrade", "Upgrade": "TLS/1.2"},
             {"Connection": "Upgrade, HTTP2-Settings", "Upgrade": "h2c", "HTTP2-Settings": "AAMAAABk"},

@@ -52,7 +52,7 @@ async def test_wrong_url_of_one_member_does_not_break_the_link(kind):
             assert await send_request(one, 2, b"there?") == b"1 asked: there?"
             assert await send_request(two, 1, b"there?") == b"2 asked: there?"
             assert one.transport.notify(2, 5, b"note")
-            await two.until(lambda: two.notes == [(1, 5, b"note")])
+            await two.until(lambda: two.notifications == [(1, 5, b"note")])
             assert not one.gone, "a peer that sends messages is not down"
 
 
@@ -181,7 +181,7 @@ async def test_no_messages_to_an_older_member_on_the_connection_that_it_dialed()
 async def test_member_that_lost_its_data_is_refused_by_the_dialer():
     """The member cannot dial its peers, so only this rejection stops it from voting under its old ID."""
     one, two = Member(1), Member(2, data_id=8)
-    one.known_data[2] = 7
+    one.peer_data_ids[2] = 7
     async with running(one, two, urls={(2, 1): [unused_url()]}):
         await two.until(lambda: bool(two.refusals))
         assert (two.refusals[0][0], two.refusals[0][1].code) == (1, "already-bootstrapped")
@@ -236,7 +236,7 @@ async def test_snapshot_to_a_member_that_cannot_be_dialed(tmp_path):
         await transfers.send(one.transport.connect, snapshot_hello, MESSAGE, str(path))
         ((_, _, arrived),) = receiver.arrived
         assert Path(arrived).read_bytes() == path.read_bytes()
-        assert two.greeted[-1].level == 3, "the receiver must learn the snapshot's feature version"
+        assert two.hellos[-1].level == 3, "the receiver must learn the snapshot's feature version"
         sent, received = one.transport.meter(2).snapshots_sent, two.transport.meter(1).snapshots_received
         assert (sent.successes, sent.failures, sent.in_flight) == (1, 0, 0)
         assert (received.successes, received.failures, received.in_flight) == (1, 0, 0)

@@ -66,7 +66,7 @@ async def test_responses_refusals_and_timeouts_of_requests():
 async def test_refused_members(code):
     one = Member(1, data_id=8, cluster_id=0xC2 if code == "cluster-mismatch" else CLUSTER)
     two = Member(5 if code == "member-mismatch" else 2)
-    two.known_data[1] = 7 if code == "already-bootstrapped" else 8
+    two.peer_data_ids[1] = 7 if code == "already-bootstrapped" else 8
     async with running(two), running(one):
         one.transport.set_peer(2, [two.url])
         await one.until(lambda: bool(one.refusals))
@@ -93,7 +93,7 @@ async def test_copy_of_the_database_is_served_to_a_member_that_has_not_published
 
 async def test_probe():
     two = Member(2)
-    two.known_data[1] = 7
+    two.peer_data_ids[1] = 7
     async with running(two):
         assert (await probe(two.url, hello(channel=""))).code == ""
         assert (await probe(two.url, hello(channel="", data_id=8))).code == "already-bootstrapped"
