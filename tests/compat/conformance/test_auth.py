@@ -21,7 +21,7 @@ def cluster(cluster):
     return cluster
 
 
-async def test_the_first_of_several_tokens_counts(cluster):
+async def test_the_first_of_several_tokens_is_used(cluster):
     """python-etcd3 and other clients send the token both as metadata and as call credentials, so it arrives twice over
     TLS."""
     async with Client(cluster.endpoints) as client:
@@ -64,8 +64,8 @@ async def test_client_renews_an_expired_token(cluster):
         await recreate_user(root, "u")
         put = await client.put("a/k", "2", lease=lease.id)
         assert (await anext(watch)).revision == put.revision
-        async with other.watch("a/k", start_revision=put.revision) as late:
-            assert (await anext(late)).events[0].kv.value == b"2"
+        async with other.watch("a/k", start_revision=put.revision) as replay_watch:
+            assert (await anext(replay_watch)).events[0].kv.value == b"2"
         await recreate_user(root, "u")
         assert (await other.lease_keep_alive_once(lease.id)).id == lease.id
         assert (await client.get("a/k")).kvs[0].value == b"2"
@@ -79,9 +79,9 @@ async def test_missing_permission_is_reported_to_the_client(cluster):
         async with Client(cluster.endpoints, user="reader", password="p") as client:
             assert (await client.get("a/", prefix=True)).revision
             for request in (client.put("a/k", "1"), client.get("b"), client.users()):
-                with pytest.raises(errors.PermissionDenied) as denied:
+                with pytest.raises(errors.PermissionDenied) as raised:
                     await request
-                assert denied.value.definite
+                assert raised.value.definite
             async with client.watch("b") as watch:
                 with pytest.raises(errors.WatchCanceled, match="permission denied"):
                     await watch.created()

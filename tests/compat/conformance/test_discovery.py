@@ -1,4 +1,4 @@
-"""Announcing and finding services from Python, and the embedded member for tests."""
+"""Tests service announcement and discovery from Python, and the embedded member of kvstore.testing."""
 
 import signal
 import socket
@@ -27,10 +27,10 @@ def test_synchronous_discovery_leaves_the_given_client_open(member):
             assert list(web) == []
             with pytest.raises(NobodyReady):
                 web.pick()
-            with announce("web", port=9000, endpoints=client) as announced:
+            with announce("web", port=9000, endpoints=client) as announcement:
                 wait_for(lambda: len(web) == 1)
                 assert web.pick().address == "127.0.0.1:9000"
-                announced.drain()
+                announcement.drain()
                 wait_for(lambda: not web)
         assert client.value("missing") is None
 
@@ -79,7 +79,9 @@ with announce("web", port=9, endpoints=sys.argv[1], ttl_s=600) as announced:
 
 @pytest.fixture
 def start_worker(endpoint):
-    """Starts a process that announces the same instance as all others. Returns it and the instance's key."""
+    """Yields a function that starts a worker process, and returns the process and its instance's key. All workers
+    announce the same instance.
+    """
     workers = []
 
     def start():
@@ -109,10 +111,10 @@ def test_instance_stays_until_its_last_worker_exits(endpoint, start_worker):
             assert old.wait(20) == 0
             old = new
         last_workers = [old, start_worker()[0]]
-        before_exit = client.get(key).revision
+        revision_before_exit = client.get(key).revision
         for worker in last_workers:
             worker.stdin.close()
-        assert deletions.next(20).revision > before_exit
+        assert deletions.next(20).revision > revision_before_exit
         assert [worker.wait(20) for worker in last_workers] == [0, 0]
         assert client.value(key) is None
 

@@ -46,9 +46,11 @@ NOSPACE_COMMANDS = ["alarm list", "endpoint health", "put a b", "alarm disarm"]
 
 @pytest.fixture(scope="module")
 def sides():
-    """Yields an etcd and a kvstore. Tests send the same commands to both."""
-    with running_cluster("etcd") as reference, running_cluster() as ours:
-        servers = [Server(cluster.endpoints[0]) for cluster in (reference, ours)]
+    """Yields a Side (an endpoint and the rules for normalizing output) for etcd and one for kvstore. Tests send the
+    same commands to both.
+    """
+    with running_cluster("etcd") as reference, running_cluster() as kvstore_cluster:
+        servers = [Server(cluster.endpoints[0]) for cluster in (reference, kvstore_cluster)]
         for server in servers:
             for lease in LEASES:
                 server.ask(lease)
@@ -67,12 +69,14 @@ def assert_same(sides, commands, write_out):
     for entry in commands:
         command, stdin = (entry, "") if isinstance(entry, str) else entry
         arguments = [*(["-w", write_out] if write_out else []), *command.split(" ")], stdin.encode()
-        theirs, ours = run_etcdctl(sides[0], *arguments), run_ours(sides[1], *arguments)
-        assert (ours.stdout, ours.status) == (theirs.stdout, theirs.status), f"{command} -w {write_out}"
-        if theirs.status:
+        etcdctl_result, kvctl_result = run_etcdctl(sides[0], *arguments), run_ours(sides[1], *arguments)
+        assert (kvctl_result.stdout, kvctl_result.status) == (etcdctl_result.stdout, etcdctl_result.status), (
+            f"{command} -w {write_out}"
+        )
+        if etcdctl_result.status:
             errors = [
                 result.stderr.rstrip(b"\n").rpartition(b"\n")[2].partition(b"; ")[0]
-                for result in (theirs, ours)
+                for result in (etcdctl_result, kvctl_result)
             ]
             assert errors[0] == errors[1], f"{command} -w {write_out}"
 
@@ -111,8 +115,8 @@ def test_etcdctl_works_with_three_kvstore_members(release):
             result = run_etcdctl(all_members, words.split(), program=program)
             return (result.stdout + result.stderr).splitlines()
 
-        listed = sorted(line.split(b", ")[1:3] for line in lines("member list"))
-        assert listed == [[b"started", b"m%d" % number] for number in (1, 2, 3)]
+        member_rows = sorted(line.split(b", ")[1:3] for line in lines("member list"))
+        assert member_rows == [[b"started", b"m%d" % number] for number in (1, 2, 3)]
         assert [line.split(b", ")[2][:4] for line in lines("endpoint status")] == [b"3.5."] * 3
         assert (
             sum(b"is healthy: successfully committed proposal" in line for line in lines("endpoint health"))

@@ -53,8 +53,8 @@ def test_kvctl_has_every_command_and_flag_of_etcdctl():
     commands = re.findall(r"^\t(\w[\w-]*(?: [\w-]+)?)\t", help_of("etcdctl"), re.MULTILINE)
     assert len(commands) > 40
     for path in commands:
-        wanted = {f"--{name}": is_switch for group in flags(path) for name, is_switch in group.items()}
-        assert wanted.items() <= options_of(path).items(), path
+        etcdctl_flags = {f"--{name}": is_switch for group in flags(path) for name, is_switch in group.items()}
+        assert etcdctl_flags.items() <= options_of(path).items(), path
 
 
 @pytest.mark.parametrize("path", OTHER_RELEASE_FLAGS)
@@ -64,9 +64,11 @@ def test_kvctl_has_the_flags_of_other_releases(path):
 
 def test_every_flag_and_default_of_etcd_is_known():
     matches = re.findall(r"^\s+--([a-z0-9-]+)(?: '(.*?)'| (\S+))?$", help_of("etcd"), re.MULTILINE)
-    listed = {name: quoted or plain for name, quoted, plain in matches if name not in ("version", "help")}
-    known = {
+    defaults_in_help = {
+        name: quoted or plain for name, quoted, plain in matches if name not in ("version", "help")
+    }
+    known_defaults = {
         flag.name: flag.default for flag in etcd_flags() if flag.releases[:3] <= "3.5" <= flag.releases[-3:]
     }
-    assert len(listed) > 80
-    assert listed.items() <= known.items()
+    assert len(defaults_in_help) > 80
+    assert defaults_in_help.items() <= known_defaults.items()

@@ -53,14 +53,16 @@ def call(endpoint, path, body="", verb="POST", **headers):
 
 
 def masked(value):
-    """Returns the value with the fields hidden that depend on the server or the time."""
+    """Returns a copy of a JSON value in which fields that depend on the server or the time are replaced with "*"."""
     if isinstance(value, list):
         return [masked(item) for item in value]
     if not isinstance(value, dict):
         return value
-    hidden = MASKED | {"ID"} if "peerURLs" in value else MASKED
+    masked_fields = MASKED | {"ID"} if "peerURLs" in value else MASKED
     return {
-        name: "*" if name in hidden else masked(inner) for name, inner in value.items() if name != "details"
+        name: "*" if name in masked_fields else masked(inner)
+        for name, inner in value.items()
+        if name != "details"
     }
 
 
@@ -118,7 +120,7 @@ SAME = [
     ("/version", "{}"),
     ("/health", "{}"),
 ]
-# (path, body, etcd 3.5.1's status, ours, the reason)
+# (path, body, etcd 3.5.1's status, kvstore's status, the reason)
 DIFFERENT = [
     ("/v3/kv/range", '{"key":"-_-_"}', 400, 200, "URL-safe base64: accepted since etcd 3.6"),
     ("/v3/kv/range", '{"key":"Zm8"}', 400, 200, "base64 without padding: accepted since etcd 3.6"),
@@ -163,7 +165,7 @@ def test_known_differences(servers, path, body, etcd_status, our_status, reason)
 
 
 def test_changes_of_an_unknown_member(servers):
-    """Only kvstore is tested, because etcd 3.5.1 sometimes drops one of two quick changes, and does not answer."""
+    """Only kvstore is tested, because etcd 3.5.1 sometimes never responds to one of two consecutive changes."""
     endpoint = servers[1].endpoints[0]
     for name, urls in (("update", ',"peerURLs":["http://127.0.0.1:1"]'), ("promote", "")):
         response = call(endpoint, f"/v3/cluster/member/{name}", f'{{"ID":"5"{urls}}}')

@@ -39,27 +39,33 @@ def last_line(text):
 
 def test_output_and_errors_equal_etcdctls(cluster):
     """Runs the same commands with etcdctl and then with kvctl, using another URL and ID, and compares the output."""
-    first = ["member", "add", "first", "--learner", f"--peer-urls=http://127.0.0.1:{free_ports(1)[0]}"]
+    probe_command = [
+        "member",
+        "add",
+        "first",
+        "--learner",
+        f"--peer-urls=http://127.0.0.1:{free_ports(1)[0]}",
+    ]
     # etcd rejects membership changes for five seconds after it starts.
-    added = wait_for(
-        lambda: run([program_path("etcdctl")], cluster.endpoints, *first).stdout,
+    add_output = wait_for(
+        lambda: run([program_path("etcdctl")], cluster.endpoints, *probe_command).stdout,
         "the cluster accepts a membership change",
     )
-    removed = re.findall(r"Member\s+([0-9a-f]+) added", added)[0]
-    assert run([program_path("etcdctl")], cluster.endpoints, "member", "remove", removed).returncode == 0
-    seen = {"etcdctl": [], "kvctl": []}
+    probe_id = re.findall(r"Member\s+([0-9a-f]+) added", add_output)[0]
+    assert run([program_path("etcdctl")], cluster.endpoints, "member", "remove", probe_id).returncode == 0
+    results_by_program = {"etcdctl": [], "kvctl": []}
     for name, program in (("etcdctl", [program_path("etcdctl")]), ("kvctl", KVCTL)):
         with socket.create_server(("127.0.0.1", 0)) as sock:
             url = f"http://127.0.0.1:{sock.getsockname()[1]}"
-        results = seen[name]
+        results = results_by_program[name]
 
         def record(*words, results=results, program=program):
             result = run(program, cluster.endpoints, *words)
             results.append((result.returncode, masked(result.stdout), last_line(result.stderr)))
             return result.stdout
 
-        added = record("member", "add", "new", "--learner", f"--peer-urls={url}")
-        member_id = re.findall(r"Member\s+([0-9a-f]+) added", added)[0]
+        add_output = record("member", "add", "new", "--learner", f"--peer-urls={url}")
+        member_id = re.findall(r"Member\s+([0-9a-f]+) added", add_output)[0]
         record("member", "add", "again", "--learner", f"--peer-urls={url}")
         record("member", "promote", member_id)
         record("member", "update", member_id, f"--peer-urls={url}1")
@@ -80,7 +86,7 @@ def test_output_and_errors_equal_etcdctls(cluster):
             record(*words)
         for write_out in ("simple", "json", "protobuf"):
             record("move-leader", follower_id(cluster), "-w", write_out)
-    assert seen["kvctl"] == seen["etcdctl"]
+    assert results_by_program["kvctl"] == results_by_program["etcdctl"]
 
 
 def follower_id(cluster):
@@ -98,24 +104,24 @@ def start(cluster, member, add_output):
 def test_members_are_added_promoted_and_replaced_with_kvctl(tmp_path):
     fourth, fifth = (new_member(name, tmp_path) for name in ("m4", "m5"))
     with running_cluster(size=3) as cluster:
-        added = run(KVCTL, cluster.endpoints, "member", "add", "m4", f"--peer-urls={fourth.peer_url}")
-        assert added.returncode == 0, added.stderr
-        start(cluster, fourth, added.stdout)
+        add_result = run(KVCTL, cluster.endpoints, "member", "add", "m4", f"--peer-urls={fourth.peer_url}")
+        assert add_result.returncode == 0, add_result.stderr
+        start(cluster, fourth, add_result.stdout)
         wait_for(lambda: (s := fourth.status()) is not None and s.leader and not s.isLearner, "m4 votes")
         status = fourth.status()
         if status.leader != status.header.member_id:
-            moved = run(KVCTL, cluster.endpoints, "move-leader", f"{status.header.member_id:x}")
-            assert moved.returncode == 0, moved.stderr
-            assert moved.stdout == (
+            move_result = run(KVCTL, cluster.endpoints, "move-leader", f"{status.header.member_id:x}")
+            assert move_result.returncode == 0, move_result.stderr
+            assert move_result.stdout == (
                 f"Leadership transferred from {status.leader:x} to {status.header.member_id:x}\n"
             )
         assert cluster.leader() is fourth
         command = ["member", "replace", f"{status.header.member_id:x}", "m5"]
-        replaced = run(KVCTL, cluster.endpoints, *command, f"--peer-urls={fifth.peer_url}")
-        assert replaced.returncode == 0, replaced.stderr
-        start(cluster, fifth, replaced.stdout)
+        replace_result = run(KVCTL, cluster.endpoints, *command, f"--peer-urls={fifth.peer_url}")
+        assert replace_result.returncode == 0, replace_result.stderr
+        start(cluster, fifth, replace_result.stdout)
         assert fourth.wait_exit() == 0
         cluster.members.remove(fourth)
-        listed = run(KVCTL, cluster.endpoints, "member", "list")
-        assert sorted(re.findall(r"m\d", listed.stdout)) == ["m1", "m2", "m3", "m5"]
-        assert "true" not in listed.stdout
+        list_result = run(KVCTL, cluster.endpoints, "member", "list")
+        assert sorted(re.findall(r"m\d", list_result.stdout)) == ["m1", "m2", "m3", "m5"]
+        assert "true" not in list_result.stdout

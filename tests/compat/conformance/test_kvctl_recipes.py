@@ -20,7 +20,7 @@ from tools.launcher.waiting import wait_for
 @pytest.fixture
 def start(endpoint):
     """Yields a function that starts kvctl or etcdctl with the endpoint. The processes are killed after the test."""
-    running = []
+    processes = []
 
     def run(program, *words, stdin=subprocess.DEVNULL):
         program = KVCTL if program == "kvctl" else [program_path("etcdctl")]
@@ -28,11 +28,11 @@ def start(endpoint):
         process = subprocess.Popen(
             command, stdin=stdin, stdout=pipe, stderr=pipe, text=True, env=clean_environment()
         )
-        running.append(process)
+        processes.append(process)
         return process
 
     yield run
-    for process in running:
+    for process in processes:
         process.kill()
         process.communicate()
 
@@ -178,24 +178,24 @@ def test_watches_print_the_same_as_etcdctl_in_every_format(endpoint, start):
     for words in (["put", "wf/1", "1"], ["put", "wf/2", "t\tab"], ["del", "wf/1"], ["put", "wf/3", "PAST"]):
         kvctl(endpoint, *words)
     flags = ("watch", "wf/", "--prefix", "--prev-kv", f"--rev={start_revision}", "-w")
-    running = {
+    processes = {
         (program, write_out): start(program, *flags, write_out)
         for write_out in FORMATS
         for program in ("etcdctl", "kvctl")
     }
-    seen = {case: read_until(process, "PAST") for case, process in running.items()}
+    outputs = {case: read_until(process, "PAST") for case, process in processes.items()}
     kvctl(endpoint, "put", "wf/4", "LIVE")
-    for case, process in running.items():
-        seen[case] = text_before(seen[case] + read_until(process, "LIVE"), "LIVE")
+    for case, process in processes.items():
+        outputs[case] = text_before(outputs[case] + read_until(process, "LIVE"), "LIVE")
     for write_out in FORMATS:
-        assert seen["kvctl", write_out] == seen["etcdctl", write_out]
+        assert outputs["kvctl", write_out] == outputs["etcdctl", write_out]
 
 
 def test_a_rejected_watch_prints_the_same_as_etcdctl_in_every_format(start):
     """The server rejects the watch because its range is empty."""
     for name in FORMATS:
-        running = [start(program, "watch", "b", "a", "-w", name) for program in ("etcdctl", "kvctl")]
-        theirs, ours = ((process.communicate(timeout=30)[0], process.returncode) for process in running)
+        processes = [start(program, "watch", "b", "a", "-w", name) for program in ("etcdctl", "kvctl")]
+        theirs, ours = ((process.communicate(timeout=30)[0], process.returncode) for process in processes)
         assert ours == theirs, name
 
 
@@ -203,9 +203,9 @@ def read_until(process, word):
     """Reads the output until it contains the word, plain or in base64. Returns everything that was read."""
     output = b""
     while len(text_before(output, word)) == len(output):
-        more = os.read(process.stdout.fileno(), 65536)
-        assert more, f"ended without {word}: {output!r}"
-        output += more
+        chunk = os.read(process.stdout.fileno(), 65536)
+        assert chunk, f"ended without {word}: {output!r}"
+        output += chunk
     return output
 
 
@@ -263,7 +263,7 @@ def test_a_mirror_to_an_unreachable_destination_fails_immediately(endpoint):
 
 @pytest.fixture
 def short_loads(monkeypatch):
-    """Replaces the "s" loads with much shorter ones, because the real ones take a minute."""
+    """Shortens the small workloads (--load=s) of `kvctl check`, which would otherwise take a minute."""
     monkeypatch.setitem(check.PERF, "s", Load(clients=4, puts_per_second=40, duration_s=0.4))
     monkeypatch.setitem(check.DATASCALE, "s", Load(clients=4, puts=50, key_bytes=512, value=bytes(512)))
 
@@ -275,7 +275,7 @@ def test_no_check_deletes_all_keys(endpoint, check):
 
 
 def test_check_perf(endpoint, short_loads, monkeypatch):
-    """Large loads are written by several processes, here by two."""
+    """kvctl splits a large workload among several processes. The patched limits make it use two."""
     monkeypatch.setattr(check, "PUTS_PER_PROCESS", 20)
     monkeypatch.setattr(os, "cpu_count", lambda: 3)
     side = Side(endpoint, (), b"\0none")
@@ -340,14 +340,14 @@ def test_mirror_progress_counts_keys(endpoint, monkeypatch):
     monkeypatch.setattr(mirror, "COUNT_INTERVAL_S", 0.05)
     for number in range(7):
         kvctl(endpoint, "put", f"many/{number}", "x")
-    printed = []
+    messages = []
 
     def echo(message, err=False):
-        printed.append(str(message))
+        messages.append(str(message))
         if message == 7:
             os.kill(os.getpid(), signal.SIGINT)
 
     monkeypatch.setattr("kvstore.cli.commands.mirror.click.echo", echo)
     kvctl(endpoint, "make-mirror", endpoint, "--prefix=many/", "--dest-prefix=copy/", "--max-txn-ops=2")
-    assert printed[-2] == "7"
+    assert messages[-2] == "7"
     assert len(wait_for_keys(endpoint, "copy/", 7)) == 7

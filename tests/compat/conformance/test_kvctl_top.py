@@ -39,7 +39,7 @@ class Terminal:
     def __init__(self, command):
         self.master, slave = pty.openpty()
         fcntl.ioctl(slave, termios.TIOCSWINSZ, struct.pack("HHHH", 24, 80, 0, 0))
-        self.before = termios.tcgetattr(slave)
+        self.initial_attributes = termios.tcgetattr(slave)
         self.slave = slave
         self.seen = ""
 
@@ -74,13 +74,13 @@ def test_top_updates_and_restores_the_terminal(endpoint, key):
     announce(endpoint, "first", State.READY)
     terminal = Terminal([program_path("kvctl"), "--endpoints", endpoint, "top"])
     terminal.wait_for("first")
-    later = f"later-{key[0]}"
-    announce(endpoint, later, State.STARTING)
-    terminal.wait_for(later)
+    new_instance = f"later-{key[0]}"
+    announce(endpoint, new_instance, State.STARTING)
+    terminal.wait_for(new_instance)
     terminal.press(key)
     terminal.wait_for("\x1b[?1049l")  # leaves the alternate screen
     assert terminal.process.wait(20) == 0
-    assert termios.tcgetattr(terminal.slave) == terminal.before
+    assert termios.tcgetattr(terminal.slave) == terminal.initial_attributes
     assert "Traceback" not in terminal.seen
     os.close(terminal.master)
     os.close(terminal.slave)

@@ -82,25 +82,25 @@ async def test_lock_is_granted_in_order_of_the_requests(caller):
     first = await caller.lock(leases[0])
     assert first.key == caller.name + b"/%x" % leases[0]
     assert (await caller.lock(leases[0])).key == first.key  # this lease already holds the lock
-    waiting = []
+    waiters = []
     for number, lease in enumerate(leases[1:], start=2):
-        waiting.append(asyncio.ensure_future(caller.lock(lease)))
+        waiters.append(asyncio.ensure_future(caller.lock(lease)))
         await caller.wait_for_keys(number)
-    assert not any(call.done() for call in waiting)
-    unlocked = await caller.unlock(first.key)
-    second = await waiting[0]
+    assert not any(call.done() for call in waiters)
+    unlock_response = await caller.unlock(first.key)
+    second = await waiters[0]
     assert second.key == caller.name + b"/%x" % leases[1]
-    assert second.header.revision >= unlocked.header.revision > first.header.revision
-    assert not waiting[1].done()
+    assert second.header.revision >= unlock_response.header.revision > first.header.revision
+    assert not waiters[1].done()
     await caller.client.lease_revoke(leases[1])
-    assert (await waiting[1]).key == caller.name + b"/%x" % leases[2]
+    assert (await waiters[1]).key == caller.name + b"/%x" % leases[2]
 
 
 async def test_a_lock_request_without_a_lease_is_granted_a_lease(caller):
-    held = await caller.lock(0)
-    lease = int(held.key.rpartition(b"/")[2], 16)
+    lock_response = await caller.lock(0)
+    lease = int(lock_response.key.rpartition(b"/")[2], 16)
     status = await caller.client.lease_time_to_live(lease, keys=True)
-    assert (status.granted_ttl_s, status.keys) == (60, [held.key])
+    assert (status.granted_ttl_s, status.keys) == (60, [lock_response.key])
 
 
 async def test_invalid_lock_requests_are_refused(caller, request):
@@ -120,40 +120,44 @@ async def test_unrelated_keys_do_not_hold_a_lock(caller, request):
         return
     assert await error_of(caller.leader()) == ("UNKNOWN", "election: no leader")
     stream = caller.observe()
-    held = await caller.campaign(await caller.lease(), b"mine")
+    campaign_response = await caller.campaign(await caller.lease(), b"mine")
     assert (await caller.leader()).kv.value == (await stream.read()).kv.value == b"mine"
-    waiting = asyncio.ensure_future(caller.lock(await caller.lease()))
+    waiter = asyncio.ensure_future(caller.lock(await caller.lease()))
     await caller.wait_for_keys(22)
-    assert not waiting.done()
-    await caller.resign(held.leader)
-    await waiting
+    assert not waiter.done()
+    await caller.resign(campaign_response.leader)
+    await waiter
 
 
 async def test_an_election_from_end_to_end(caller):
     assert await error_of(caller.leader()) == ("UNKNOWN", "election: no leader")
-    observed = caller.observe()
+    observer = caller.observe()
     first, second = await caller.lease(), await caller.lease()
-    won = await caller.campaign(first, b"one")
-    assert won.leader.key == caller.name + b"/%x" % first
-    assert (won.leader.name, won.leader.lease, won.leader.rev) == (caller.name, first, won.header.revision)
-    assert (await observed.read()).kv.value == b"one"
-    again = await caller.campaign(first, b"one and a half")
-    assert again.leader == won.leader
-    assert (await observed.read()).kv.value == b"one and a half"
-    proclaimed = await caller.proclaim(won.leader, b"two")
-    assert proclaimed.header.revision > won.header.revision
-    seen = await observed.read()
-    assert (seen.kv.value, seen.kv.create_revision) == (b"two", won.leader.rev)
+    victory = await caller.campaign(first, b"one")
+    assert victory.leader.key == caller.name + b"/%x" % first
+    assert (victory.leader.name, victory.leader.lease, victory.leader.rev) == (
+        caller.name,
+        first,
+        victory.header.revision,
+    )
+    assert (await observer.read()).kv.value == b"one"
+    second_victory = await caller.campaign(first, b"one and a half")
+    assert second_victory.leader == victory.leader
+    assert (await observer.read()).kv.value == b"one and a half"
+    proclamation = await caller.proclaim(victory.leader, b"two")
+    assert proclamation.header.revision > victory.header.revision
+    observation = await observer.read()
+    assert (observation.kv.value, observation.kv.create_revision) == (b"two", victory.leader.rev)
     successor = asyncio.ensure_future(caller.campaign(second, b"three"))
     await caller.wait_for_keys(2)
     assert (await caller.leader()).kv.value == b"two"
-    await caller.resign(won.leader)
+    await caller.resign(victory.leader)
     assert (await successor).leader.lease == second
-    assert (await observed.read()).kv.value == b"three"
-    assert await error_of(caller.proclaim(won.leader, b"late")) == ("UNKNOWN", "election: not leader")
-    await caller.resign(won.leader)  # resigning again has no effect
+    assert (await observer.read()).kv.value == b"three"
+    assert await error_of(caller.proclaim(victory.leader, b"late")) == ("UNKNOWN", "election: not leader")
+    await caller.resign(victory.leader)  # resigning again has no effect
     assert (await caller.leader()).kv.value == b"three"
-    observed.cancel()
+    observer.cancel()
 
 
 @pytest.mark.parametrize("kind", ["lock", "campaign"])
@@ -161,28 +165,28 @@ async def test_a_cancelled_request_deletes_its_key(caller, kind):
     caller.name += kind.encode()
     value_args = (b"value",) if kind == "campaign" else ()
     await getattr(caller, kind)(await caller.lease(), *value_args)
-    held = await caller.wait_for_keys(1)
-    waiting = getattr(caller, kind)(await caller.lease(), *value_args)
-    task = asyncio.ensure_future(waiting)
+    holder_keys = await caller.wait_for_keys(1)
+    waiter = getattr(caller, kind)(await caller.lease(), *value_args)
+    task = asyncio.ensure_future(waiter)
     await caller.wait_for_keys(2)
-    waiting.cancel()
+    waiter.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
-    assert await caller.wait_for_keys(1) == held
+    assert await caller.wait_for_keys(1) == holder_keys
 
 
 async def test_unlock_deletes_any_key(caller):
     """Unlock deletes the given key, even if it is not a lock, does not exist, or is another client's lock."""
-    before = await caller.client.put("no lock's", "x")
-    unlocked = await caller.unlock(b"no lock's")
-    assert unlocked.header.revision == before.revision + 1
-    assert (await caller.unlock(b"no lock's")).header.revision == before.revision + 1
-    assert not (await caller.client.get("no lock's")).kvs
-    held = await caller.lock(await caller.lease())
-    waiting = asyncio.ensure_future(caller.lock(await caller.lease()))
+    put_result = await caller.client.put("not-a-lock", "x")
+    unlock_response = await caller.unlock(b"not-a-lock")
+    assert unlock_response.header.revision == put_result.revision + 1
+    assert (await caller.unlock(b"not-a-lock")).header.revision == put_result.revision + 1
+    assert not (await caller.client.get("not-a-lock")).kvs
+    lock_response = await caller.lock(await caller.lease())
+    waiter = asyncio.ensure_future(caller.lock(await caller.lease()))
     await caller.wait_for_keys(2)
-    await caller.unlock(held.key)  # releases the holder's lock
-    assert (await waiting).key != held.key
+    await caller.unlock(lock_response.key)  # releases the holder's lock
+    assert (await waiter).key != lock_response.key
 
 
 def with_fields(leader, **fields):
@@ -191,20 +195,21 @@ def with_fields(leader, **fields):
 
 
 async def test_modified_leader_keys(caller, request):
-    """Covers a stale leader key, one whose lease has expired, and one without a lease. A key without a lease would lead
-    forever, so etcd creates a session of 60 seconds."""
-    won = (await caller.campaign(await caller.lease(), b"one")).leader
-    stale = with_fields(won, rev=won.rev - 1)
+    """Covers a stale leader key, one whose lease has expired, and one without a lease. Without a lease, the candidate
+    would remain the leader forever, so etcd grants a lease of 60 seconds.
+    """
+    leader_key = (await caller.campaign(await caller.lease(), b"one")).leader
+    stale = with_fields(leader_key, rev=leader_key.rev - 1)
     assert await error_of(caller.proclaim(stale, b"two")) == ("UNKNOWN", "election: not leader")
-    assert (await caller.resign(stale)).header.revision == won.rev
+    assert (await caller.resign(stale)).header.revision == leader_key.rev
     assert (await caller.leader()).kv.value == b"one"
     code = "UNKNOWN" if request.node.callspec.params["cluster"] == "etcd" else "NOT_FOUND"
-    error = await error_of(caller.proclaim(with_fields(won, lease=4711), b"two"))
+    error = await error_of(caller.proclaim(with_fields(leader_key, lease=4711), b"two"))
     assert error == (code, "etcdserver: requested lease not found")
-    await caller.proclaim(with_fields(won, lease=0), b"two")
+    await caller.proclaim(with_fields(leader_key, lease=0), b"two")
     kv = (await caller.leader()).kv
     assert kv.value == b"two"
-    assert kv.lease not in (0, won.lease)
+    assert kv.lease not in (0, leader_key.lease)
     assert (await caller.client.lease_time_to_live(kv.lease)).granted_ttl_s == 60
 
 
@@ -216,12 +221,12 @@ async def test_a_request_fails_when_its_lease_ends(caller, request, kind, recipe
     value_args = (b"value",) if kind == "campaign" else ()
     await getattr(caller, kind)(await caller.lease(), *value_args)
     lease = await caller.lease()
-    waiting = asyncio.ensure_future(getattr(caller, kind)(lease, *value_args))
+    waiter = asyncio.ensure_future(getattr(caller, kind)(lease, *value_args))
     holder, _ = await caller.wait_for_keys(2)
     await caller.client.lease_revoke(lease)
     await caller.unlock(holder)
     if request.node.callspec.params["cluster"] == "etcd" and kind == "campaign":
-        assert (await waiting).leader.lease == lease
+        assert (await waiter).leader.lease == lease
     else:
-        assert await error_of(waiting) == ("UNKNOWN", f"{recipe}: session is expired")
+        assert await error_of(waiter) == ("UNKNOWN", f"{recipe}: session is expired")
     assert await error_of(caller.leader()) == ("UNKNOWN", "election: no leader")

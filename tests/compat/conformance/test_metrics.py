@@ -12,7 +12,8 @@ from tools.launcher.ports import free_ports
 from tools.launcher.waiting import wait_for
 
 # etcd's alerting rules (contrib/mixin) and dashboard (op-guide/grafana.json) use these metrics, but a single member of
-# the reference etcd release does not export them. Each key lists the labels of its metrics.
+# the reference etcd release does not export them. The dictionary maps label names to the metrics that have exactly
+# those labels.
 DASHBOARD_METRICS = {
     "": "etcd_debugging_mvcc_db_total_size_in_bytes",
     "type name": "etcd_server_healthcheck",
@@ -67,12 +68,12 @@ def test_every_metric_of_etcd_exists(ours):
     our_metrics = exercise(ours)
     with running_cluster("etcd", flags=["--metrics", "extensive", *QUICK_ELECTIONS]) as reference:
         etcd_metrics = exercise(reference)
-    wanted = {name: kind for name, kind in etcd_metrics.types.items() if not name.startswith("go_")}
-    assert len(wanted) > 90, "the scrape of etcd is incomplete"
-    assert {name: our_metrics.types.get(name) for name in wanted} == wanted
+    etcd_types = {name: kind for name, kind in etcd_metrics.types.items() if not name.startswith("go_")}
+    assert len(etcd_types) > 90, "the scrape of etcd is incomplete"
+    assert {name: our_metrics.types.get(name) for name in etcd_types} == etcd_types
     labels = {name: sets for name, sets in etcd_metrics.labels.items() if not name.startswith("go_")}
     assert {name: our_metrics.labels.get(name) for name in labels} == labels
-    for name, kind in wanted.items():
+    for name, kind in etcd_types.items():
         if kind == "histogram":
             their_bounds = {
                 sample_labels["le"] for sample_labels, _ in etcd_metrics.samples(f"{name}_bucket")
@@ -100,23 +101,23 @@ def test_metrics_change_with_requests(ours):
     before = scrape(endpoint)
     for number in range(5):
         calls.put(b"moves/%d" % number)
-    granted = calls("Lease/LeaseGrant", pb.LeaseGrantRequest(TTL=60))
-    calls.put(b"moves/leased", lease=granted.ID)
+    lease = calls("Lease/LeaseGrant", pb.LeaseGrantRequest(TTL=60))
+    calls.put(b"moves/leased", lease=lease.ID)
     create = pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"moves/", range_end=b"moves0"))
     watch = calls.stream("Watch/Watch", create)
     assert next(watch.responses).created
-    calls("Lease/LeaseRevoke", pb.LeaseRevokeRequest(ID=granted.ID))
+    calls("Lease/LeaseRevoke", pb.LeaseRevokeRequest(ID=lease.ID))
     assert len(next(watch.responses).events) == 1
     with pytest.raises(grpc.RpcError):
         calls.put(b"")
     for number in range(32):  # the latency of point reads is sampled
         calls.range(b"moves/%d" % number)
-    watched = scrape(endpoint)
-    assert watched.value("etcd_debugging_mvcc_watcher_total") == 1
-    assert watched.value("etcd_debugging_mvcc_watch_stream_total") == 1
-    assert watched.value("etcd_debugging_mvcc_slow_watcher_total") == 0
+    during_watch = scrape(endpoint)
+    assert during_watch.value("etcd_debugging_mvcc_watcher_total") == 1
+    assert during_watch.value("etcd_debugging_mvcc_watch_stream_total") == 1
+    assert during_watch.value("etcd_debugging_mvcc_slow_watcher_total") == 0
     watch.close()
-    revision = int(watched.value("etcd_debugging_mvcc_current_revision"))
+    revision = int(during_watch.value("etcd_debugging_mvcc_current_revision"))
     calls.compact(revision)
     after = scrape(endpoint)
 

@@ -119,8 +119,8 @@ def traffic(cluster):
     def work():
         calls.put(b"key")
         calls.range(b"key")
-        routed = RoutedInstance(key=web.key, after_ms=2)
-        calls("/kvstore.v1.Overview/Routed", RoutedRequest(instances=[routed]))
+        routed_instance = RoutedInstance(key=web.key, after_ms=2)
+        calls("/kvstore.v1.Overview/Routed", RoutedRequest(instances=[routed_instance]))
 
     with repeated(work, 0.01):
         yield
@@ -150,19 +150,21 @@ def test_every_panel_of_the_dashboard_shows_data(cluster, tmp_path):
     expressions = dashboard_expressions()
     assert len(expressions) > 30
     with traffic(cluster), prometheus(tmp_path / "prometheus", cluster.endpoints) as server:
-        served = {name for endpoint in cluster.endpoints for name in scrape(endpoint).labels}
-        queried = set(re.findall(r"(\w+){", " ".join(expressions.values()))) - {"up"}
-        assert queried - served == set()
+        served_metrics = {name for endpoint in cluster.endpoints for name in scrape(endpoint).labels}
+        queried_metrics = set(re.findall(r"(\w+){", " ".join(expressions.values()))) - {"up"}
+        assert queried_metrics - served_metrics == set()
         for annotation in DASHBOARD["annotations"]["list"]:
             server.get("query", query=fill_in(annotation["expr"]))
-        empty = dict(expressions)
+        panels_without_data = dict(expressions)
 
         def all_shown():
-            for title in [title for title, expression in empty.items() if server.has_data(expression)]:
-                del empty[title]
-            return not empty
+            for title in [
+                title for title, expression in panels_without_data.items() if server.has_data(expression)
+            ]:
+                del panels_without_data[title]
+            return not panels_without_data
 
-        wait_for(all_shown, lambda: empty)
+        wait_for(all_shown, lambda: panels_without_data)
 
 
 def test_panels_do_not_overlap():

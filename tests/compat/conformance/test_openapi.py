@@ -24,7 +24,7 @@ from kvstore.rpc import Status
 from tests.support.http import fetch
 from tools.launcher.cluster import running_cluster
 
-# These paths are skipped because streams never end, and the other calls would change access or membership.
+# These paths are skipped because they are streams, which never end, or would change access or membership.
 SKIPPED = (
     *(binding.paths[0] for binding in bindings() if binding.streams),
     *("/v3/auth/enable", "/v3/cluster/member/add", "/v3/cluster/member/remove", "/v3/cluster/member/update"),
@@ -35,7 +35,7 @@ CHECKS = [
     response_schema_conformance,
     status_code_conformance,
 ]
-BOUNDED = hypothesis.settings(
+HYPOTHESIS_SETTINGS = hypothesis.settings(
     max_examples=4,
     deadline=None,
     derandomize=True,
@@ -57,13 +57,13 @@ def test_openapi_description_matches_the_gateway():
         status_counts = Counter()
         for result in schema.get_all_operations():
             assert isinstance(result, Ok), result
-            drive(result.ok(), url, status_counts)
+            check_operation(result.ok(), url, status_counts)
         assert status_counts[200] > 40 and status_counts[400] > 20, status_counts
         assert '"true"' in fetch(f"{url}/health?exclude=NOSPACE&exclude=CORRUPT")[1]
 
 
-def drive(operation, url, status_counts):
-    @BOUNDED
+def check_operation(operation, url, status_counts):
+    @HYPOTHESIS_SETTINGS
     @hypothesis.given(case=operation.as_strategy())
     def check(case):
         response = case.call(base_url=url, timeout=20)

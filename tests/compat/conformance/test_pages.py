@@ -46,6 +46,7 @@ PAGES = [
     if path.stem not in (*PAGES_WITH_PROXIES, *TESTED_ELSEWHERE)
     if any(block.is_runnable for block in blocks(path.read_text()))
 ]
+# By page, the paths that are replaced before its commands run.
 REPLACED = {
     "backup": {
         "/var/lib/kvstore/member.etcd": "restored",
@@ -53,6 +54,7 @@ REPLACED = {
         "etcd-snapshot.db": "backup.db",
     }
 }
+# Patterns of output that differs in each run.
 VARYING = (
     r'"(?:cluster_id|member_id|raft_term)":"[\d*]+"',
     r'"(?:since|host|answer)": "[^"]*"',
@@ -127,11 +129,11 @@ def test_moving_from_etcd_and_back(tmp_path):
 
 def test_every_command_on_a_page_is_in_a_block_that_is_run():
     for path in [ROOT / "README.md", *MANUAL_PAGES]:
-        hidden = re.findall(
+        unfenced_commands = re.findall(
             r"\n\n    (?:\$|make|docker|curl|etcdctl|openssl|dig|python|pip|apt-get) .*", path.read_text()
         )
-        assert not hidden or path.stem in ("README", *TESTED_ELSEWHERE), (
-            f"{path}: put {hidden} in a ```sh block"
+        assert not unfenced_commands or path.stem in ("README", *TESTED_ELSEWHERE), (
+            f"{path}: put {unfenced_commands} in a ```sh block"
         )
 
 
@@ -143,17 +145,17 @@ def test_every_python_example_runs(page):
 
 def test_replacements_for_other_clients_calls_exist():
     """Every function in the last column of docs/how-to/python-migration.md exists."""
-    known = {
+    known_names = {
         name
         for kind in (sync.Client, sync.Leased, sync.Watch, sync.Group, sync.Barrier, sync.Counter, sync.View)
         for name in dir(kind)
     }
-    known |= {*dir(client), *dir(client.Compare), "Client"}
+    known_names |= {*dir(client), *dir(client.Compare), "Client"}
     rows = re.findall(
         r"^\| .* \| (.*) \|$", (ROOT / "docs/how-to/python-migration.md").read_text(), re.MULTILINE
     )
-    used = {
+    documented_names = {
         name for row in rows for name in re.findall(r"\b([a-z_]+)\(", " ".join(re.findall(r"`([^`]+)`", row)))
     }
-    assert len(used) > 30
-    assert used - known == set()
+    assert len(documented_names) > 30
+    assert documented_names - known_names == set()

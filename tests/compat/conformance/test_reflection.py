@@ -1,4 +1,4 @@
-"""Tests reflection, which needs none of this project's protos, and compression with grpcio."""
+"""Uses grpcio to test compression and gRPC reflection. A reflection client needs none of this project's protos."""
 
 import subprocess
 import sys

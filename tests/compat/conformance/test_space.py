@@ -26,7 +26,7 @@ def test_space_alarm_is_raised_and_disarmed():
     with running_cluster("kvstore", flags=flags) as cluster:
         endpoint = cluster.endpoints[0]
         calls = Calls(endpoint)
-        granted = calls("Lease/LeaseGrant", pb.LeaseGrantRequest(TTL=60))
+        granted_lease = calls("Lease/LeaseGrant", pb.LeaseGrantRequest(TTL=60))
         with pytest.raises(grpc.RpcError) as raised:
             for number in range(200):
                 calls.put(b"fill/%d" % number, bytes(100_000))
@@ -41,11 +41,11 @@ def test_space_alarm_is_raised_and_disarmed():
         assert exhausted_message(lambda: calls("Lease/LeaseGrant", lease)) == NO_SPACE
         assert fetch(f"http://{endpoint}/health")[0] == 503
         assert calls.range(b"fill/0").count == 1
-        calls("Lease/LeaseRevoke", pb.LeaseRevokeRequest(ID=granted.ID))
+        calls("Lease/LeaseRevoke", pb.LeaseRevokeRequest(ID=granted_lease.ID))
         calls("Maintenance/Defragment", pb.DefragmentRequest())
-        deleted = calls.delete(b"fill/", b"fill0")
-        assert deleted.deleted > 10
-        calls.compact(deleted.header.revision)
+        deletion = calls.delete(b"fill/", b"fill0")
+        assert deletion.deleted > 10
+        calls.compact(deletion.header.revision)
         wait_for(lambda: not alarms(), "the alarm clears automatically")
         calls.put(b"small", b"x")
         status = calls("Maintenance/Status", pb.StatusRequest())

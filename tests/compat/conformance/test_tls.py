@@ -1,8 +1,8 @@
 """etcd and kvstore accept and reject the same clients over TLS.
 
 Two servers of each kind run. The "open" one requires no client certificate. The "mutual" one requires a certificate,
-and has a revocation list. Every client configuration tries every server, except that etcdctl, which is slow, tries only
-a few.
+and has a revocation list. Every client configuration is tried on every server. etcdctl is slow, so it tries only a few
+configurations.
 """
 
 import asyncio
@@ -113,8 +113,9 @@ def _grpcio(attempt, address):
 
 
 def _etcdctl(program, attempt, address, *, patient):
-    """Returns whether etcdctl can write. It retries until its timeout, so the timeout is short if a rejection is
-    expected."""
+    """Returns whether etcdctl can write. etcdctl retries until its timeout, so the timeout is short unless `patient`
+    says that success is expected.
+    """
     command = [program, f"--endpoints={attempt.scheme}://{address}"]
     command += [f"--cacert={attempt.ca}"] if attempt.ca else []
     command += [f"--cert={attempt.pair.cert}", f"--key={attempt.pair.key}"] if attempt.pair else []
@@ -207,11 +208,11 @@ def test_same_clients_are_accepted_as_by_etcd(matrix, program):
 
 @pytest.mark.parametrize("release", ["3.5", pytest.param("3.4", marks=pytest.mark.deep)])
 def test_etcdctl(matrix, release):
-    older = None if release == "3.5" else require_program("etcdctl")
-    program = older or program_path("etcdctl")
+    etcdctl_3_4 = None if release == "3.5" else require_program("etcdctl")
+    program = etcdctl_3_4 or program_path("etcdctl")
     names = (
         ["valid certificate", "no certificate"]
-        if older
+        if etcdctl_3_4
         else ["valid certificate", "no certificate", "revoked", "plain"]
     )
     assert matrix.outcomes(program, names) == matrix.expected(names)
@@ -221,11 +222,23 @@ def test_etcdctl(matrix, release):
 def test_common_name_of_a_certificate_is_the_user(matrix, server):
     """The common name identifies the user over gRPC. The gateway rejects such a certificate instead of ignoring the
     name."""
-    url, valid = f"https://127.0.0.1:{matrix.ports[server, 'mutual']}", matrix.attempts["valid certificate"]
+    url, valid_attempt = (
+        f"https://127.0.0.1:{matrix.ports[server, 'mutual']}",
+        matrix.attempts["valid certificate"],
+    )
 
     def run(user, *words):
-        files = [f"--cert={valid.ca.with_name(user)}.pem", f"--key={valid.ca.with_name(user)}.key"]
-        command = [program_path("etcdctl"), f"--endpoints={url}", f"--cacert={valid.ca}", *files, *words]
+        files = [
+            f"--cert={valid_attempt.ca.with_name(user)}.pem",
+            f"--key={valid_attempt.ca.with_name(user)}.key",
+        ]
+        command = [
+            program_path("etcdctl"),
+            f"--endpoints={url}",
+            f"--cacert={valid_attempt.ca}",
+            *files,
+            *words,
+        ]
         result = subprocess.run(command, capture_output=True, text=True, env=clean_environment(), timeout=20)
         return result.returncode, result.stdout + result.stderr
 
@@ -235,7 +248,7 @@ def test_common_name_of_a_certificate_is_the_user(matrix, server):
         for user, key in (("alice", "other"), ("nobody", "k")):
             status, output = run(user, "put", key, "v")
             assert status == 1 and "etcdserver: permission denied" in output
-        output = _curl(valid, "-w", "%{http_code}", "-d", "{}", f"{url}/v3/kv/range")
+        output = _curl(valid_attempt, "-w", "%{http_code}", "-d", "{}", f"{url}/v3/kv/range")
         assert "CommonName of client sending a request against gateway" in output and output.endswith("400")
     finally:
         run("root", "auth", "disable")

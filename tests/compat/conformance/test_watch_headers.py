@@ -4,7 +4,9 @@ from kvstore.pb import etcdserverpb_pb2 as pb
 
 
 def test_header_revision_never_decreases(cluster):
-    """The header of `created` has the current revision. Older events that follow must not have a lower one."""
+    """The header of `created` has the current revision. Later responses with past events must not have a lower header
+    revision.
+    """
     calls = cluster.members[0].calls
     for key in [b"watched"] * 5 + [b"other"]:
         calls.put(key)

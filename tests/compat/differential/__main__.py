@@ -33,17 +33,17 @@ def main() -> int:
         Progress(*columns, console=Console(stderr=True)) as progress,
     ):
         programs = Programs(pair)
-        parts = [
+        phases = [
             ("calls", options.calls, pair.calls, lambda seed: find_difference(pair, seed)),
             ("commands", options.commands, programs.ran, programs.find_difference),
         ]
-        for name, wanted, counts, find in parts:
-            seed, bar = options.seed, progress.add_task(name, total=wanted)
-            while counts.total() < wanted:
+        for name, target_count, counts, find in phases:
+            seed, bar = options.seed, progress.add_task(name, total=target_count)
+            while counts.total() < target_count:
                 if difference := find(seed):
                     print(difference)
                     return 1
-                progress.update(bar, completed=min(counts.total(), wanted))
+                progress.update(bar, completed=min(counts.total(), target_count))
                 seed += 1
             for label, count in counts.most_common():
                 print(f"{count:9,}  {label}")

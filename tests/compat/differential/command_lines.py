@@ -64,7 +64,8 @@ VALUES = {
     "user": ("root:p", "u:p", "u:q", "none:p"),
     "write-out": ("simple", "json", "fields", "table", "protobuf", "x", "JSON", ""),
 }
-SWITCHES = ("", "", "=true", "=false", "=1", "=F", "=x", "=")
+SWITCHES = ("", "", "=true", "=false", "=1", "=F", "=x", "=")  # suffixes for boolean flags
+# Valid and invalid input lines for `txn`.
 COMPARES = (
     r"""value("a") = "1"|version("b") > "0"|mod("a") != "0x1"|create("none") = "0"|lease("a") = "7b"|"""
     r"""ver("a") < "9"|val(`a`) = `1`|c("a")="0"|value("a") = 1|value(a) = "1"|nosuch("a") = "1"|"""
@@ -114,8 +115,8 @@ def flags(command: str) -> tuple[Mapping[str, bool], Mapping[str, bool]]:
 def generate(random: Random, newest: int, *, users: bool, first: bool) -> CommandLine:
     """Returns a random command line.
 
-    `newest` is the revision of the last put of the key "a". `users` says that authentication is enabled. `first` says
-    that nothing has been written since that put, in which case the command is a watch.
+    `newest` is the revision of the last put of the key "a". `users` is true if authentication is enabled. `first` is
+    true if nothing has been written since that put, in which case the command is a watch.
     """
     command = "watch" if first else random.choice((*ARGUMENTS, *FREQUENT_COMMANDS * 4))
     command_flags, global_flags = flags(command)
@@ -124,11 +125,11 @@ def generate(random: Random, newest: int, *, users: bool, first: bool) -> Comman
     if command == "watch":
         # The watch exits after the first event, because the program that it runs fails.
         arguments = random.choice((["a"], ["a", "b"], ["", "--prefix"], ["a", "--prefix"]))
-        trailing = [f"--rev={newest}", "--", "false"]
+        trailing_words = [f"--rev={newest}", "--", "false"]
         command_flags = {name: command_flags[name] for name in ("prev-kv", "progress-notify")}
     else:
         arguments = [random.choice(values[kind]) for kind in ARGUMENTS[command].split()]
-        trailing = REQUIRED_FLAGS.get(command, [])
+        trailing_words = REQUIRED_FLAGS.get(command, [])
         if command != "lock" and random.random() < 0.5:
             arguments = arguments[: random.randint(0, len(arguments))]
         if random.random() < 0.04:
@@ -160,7 +161,7 @@ def generate(random: Random, newest: int, *, users: bool, first: bool) -> Comman
         words.insert(start, "--")
         position = start
     words[position:position] = [word for flag in chosen_flags for word in flag]
-    return CommandLine((*words, *trailing), _stdin(random, command), variables)
+    return CommandLine((*words, *trailing_words), _stdin(random, command), variables)
 
 
 def _flag(random: Random, name: str, is_switch: bool, values: Mapping[str, Sequence[str]]) -> list[str]:

@@ -87,11 +87,11 @@ class Server:
         return int(result[1].header.revision)
 
     def watch(self, request: pb.WatchCreateRequest) -> list[Any]:
-        """Returns the responses and events of a watch, until it is cancelled or the event with the value SENTINEL
-        comes. The servers may divide the events into responses differently."""
+        """Returns the responses and events of a watch, until the watch is canceled or an event with the value SENTINEL
+        arrives. The servers may divide the events into responses differently."""
         received: list[Any] = []
         stream = self.calls.stream("Watch/Watch", pb.WatchRequest(create_request=request), timeout_s=10)
-        newest = 0
+        last_header_revision = 0
         try:
             for response in stream.responses:
                 if response.created or response.canceled:
@@ -100,8 +100,8 @@ class Server:
                     received.append((response.watch_id, revision, *reason))
                 received += [(event.type, str(event.kv), str(event.prev_kv)) for event in response.events]
                 if not response.canceled:
-                    assert response.header.revision >= newest, "the header revision decreased"
-                    newest = response.header.revision
+                    assert response.header.revision >= last_header_revision, "the header revision decreased"
+                    last_header_revision = response.header.revision
                 if response.canceled or any(event.kv.value == SENTINEL for event in response.events):
                     break
         except grpc.RpcError as error:
@@ -153,7 +153,7 @@ class ServerPair:
         if call.revision is not None:
             revision = max(1, self.servers[0].newest_revision() + call.revision)
             while call.path in ("Watch/Watch", "Maintenance/HashKV") and revision in self._compacted:
-                # Up to 3.5.15, etcd loses the deletes of a compacted revision itself, and has no hash of it.
+                # Up to 3.5.15, etcd loses the deletions made at the compaction revision, and cannot hash that revision.
                 revision += 1
             call = call.at(revision)
         self.calls[call.path] += 1
@@ -228,8 +228,9 @@ def running_servers() -> Iterator[ServerPair]:
 
 
 def find_difference(pair: ServerPair, seed: int) -> str:
-    """Runs generated sequences of calls. Returns a description of the smallest one with different responses, or
-    ""."""
+    """Runs generated sequences of calls. Returns a description of the shortest sequence whose responses differ, or an
+    empty string.
+    """
 
     @hypothesis.seed(seed)
     @hypothesis.settings(
@@ -247,7 +248,7 @@ def find_difference(pair: ServerPair, seed: int) -> str:
 
     try:
         with warnings.catch_warnings():
-            warnings.simplefilter("ignore", hypothesis.errors.HypothesisWarning)  # of a long repr
+            warnings.simplefilter("ignore", hypothesis.errors.HypothesisWarning)  # it warns about a long repr
             responses_are_equal()
     except Difference as difference:
         return "\n".join([str(difference), *getattr(difference, "__notes__", ())])

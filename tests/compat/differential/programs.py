@@ -1,4 +1,4 @@
-"""Runs etcdctl and kvctl with the same command line, each on a server of its own, and compares what they print.
+"""Runs etcdctl and kvctl with the same command line, each against a separate server, and compares what they print.
 
 Values that always differ, such as cluster and member IDs, endpoints and durations, are replaced with placeholders.
 """
@@ -133,24 +133,29 @@ class Programs:
         Stops early after a command that may have left the two servers in different states.
         """
         random = Random(seed)
-        users = random.random() < 0.25
+        has_auth = random.random() < 0.25
         self._pair.clear(equalize=True)
-        for call in (*CONTENT, *(SETUP if users else ())):
+        for call in (*CONTENT, *(SETUP if has_auth else ())):
             self._pair.ask_both(call)
-        newest = self._pair.servers[0].newest_revision()
+        newest_revision = self._pair.servers[0].newest_revision()
         for number in range(COMMANDS_PER_SEED):
-            line = generate(random, newest, users=users, first=not number)
-            theirs, ours = self._run(line)
+            line = generate(random, newest_revision, users=has_auth, first=not number)
+            etcdctl, kvctl = self._run(line)
             self.ran[line.words[0]] += 1
-            same = (theirs.stdout, theirs.status) == (ours.stdout, ours.status)
-            if not (same and (ours.stderr or not ours.status)):
-                summary = b"\n".join((ours.stderr, theirs.stdout, theirs.stderr)).decode(errors="replace")
-                summary = f"{theirs.status} {ours.status} {' '.join(line.words)}\n{summary}"
+            is_same = (etcdctl.stdout, etcdctl.status) == (
+                kvctl.stdout,
+                kvctl.status,
+            )
+            if not (is_same and (kvctl.stderr or not kvctl.status)):
+                summary = b"\n".join((kvctl.stderr, etcdctl.stdout, etcdctl.stderr)).decode(errors="replace")
+                summary = f"{etcdctl.status} {kvctl.status} {' '.join(line.words)}\n{summary}"
                 if not re.search("|".join(DIFFERENT.values()), summary, re.MULTILINE):
-                    return f"seed {seed}, command {number + 1}: {line}\n  etcdctl {theirs}\n  kvctl   {ours}"
-            only_one_succeeded = not same and 0 in (theirs.status, ours.status)
+                    return (
+                        f"seed {seed}, command {number + 1}: {line}\n  etcdctl {etcdctl}\n  kvctl   {kvctl}"
+                    )
+            only_one_succeeded = not is_same and 0 in (etcdctl.status, kvctl.status)
             # `etcdctl lock` leaves its lease behind.
-            if only_one_succeeded or line.words[0] == "lock" or b"not supported as output" in theirs.stderr:
+            if only_one_succeeded or line.words[0] == "lock" or b"not supported as output" in etcdctl.stderr:
                 return ""
         return ""
 
@@ -158,5 +163,5 @@ class Programs:
         arguments = line.words, line.stdin.encode(), line.variables
         # Sizes and addresses differ between servers, so both programs send these commands to etcd.
         use_reference = line.words[0] in ("defrag", "endpoint", "member")
-        theirs = run_etcdctl(self._reference, *arguments)
-        return theirs, run_ours(self._reference if use_reference else self._ours, *arguments)
+        etcdctl = run_etcdctl(self._reference, *arguments)
+        return etcdctl, run_ours(self._reference if use_reference else self._ours, *arguments)

@@ -1,5 +1,5 @@
-"""Hypothesis strategies for sequences of calls. They use few keys, so that calls affect each other, and every field
-of the requests.
+"""Hypothesis strategies for sequences of calls. The calls cover every request field. They use few keys, so that they
+affect each other.
 """
 
 from dataclasses import dataclass, replace
@@ -15,7 +15,7 @@ ENDS = (b"", b"", b"\0", b"b", b"c", b"bb", b"\xff\xff", b"a", b"b\0")
 VALUES = (b"", b"0", b"1", b"value", b"\xff\0", b"v" * 5000)
 LEASES = (*[0] * 9, 101, 102, 103, -7)
 SMALL_NUMBERS = st.integers(-2, 4)
-NEWEST = st.none()
+NEWEST = st.none()  # a Call without a revision reads the newest one
 
 
 @dataclass(frozen=True)
@@ -99,13 +99,15 @@ def compares(draw: st.DrawFn) -> pb.Compare:
         result=result,
         range_end=draw(mostly(b"", ends)),
     )
-    union = draw(mostly(target, st.integers(-1, 4)))  # the field that is set may belong to another target
-    if union == pb.Compare.VALUE:
+    field_target = draw(
+        mostly(target, st.integers(-1, 4))
+    )  # the field that is set may belong to another target
+    if field_target == pb.Compare.VALUE:
         compare.value = draw(values)
-    elif union == pb.Compare.LEASE:
+    elif field_target == pb.Compare.LEASE:
         compare.lease = draw(leases)
-    elif union >= 0:
-        setattr(compare, ("version", "create_revision", "mod_revision")[union], draw(SMALL_NUMBERS))
+    elif field_target >= 0:
+        setattr(compare, ("version", "create_revision", "mod_revision")[field_target], draw(SMALL_NUMBERS))
     return compare
 
 
@@ -124,7 +126,7 @@ def operations(depth: int) -> st.SearchStrategy[list[pb.RequestOp]]:
 
 def _is_supported_by_both(ops: list[pb.RequestOp]) -> bool:
     """Returns False if a nested transaction may delete a key that an earlier one may put. etcd allows that, and writes
-    the key twice in one revision. kvstore rejects it."""
+    the key twice in one revision. kvstore rejects the request."""
     nested = [op for op in ops if op.HasField("request_txn")]
     return not any(
         _contains(before, "request_put") and _contains(after, "request_delete_range")
@@ -169,7 +171,8 @@ def call(path: str, requests: st.SearchStrategy[Any], revisions: Any = NEWEST) -
     return st.builds(Call, st.just(path), requests, revisions, json=mostly(False, st.booleans()))
 
 
-# These requests are not generated, because they have few variants or other values would change the membership.
+# These requests have fixed fields, because they have few variants, or because generated values could change the
+# membership.
 FIXED_REQUESTS = [
     *(("Maintenance/HashKV", pb.HashKVRequest(revision=revision)) for revision in (-1, 1_000_000)),
     *(  # NOSPACE is not used, because kvstore clears that alarm automatically.

@@ -105,15 +105,19 @@ the methods that etcd lets any user call (CVE-2026-33413, CVE-2026-33343, CVE-20
 
 
 def test_calls_that_are_answered_differently(pair):
-    certified = {"name": "certified", "password": "given", "options": UserAddOptions(no_password=True)}
-    permitted = Permission(permType=Permission.READWRITE, key=b"c", range_end=b"e")
+    user_without_password = {
+        "name": "certified",
+        "password": "given",
+        "options": UserAddOptions(no_password=True),
+    }
+    permission = Permission(permType=Permission.READWRITE, key=b"c", range_end=b"e")
     pair.run(
         [
             call_as("", "Lease/LeaseGrant", ID=7, TTL=5000),
             call_as("", "KV/Put", key=b"z", lease=7),
             *SETUP,
-            call_as("root", "Auth/RoleGrantPermission", name="r", perm=permitted),
-            call_as("root", "Auth/UserAdd", **certified),
+            call_as("root", "Auth/RoleGrantPermission", name="r", perm=permission),
+            call_as("root", "Auth/UserAdd", **user_without_password),
         ]
     )
     ours, theirs = pair.servers

@@ -1,4 +1,4 @@
-"""Runs real applications of etcd on kvstore."""
+"""Runs real applications that use etcd against kvstore."""
 
 import shutil
 import subprocess

@@ -34,16 +34,16 @@ def install_kubeadm():
 def preflight(kubeadm, folder, external):
     """Runs the checks, and returns kubeadm's output. Checks unrelated to etcd fail on a host that is not a Kubernetes
     node."""
-    common = {"apiVersion": "kubeadm.k8s.io/v1beta4"}
+    common_fields = {"apiVersion": "kubeadm.k8s.io/v1beta4"}
     node = {"name": "localhost", "criSocket": f"unix://{folder}/absent.sock", "imagePullPolicy": "Never"}
     documents = [
-        common
+        common_fields
         | {
             "kind": "InitConfiguration",
             "localAPIEndpoint": {"advertiseAddress": "192.0.2.1"},  # only validated, and must not be loopback
             "nodeRegistration": node,
         },
-        common
+        common_fields
         | {"kind": "ClusterConfiguration", "kubernetesVersion": VERSION, "etcd": {"external": external}},
     ]
     config = folder / "kubeadm.yaml"

@@ -5,8 +5,9 @@ streaming replication, a failover after the primary is killed, a failover after 
 killed together, and a switchover. No committed and replicated row may be lost. With `succession`, the store starts as
 etcd, and is finally migrated to kvstore and back without disturbing PostgreSQL.
 
-It requires PostgreSQL (Debian: postgresql) and /usr/bin/python3. PostgreSQL refuses to run as root, so the postgres
-user runs both it and Patroni. Patroni is installed once into a virtual environment in the temporary directory, which
+It requires PostgreSQL (Debian: postgresql) and /usr/bin/python3. PostgreSQL refuses to run as root, so both
+PostgreSQL and Patroni run as the postgres user. Patroni is installed once into a virtual environment in the temporary
+directory, which
 that user can read.
 """
 
@@ -179,37 +180,41 @@ class Scenario:
 
     def primary_and_replica(self):
         """Waits until the replica is synchronous, and returns the primary and the replica."""
-        old = self.primary()
-        other = next(node for node in self.nodes if node is not old)
-        wait_until(lambda: other.has_role("sync"), f"{other.name} is the synchronous replica")
-        return old, other
+        old_primary = self.primary()
+        replica = next(node for node in self.nodes if node is not old_primary)
+        wait_until(lambda: replica.has_role("sync"), f"{replica.name} is the synchronous replica")
+        return old_primary, replica
 
     def fail_over(self, description, *, store_too):
-        old, other = self.primary_and_replica()
-        self.insert_order(old)
+        old_primary, replica = self.primary_and_replica()
+        self.insert_order(old_primary)
         member = self.cluster.leader() if store_too else None
-        old.kill()
+        old_primary.kill()
         if member is not None:
             member.kill()
         self.rows += 1
-        seconds = wait_until(lambda: other.try_insert(self.rows), f"{other.name} accepts writes")
+        seconds = wait_until(lambda: replica.try_insert(self.rows), f"{replica.name} accepts writes")
         report_duration(description, seconds)
         if member is not None:
             member.start()
-        old.start(self.programs)
+        old_primary.start(self.programs)
         report_duration(
-            "  and the old one streams again", wait_until(self.is_replicating, f"{old.name} is back")
+            "  and the old one streams again", wait_until(self.is_replicating, f"{old_primary.name} is back")
         )
 
     def switch_over(self):
-        old, other = self.primary_and_replica()
-        command = [str(self.programs / "patronictl"), "-c", str(old.folder / f"{old.name}.yml")]
+        old_primary, replica = self.primary_and_replica()
+        command = [
+            str(self.programs / "patronictl"),
+            "-c",
+            str(old_primary.folder / f"{old_primary.name}.yml"),
+        ]
         started = time.monotonic()
         subprocess.run(
             [*command, "switchover", "--force", SCOPE], check=True, capture_output=True, timeout=60
         )
         self.rows += 1
-        wait_until(lambda: other.try_insert(self.rows), f"{other.name} accepts writes")
+        wait_until(lambda: replica.try_insert(self.rows), f"{replica.name} accepts writes")
         report_duration("switchover asked for → the other one writes", time.monotonic() - started)
 
     def replace_store(self):

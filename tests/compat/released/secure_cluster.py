@@ -1,4 +1,7 @@
-"""Sets up a cluster with TLS, authentication and an archive, using the programs of a given source tree."""
+"""Sets up a cluster with TLS, authentication and an archive, using the programs of a given source tree.
+
+A history is the part of an archive that one cluster has written.
+"""
 
 import json
 import subprocess
@@ -18,8 +21,8 @@ ROLES = {"app": "app/", "web": "/kvstore/"}
 def export(commit, tree):
     """Writes the packages of a commit into the new directory `tree`, and returns that directory."""
     tree.mkdir()
-    packed = subprocess.check_output(["git", "archive", commit, "kvstore", "raft"], cwd=ROOT)
-    subprocess.run(["tar", "-x"], cwd=tree, input=packed, check=True)
+    tarball = subprocess.check_output(["git", "archive", commit, "kvstore", "raft"], cwd=ROOT)
+    subprocess.run(["tar", "-x"], cwd=tree, input=tarball, check=True)
     return tree
 
 
@@ -39,9 +42,9 @@ class Installation:
 
     def kvctl(self, *words):
         """Runs kvctl, asserts that it succeeded, and returns its stdout."""
-        finished = subprocess.run([*KVCTL, *words], capture_output=True, text=True, **self.options())
-        assert finished.returncode == 0, f"{words} exited with {finished.returncode}: {finished.stderr}"
-        return finished.stdout
+        process = subprocess.run([*KVCTL, *words], capture_output=True, text=True, **self.options())
+        assert process.returncode == 0, f"{words} exited with {process.returncode}: {process.stderr}"
+        return process.stdout
 
     def client(self, endpoints, user="root"):
         return Client([f"https://{endpoint}" for endpoint in endpoints], certs_dir=self.certs_of(user))

@@ -41,7 +41,9 @@ def describe_module(name):
 
 
 def modules():
-    """Returns the names of the public modules. They are imported, so a module that is there but broken fails too."""
+    """Returns the names of the public modules. They are imported, so a module that exists but is broken raises an
+    error.
+    """
     names = ["kvstore.rpc", "kvstore.demo.webserver"]
     for package in (importlib.import_module(f"kvstore.{name}") for name in PACKAGES):
         names += [package.__name__]
@@ -66,10 +68,10 @@ def describe_object(value):
 
 def parameters(function):
     try:
-        declared = inspect.signature(function).parameters.values()
+        signature_parameters = inspect.signature(function).parameters.values()
     except (TypeError, ValueError):
         return None
-    return [parameter.name for parameter in declared if parameter.name not in ("self", "cls")]
+    return [parameter.name for parameter in signature_parameters if parameter.name not in ("self", "cls")]
 
 
 def describe_command(command, context):

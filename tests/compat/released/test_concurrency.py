@@ -16,20 +16,20 @@ def endpoints():
         yield cluster.endpoints
 
 
-async def test_turns_follow_one_another_and_are_observed(endpoints):
+async def test_turns_are_acquired_in_order_and_are_observed(endpoints):
     async with Client(endpoints) as client:
         leases = [(await client.lease_grant(60)).id for _ in range(2)]
         first, second = (Turn(client, "job", lease) for lease in leases)
         assert (first.prefix, first.key, first.revision) == (b"job/", b"job/%x" % leases[0], 0)
         await first.acquire("one")
-        created = (await client.get(first.key)).kvs[0].create_revision
-        assert first.revision == first.header.revision == created
+        create_revision = (await client.get(first.key)).kvs[0].create_revision
+        assert first.revision == first.header.revision == create_revision
         holders = observe(client, "job")
         assert (await anext(holders))[1].value == b"one"
         next_turn = asyncio.create_task(second.acquire("two"))
         await until_queued(client, "job/", 2)
         await first.acquire("again")
-        assert first.revision == created, "a lease keeps its position"
+        assert first.revision == create_revision, "a lease keeps its position"
         assert (await anext(holders))[1].value == b"again"
         with pytest.raises(TimeoutError):
             await client.lock("job").acquire(0)

@@ -33,13 +33,13 @@ def test_the_entry_points_of_child_processes_remain(module):
 
 
 @pytest.mark.deep  # needs the git history
-def test_late_imports_work_with_the_new_files(tmp_path):
+def test_lazy_imports_work_with_the_new_files(tmp_path):
     tree, (port, peer_port) = tmp_path / "installed", free_ports(2)
     tree.mkdir()
-    released = subprocess.run(
+    git_archive = subprocess.run(
         ["git", "archive", RELEASE, *PACKAGES], cwd=ROOT, check=True, capture_output=True
     )
-    subprocess.run(["tar", "-x"], cwd=tree, input=released.stdout, check=True)
+    subprocess.run(["tar", "-x"], cwd=tree, input=git_archive.stdout, check=True)
     url, peer_url = f"http://127.0.0.1:{port}", f"http://127.0.0.1:{peer_port}"
     command = [sys.executable, "-m", "kvstore", f"--data-dir={tmp_path}/data", f"--listen-client-urls={url}"]
     command += [f"--advertise-client-urls={url}", f"--listen-peer-urls={peer_url}"]

@@ -25,7 +25,9 @@ REQUESTS_PER_STEP = 100
 
 
 class Load:
-    """Calls each function in a thread of its own, with 0, 1, 2 and so on. No call is repeated, and none may raise."""
+    """Calls each function in a loop in a dedicated thread, with the arguments 0, 1, 2 and so on. Calls are not retried,
+    and must not raise.
+    """
 
     def __init__(self, functions):
         self._stopping = threading.Event()
@@ -146,9 +148,9 @@ def test_a_rolling_upgrade_loses_no_write_and_fails_no_request(tmp_path):
         deployment.announce("shop")
         members, endpoints = deployment.members, deployment.endpoints
         root = stack.enter_context(new.client(endpoints))
-        announced = root.get("/kvstore/services/shop/", prefix=True)
-        assert announced.kvs
-        history = old.wait_archived(announced.header.revision)
+        shop_instances = root.get("/kvstore/services/shop/", prefix=True)
+        assert shop_instances.kvs
+        history = old.wait_archived(shop_instances.header.revision)
 
         def browse(_):
             assert deployment.request("shop") == (200, "shop")
@@ -157,7 +159,7 @@ def test_a_rolling_upgrade_loses_no_write_and_fails_no_request(tmp_path):
             status = root.status(f"https://{member.endpoint}")
             return status.leader == status.member_id
 
-        # Each client lists another member first.
+        # Each client has a different member as its first endpoint.
         clients = [stack.enter_context(new.client(endpoints[n:] + endpoints[:n], "app")) for n in range(3)]
         with contextlib.closing(Load([*itertools.starmap(writer, enumerate(clients)), browse])) as load:
             load.wait_progress()
@@ -175,11 +177,13 @@ def test_a_rolling_upgrade_loses_no_write_and_fails_no_request(tmp_path):
             # A proxy that has lost the store keeps its last routes, so only a new route shows that it is connected.
             deployment.announce("blog")
 
-        assert root.get("/kvstore/services/shop/", prefix=True).kvs == announced.kvs
+        assert root.get("/kvstore/services/shop/", prefix=True).kvs == shop_instances.kvs
         with pytest.raises(PermissionDenied):
             clients[0].put("forbidden", "")
-        newest = new.contents(members[0])
-        assert {key: kv for key, kv in newest["keys"].items() if key.startswith("app/")} == acknowledged
-        assert [new.contents(member) for member in members] == [newest] * 3
-        assert new.wait_archived(newest["revision"]) == history
-        assert new.restored(history) == newest
+        final_contents = new.contents(members[0])
+        assert {
+            key: kv for key, kv in final_contents["keys"].items() if key.startswith("app/")
+        } == acknowledged
+        assert [new.contents(member) for member in members] == [final_contents] * 3
+        assert new.wait_archived(final_contents["revision"]) == history
+        assert new.restored(history) == final_contents

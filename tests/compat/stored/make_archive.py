@@ -5,10 +5,11 @@
 
 plaintext.tar.xz   archive/ and the data directory data/ of the member that wrote it
 encrypted.tar.xz   the same for a second member, with its key in archive.key
-expected.json      for each of the two, the checkpoints: a time and the state that the running member served then
+expected.json      for each of the two, the checkpoints: a time and the state that the member served at that time
 
 The member's clock starts at a fixed date and advances by a day during a restart. In format 1 that causes a second base
-snapshot. Later formats measure the interval between base snapshots with a monotonic clock, so it is shortened instead.
+snapshot. Later formats measure the interval between base snapshots with a monotonic clock, so the generator shortens
+the interval instead.
 """
 
 import json
@@ -39,8 +40,8 @@ START = datetime(2025, 1, 1, tzinfo=UTC)
 QUIET_S = 1.5
 """Seconds without writes on each side of a checkpoint, since merged segments record times only to the second."""
 SEGMENTS = 105
-"""The number of small segments to write. The archiver merges 100 at a time; on a busy host it may write fewer, and the
-generator then fails instead of producing a fixture without a merged segment."""
+"""The number of small segments to write. The archiver merges 100 at a time; on a busy host the archiver may write fewer
+than 100, and the generator then fails instead of producing a fixture without a merged segment."""
 SHIFTED_CLOCK = """
 import time
 _time, _time_ns = time.time, time.time_ns
@@ -124,8 +125,8 @@ class Recording:
         self.member.calls.put(b"checkpoint", name.encode())
         time.sleep(QUIET_S)
         now = datetime.fromtimestamp(time.time() + self.shift_s, UTC).isoformat(timespec="milliseconds")
-        served = state(self.member.calls)
-        self.checkpoints.append({"name": name, "time": now.replace("+00:00", "Z"), "state": served})
+        served_state = state(self.member.calls)
+        self.checkpoints.append({"name": name, "time": now.replace("+00:00", "Z"), "state": served_state})
         time.sleep(QUIET_S)
         if not is_last:
             self.member.calls.delete(b"checkpoint")
@@ -179,9 +180,9 @@ def record(source, target, kind):
             recording.run()
         finally:
             recording.member.close()
-        with tarfile.open(target / f"{kind}.tar.xz", "w:xz", preset=9) as packed:
+        with tarfile.open(target / f"{kind}.tar.xz", "w:xz", preset=9) as tar:
             for path in (*sorted(directory.glob("archive*")), directory / "data"):
-                packed.add(path, path.name, filter=_without_owner)
+                tar.add(path, path.name, filter=_without_owner)
         return recording.checkpoints
 
 

@@ -17,7 +17,7 @@ FORMATS = sorted(path.name for path in Path(__file__).parent.glob("archive-*"))
 
 
 @dataclass
-class Stored:
+class StoredArchive:
     """An unpacked fixture, with its checkpoints by name."""
 
     directory: Path
@@ -53,47 +53,47 @@ class Stored:
 
 @pytest.mark.parametrize("name", FORMATS)
 def test_the_newest_state_is_restored(name, tmp_path):
-    stored = Stored.unpack(name, "encrypted", tmp_path)
-    assert stored.restored("newest") == stored.checkpoints["newest"]["state"]
+    archive = StoredArchive.unpack(name, "encrypted", tmp_path)
+    assert archive.restored("newest") == archive.checkpoints["newest"]["state"]
 
 
 @pytest.mark.deep
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("name", FORMATS)
 def test_every_checkpoint_is_restored_by_revision_and_by_time(name, kind, tmp_path):
-    stored = Stored.unpack(name, kind, tmp_path)
-    for label, checkpoint in stored.checkpoints.items():
+    archive = StoredArchive.unpack(name, kind, tmp_path)
+    for label, checkpoint in archive.checkpoints.items():
         expected = checkpoint["state"]
-        assert stored.restored(f"{label}-revision", f"--revision={expected['revision']}") == expected
+        assert archive.restored(f"{label}-revision", f"--revision={expected['revision']}") == expected
         # Format 1 ends at the last write, which is before the time of the last checkpoint.
         target = [] if (name, label) == ("archive-1", "newest") else [f"--at={checkpoint['time']}"]
-        assert stored.restored(f"{label}-time", *target) == expected
+        assert archive.restored(f"{label}-time", *target) == expected
 
 
 @pytest.mark.parametrize("kind", ["plaintext", pytest.param("encrypted", marks=pytest.mark.deep)])
 @pytest.mark.parametrize("name", FORMATS)
 def test_list_and_verify_accept_the_archive_and_detect_corruption(name, kind, tmp_path):
-    stored = Stored.unpack(name, kind, tmp_path)
+    archive = StoredArchive.unpack(name, kind, tmp_path)
     [history] = (tmp_path / "archive").glob("*/")
-    listed = output_of(KVCTL, "archive", "list", stored.url)
-    assert history.name in listed
-    assert f"1-{stored.checkpoints['newest']['state']['revision']}," in listed
-    verify = ("archive", "verify", stored.url, *key_flags(tmp_path))
+    listing = output_of(KVCTL, "archive", "list", archive.url)
+    assert history.name in listing
+    assert f"1-{archive.checkpoints['newest']['state']['revision']}," in listing
+    verify = ("archive", "verify", archive.url, *key_flags(tmp_path))
     output_of(KVCTL, *verify)
 
     segment = max(history.glob("*.log"), key=lambda path: path.stat().st_size)
     content = bytearray(segment.read_bytes())
     content[len(content) // 2] ^= 1
     segment.write_bytes(content)
-    failed = run(KVCTL, *verify)
-    assert failed.returncode == 1 and segment.name in failed.stderr
+    result = run(KVCTL, *verify)
+    assert result.returncode == 1 and segment.name in result.stderr
 
 
 @pytest.mark.parametrize("kind", ["encrypted", pytest.param("plaintext", marks=pytest.mark.deep)])
 @pytest.mark.parametrize("name", FORMATS)
 def test_an_upgraded_member_continues_its_archive(name, kind, tmp_path):
     """No restore needs --history, because there has only ever been one cluster."""
-    stored = Stored.unpack(name, kind, tmp_path)
+    archive = StoredArchive.unpack(name, kind, tmp_path)
     # The fixture is older than the default retention period.
     flags = (f"--archive-url={RELATIVE_URL}", "--archive-retention=0", *key_flags(tmp_path))
     member = member_of([program_path("kvstore")], tmp_path / "data", *flags)
@@ -105,14 +105,14 @@ def test_an_upgraded_member_continues_its_archive(name, kind, tmp_path):
 
     try:
         member.serve()
-        assert state(member.calls) == stored.checkpoints["newest"]["state"]
+        assert state(member.calls) == archive.checkpoints["newest"]["state"]
         member.calls.put(b"upgraded", b"yes")
         newest = state(member.calls)
         wait_for(is_archived, lambda: f"the write is archived:\n{member.log_tail()}")
     finally:
         member.close()
 
-    assert stored.restored("newest") == newest
-    earlier = stored.checkpoints["merged"]
-    assert stored.restored("earlier", f"--at={earlier['time']}") == earlier["state"]
-    output_of(KVCTL, "archive", "verify", stored.url, *key_flags(tmp_path))
+    assert archive.restored("newest") == newest
+    earlier = archive.checkpoints["merged"]
+    assert archive.restored("earlier", f"--at={earlier['time']}") == earlier["state"]
+    output_of(KVCTL, "archive", "verify", archive.url, *key_flags(tmp_path))

@@ -16,7 +16,9 @@ pytestmark = pytest.mark.parametrize(
 
 
 def unpack(fixture, directory):
-    """Returns this version installed next to the stored files, the stored history's ID, and the stored contents."""
+    """Unpacks a fixture. Returns an Installation of this version, the ID of the archive's history, and the expected
+    contents.
+    """
     with tarfile.open(fixture / "member.tar.xz") as packed:
         packed.extractall(directory)
     expected = json.loads((fixture / "expected.json").read_text())
@@ -24,13 +26,13 @@ def unpack(fixture, directory):
 
 
 def test_the_data_is_served_to_the_users_of_the_stored_certificates(fixture, tmp_path):
-    installed, _, contents = unpack(fixture, tmp_path)
-    member = installed.single_member("data")
+    installation, _, contents = unpack(fixture, tmp_path)
+    member = installation.single_member("data")
     try:
         member.start()
         wait_ready(member)
-        assert installed.contents(member) == contents
-        with installed.client([member.endpoint], "app") as client:
+        assert installation.contents(member) == contents
+        with installation.client([member.endpoint], "app") as client:
             client.put("app/new", "allowed")
             with pytest.raises(PermissionDenied):
                 client.put("forbidden", "")
@@ -40,40 +42,40 @@ def test_the_data_is_served_to_the_users_of_the_stored_certificates(fixture, tmp
 
 @pytest.mark.deep
 def test_the_archive_is_restored(fixture, tmp_path):
-    installed, history, contents = unpack(fixture, tmp_path)
-    assert installed.restored(history) == contents
+    installation, history, contents = unpack(fixture, tmp_path)
+    assert installation.restored(history) == contents
 
 
 @pytest.mark.deep
 def test_the_archive_continues_under_its_id(fixture, tmp_path):
-    installed, history, _ = unpack(fixture, tmp_path)
+    installation, history, _ = unpack(fixture, tmp_path)
     # The fixture will become older than the default retention period.
-    member = installed.single_member("data", f"--archive-url={RELATIVE_URL}", "--archive-retention=0")
+    member = installation.single_member("data", f"--archive-url={RELATIVE_URL}", "--archive-retention=0")
     try:
         member.start()
         wait_ready(member)
-        installed.kvctl(*installed.login([member.endpoint]), "put", "upgraded", "yes")
-        newest = installed.contents(member)
-        assert installed.wait_archived(newest["revision"]) == history
+        installation.kvctl(*installation.login([member.endpoint]), "put", "upgraded", "yes")
+        newest = installation.contents(member)
+        assert installation.wait_archived(newest["revision"]) == history
     finally:
         member.close()
-    assert installed.restored(history) == newest
+    assert installation.restored(history) == newest
 
 
 @pytest.mark.deep
 def test_the_stored_ca_renews_and_issues_certificates(fixture, tmp_path):
-    installed, _, contents = unpack(fixture, tmp_path)
+    installation, _, contents = unpack(fixture, tmp_path)
     certificate = tmp_path / "certs/members/n1/member.crt"
     before = certificate.read_bytes()
-    installed.kvctl("certs", "renew", "n1")
+    installation.kvctl("certs", "renew", "n1")
     assert certificate.read_bytes() != before
-    installed.kvctl("certs", "create-client", "late")
-    member = installed.single_member("data")
+    installation.kvctl("certs", "create-client", "late")
+    member = installation.single_member("data")
     try:
         member.start()
         wait_ready(member)
-        assert installed.contents(member) == contents  # The certificate of root is still the stored one.
-        with installed.client([member.endpoint], "late") as client, pytest.raises(PermissionDenied):
+        assert installation.contents(member) == contents  # The certificate of root is still the stored one.
+        with installation.client([member.endpoint], "late") as client, pytest.raises(PermissionDenied):
             client.get("app/1")
     finally:
         member.close()

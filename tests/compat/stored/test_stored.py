@@ -21,8 +21,8 @@ FORMATS = sorted(Path(__file__).parent.glob("format-*"))
 def test_stored_data_is_read_completely(stored, tmp_path):
     expected = json.loads((stored / "held.json").read_text())
     for kind in ("stopped", "killed"):
-        with tarfile.open(stored / f"{kind}.tar.xz") as packed:
-            packed.extractall(tmp_path / kind)
+        with tarfile.open(stored / f"{kind}.tar.xz") as tar:
+            tar.extractall(tmp_path / kind)
         assert served_from(tmp_path / kind / "data") == expected[kind]
     snapshot = tmp_path / "snapshot.db"
     snapshot.write_bytes(lzma.decompress((stored / "snapshot.db.xz").read_bytes()))
@@ -31,8 +31,8 @@ def test_stored_data_is_read_completely(stored, tmp_path):
 
 @pytest.mark.parametrize("stored", FORMATS, ids=lambda path: path.name)
 def test_a_stored_directory_is_saved_without_starting_a_member(stored, tmp_path):
-    with tarfile.open(stored / "stopped.tar.xz") as packed:
-        packed.extractall(tmp_path)
+    with tarfile.open(stored / "stopped.tar.xz") as tar:
+        tar.extractall(tmp_path)
     database, snapshot = tmp_path / "data/member/db/state.mdb", tmp_path / "snapshot.db"
     before = database.read_bytes()
     output_of(KVCTL, "snapshot", "save", str(snapshot), f"--data-dir={tmp_path}/data")

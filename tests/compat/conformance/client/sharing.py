@@ -33,7 +33,7 @@ async def resolve(result):
     return await result if inspect.isawaitable(result) else result
 
 
-def complete(coroutine):
+def run_synchronously(coroutine):
     """Runs a coroutine that never suspends."""
     with contextlib.suppress(StopIteration):
         coroutine.send(None)
@@ -56,13 +56,13 @@ class Workers:
             assert [os.waitpid(pid, 0)[1] for pid in pids] == [0] * WORKERS  # noqa: ASYNC222
         else:  # gevent turns these threads into greenlets
             with ThreadPoolExecutor(WORKERS) as pool:
-                list(pool.map(lambda number: complete(work(number)), range(WORKERS)))
+                list(pool.map(lambda number: run_synchronously(work(number)), range(WORKERS)))
 
     def _fork(self, work, number):
         if pid := os.fork():
             return pid
         try:
-            complete(work(number))
+            run_synchronously(work(number))
         except BaseException:
             traceback.print_exc()
             os._exit(1)
@@ -79,7 +79,7 @@ class Workers:
 
     def function(self, work):
         """Returns the coroutine function in the form that the client expects."""
-        return work if self.is_async else lambda *arguments: complete(work(*arguments))
+        return work if self.is_async else lambda *arguments: run_synchronously(work(*arguments))
 
     async def until(self, condition):
         deadline = time.monotonic() + TIMEOUT_S
@@ -88,7 +88,7 @@ class Workers:
             await asyncio.sleep(0.005) if self.is_async else time.sleep(0.005)  # noqa: ASYNC251
 
     async def exit_in_children(self, manager):
-        """Lets forked processes exit a block that they inherited, as sys.exit() does."""
+        """Makes forked processes exit an inherited `with` block, as sys.exit() would."""
 
         async def work(number):
             manager.__exit__(None, None, None)
@@ -155,13 +155,15 @@ async def at_most_two(workers, client, kind):
 
 @scenario("read_lock", "double_barrier")
 async def all_inside_together(workers, client, kind):
-    shared = client.read_lock("name") if kind == "read_lock" else client.double_barrier("name", WORKERS)
+    shared_object = (
+        client.read_lock("name") if kind == "read_lock" else client.double_barrier("name", WORKERS)
+    )
 
     async def have_all_arrived():
         return len(await resolve(client.values("inside/"))) == WORKERS
 
     async def work(number):
-        async with workers.block(shared):
+        async with workers.block(shared_object):
             await resolve(client.put(f"inside/{number}"))
             await workers.until(have_all_arrived)
 
@@ -213,11 +215,11 @@ async def run_one_at_a_time(workers, client, kind):
     async def job(*leadership):
         await assert_exclusive(client)
 
-    guarded = client.exclusive("name", timeout_s=None)(workers.function(job))
+    exclusive_job = client.exclusive("name", timeout_s=None)(workers.function(job))
 
     async def work(number):
         await resolve(
-            guarded() if kind == "exclusive" else client.run_as_leader("name", workers.function(job))
+            exclusive_job() if kind == "exclusive" else client.run_as_leader("name", workers.function(job))
         )
 
     await workers.run(work)
@@ -226,7 +228,7 @@ async def run_one_at_a_time(workers, client, kind):
 
 @scenario("lease", "group", "announce")
 async def stay_open_until_the_last_block_exits(workers, client, kind):
-    shared = {
+    shared_object = {
         "lease": lambda: client.lease(10),
         "group": lambda: client.group("name").join("member"),
         "announce": lambda: announce("web", port=9, endpoints=client),
@@ -236,37 +238,37 @@ async def stay_open_until_the_last_block_exits(workers, client, kind):
         return [kv for kv in (await resolve(client.get("", prefix=True))).kvs if kv.lease]
 
     async def work(number):
-        async with workers.block(shared):
+        async with workers.block(shared_object):
             assert await leased_keys()
 
-    async with workers.block(shared):
+    async with workers.block(shared_object):
         if kind == "lease":
-            await resolve(client.put("key", lease=shared))
-        before = await leased_keys()
+            await resolve(client.put("key", lease=shared_object))
+        keys_before = await leased_keys()
         if workers.mode != "fork" or kind == "lease":  # A child's own block would compete for the same name.
             await workers.run(work)
-        await workers.exit_in_children(shared)
-        assert await leased_keys() == before != []
+        await workers.exit_in_children(shared_object)
+        assert await leased_keys() == keys_before != []
 
 
 @scenario("view", "decoded", "Instances")
 async def follow_the_store(workers, client, kind):
-    shared = Instances("web", endpoints=client) if kind == "Instances" else client.view("config/")
-    decoded = shared.decoded(lambda snapshot: set(snapshot)) if kind == "decoded" else None
+    shared_object = Instances("web", endpoints=client) if kind == "Instances" else client.view("config/")
+    decoded = shared_object.decoded(lambda snapshot: set(snapshot)) if kind == "decoded" else None
 
     async def work(number):
         if kind == "Instances":
             async with workers.block(announce("web", address=f"127.0.0.1:{number + 1}", endpoints=client)):
                 await workers.until(
-                    lambda: f"127.0.0.1:{number + 1}" in [instance.address for instance in shared]
+                    lambda: f"127.0.0.1:{number + 1}" in [instance.address for instance in shared_object]
                 )
         else:
             await resolve(client.put(f"config/{number}"))
-            await workers.until(lambda: f"config/{number}" in (decoded.get() if decoded else shared))
+            await workers.until(lambda: f"config/{number}" in (decoded.get() if decoded else shared_object))
 
-    async with workers.block(shared):
+    async with workers.block(shared_object):
         await workers.run(work)
-        await workers.exit_in_children(shared)
+        await workers.exit_in_children(shared_object)
         await work(WORKERS)
 
 
@@ -297,11 +299,11 @@ async def main(workers, endpoint):
     async with workers.block((aio.Client if workers.is_async else sync.Client)(endpoint)) as client:
         for kind, function in SCENARIOS.items():
             await resolve(client.delete("", prefix=True))
-            before = set(await resolve(client.leases()))
+            leases_before = set(await resolve(client.leases()))
             await function(workers, client, kind)
 
-            async def has_no_leases(before=before):
-                return set(await resolve(client.leases())) <= before
+            async def has_no_leases(leases_before=leases_before):
+                return set(await resolve(client.leases())) <= leases_before
 
             await workers.until(has_no_leases)
             print(kind, flush=True)
@@ -309,4 +311,4 @@ async def main(workers, endpoint):
 
 if __name__ == "__main__":
     workers_of_mode = Workers(sys.argv[1])
-    (asyncio.run if workers_of_mode.is_async else complete)(main(workers_of_mode, sys.argv[2]))
+    (asyncio.run if workers_of_mode.is_async else run_synchronously)(main(workers_of_mode, sys.argv[2]))

@@ -41,15 +41,15 @@ async def test_a_member_fails_during_calls(cluster, fault, timeout_s):
             async with Client(endpoint) as other:
                 version = (await other.get("a")).kvs[0].version
         cluster.members[0].pause()
-        writing = asyncio.create_task(client.put("a", "2"))
-        reading = asyncio.create_task(client.get("a", serializable=True))
+        write_task = asyncio.create_task(client.put("a", "2"))
+        read_task = asyncio.create_task(client.get("a", serializable=True))
         await asyncio.sleep(0.05)
         if fault == "dies":
             cluster.members[0].kill()
-        assert (await reading).kvs[0].value == b"1"
-        with pytest.raises(errors.OutcomeUnknown) as unknown:
-            await writing
-        assert not unknown.value.definite
+        assert (await read_task).kvs[0].value == b"1"
+        with pytest.raises(errors.OutcomeUnknown) as raised:
+            await write_task
+        assert not raised.value.definite
         await client.get("a")  # This read fails over to another member, and waits for a leader.
         await client.put("a", "3")
         assert (await client.get("a")).kvs[0].version == version + 1
@@ -85,14 +85,14 @@ async def test_a_watch_leaves_a_member_without_a_leader(cluster):
         await watch.created()
         for member in cluster.members[1:]:
             member.pause()
-        waiting = asyncio.ensure_future(anext(watch))
+        next_batch = asyncio.ensure_future(anext(watch))
         clock = asyncio.get_running_loop().time
         await until(lambda: client.caller.choice.order(clock())[0].name != cluster.endpoints[0])
         for member in cluster.members[1:]:
             member.resume()
         async with Client(cluster.endpoints[1]) as other:
             put = await other.put("a", "1")
-        assert (await waiting).events[0].kv.mod_revision == put.revision
+        assert (await next_batch).events[0].kv.mod_revision == put.revision
 
 
 async def test_a_watch_fails_if_its_resume_revision_was_compacted(cluster):
@@ -104,11 +104,11 @@ async def test_a_watch_fails_if_its_resume_revision_was_compacted(cluster):
             await asyncio.to_thread(member.wait_ready)
         async with Client(cluster.endpoints[1:]) as other:
             for _ in range(3):
-                last = (await other.put("a", "x")).revision
-            await other.compact(last, physical=True)
-        # This call blocks the event loop, so the watch cannot resume while the member lags and still has the events.
+                last_revision = (await other.put("a", "x")).revision
+            await other.compact(last_revision, physical=True)
+        # This call blocks the event loop. Otherwise the watch could resume before the member applies the compaction.
         cluster.members[0].serve()
         with pytest.raises(errors.Compacted) as raised:
             while True:
                 await anext(watch)
-        assert raised.value.compact_revision == last
+        assert raised.value.compact_revision == last_revision

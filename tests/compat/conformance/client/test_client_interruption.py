@@ -1,4 +1,4 @@
-"""Invariant: wherever an operation is interrupted, its caller afterward holds nothing, and no value is lost.
+"""Invariant: wherever an operation is interrupted, it leaves no lock, lease or task behind, and no value is lost.
 
 Each test interrupts an operation at its first suspension point, then at its second, and so on until it completes.
 """
@@ -17,6 +17,7 @@ from kvstore.discovery import Instances, announce
 from tools.launcher.waiting import until, wait_for
 
 TTL_S = 600  # A leaked lease must not expire while the test waits.
+# The client's context managers, by kind.
 BLOCKS = {
     "lease": lambda client: client.lease(TTL_S),
     "lock": lambda client: client.lock("name", ttl_s=TTL_S),
@@ -34,22 +35,22 @@ READERS = ("queue", "priority_queue", "watch", "changes", "observe_leader")
 
 
 async def canceled_at(point, operation, rng):
-    """Runs the coroutine, and cancels it at its suspension point with this number. Returns whether it was canceled, and
-    whether it reached that point.
+    """Runs the coroutine, and cancels it at its suspension point with this number. Returns two booleans: whether it
+    was canceled, and whether it reached that point.
 
     The cancellation arrives immediately, after a random delay, or just when the awaited result is ready. Sometimes a
     second cancellation interrupts the cleanup.
     """
 
     @types.coroutine
-    def counted():
-        steps, thrown = operation.__await__(), None
+    def count_suspensions():
+        steps, pending_exception = operation.__await__(), None
         for number in itertools.count():
             try:
-                awaited = steps.send(None) if thrown is None else steps.throw(thrown)
+                awaited = steps.send(None) if pending_exception is None else steps.throw(pending_exception)
             except StopIteration:
                 return
-            if number == point or (thrown is not None and rng.random() < 0.3):
+            if number == point or (pending_exception is not None and rng.random() < 0.3):
                 moment = rng.choice(["immediately", "delayed", "ready"])
                 if moment == "ready" and awaited is not None:
                     awaited.add_done_callback(lambda _: task.cancel())
@@ -57,20 +58,20 @@ async def canceled_at(point, operation, rng):
                     task.get_loop().call_later(rng.uniform(0, 0.001) * (moment == "delayed"), task.cancel)
             try:
                 yield awaited
-                thrown = None
+                pending_exception = None
             except asyncio.CancelledError as cancellation:
-                thrown = cancellation
-            reached.append(number)
+                pending_exception = cancellation
+            points_reached.append(number)
 
     async def run():
-        await counted()
+        await count_suspensions()
 
-    reached = []
+    points_reached = []
     task = asyncio.create_task(run())
     await asyncio.wait((task,))
     if not task.cancelled():
         task.result()
-    return task.cancelled(), point in reached
+    return task.cancelled(), point in points_reached
 
 
 async def cancel_everywhere(seed, attempt):
@@ -131,7 +132,7 @@ def blocking(cluster):
 @pytest.mark.parametrize("kind", [*BLOCKS, "contended lock", "exclusive", "run_as_leader"])
 async def test_canceled_block_leaves_nothing_held(client, kind):
     leases, tasks = set(await client.leases()), asyncio.all_tasks()
-    shared = BLOCKS.get(kind, BLOCKS["lock"])(client)
+    manager = BLOCKS.get(kind, BLOCKS["lock"])(client)
 
     async def work(*leadership):
         await asyncio.sleep(0)
@@ -141,7 +142,7 @@ async def test_canceled_block_leaves_nothing_held(client, kind):
             return await client.exclusive("name", ttl_s=TTL_S)(work)()
         if kind == "run_as_leader":
             return await client.run_as_leader("name", work, ttl_s=TTL_S)
-        async with shared:
+        async with manager:
             await work()
 
     async def holds_nothing():
@@ -157,9 +158,9 @@ async def test_canceled_block_leaves_nothing_held(client, kind):
     async def attempt(run):
         if kind == "contended lock":
             async with client.lock("name") as other:
-                releasing = asyncio.create_task(release_when_awaited(other))
+                release_task = asyncio.create_task(release_when_awaited(other))
                 await run(operation())
-                releasing.cancel()
+                release_task.cancel()
         else:
             await run(operation())
         await until(holds_nothing, lambda: f"nothing is held: {asyncio.all_tasks() - tasks}")
@@ -192,10 +193,10 @@ async def test_canceled_read_loses_nothing(client, kind):
             async def read():
                 received.append(await (queue.get() if items is None else anext(items)))
 
-            writing = asyncio.ensure_future(queue.put(value) if items is None else write(value))
+            write_task = asyncio.ensure_future(queue.put(value) if items is None else write(value))
             if await run(read()):
                 await asyncio.wait_for(read(), 20)
-            await writing
+            await write_task
             assert len(received) == 1
             assert repr(value) in repr(received)
 
@@ -214,23 +215,23 @@ async def test_canceled_update_does_not_block_the_next(client):
 @pytest.mark.parametrize("kind", [*BLOCKS, "acquire"])
 def test_interrupted_block_leaves_nothing_held(blocking, kind):
     leases = set(blocking.leases())
-    shared = BLOCKS.get(kind, BLOCKS["lock"])(blocking)
+    manager = BLOCKS.get(kind, BLOCKS["lock"])(blocking)
 
     def operation():
         if kind == "acquire":
-            shared.acquire()
+            manager.acquire()
         else:
-            with shared:
+            with manager:
                 pass
 
     gc.collect()
     for point in itertools.count():
         was_interrupted = interrupted_at(point, operation)
         if kind == "acquire":
-            assert shared.is_held != was_interrupted
-            shared.release()
+            assert manager.is_held != was_interrupted
+            manager.release()
         wait_for(lambda: set(blocking.leases()) <= leases, f"no lease is left after point {point}")
-        assert getattr(getattr(shared, "_of", shared), "_blocks", 0) == 0
+        assert getattr(getattr(manager, "_of", manager), "_blocks", 0) == 0
         if not was_interrupted:
             assert point > 5
             return

@@ -35,12 +35,17 @@ async def test_ranges(client):
     assert await keys("k/a", range_end="k/c") == ["k/a", "k/b"]
     assert await keys("", prefix=True, sort_order="descend") == ["k/d", "k/c", "k/b", "k/a"]
     assert await keys("k/", prefix=True, sort_order="ascend", sort_target="value", limit=2) == ["k/d", "k/c"]
-    limited = await client.get("k/", prefix=True, limit=3, keys_only=True, serializable=True)
-    assert (len(limited.kvs), limited.more, limited.count, limited.kvs[0].value) == (3, True, 4, b"")
-    counted = await client.get("k/", prefix=True, count_only=True)
-    assert (counted.kvs, counted.count) == ([], 4)
-    newest = limited.revision
-    assert await keys("k/", prefix=True, min_mod_revision=newest) == ["k/d"]
+    limited_result = await client.get("k/", prefix=True, limit=3, keys_only=True, serializable=True)
+    assert (
+        len(limited_result.kvs),
+        limited_result.more,
+        limited_result.count,
+        limited_result.kvs[0].value,
+    ) == (3, True, 4, b"")
+    count_result = await client.get("k/", prefix=True, count_only=True)
+    assert (count_result.kvs, count_result.count) == ([], 4)
+    newest_revision = limited_result.revision
+    assert await keys("k/", prefix=True, min_mod_revision=newest_revision) == ["k/d"]
 
 
 async def test_transactions(client):
@@ -97,17 +102,17 @@ async def test_invalid_requests_raise_specific_errors(client):
 
 
 async def test_a_reply_above_the_limit_is_an_error(cluster):
-    async with Client(cluster.endpoints, max_message_bytes=100_000) as small:
+    async with Client(cluster.endpoints, max_message_bytes=100_000) as small_client:
         async with Client(cluster.endpoints) as client:
             await client.put("big", b"x" * 200_000)
             assert len((await client.get("big")).kvs[0].value) == 200_000
             with pytest.raises(errors.ClientError, match="larger than max"):
-                await small.get("big")
+                await small_client.get("big")
             with pytest.raises(errors.OutcomeUnknown):  # the key is deleted, but the response is too large
-                await small.delete("big", prev_kv=True)
+                await small_client.delete("big", prev_kv=True)
             assert (await client.get("big")).count == 0
         with pytest.raises(errors.RequestTooLarge):
-            await small.put("big", b"x" * 200_000)
+            await small_client.put("big", b"x" * 200_000)
 
 
 async def test_leases(client):
@@ -140,10 +145,10 @@ async def test_a_lease_session_lives_as_long_as_its_block(client):
 
 
 async def test_members_and_status(client, cluster):
-    async def published():
+    async def members_with_client_urls():
         return [member for member in await client.members() if member.client_urls]
 
-    (member,) = await until(published, "the member publishes its client URL")
+    (member,) = await until(members_with_client_urls, "the member publishes its client URL")
     status = await client.status()
     assert status.member_id == member.id == status.leader
     assert member.client_urls == [f"http://{cluster.endpoints[0]}"]
@@ -184,13 +189,13 @@ async def test_json(client):
 async def test_a_scan_shows_one_revision_however_long_it_takes(client):
     for number in range(25):
         await client.put(f"s/{number:02}", str(number))
-    seen = []
+    pairs = []
     async for kv in client.scan("s/", page_size=10):
-        if not seen:
+        if not pairs:
             await client.put("s/20", "changed")
             await client.delete("s/21")
-        seen.append((kv.key, kv.value))
-    assert seen == [(f"s/{number:02}", str(number).encode()) for number in range(25)]
+        pairs.append((kv.key, kv.value))
+    assert pairs == [(f"s/{number:02}", str(number).encode()) for number in range(25)]
 
 
 async def test_compare_and_swap(client):
@@ -204,11 +209,11 @@ async def test_compare_and_swap(client):
 
 
 async def test_concurrent_updates_from_several_clients_are_all_applied(client, cluster):
-    seen = []
+    old_values = []
 
     def change(old):
-        seen.append(old)
-        if len(seen) == 1:  # Another process writes between the read and the write.
+        old_values.append(old)
+        if len(old_values) == 1:  # Another process writes between the read and the write.
             with sync.Client(cluster.endpoints) as other:
                 other.put("u", "x")
         return (old or b"").decode() + "x"
@@ -219,7 +224,7 @@ async def test_concurrent_updates_from_several_clients_are_all_applied(client, c
 
     await asyncio.gather(*(update_twice() for _ in range(4)))
     assert await client.value("u") == b"x" * 9
-    assert len(seen) > 8
+    assert len(old_values) > 8
     assert await client.update("u", lambda old: None) is None
     assert await client.value("u") is None
 

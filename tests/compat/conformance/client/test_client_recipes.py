@@ -40,7 +40,7 @@ async def test_a_lock_is_exclusive_and_granted_in_request_order(client):
     assert await client.values("job/") == {}
 
 
-async def test_a_lost_lease_is_reported_and_fenced(client):
+async def test_a_lost_lease_is_reported_and_guarded_writes_fail(client):
     with pytest.raises(LeaseLost):
         async with client.lock("job", ttl_s=1) as lock:
             assert (await client.txn([lock.held], [Op.put("state", "mine")])).succeeded
@@ -56,8 +56,8 @@ async def test_a_waiter_whose_lease_is_revoked_does_not_get_the_lock(client):
     async with client.lock("job"):
         waiter = asyncio.create_task(client.lock("job", ttl_s=60).acquire())
         await until_queued(client, "job/", 2)
-        *_, last = (await client.get("job/", prefix=True, sort_target="create", sort_order="ascend")).kvs
-        await client.lease_revoke(last.lease)
+        *_, waiter_kv = (await client.get("job/", prefix=True, sort_target="create", sort_order="ascend")).kvs
+        await client.lease_revoke(waiter_kv.lease)
     with pytest.raises(LeaseLost):
         await waiter
 
@@ -74,24 +74,24 @@ async def test_read_locks_are_shared_and_write_locks_are_exclusive(client):
 
 
 async def test_an_observer_sees_proclamations_and_a_new_leader(client):
-    seen = asyncio.Queue()
+    leader_values = asyncio.Queue()
 
     async def follow():
         async for leader in client.observe_leader("boss"):
-            await seen.put(leader.value)
+            await leader_values.put(leader.value)
 
     follower = asyncio.create_task(follow())
     assert await client.leader("boss") is None
     async with client.leadership("boss", "a") as leadership:
-        assert await seen.get() == b"a"
+        assert await leader_values.get() == b"a"
         await leadership.proclaim("b")
-        assert await seen.get() == b"b"
+        assert await leader_values.get() == b"b"
         leader = await client.leader("boss")
         assert leader is not None and (leader.value, leader.token) == (b"b", leadership.token)
         successor = asyncio.create_task(client.leadership("boss", "c").acquire())
         await until_queued(client, "boss/", 2)
     assert await successor > leader.token
-    assert await seen.get() == b"c"
+    assert await leader_values.get() == b"c"
     follower.cancel()
 
 
@@ -189,7 +189,7 @@ async def test_unrelated_keys_are_not_group_members_or_barrier_participants(clie
 
 
 class LateWrite:
-    """Holds back one write of a client. That write raises OutcomeUnknown, and reaches the server only when arrive() is
+    """Delays one write of a client. That write raises OutcomeUnknown, and reaches the server only when arrive() is
     called. `position` selects the write, counting from 1."""
 
     def __init__(self, client, position=1):
@@ -212,27 +212,27 @@ class LateWrite:
 
 async def test_a_delayed_proclamation_does_not_replace_a_newer_one(client):
     async with client.leadership("chief", "1") as leadership:
-        late = LateWrite(client)
+        late_write = LateWrite(client)
         await leadership.proclaim("2")
         await leadership.proclaim("3")
-        await late.arrive()
+        await late_write.arrive()
         assert (await client.leader("chief")).value == b"3"
 
 
 @pytest.mark.parametrize("delayed_call", ["join", "show"])
 async def test_a_delayed_member_value_does_not_replace_a_newer_one(client, delayed_call):
     group = client.group("workers")
-    late = LateWrite(client, 1 if delayed_call == "join" else 2)
+    late_write = LateWrite(client, 1 if delayed_call == "join" else 2)
     async with group.join("w", "1") as member:
         await member.show("2")
         await member.show("3")
-        await late.arrive()
+        await late_write.arrive()
         assert await group.members() == {"w": b"3"}
 
 
 async def test_a_delayed_write_does_not_leave_a_double_barrier_open(client):
-    late = LateWrite(client, 2)
+    late_write = LateWrite(client, 2)
     async with client.double_barrier("both", 1):
         pass
-    await late.arrive()
+    await late_write.arrive()
     assert await client.values("both/") == {}

@@ -1,4 +1,5 @@
-"""Runs every recipe while leaders are killed. No update may be lost or repeated, and mutual exclusion must hold.
+"""Runs every recipe (lock, queue, counter and so on) while Raft leaders are killed. No update may be lost or repeated,
+and mutual exclusion must hold.
 
 TEST_SERVERS=/path/to/etcd runs it against another server.
 """
@@ -79,8 +80,8 @@ class Holders:
 
 
 async def locks(client, done):
-    """Each holder increments a counter, and records that in a separate key."""
-    numbers, tokens, written = count(), [], set()
+    """Each holder increments a counter, and records the increment in a separate key."""
+    numbers, tokens, acknowledged_entries = count(), [], set()
 
     async def add():
         entry = f"entries/{next(numbers)}"
@@ -88,12 +89,14 @@ async def locks(client, done):
             before = int(await client.value("count", b"0") or 0)
             put = [Op.put("count", str(before + 1)), Op.put(entry)]
             if (await client.txn([lock.held], put)).succeeded:
-                written.add(entry)
+                acknowledged_entries.add(entry)
                 tokens.append(lock.token)
 
-    await asyncio.gather(*(repeat_until(add, lambda: done.is_set() and written) for _ in range(3)))
+    await asyncio.gather(
+        *(repeat_until(add, lambda: done.is_set() and acknowledged_entries) for _ in range(3))
+    )
     entries = await client.values("entries/")
-    assert written <= entries.keys(), "an acknowledged write is lost"
+    assert acknowledged_entries <= entries.keys(), "an acknowledged write is lost"
     assert int(await client.value("count") or 0) == len(entries), "two clients held the lock concurrently"
     assert tokens == sorted(tokens), "a later holder had a lower token"
 
@@ -133,21 +136,21 @@ async def semaphores(client, done):
 
 
 async def elections(client, done):
-    """An observer sees the leaders in the order of their terms."""
-    leaders, seen = Holders(client, 1), []
+    """An observer sees the election's leaders in the order in which they were elected."""
+    leaders, observed_tokens = Holders(client, 1), []
 
     async def lead():
         await leaders.hold(client.leadership("boss", "a", ttl_s=5), Op.put("order"))
 
     async def observe():
         async for leader in client.observe_leader("boss"):
-            seen.append(leader.token)
+            observed_tokens.append(leader.token)
 
     observer = asyncio.create_task(observe())
-    await asyncio.gather(*(repeat_until(lead, lambda: done.is_set() and seen) for _ in range(2)))
+    await asyncio.gather(*(repeat_until(lead, lambda: done.is_set() and observed_tokens) for _ in range(2)))
     assert not observer.done(), "the observer stopped"
     observer.cancel()
-    assert seen == sorted(seen), "terms were seen out of order"
+    assert observed_tokens == sorted(observed_tokens), "terms were seen out of order"
 
 
 async def barriers(client, done):
@@ -167,11 +170,11 @@ async def barriers(client, done):
 
     gate = client.barrier("gate")
     await until_known(gate.close)
-    waiting = asyncio.create_task(gate.wait())
+    wait_task = asyncio.create_task(gate.wait())
     await asyncio.gather(run_rounds("a"), run_rounds("b"))
-    assert not waiting.done(), "a closed barrier let a client through"
+    assert not wait_task.done(), "a closed barrier let a client through"
     await until_known(gate.open)
-    await waiting
+    await wait_task
 
 
 async def queues(client, done):
@@ -241,7 +244,7 @@ async def views(client, done):
                 assert view.revision >= revision, "the revision of the view decreased"
                 revision = view.revision
 
-        following = asyncio.create_task(follow())
+        follow_task = asyncio.create_task(follow())
         numbers = map(str, count())
 
         async def write():
@@ -249,8 +252,8 @@ async def views(client, done):
             await client.txn(success=[Op.put("pair/a", number), Op.put("pair/b", number)])
 
         await repeat_until(write, done.is_set)
-        stored = await client.get("pair/", prefix=True)
-        while view.revision < max(kv.mod_revision for kv in stored.kvs):  # noqa: ASYNC110
+        final_state = await client.get("pair/", prefix=True)
+        while view.revision < max(kv.mod_revision for kv in final_state.kvs):  # noqa: ASYNC110
             await asyncio.sleep(PAUSE_S)
-        assert dict(view) == {kv.key.decode(): kv.value for kv in stored.kvs}
-    await following
+        assert dict(view) == {kv.key.decode(): kv.value for kv in final_state.kvs}
+    await follow_task

@@ -134,11 +134,11 @@ async def test_contention_does_not_multiply_requests(client, cluster, kind, requ
         async with semaphore:
             pass
 
-    async with Client(cluster.endpoints, interceptors=[count]) as counted:
+    async with Client(cluster.endpoints, interceptors=[count]) as counting_client:
         call = {
-            "counter": counted.counter("name").add,
-            "queue": counted.queue("name").get,
-            "semaphore": lambda: hold(counted.semaphore("name", 2)),
+            "counter": counting_client.counter("name").add,
+            "queue": counting_client.queue("name").get,
+            "semaphore": lambda: hold(counting_client.semaphore("name", 2)),
         }[kind]
         calls = asyncio.gather(*(call() for _ in range(callers)))
         for _ in range(callers if kind == "queue" else 0):
@@ -154,11 +154,11 @@ def test_reader_of_a_view_sees_whole_transactions(blocking):
             blocking.txn([], [*(Op.put(f"config/{key}", str(number)) for key in range(20)), extra])
 
     with blocking.view("config/") as view, ThreadPoolExecutor(1) as pool:
-        empty, writing = view.snapshot(), pool.submit(write)
+        empty_snapshot, write_future = view.snapshot(), pool.submit(write)
         while view.get("config/0") != b"59":
             assert len({value for _, value in view.items()}) <= 1
-        writing.result()
-        assert dict(empty) == {}
+        write_future.result()
+        assert dict(empty_snapshot) == {}
 
 
 async def test_view_that_is_not_open_is_never_silently_empty(client, blocking):

@@ -45,14 +45,14 @@ async def test_a_fragmented_revision_is_reassembled(client):
             await client.put(f"big{i}", b"x" * 900_000)
         async with client.watch(
             "big", prefix=True, start_revision=first.revision, prev_kv=True, progress_notify=False
-        ) as late:
-            received = await next_events(late, 5)
+        ) as replay_watch:
+            received = await next_events(replay_watch, 5)
         assert [len(e.kv.value) for e in received] == [900_000] * 5
         deletion = await client.delete("big", prefix=True)
         async with client.watch(
             "big", prefix=True, start_revision=deletion.revision, prev_kv=True, progress_notify=False
-        ) as late:
-            batch = await anext(late)
+        ) as replay_watch:
+            batch = await anext(replay_watch)
         assert [e.type for e in batch.events] == ["DELETE"] * 5
         assert sum(len(e.prev_kv.value) for e in batch.events if e.prev_kv) == 4_500_000
 
@@ -67,12 +67,12 @@ async def test_history_filters_and_cancel(client):
     assert [e.kv.value for e in await next_events(puts, 2)] == [b"1", b"2"]
     await puts.cancel()
     assert [batch async for batch in puts] == []
-    waiting = asyncio.ensure_future(anext(deletes, None))
+    next_batch = asyncio.ensure_future(anext(deletes, None))
     await asyncio.sleep(0.02)
     await deletes.cancel()
-    while (batch := await waiting) is not None:  # a progress notification may arrive first
+    while (batch := await next_batch) is not None:  # a progress notification may arrive first
         assert batch.is_progress
-        waiting = asyncio.ensure_future(anext(deletes, None))
+        next_batch = asyncio.ensure_future(anext(deletes, None))
 
 
 async def test_a_read_that_times_out_loses_no_events(client):
@@ -94,16 +94,16 @@ async def test_a_read_that_times_out_loses_no_events(client):
 
 async def test_progress_moves_an_idle_watch_past_a_compaction(client):
     async with client.watch("idle") as watch:
-        created = await watch.created()
-        last = created
+        start_revision = await watch.created()
+        last_revision = start_revision
         for _ in range(5):
-            last = (await client.put("busy", "x")).revision
+            last_revision = (await client.put("busy", "x")).revision
         async with asyncio.timeout(5):
             batch = await anext(watch)
-            while batch.revision < last:
+            while batch.revision < last_revision:
                 batch = await anext(watch)
         assert batch.is_progress and batch.events == []
-        assert watch.next_revision == last + 1
+        assert watch.next_revision == last_revision + 1
 
 
 async def test_progress_on_request(client):
@@ -142,10 +142,10 @@ async def test_closing_the_client_ends_its_watches(cluster):
     watch, idle = client.watch("a", progress_notify=False), client.watch("b")
     await watch.created()
     await idle.created()
-    waiting = asyncio.ensure_future(anext(watch, None))
+    next_batch = asyncio.ensure_future(anext(watch, None))
     await asyncio.sleep(0.02)
     await client.close()
-    assert await waiting is None
+    assert await next_batch is None
     assert [batch async for batch in idle] == []
 
 

@@ -3,6 +3,7 @@
     TEST_SERVERS=/path/of/etcd python -m tests.compat.conformance.migration.pause 10 100 1000
 
 One client increments a counter throughout. The pause is the longest time between two acknowledged increments.
+The comparison is the step in which a kvstore member checks its copy against etcd's database.
 """
 
 import argparse
@@ -33,8 +34,8 @@ def measure(megabytes, value_bytes, size):
                 for number in range(first, first + KEYS_PER_TRANSACTION)
             ]
             calls("KV/Txn", pb.TxnRequest(success=puts), timeout_s=60.0)
-        ours = stack.enter_context(running_successors(cluster))
-        successors = dict(zip(cluster.members, ours.members, strict=True))
+        kvstore_cluster = stack.enter_context(running_successors(cluster))
+        successors = dict(zip(cluster.members, kvstore_cluster.members, strict=True))
         load = CounterLoad(cluster.endpoints, stack)
         load.wait_for_writes()
         load.take_longest_pause()
@@ -50,7 +51,7 @@ def measure(megabytes, value_bytes, size):
                 )
             load.wait_for_writes()
         load.check()
-        logs = "".join(member.log_path.read_text() for member in ours.members)
+        logs = "".join(member.log_path.read_text() for member in kvstore_cluster.members)
         comparison_s = max(map(float, re.findall(r"the copy equals etcd's database.*took\W+([\d.]+)s", logs)))
         return load.take_longest_pause(), comparison_s, "copying etcd's database again" in logs
 

@@ -1,5 +1,5 @@
-"""Tests `kvctl migrate --cutover` from kvstore to etcd. The successor is verified, and the command can be interrupted
-safely in every state."""
+"""Tests `kvctl migrate --cutover` from kvstore to etcd. The successor is the etcd cluster to which the kvstore members
+forward their clients afterward. The command must verify the successor, and be safe to interrupt in every state."""
 
 import contextlib
 import signal
@@ -80,10 +80,14 @@ def write_outcome(pair, key):
 @pytest.mark.parametrize(("state", "signal_number", "outcome", "disarm"), list(transitions()))
 def test_abort_and_retry(tmp_path, state, signal_number, outcome, disarm):
     with migration_pair("kvstore", "etcd", tmp_path, short_ttl_s=500) as pair:
-        ours, etcd = pair.members
-        (ours.data_dir / "successor").write_text(etcd.endpoint)
-        flags = [f"--from=http://{ours.endpoint}", f"--endpoints={etcd.endpoint}", f"--state={pair.state}"]
-        stopped = subprocess.run(
+        kvstore_member, etcd = pair.members
+        (kvstore_member.data_dir / "successor").write_text(etcd.endpoint)
+        flags = [
+            f"--from=http://{kvstore_member.endpoint}",
+            f"--endpoints={etcd.endpoint}",
+            f"--state={pair.state}",
+        ]
+        process = subprocess.run(
             [
                 sys.executable,
                 "-c",
@@ -98,12 +102,12 @@ def test_abort_and_retry(tmp_path, state, signal_number, outcome, disarm):
             env=clean_environment(),
             timeout=TIMEOUT_S,
         )
-        assert stopped.returncode == (130 if signal_number == signal.SIGINT else -signal_number), (
-            stopped.stderr
+        assert process.returncode == (130 if signal_number == signal.SIGINT else -signal_number), (
+            process.stderr
         )
         assert write_outcome(pair, b"after the abort") == outcome
         if disarm:
-            assert run_kvctl([f"--endpoints={ours.endpoint}", "alarm", "disarm"])[0] == 0
+            assert run_kvctl([f"--endpoints={kvstore_member.endpoint}", "alarm", "disarm"])[0] == 0
             assert write_outcome(pair, b"after the rollback") == "writable"
         before = pair.source.range_all()
         status, out, errors = pair.run("--cutover")
@@ -141,10 +145,10 @@ def test_abort_and_retry(tmp_path, state, signal_number, outcome, disarm):
         ),
     ],
 )
-def test_changed_access_prevents_a_cutover(tmp_path, method, fields, reason):
+def test_a_changed_user_or_role_prevents_a_cutover(tmp_path, method, fields, reason):
     with migration_pair("kvstore", "etcd", tmp_path, short_ttl_s=500) as pair:
-        ours, etcd = pair.members
-        (ours.data_dir / "successor").write_text(etcd.endpoint)
+        kvstore_member, etcd = pair.members
+        (kvstore_member.data_dir / "successor").write_text(etcd.endpoint)
         pair.source(f"Auth/{method}", getattr(pb, f"Auth{method}Request")(**fields))
         status, out, errors = pair.run("--cutover")
         assert status and reason in errors and "Equal" not in out
@@ -152,23 +156,23 @@ def test_changed_access_prevents_a_cutover(tmp_path, method, fields, reason):
 
 
 def test_etcd_rejects_an_old_token_without_waiting(tmp_path):
-    """The token ends with an index that etcd's new log has not reached."""
+    """The token ends with a Raft index that etcd's new log has not reached, and etcd must not wait for that index."""
     with migration_pair("kvstore", "etcd", tmp_path, short_ttl_s=500) as pair:
-        ours, etcd = pair.members
+        kvstore_member, etcd = pair.members
         for calls in (pair.source, pair.target):
             calls("Auth/AuthEnable", pb.AuthEnableRequest())
         login = pb.AuthenticateRequest(name="root", password="of root")
         token = pair.source("Auth/Authenticate", login).token
-        (ours.data_dir / "successor").write_text(ours.endpoint)
+        (kvstore_member.data_dir / "successor").write_text(kvstore_member.endpoint)
         flags = ["--cutover", "--from-user=root:of root", "--user=root:of root"]
         status, _, errors = pair.run(*flags)
         assert status and "does not respond like the target" in errors
-        (ours.data_dir / "successor").write_text(etcd.endpoint)
+        (kvstore_member.data_dir / "successor").write_text(etcd.endpoint)
         status, out, errors = pair.run(*flags)
         assert (status, errors) == (0, ""), out
         with pytest.raises(grpc.RpcError, match="invalid auth token"):
-            far_ahead = f"{token.rpartition('.')[0]}.1000000"
-            pair.target("KV/Put", pb.PutRequest(key=b"k"), metadata=[("token", far_ahead)])
+            future_token = f"{token.rpartition('.')[0]}.1000000"
+            pair.target("KV/Put", pb.PutRequest(key=b"k"), metadata=[("token", future_token)])
 
 
 @pytest.fixture(scope="module")
@@ -192,21 +196,25 @@ async def verify_addresses(source, target, addresses, **settings):
 async def test_every_address_of_every_member_must_lead_to_the_target(clusters, monkeypatch, caplog):
     monkeypatch.setattr(live_successor, "WAIT_S", 0.0)
     source, target = clusters
-    good, closed = target.endpoints[0], f"127.0.0.1:{free_ports(1)[0]}"
-    assert not await verify_addresses(source, good, [None] * 3)
-    assert await verify_addresses(source, good, [good, f"http://{good}\n", f"{closed},{good}"])
-    assert f"m3, {closed}, does not accept connections" in caplog.text
+    target_address, closed_address = target.endpoints[0], f"127.0.0.1:{free_ports(1)[0]}"
+    assert not await verify_addresses(source, target_address, [None] * 3)
+    assert await verify_addresses(
+        source,
+        target_address,
+        [target_address, f"http://{target_address}\n", f"{closed_address},{target_address}"],
+    )
+    assert f"m3, {closed_address}, does not accept connections" in caplog.text
     for address, reason in (
         (source.endpoints[2], "m3, .* is not the target cluster"),
-        (f"{good},{source.endpoints[0]}", "m3, .* is not the target cluster"),
-        (f"{good},{source.members[0].peer_url}", "m3: .* does not respond"),
-        (closed, "m3, .* does not accept connections"),
+        (f"{target_address},{source.endpoints[0]}", "m3, .* is not the target cluster"),
+        (f"{target_address},{source.members[0].peer_url}", "m3: .* does not respond"),
+        (closed_address, "m3, .* does not accept connections"),
         (None, "m3: .*successor does not exist"),
         ("", "m3: .*no endpoint"),
         ("unix:///run/etcd", "m3: .*Unix socket"),
     ):
         with pytest.raises(MigrationFailed, match=reason):
-            await verify_addresses(source, good, [good, good, address])
+            await verify_addresses(source, target_address, [target_address, target_address, address])
     assert not target.members[0].calls("Lease/LeaseLeases", pb.LeaseLeasesRequest()).leases
 
 

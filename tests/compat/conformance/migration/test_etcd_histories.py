@@ -1,4 +1,4 @@
-"""After taking over an etcd cluster with a generated past, kvstore has exactly its keys, members, leases and users.
+"""After taking over an etcd cluster with a generated history, kvstore has the same keys, members, leases and users.
 
 HISTORIES is the number of histories, SEED the first seed, and TEST_SERVERS may be the path of another etcd.
 """
@@ -34,13 +34,13 @@ def accepts(calls, user, password):
 def observe(calls, compacted):
     """Returns everything that a client can find out about the cluster."""
     data = contents(calls, compacted)
-    listed = calls("Cluster/MemberList", pb.MemberListRequest(linearizable=True))
+    member_list = calls("Cluster/MemberList", pb.MemberListRequest(linearizable=True))
     auth = calls("Auth/AuthStatus", pb.AuthStatusRequest())
     return {
         **vars(data),
-        "cluster": listed.header.cluster_id,
+        "cluster": member_list.header.cluster_id,
         "members": {
-            m.ID: (m.name, list(m.peerURLs), list(m.clientURLs), m.isLearner) for m in listed.members
+            m.ID: (m.name, list(m.peerURLs), list(m.clientURLs), m.isLearner) for m in member_list.members
         },
         "auth": (auth.enabled, auth.authRevision),
         "logins": [
@@ -66,10 +66,10 @@ def test_kvstore_has_the_same_state_as_etcd(seed, tmp_path):
             assert (
                 retry_while_unavailable(member, lambda calls: observe(calls, history.compacted)) == expected
             )
-        written = retry_while_unavailable(
+        new_revision = retry_while_unavailable(
             members[0], lambda calls: calls.put(b"new", b"in kvstore")
         ).header.revision
-        assert written > expected["revision"]
+        assert new_revision > expected["revision"]
         history.request("Auth/AuthDisable", pb.AuthDisableRequest(), member=members[0])
         for member in members:
             wait_for(member.status, member.log_tail)

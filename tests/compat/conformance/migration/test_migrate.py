@@ -31,8 +31,8 @@ def test_migration_copies_and_follows_until_stopped(pair):
     random_ = random.Random(5)
     process = pair.start("--follow")
     assert process.stdout.readline().startswith("Migrating from ")
-    short = pb.LeaseGrantRequest(ID=77, TTL=2)
-    pair.source("Lease/LeaseGrant", short)
+    short_lease = pb.LeaseGrantRequest(ID=77, TTL=2)
+    pair.source("Lease/LeaseGrant", short_lease)
     pair.source.put(b"short", b"lived", 77)
     for number in range(300):
         key = b"w%d" % random_.randrange(50)
@@ -103,20 +103,20 @@ def test_migration_resumes_or_restarts_after_a_compaction(pair):
     pair.run("--force")
     ids = [f"{calls.range_all().header.cluster_id:x}" for calls in (pair.source, pair.target)]
     revision = pair.source.range_all().header.revision
-    entry = {"source": ids[0], "target": ids[1], "revision": revision, "next_key": "", "copied": True}
-    pair.state.write_text(json.dumps(entry))
+    saved_state = {"source": ids[0], "target": ids[1], "revision": revision, "next_key": "", "copied": True}
+    pair.state.write_text(json.dumps(saved_state))
     pair.source.put(b"since", b"then")
     status, out, errors = pair.run()
     assert (status, errors) == (0, ""), out
     assert "Copied 0 keys, followed 1 revisions" in out
-    pair.state.write_text(json.dumps(entry))
+    pair.state.write_text(json.dumps(saved_state))
     pair.source.put(b"since", b"that")
     pair.source.delete(b"k1")
     pair.source.compact(pair.source.range_all().header.revision)
     status, out, errors = pair.run()
     assert (status, errors) == (0, ""), out
     pair.assert_equal()
-    pair.state.write_text(json.dumps({**entry, "target": "abc"}))
+    pair.state.write_text(json.dumps({**saved_state, "target": "abc"}))
     status, _, errors = pair.run()
     assert status == 1
     assert "belongs to a migration from cluster" in errors
@@ -188,9 +188,9 @@ def test_a_cutover_keeps_every_acknowledged_write(tmp_path):
         output_of((program_path("etcdctl"),), f"--endpoints={pair.members[0].endpoint}", "alarm", "disarm")
         pair.source.put(b"counter", b"again")
         # If a successor is configured, the source forwards its clients to it, even after a restart.
-        ours, etcd = pair.members
-        successor = ours.data_dir / "successor"
-        successor.write_text(ours.endpoint)
+        kvstore_member, etcd = pair.members
+        successor = kvstore_member.data_dir / "successor"
+        successor.write_text(kvstore_member.endpoint)
         status, _, errors = pair.run("--cutover")
         assert status and "is not the target cluster" in errors
         pair.source.put(b"counter", b"served here")
@@ -198,8 +198,8 @@ def test_a_cutover_keeps_every_acknowledged_write(tmp_path):
         status, out, errors = pair.run("--cutover")
         assert (status, errors) == (0, ""), out
         pair.source.put(b"counter", b"served there")
-        ours.kill()
-        ours.serve()
+        kvstore_member.kill()
+        kvstore_member.serve()
         assert pair.source.range(b"counter") == pair.target.range(b"counter")
         assert pair.target.range(b"counter").kvs[0].value == b"served there"
 
@@ -211,12 +211,12 @@ def test_a_cutover_from_etcd_is_rejected(pair):
 
 def test_a_key_that_is_too_large_is_named_and_can_be_deleted(pair, tmp_path):
     with running_cluster(flags=["--max-request-bytes=1000000"]) as small:
-        to_small = MigrationPair(pair.members[0], small.members[0], tmp_path)
+        small_pair = MigrationPair(pair.members[0], small.members[0], tmp_path)
         pair.source.put(b"dashboards/main", b"x" * 1_400_000)
-        status, _, errors = to_small.run()
+        status, _, errors = small_pair.run()
         assert status and "'dashboards/main' with a value of 1,400,000 bytes" in errors
         assert "--max-request-bytes=14" in errors
         pair.source.delete(b"dashboards/main")
-        status, out, errors = to_small.run()
+        status, out, errors = small_pair.run()
         assert (status, errors) == (0, ""), out
-        to_small.assert_equal()
+        small_pair.assert_equal()

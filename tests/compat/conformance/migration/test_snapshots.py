@@ -1,4 +1,4 @@
-"""Snapshots are portable in both directions: etcd and kvstore each verify, restore and serve the other's."""
+"""Snapshots are portable in both directions: etcd and kvstore each verify, restore and serve the other's snapshots."""
 
 import hashlib
 import json
@@ -21,7 +21,7 @@ CHUNK_BYTES = 32 << 10
 
 
 @dataclass(frozen=True)
-class Saved:
+class SavedSnapshot:
     """The snapshot of a populated store, and the contents that the store had."""
 
     server: str
@@ -41,10 +41,10 @@ def saved(request, tmp_path_factory):
     with running_cluster(request.param) as cluster:
         endpoint, calls = cluster.endpoints[0], cluster.members[0].calls
         populate(calls)
-        if request.param == "kvstore":  # quotas add a bucket that etcd must ignore
+        if request.param == "kvstore":  # quotas add a bbolt bucket that etcd must ignore
             output_of(KVCTL, f"--endpoints={endpoint}", "quota", "set", "k", "--keys", "1000")
-        compacted = 44
-        before = contents(calls, compacted)
+        compacted = 44  # the revision at which populate() compacts
+        original_contents = contents(calls, compacted)
         hash_ = server_hash(calls)
         chunks = list(calls.method("unary_stream", "Maintenance/Snapshot")(pb.SnapshotRequest(), timeout=30))
         # kvctl saves etcd's snapshot, and etcdctl saves kvstore's.
@@ -58,18 +58,18 @@ def saved(request, tmp_path_factory):
         0,
     ]
     assert not chunks[0].HasField("header")
-    yield Saved(request.param, before, compacted, hash_, path)
+    yield SavedSnapshot(request.param, original_contents, compacted, hash_, path)
 
 
 @pytest.mark.parametrize("form", ["simple", "json", "fields", "table"])
 def test_snapshot_status_equals_etcdutls(saved, form, capfdbinary):
     """etcdutl runs bbolt's own check of every page before it prints anything."""
     words = ["snapshot", "status", str(saved.path), "-w", form]
-    theirs = output_of((program_path("etcdutl"),), *words)
+    etcdutl_output = output_of((program_path("etcdutl"),), *words)
     assert kvctl(words) == 0
-    assert capfdbinary.readouterr().out.decode() == theirs
+    assert capfdbinary.readouterr().out.decode() == etcdutl_output
     if form == "json":
-        assert json.loads(theirs)["revision"] == saved.contents.revision
+        assert json.loads(etcdutl_output)["revision"] == saved.contents.revision
 
 
 def test_hash_equals_that_of_the_snapshot(saved):
@@ -112,29 +112,29 @@ def test_restored_cluster_accepts_a_new_member(saved, tmp_path):
     with running_cluster(
         "kvstore", size=3, prepare=lambda member: restore(KVCTL, saved.path, member)
     ) as cluster:
-        fourth = new_member("m4", tmp_path)
+        learner = new_member("m4", tmp_path)
 
         def add():
             """Adds the learner, and returns the response header. Returns None while the new cluster still rejects
             membership changes."""
             try:
-                request = pb.MemberAddRequest(peerURLs=[fourth.peer_url], isLearner=True)
+                request = pb.MemberAddRequest(peerURLs=[learner.peer_url], isLearner=True)
                 return cluster.members[0].calls("Cluster/MemberAdd", request).header
             except grpc.RpcError as problem:
                 assert "unhealthy" in str(problem) or "not enough started" in str(problem), problem
                 return None
 
-        joined = wait_for(add, "a member is added")
-        fourth.join(f"{cluster.members[0].flag('initial-cluster')},m4={fourth.peer_url}")
-        cluster.members.append(fourth)
-        fourth.serve()
+        add_header = wait_for(add, "a member is added")
+        learner.join(f"{cluster.members[0].flag('initial-cluster')},m4={learner.peer_url}")
+        cluster.members.append(learner)
+        learner.serve()
         members = [member.calls for member in cluster.members]
         revision = saved.contents.revision + 1_000_000_000
         expected = [kv[:2] for kv in saved.contents.newest]
         for calls in members:
             result = calls.range_all()
             assert [(kv.key, kv.value) for kv in result.kvs] == expected
-            assert (result.header.revision, result.header.cluster_id) == (revision, joined.cluster_id)
+            assert (result.header.revision, result.header.cluster_id) == (revision, add_header.cluster_id)
         # The hash covers the membership, so the hashes agree only after all members have applied the fourth member's
         # changes.
         wait_for(lambda: len({server_hash(calls) for calls in members}) == 1, "equal members hash equally")

@@ -52,23 +52,23 @@ def killed_etcd():
 def test_member_takes_over_etcds_data_and_etcd_can_return(killed_etcd):
     etcd, kvstore = killed_etcd, with_server("kvstore", killed_etcd)
     folder = etcd.flag("data-dir")
-    before, calls = file_digests(folder), etcd.calls
+    etcd_digests, calls = file_digests(folder), etcd.calls
     kvstore.start()
     try:
         kvstore.wait_ready()
-        taken_over = contents(calls, COMPACTED)
-        assert before.items() <= file_digests(folder).items()
+        kvstore_contents = contents(calls, COMPACTED)
+        assert etcd_digests.items() <= file_digests(folder).items()
         with open(f"{folder}/member/snap/db", "rb") as database, pytest.raises(BlockingIOError):
             fcntl.flock(database, fcntl.LOCK_EX | fcntl.LOCK_NB)  # as etcd does when it starts
         kvstore.kill()
         kvstore.serve()
-        assert contents(calls, COMPACTED) == taken_over
+        assert contents(calls, COMPACTED) == kvstore_contents
         calls.put(b"new", b"in kvstore")
         assert_passwords(calls)
     finally:
         kvstore.close()
     etcd.serve()
-    assert contents(calls, COMPACTED) == taken_over, "etcd does not serve what kvstore took over"
+    assert contents(calls, COMPACTED) == kvstore_contents, "etcd does not serve what kvstore took over"
     etcd.kill()
 
     kvstore.start()  # etcd has run in between, but has received no writes
@@ -92,14 +92,14 @@ def test_member_takes_over_etcds_data_and_etcd_can_return(killed_etcd):
         kvstore.close()
 
 
-def test_a_rehearsal_changes_nothing():
+def test_a_dry_run_changes_nothing():
     with running_cluster("etcd") as cluster:
         (etcd,) = cluster.members
         kvstore = with_server("kvstore", etcd)
         populate(etcd.calls)
-        save = [program_path("etcdctl"), "--endpoints", etcd.endpoint, "snapshot", "save"]
-        subprocess.run([*save, f"{etcd.data_dir}/snapshot.db"], check=True, capture_output=True)
-        for _ in range(2):  # the second run resumes from the first run's copy
+        save_command = [program_path("etcdctl"), "--endpoints", etcd.endpoint, "snapshot", "save"]
+        subprocess.run([*save_command, f"{etcd.data_dir}/snapshot.db"], check=True, capture_output=True)
+        for _ in range(2):  # the second dry run reuses the copy of etcd's database that the first one made
             etcd.calls.put(b"since", b"then")
             kvstore.start("--dry-run")
             assert kvstore.wait_exit() == 0

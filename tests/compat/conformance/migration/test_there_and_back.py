@@ -28,11 +28,13 @@ TRIES = 5
 CHECK_S = 10 + 0.2 * MEGABYTES  # the approximate duration of both migrations
 
 
-def take_over(cluster, ours, load, random):
-    """Replaces etcd's members with kvstore's, and kills a random victim on the way. Returns the kind of victim."""
+def take_over(cluster, kvstore_cluster, load, random):
+    """Replaces etcd's members with kvstore's, and kills a random victim meanwhile. Returns the kind of victim. The
+    victim "machine" is the etcd member and the kvstore member of one host.
+    """
     victim, index = random.choice(("nothing", "etcd", "kvstore", "machine")), random.randrange(3)
     steps_until_kill = random.randrange(3)
-    etcd, kvstore = cluster.members[index], ours.members[index]
+    etcd, kvstore = cluster.members[index], kvstore_cluster.members[index]
 
     def after_step():
         nonlocal steps_until_kill
@@ -50,13 +52,13 @@ def take_over(cluster, ours, load, random):
     kill_etcd(cluster, after_step)
     if victim == "machine":
         kvstore.start()
-    ours.wait_ready()
+    kvstore_cluster.wait_ready()
     return victim
 
 
 def migrate_to_etcd(cluster, folder, stack, random):
-    """Cuts over to a new etcd cluster, and kills a random victim on the way. Returns that cluster, to which kvstore
-    then forwards its clients, and the kind of victim."""
+    """Cuts over to a new etcd cluster, and kills a random victim meanwhile. Returns the new cluster and the kind of
+    victim. Afterward, kvstore forwards its clients to the new cluster."""
     new_etcd = restore_into_etcd(cluster, folder / "0", stack)
     kvctl = Process("kvctl", "", cutover_command(cluster, new_etcd, folder), folder / "migrate.log")
     stack.callback(kvctl.close)
@@ -81,14 +83,16 @@ def migrate_to_etcd(cluster, folder, stack, random):
     raise AssertionError(f"the cutover failed after killing {victim}: {kvctl.log_tail()}")
 
 
-def move_to_original_addresses(cluster, ours):
+def move_to_original_addresses(cluster, kvstore_cluster):
     """Restarts etcd's members one at a time at the client addresses of the kvstore members that forward to them."""
-    kvstore_members = dict(zip([member.name for member in cluster.members], ours.members, strict=True))
+    kvstore_members = dict(
+        zip([member.name for member in cluster.members], kvstore_cluster.members, strict=True)
+    )
     for member in leader_last(cluster):
         if member is cluster.leader():
-            successor = next(other for other in cluster.members if other is not member)
+            next_leader = next(other for other in cluster.members if other is not member)
             endpoint_flag = f"--endpoints={member.endpoint}"
-            output_of(ETCDCTL, endpoint_flag, "move-leader", f"{successor.status().header.member_id:x}")
+            output_of(ETCDCTL, endpoint_flag, "move-leader", f"{next_leader.status().header.member_id:x}")
         member.close()
         kvstore_members[member.name].close()
         member.endpoint = kvstore_members[member.name].endpoint
@@ -105,23 +109,24 @@ def test_there_and_back(number, tmp_path):
         cluster.leader().calls.put_all(
             (b"ballast/%d" % n, random.randbytes(10_000)) for n in range(MEGABYTES * 100)
         )
-        # Snapshots that etcd 3.5.0 to 3.5.2 save while clients write may lack a write.
-        ours = stack.enter_context(running_successors(cluster))
+        # The load starts after the successors, because they need a snapshot, and etcd 3.5.0 to 3.5.2 may omit a
+        # concurrent write from a snapshot.
+        kvstore_cluster = stack.enter_context(running_successors(cluster))
         load = CounterLoad(cluster.endpoints, stack)
         flags = f"--for={CHECK_S:.0f}s", "--rate=100"
         # The default etcd, 3.5.1, answers progress requests incorrectly (tests/system/chaos/known_bugs.py).
         with checking_guarantees(cluster.endpoints, *flags, requests_progress=ETCD != "etcd") as checker:
             load.take_longest_pause()
-            report["to kvstore"] = take_over(cluster, ours, load, random)
+            report["to kvstore"] = take_over(cluster, kvstore_cluster, load, random)
             report["pause to kvstore"] = load.take_longest_pause()
-            new_etcd, report["to etcd"] = migrate_to_etcd(ours, tmp_path, stack, random)
+            new_etcd, report["to etcd"] = migrate_to_etcd(kvstore_cluster, tmp_path, stack, random)
             load.wait_for_writes()
-            for member in (*new_etcd.members, *ours.members):
+            for member in (*new_etcd.members, *kvstore_cluster.members):
                 if not member.is_running:
                     member.start()
             new_etcd.wait_ready()
             report["pause to etcd"] = load.take_longest_pause()
-            move_to_original_addresses(new_etcd, ours)
+            move_to_original_addresses(new_etcd, kvstore_cluster)
             load.wait_for_writes()
             report["pause to the usual addresses"] = load.take_longest_pause()
         assert checker.status == 0, checker.output

@@ -22,7 +22,7 @@ from tools.launcher.programs import program_path
 from tools.launcher.waiting import wait_for
 
 HEADING = "## Example with three hosts and certificates"
-PASTED = "=== pasted ==="
+PASTED = "=== pasted ==="  # printed after each code block, with the exit status
 READY = "ready to serve client requests"
 SYSTEMCTL = """\
 #!/bin/sh
@@ -49,8 +49,8 @@ class Machine:
         (self.home / "default" / "etcd").write_text(
             "".join(f"{name}={value}\n" for name, value in settings.items())
         )
-        words = [f"{name}={value}" for name, value in settings.items()]
-        command = [*self._host.enter, "env", *words, program_path("etcd")]
+        assignments = [f"{name}={value}" for name, value in settings.items()]
+        command = [*self._host.enter, "env", *assignments, program_path("etcd")]
         self.etcd = Process("etcd", self.url, command, self.home / "etcd.log")
         self.etcd.start()
         stack.callback(self.etcd.close)
@@ -58,7 +58,7 @@ class Machine:
         (self.home / "pid").write_text(str(self.etcd.process.pid))
         (self.home / "systemctl").write_text(SYSTEMCTL)
         (self.home / "systemctl").chmod(0o755)
-        programs = f"{self.home}:{Path(program_path('etcd')).parent}:{Path(sys.executable).parent}"
+        search_path = f"{self.home}:{Path(program_path('etcd')).parent}:{Path(sys.executable).parent}"
         self._log = (self.home / "shell.log").open("w")
         self._shell = subprocess.Popen(
             [*self._host.enter, "unshare", "--mount", "sh", "-ec", mount],
@@ -66,7 +66,7 @@ class Machine:
             stdout=subprocess.PIPE,
             stderr=self._log,
             text=True,
-            env={"HOME": str(self.home), "PATH": f"{programs}:/usr/sbin:/usr/bin:/sbin:/bin"},
+            env={"HOME": str(self.home), "PATH": f"{search_path}:/usr/sbin:/usr/bin:/sbin:/bin"},
         )
 
     def _settings(self, pair, authority):
@@ -90,12 +90,14 @@ class Machine:
         """Runs a code block in the shell, asserts that it succeeds, and returns its output."""
         self._shell.stdin.write(f"{block.text}\necho {PASTED} $?\n")
         self._shell.stdin.flush()
-        printed = []
+        output_lines = []
         for line in self._shell.stdout:
             if line.startswith(PASTED):
-                assert line == f"{PASTED} 0\n", f"{self.name}: {block.text}{printed}{self.stderr()[-3000:]}"
-                return "".join(printed)
-            printed.append(line)
+                assert line == f"{PASTED} 0\n", (
+                    f"{self.name}: {block.text}{output_lines}{self.stderr()[-3000:]}"
+                )
+                return "".join(output_lines)
+            output_lines.append(line)
         raise AssertionError(f"{self.name}: the shell has ended: {self.stderr()}")
 
     def stderr(self):
@@ -112,7 +114,7 @@ class Machine:
 def migrate_there_and_back(folder):
     """Migrates from etcd to kvstore and back."""
     text = (ROOT / "docs/how-to/from-etcd.md").read_text().partition(HEADING)[2]
-    settings, follow, status, stop_etcd, save, restore, cut_over, settle = blocks(text)
+    settings, follow, status, stop_etcd, save, restore, cut_over, restore_addresses = blocks(text)
     authority = Authority(folder / "ca")
     client = authority.issue("client")
     make_bridge()
@@ -131,13 +133,17 @@ def migrate_there_and_back(folder):
         load = CounterLoad(
             [machine.url for machine in machines], stack, tls=tls, user="program", password="word"
         )
-        first = next(machine for machine in machines if machine.paste(status).split(", ")[4] == "false")
+        follower = next(machine for machine in machines if machine.paste(status).split(", ")[4] == "false")
         load.wait_for_writes()
         load.take_longest_pause()
-        first.paste(stop_etcd)
+        follower.paste(stop_etcd)
         load.wait_for_writes()
         run_concurrently(
-            [lambda machine=machine: machine.paste(stop_etcd) for machine in machines if machine is not first]
+            [
+                lambda machine=machine: machine.paste(stop_etcd)
+                for machine in machines
+                if machine is not follower
+            ]
         )
         load.wait_for_writes()
         print("to kvstore:", load.take_longest_pause(), "s")
@@ -153,7 +159,7 @@ def migrate_there_and_back(folder):
         load.wait_for_writes()
         print("to etcd:", load.take_longest_pause(), "s")
         for machine in machines:
-            machine.paste(settle)
+            machine.paste(restore_addresses)
             machine.wait_for_stderr(READY, 3)
             load.wait_for_writes()
         print("etcd at the usual addresses:", load.take_longest_pause(), "s")

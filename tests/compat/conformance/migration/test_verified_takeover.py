@@ -1,4 +1,8 @@
-"""A takeover serves only data that it has compared with etcd's database, or whose replay is certain."""
+"""After a takeover, kvstore serves only data that it has verified.
+
+kvstore copies etcd's database, replays etcd's log onto the copy, and compares the result with etcd's database. Log
+entries that the database does not yet contain are accepted only if their effect in etcd is certain.
+"""
 
 import contextlib
 import sys
@@ -26,7 +30,7 @@ right = replay_etcd._normalized
 replay_etcd._normalized = lambda index, name, payload, ttl: right(index, name, payload.replace(b"100", b"999"), ttl)
 sys.exit(main())
 """
-"""Runs kvstore with a replay rule that changes values, but no revision."""
+"""Runs kvstore with a replay rule that produces wrong values at the correct revisions."""
 WRONG_IMPORT = """
 import sys
 from kvstore.__main__ import main
@@ -139,7 +143,7 @@ def test_an_uncertain_entry_of_a_killed_etcd_is_refused_until_etcd_has_stored_it
 
 
 @pytest.mark.deep
-def test_a_rehearsal_that_cannot_compare_fails():
+def test_a_dry_run_that_cannot_compare_fails():
     with etcd_and_successor() as (etcd, kvstore):
         populate(etcd.calls)
         save_snapshot(etcd)
@@ -158,15 +162,15 @@ def test_a_rehearsal_that_cannot_compare_fails():
 
 
 @pytest.mark.deep
-def test_a_rescue_after_a_takeover_saves_kvstores_data(tmp_path):
+def test_an_offline_snapshot_after_a_takeover_saves_kvstores_data(tmp_path):
     with etcd_and_successor() as (etcd, kvstore):
-        save = ["snapshot", "save", f"{tmp_path}/rescued.db", f"--data-dir={etcd.data_dir}"]
+        save_command = ["snapshot", "save", f"{tmp_path}/rescued.db", f"--data-dir={etcd.data_dir}"]
         etcd.calls.put(b"release", b"before")
         etcd.stop()
         kvstore.serve()
         kvstore.calls.put(b"release", b"after")
         kvstore.stop()
-        assert run_kvctl(save)[0] == 0
+        assert run_kvctl(save_command)[0] == 0
         with running_cluster(
             prepare=lambda member: restore(KVCTL, tmp_path / "rescued.db", member)
         ) as restored:
@@ -174,5 +178,5 @@ def test_a_rescue_after_a_takeover_saves_kvstores_data(tmp_path):
         etcd.serve()
         etcd.calls.put(b"release", b"in etcd again")
         etcd.stop()
-        status, _, error = run_kvctl(save)
+        status, _, error = run_kvctl(save_command)
         assert status and b"holds two histories" in error

@@ -187,21 +187,22 @@ class ApiServer:
 
     def start(self, store):
         """Starts the API server. `store` holds its --etcd-* flags."""
-        serving = self.authority.issue("kube-apiserver")
+        key_pair = self.authority.issue("kube-apiserver")
         self.process.command = [
             self.program,
             *store,
             f"--etcd-compaction-interval={COMPACTION_S}s",
             f"--secure-port={self.port}",
             "--bind-address=127.0.0.1",
-            f"--tls-cert-file={serving.cert}",
-            f"--tls-private-key-file={serving.key}",
+            f"--tls-cert-file={key_pair.cert}",
+            f"--tls-private-key-file={key_pair.key}",
             f"--client-ca-file={self.authority.cert}",
             *(self._without_core() if self.has_custom_kinds_only else self._core()),
         ]
         self.process.start()
 
     def _core(self):
+        """Returns the flags for a full kube-apiserver, which also serves the core resources."""
         accounts = self.authority.issue("service-accounts")
         encryption = self.folder / "encryption.json"
         encryption.write_text(json.dumps(ENCRYPTION))  # JSON is valid YAML
@@ -274,12 +275,12 @@ class Store:
         ]
 
     def kvctl(self, cluster, *words):
-        trust = [
+        tls_flags = [
             f"--cacert={self._authority.cert}",
             f"--cert={self._client.cert}",
             f"--key={self._client.key}",
         ]
-        status, out, err = run_kvctl(["--endpoints", self.endpoints(cluster), *trust, *words])
+        status, out, err = run_kvctl(["--endpoints", self.endpoints(cluster), *tls_flags, *words])
         assert status == 0, err.decode()
         return out
 
@@ -321,21 +322,23 @@ class Scenario:
         changed = self.api("PUT", f"{CONFIGS}/prices", {**created, "data": {"apple": "2"}})
         assert version_of(changed) > version_of(created)
         assert self.api.fails_with(409, "PUT", f"{CONFIGS}/prices", {**created, "data": {"apple": "3"}})
-        applied = named("prices", apiVersion="v1", kind="ConfigMap", data={"apple": "4"})
+        manifest = named("prices", apiVersion="v1", kind="ConfigMap", data={"apple": "4"})
         path, content_type = f"{CONFIGS}/prices?fieldManager=till", "application/apply-patch+yaml"
-        assert self.api.fails_with(409, "PATCH", path, applied, content_type)
-        assert self.api("PATCH", f"{path}&force=true", applied, content_type)["data"] == {"apple": "4"}
+        assert self.api.fails_with(409, "PATCH", path, manifest, content_type)
+        assert self.api("PATCH", f"{path}&force=true", manifest, content_type)["data"] == {"apple": "4"}
         self.api("DELETE", f"{CONFIGS}/prices")
         assert self.api.fails_with(404, "GET", f"{CONFIGS}/prices")
         return "create, update, apply, delete, and their conflicts"
 
     def secret(self):
-        hidden = base64.b64encode(b"for nobody").decode()
-        self.api("POST", f"{SHOP}/secrets", named("key", data={"key": hidden}))
-        stored = self.store.kvctl(self.cluster, "get", "--print-value-only", "/registry/secrets/shop/key")
-        assert stored.startswith(b"k8s:enc:secretbox:v1:k:")
-        assert b"for nobody" not in stored
-        assert self.api("GET", f"{SHOP}/secrets/key")["data"] == {"key": hidden}
+        encoded_secret = base64.b64encode(b"for nobody").decode()
+        self.api("POST", f"{SHOP}/secrets", named("key", data={"key": encoded_secret}))
+        stored_value = self.store.kvctl(
+            self.cluster, "get", "--print-value-only", "/registry/secrets/shop/key"
+        )
+        assert stored_value.startswith(b"k8s:enc:secretbox:v1:k:")
+        assert b"for nobody" not in stored_value
+        assert self.api("GET", f"{SHOP}/secrets/key")["data"] == {"key": encoded_secret}
         return "encrypted in the store"
 
     def custom_objects(self):
@@ -356,30 +359,30 @@ class Scenario:
         names = {f"item-{number:05}" for number in range(self.objects)}
 
         def follow():
-            seen = {}
+            versions_by_name = {}
             for event in self.api.watch(self.objects_path, resourceVersion=start_version):
                 assert event["type"] == "ADDED", event
-                seen[event["object"]["metadata"]["name"]] = version_of(event["object"])
-                if seen.keys() >= names:
+                versions_by_name[event["object"]["metadata"]["name"]] = version_of(event["object"])
+                if versions_by_name.keys() >= names:
                     break
-            assert seen.keys() == names
-            return list(seen.values())
+            assert versions_by_name.keys() == names
+            return list(versions_by_name.values())
 
         def write(name):
             self.api("POST", self.objects_path, named(name, **self.kind, data={"n": name}))
 
         with ThreadPoolExecutor(CLIENTS + 1) as pool:
-            following = pool.submit(follow)
+            watch_future = pool.submit(follow)
             list(pool.map(write, sorted(names)))
-            versions = following.result(LIMIT_S)
+            versions = watch_future.result(LIMIT_S)
         assert versions == sorted(versions)
         pages = self.api.pages(self.objects_path, 500)
         first = next(pages)
         self.api("POST", self.objects_path, named("zzz-later", **self.kind))
         rest = list(pages)
         assert {version_of(page) for page in rest} == {version_of(first)}
-        listed = [item["metadata"]["name"] for page in (first, *rest) for item in page["items"]]
-        assert listed == sorted(names)
+        listed_names = [item["metadata"]["name"] for page in (first, *rest) for item in page["items"]]
+        assert listed_names == sorted(names)
         assert len(self.api("GET", self.objects_path)["items"]) == len(names) + 1
         return f"{len(names)} objects written, watched, and read in {1 + len(rest)} pages"
 
@@ -411,10 +414,10 @@ class Scenario:
 
     def succession(self):
         """Migrates to kvstore and back. The API server is not restarted, and an open watch continues."""
-        watched = self.api.watch(
+        events = self.api.watch(
             self.objects_path, resourceVersion=version_of(self.api("GET", self.objects_path))
         )
-        names = (event["object"]["metadata"]["name"] for event in watched)
+        names = (event["object"]["metadata"]["name"] for event in events)
 
         def check_watch(name):
             self.api("POST", self.objects_path, named(name, **self.kind))
@@ -452,7 +455,7 @@ class Scenario:
                 lease = self.api("POST", self.heartbeats_path, named(node, **self.kind, spec=spec))
             except ApiError:  # an earlier step has created it
                 lease = self.read_with_retries(f"{self.heartbeats_path}/{node}")
-            longest, last = 0.0, time.monotonic()
+            longest_pause_s, last = 0.0, time.monotonic()
             while not stop.is_set():
                 count = lease["spec"]["leaseTransitions"] + 1
                 try:
@@ -463,9 +466,9 @@ class Scenario:
                     lease = self.read_with_retries(f"{self.heartbeats_path}/{node}")
                     assert lease["spec"]["leaseTransitions"] in (count - 1, count), "a heartbeat was lost"
                     continue
-                longest, last = max(longest, time.monotonic() - last), time.monotonic()
+                longest_pause_s, last = max(longest_pause_s, time.monotonic() - last), time.monotonic()
                 time.sleep(0.05)
-            return lease["spec"]["leaseTransitions"], longest
+            return lease["spec"]["leaseTransitions"], longest_pause_s
 
         with ThreadPoolExecutor(len(nodes)) as pool:
             futures = [pool.submit(heartbeats, node) for node in nodes]
@@ -478,8 +481,8 @@ class Scenario:
             results = [future.result() for future in futures]
         for node, (count, _) in zip(nodes, results):
             assert self.api("GET", f"{self.heartbeats_path}/{node}")["spec"]["leaseTransitions"] == count
-        longest = max(pause for _, pause in results)
-        return f"{sum(count for count, _ in results)} heartbeats, longest pause {longest:.1f} s"
+        longest_pause_s = max(pause for _, pause in results)
+        return f"{sum(count for count, _ in results)} heartbeats, longest pause {longest_pause_s:.1f} s"
 
     def all_killed(self):
         before = self.all_objects()
@@ -498,15 +501,16 @@ class Scenario:
         return f"healthy {seconds:.1f} s after the members"
 
     def _is_watched(self, name):
-        """Returns whether a new watch receives a change of this object. It does not if its start revision has just been
-        compacted, or while the API server fills its cache."""
-        watched = self.api.watch(
+        """Returns whether a new watch receives a change of this object. The watch fails if its start revision has just
+        been compacted, or while the API server fills its cache.
+        """
+        events = self.api.watch(
             self.objects_path, resourceVersion=version_of(self.api("GET", self.objects_path))
         )
         patch = {"data": {"at": str(time.time())}}
         self.api("PATCH", f"{self.objects_path}/{name}", patch, "application/merge-patch+json")
         with contextlib.suppress(ApiError):
-            event = next(watched)
+            event = next(events)
             return event["type"] == "MODIFIED" and event["object"]["metadata"]["name"] == name
         return False
 
@@ -546,9 +550,9 @@ def main():
             ) as cluster,
             contextlib.ExitStack() as successors,
         ):
-            story = Scenario(server, store, cluster, options.objects, successors)
+            scenario = Scenario(server, store, cluster, options.objects, successors)
             try:
-                story.run(succession=succession)
+                scenario.run(succession=succession)
             except BaseException:
                 print(f"== the end of kube-apiserver's log\n{server.process.log_tail()}", file=sys.stderr)
                 raise
