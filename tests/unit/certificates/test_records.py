@@ -57,7 +57,7 @@ def test_a_value_with_a_changed_field_is_rejected_or_can_be_written_again(stored
     assert decode(type(record), encode(decoded)) == decoded
 
 
-def test_the_best_certificate_is_unexpired_supplied_exact_and_new():
+def test_unexpired_supplied_exactly_matching_and_newer_certificates_are_preferred():
     records, site = Records(), Site("a.shop.example", "ca")
     worst_to_best = [
         (site._replace(authority="staging").key("issued"), "staging"),

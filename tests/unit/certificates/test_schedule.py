@@ -26,28 +26,31 @@ def test_a_certificate_is_renewed_at_two_thirds_of_its_lifetime(lifetime):
 
 
 def test_a_clock_that_is_a_year_ahead_does_not_renew_continuously():
-    ahead = NOW + 365 * DAY
-    assert next_step(replace(certificate(), obtained_ms=ahead), Order(), ahead).at_ms == ahead + 30 * DAY
+    future_now = NOW + 365 * DAY
+    assert (
+        next_step(replace(certificate(), obtained_ms=future_now), Order(), future_now).at_ms
+        == future_now + 30 * DAY
+    )
 
 
 def test_renewal_times_are_spread_over_the_suggested_window_and_do_not_move():
     window, days = Window(NOW + 70 * DAY, NOW + 80 * DAY), set()
     for number in range(200):
-        issued = certificate(renewal_id=f"issuer.{number}")
-        order = schedule.checked(Order(), issued, window, NOW)
-        assert next_step(issued, order, NOW) == Step(Action.CHECK, NOW + 6 * HOUR)
-        assert schedule.checked(order, issued, window, NOW + DAY).renew_ms == order.renew_ms
-        assert schedule.checked(order, issued, None, NOW + DAY).renew_ms == order.renew_ms
-        assert next_step(issued, order, order.renew_ms) == Step(Action.ORDER, order.renew_ms)
+        current_certificate = certificate(renewal_id=f"issuer.{number}")
+        order = schedule.checked(Order(), current_certificate, window, NOW)
+        assert next_step(current_certificate, order, NOW) == Step(Action.CHECK, NOW + 6 * HOUR)
+        assert schedule.checked(order, current_certificate, window, NOW + DAY).renew_ms == order.renew_ms
+        assert schedule.checked(order, current_certificate, None, NOW + DAY).renew_ms == order.renew_ms
+        assert next_step(current_certificate, order, order.renew_ms) == Step(Action.ORDER, order.renew_ms)
         days.add((order.renew_ms - NOW) // DAY)
     assert days == set(range(70, 80))
 
 
 def test_a_window_that_is_empty_or_after_the_expiry_cannot_prevent_renewal():
-    issued = certificate(100 * DAY, renewal_id="a.b")
-    assert schedule.checked(Order(), issued, Window(NOW + DAY, NOW + DAY), NOW).renew_ms == 0
-    late = schedule.checked(Order(), issued, Window(NOW + 200 * DAY, NOW + 201 * DAY), NOW)
-    assert schedule.renewal_time(issued, late) == NOW + 95 * DAY
+    current_certificate = certificate(100 * DAY, renewal_id="a.b")
+    assert schedule.checked(Order(), current_certificate, Window(NOW + DAY, NOW + DAY), NOW).renew_ms == 0
+    late_order = schedule.checked(Order(), current_certificate, Window(NOW + 200 * DAY, NOW + 201 * DAY), NOW)
+    assert schedule.renewal_time(current_certificate, late_order) == NOW + 95 * DAY
 
 
 @pytest.mark.parametrize(("retry_after", "expected"), [(1, MINUTE), (HOUR, HOUR), (365 * DAY, DAY)])
@@ -82,7 +85,7 @@ def test_no_sequence_of_outcomes_exceeds_the_hourly_limit(seed):
 
 
 def test_an_unrouted_site_keeps_its_backoff_and_its_valid_certificate():
-    failed = schedule.rejected(Order(), "dns", NOW)
-    assert not schedule.is_obsolete(Certificate(), failed, NOW + HOUR)
-    assert not schedule.is_obsolete(certificate(), failed, NOW + 89 * DAY)
-    assert schedule.is_obsolete(certificate(), failed, NOW + 91 * DAY)
+    failed_order = schedule.rejected(Order(), "dns", NOW)
+    assert not schedule.is_obsolete(Certificate(), failed_order, NOW + HOUR)
+    assert not schedule.is_obsolete(certificate(), failed_order, NOW + 89 * DAY)
+    assert schedule.is_obsolete(certificate(), failed_order, NOW + 91 * DAY)

@@ -34,7 +34,7 @@ def certs(words):
     return out
 
 
-def listed(words=""):
+def rows_by_name(words=""):
     """Returns the rows of `kvctl certs list`, by name."""
     return {row["name"]: row for row in json.loads(certs(f"list -w json {words}"))}
 
@@ -87,7 +87,7 @@ def test_files_and_modes():
         f"certs/{name}" for name in ("ca.crt", "ca.key", "issued.json", *member, *client)
     }
     assert {path.stat().st_mode & 0o777 for path in Path().rglob("*.key")} == {0o600}
-    assert listed()["n1"]["hosts"] == ["10.0.0.1", "n1.example.com", "localhost", "127.0.0.1", "::1"]
+    assert rows_by_name()["n1"]["hosts"] == ["10.0.0.1", "n1.example.com", "localhost", "127.0.0.1", "::1"]
     assert connects("certs", "certs")
 
 
@@ -139,12 +139,15 @@ def test_a_rejected_command_changes_nothing(words, error):
 
 
 def test_renewal_replaces_keys_only_on_request():
-    before = listed()["n1"]
+    before = rows_by_name()["n1"]
     assert changed_by("renew --valid-for 500d") == {
         "certs/members/n1/member.crt",
         "certs/clients/root/client.crt",
     }
-    assert listed()["n1"]["hosts"] == before["hosts"] and listed()["n1"]["expires"] > before["expires"]
+    assert (
+        rows_by_name()["n1"]["hosts"] == before["hosts"]
+        and rows_by_name()["n1"]["expires"] > before["expires"]
+    )
     assert changed_by("renew n1 --new-key") == {"certs/members/n1/member.crt", "certs/members/n1/member.key"}
     assert connects("certs", "certs")
 
@@ -161,7 +164,9 @@ def test_list_reports_problems():
     Path("certs/clients/damaged/client.crt").write_text("x")
     shutil.copy("certs/clients/root/client.key", "certs/clients/mixed")
     statuses = {
-        name: row["status"].partition(":")[0] for name, row in listed().items() if row["kind"] == "client"
+        name: row["status"].partition(":")[0]
+        for name, row in rows_by_name().items()
+        if row["kind"] == "client"
     }
     assert statuses == {
         "root": "ok",
@@ -169,13 +174,13 @@ def test_list_reports_problems():
         "damaged": "unreadable",
         "mixed": "key does not match",
     }
-    assert listed("--dir certs/members/n1")["n1"]["status"] == "ok"
+    assert rows_by_name("--dir certs/members/n1")["n1"]["status"] == "ok"
 
 
 def test_no_certificate_outlives_the_ca():
     status, _, err = kvctl(["certs", "renew", "--valid-for", "9999d"])
     assert status == 0 and "Warning: the CA expires" in err
-    assert len({row["expires"] for row in listed().values()}) == 1
+    assert len({row["expires"] for row in rows_by_name().values()}) == 1
 
 
 def test_an_expired_ca_issues_nothing_but_can_be_rotated():
@@ -184,7 +189,7 @@ def test_an_expired_ca_issues_nothing_but_can_be_rotated():
     for stage in STAGES:
         certs(f"rotate-ca {stage} --dir old")
     certs("create-client a --dir old")
-    assert [row["status"] for row in listed("--dir old").values()] == ["ok", "ok"]
+    assert [row["status"] for row in rows_by_name("--dir old").values()] == ["ok", "ok"]
 
 
 def test_hosts_that_are_one_stage_apart_accept_each_other():
@@ -206,7 +211,7 @@ def test_stages_cannot_be_skipped_and_include_new_users():
     assert "not finished" in kvctl("certs rotate-ca start".split())[2]
     certs("create-client late")
     certs("rotate-ca finish")
-    assert [row["status"] for row in listed().values()] == ["ok"] * 5
+    assert [row["status"] for row in rows_by_name().values()] == ["ok"] * 5
 
 
 @pytest.mark.parametrize(("stage", "writes"), [("start", 4), ("reissue", 5), ("finish", 3)])
@@ -215,19 +220,19 @@ def test_an_interrupted_stage_can_be_repeated(stage, writes, monkeypatch):
     for earlier in STAGES[: STAGES.index(stage)]:
         certs(f"rotate-ca {earlier}")
     write = files.write
-    for allowed in range(writes):
-        shutil.copytree("certs", copy := f"copy{allowed}")
-        left = iter(range(allowed))
+    for successful_writes in range(writes):
+        shutil.copytree("certs", copy := f"copy{successful_writes}")
+        remaining_writes = iter(range(successful_writes))
 
-        def failing(*arguments, left=left, **keywords):
-            if next(left, None) is None:
+        def failing_write(*arguments, remaining_writes=remaining_writes, **keywords):
+            if next(remaining_writes, None) is None:
                 raise OSError(28, os.strerror(28))
             write(*arguments, **keywords)
 
         with monkeypatch.context() as patch:
-            patch.setattr(files, "write", failing)
+            patch.setattr(files, "write", failing_write)
             assert "No space left" in kvctl(["certs", "rotate-ca", stage, "--dir", copy])[2]
-        is_between_key_and_certificate = stage == "reissue" and allowed in (2, 4)
+        is_between_key_and_certificate = stage == "reissue" and successful_writes in (2, 4)
         assert is_between_key_and_certificate or connects(copy, copy)
         if stage != "finish":
             assert kvctl(["certs", "rotate-ca", STAGES[STAGES.index(stage) + 1], "--dir", copy])[0] == 1
@@ -255,7 +260,11 @@ def test_only_a_renewal_by_name_extends_a_short_term_certificate():
     assert "would revive" in kvctl("certs rotate-ca reissue".split())[2]
     certs("renew expired")
     certs("rotate-ca reissue")
-    assert [listed()[name]["status"] for name in ("expired", "short", "n1")] == ["ok", "expires soon", "ok"]
+    assert [rows_by_name()[name]["status"] for name in ("expired", "short", "n1")] == [
+        "ok",
+        "expires soon",
+        "ok",
+    ]
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -265,17 +274,17 @@ def test_a_revocation_covers_exactly_the_earlier_certificates(seed):
     for _ in range(15):
         step = rng.choice(["renew web", "renew web --new-key", "delete", "revoke"])
         if step == "revoke" and valid:
-            planned = revocation.plan(directory, ["web"], keeps_current=False)
-            revocation.record(directory, planned, keeps_current=False)
+            plan = revocation.plan(directory, ["web"], keeps_current=False)
+            revocation.record(directory, plan, keeps_current=False)
             revoked, valid = revoked + valid, []
         elif step == "delete":
             shutil.rmtree(holder.path, ignore_errors=True)
         elif step != "revoke":
             certs(step if holder.path.exists() else "create-client web")
             valid.append(holder.certificate())
-        recorded = directory.ledger().revocations()
+        revocations = directory.ledger().revocations()
         assert [
-            certificate for certificate in revoked + valid if revocation.is_revoked(certificate, recorded)
+            certificate for certificate in revoked + valid if revocation.is_revoked(certificate, revocations)
         ] == revoked
 
 

@@ -1,4 +1,7 @@
-"""An HTTP/2 server whose behavior, correct or faulty, is scripted by a test."""
+"""An HTTP/2 server whose behavior, correct or faulty, is scripted by a test.
+
+A script is a coroutine function that receives a Peer and handles one connection.
+"""
 
 import asyncio
 import contextlib
@@ -98,7 +101,9 @@ def answering(answer):
 
 @answering
 def answers(peer, stream, fields, data):
-    """This script acts as a store at revision 5, and responds to reads, writes, lease renewals and watches."""
+    """The script of a correct server. It acts as a store at revision 5, and responds to reads, writes, lease renewals
+    and watches.
+    """
     header = pb.ResponseHeader(revision=5)
     if fields[":path"] == WATCH.path:
         peer.head(stream)
@@ -111,7 +116,7 @@ def answers(peer, stream, fields, data):
 
 
 @dataclass
-class Running:
+class RunningServer:
     """The endpoint and connection counts of a running server."""
 
     endpoint: str
@@ -124,7 +129,7 @@ async def serving(*scripts, host="127.0.0.1", path="", context=None):
     """Starts a server. The first script handles the first connection, and so on; the last script handles all further
     connections. A connection is closed when its script returns, and a script's exceptions are raised in the test. If
     `path` is given, the server listens on that Unix socket."""
-    running = Running("")
+    running = RunningServer("")
     tasks = set()
 
     async def handle(reader, writer):
@@ -161,6 +166,6 @@ async def run_program(program, endpoint):
     """Runs Python source in a subprocess, with the endpoint as its argument. Returns its stdout and stderr."""
     command, pipe = [sys.executable, "-c", program, endpoint], asyncio.subprocess.PIPE
     process = await asyncio.create_subprocess_exec(*command, stdout=pipe, stderr=pipe)
-    printed, errors = await process.communicate()
+    output, errors = await process.communicate()
     assert process.returncode == 0, errors.decode()
-    return printed.decode(), errors.decode()
+    return output.decode(), errors.decode()

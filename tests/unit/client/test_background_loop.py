@@ -91,8 +91,8 @@ print(next(left_over))
 
 
 def test_program_ends_with_open_watches_and_leases():
-    done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, timeout=30)
-    assert (done.stdout.splitlines(), done.stderr) == (
+    result = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, timeout=30)
+    assert (result.stdout.splitlines(), result.stderr) == (
         ["1", "reached", "the client is closed because the process is exiting"],
         "",
     )

@@ -1,4 +1,8 @@
-"""The client's channels and RPCs, tested over real sockets against servers that misbehave."""
+"""The client's channels and RPCs, tested over real sockets against servers that misbehave.
+
+The functions that take a `peer` are server scripts (see server.py). An error is `definite` if the request is known to
+have had no effect.
+"""
 
 import asyncio
 import contextlib
@@ -60,10 +64,10 @@ async def test_connection_refused_is_reported():
     endpoint = f"127.0.0.1:{free_ports(1)[0]}"
     async with client_of(endpoint) as client:
         for call in (client.put("a", "1"), client.get("a"), client.lease_keep_alive_once(1), client.status()):
-            with pytest.raises(Unreachable) as refused:
+            with pytest.raises(Unreachable) as raised:
                 await call
-            assert refused.value.reasons == {endpoint: "Connection refused"}
-            assert refused.value.definite
+            assert raised.value.reasons == {endpoint: "Connection refused"}
+            assert raised.value.definite
 
 
 async def hangs_up(peer):
@@ -97,12 +101,12 @@ async def shuts_down(peer):
     ],
 )
 async def test_unusable_server_is_reported_with_the_reason(script, reason):
-    async with serving(script) as running, client_of(running.endpoint) as client:
-        with pytest.raises(Unreachable) as failed:
+    async with serving(script) as server, client_of(server.endpoint) as client:
+        with pytest.raises(Unreachable) as raised:
             await client.put("a", "1")
         # If the server closes the socket with our bytes unread, its kernel may reset the connection instead.
-        assert failed.value.reasons[running.endpoint] in (reason, "Connection reset by peer")
-        assert not failed.value.by_tls
+        assert raised.value.reasons[server.endpoint] in (reason, "Connection reset by peer")
+        assert not raised.value.by_tls
 
 
 async def test_a_name_that_has_no_address():
@@ -113,30 +117,31 @@ async def test_a_name_that_has_no_address():
 
 async def test_names_ipv6_and_unix_sockets(tmp_path):
     async with (
-        serving(answers) as running,
-        client_of(running.endpoint.replace("127.0.0.1", "localhost")) as client,
+        serving(answers) as server,
+        client_of(server.endpoint.replace("127.0.0.1", "localhost")) as client,
     ):
         await client.put("a", "1")
-    async with serving(answers, path=str(tmp_path / "s")) as running, client_of(running.endpoint) as client:
+    async with serving(answers, path=str(tmp_path / "s")) as server, client_of(server.endpoint) as client:
         await client.put("a", "1")
     async with client_of(f"unix://{tmp_path}/none") as client:
         with pytest.raises(Unreachable, match="No such file or directory"):
             await client.put("a", "1")
     with contextlib.suppress(OSError), socket.create_server(("::1", 0), family=socket.AF_INET6):
-        async with serving(answers, host="::1") as running, client_of(running.endpoint) as client:
+        async with serving(answers, host="::1") as server, client_of(server.endpoint) as client:
             await client.put("a", "1")
 
 
 async def test_silent_address_does_not_delay_the_next():
     with contextlib.ExitStack() as stack:
-        blackhole, good = (stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(2))
+        blackhole, listener = (stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(2))
         drop_packets(blackhole)
-        refusing = ("127.0.0.1", free_ports(1)[0])
+        closed_address = ("127.0.0.1", free_ports(1)[0])
         addresses = [
-            (socket.AF_INET, address) for address in (refusing, blackhole.getsockname(), good.getsockname())
+            (socket.AF_INET, address)
+            for address in (closed_address, blackhole.getsockname(), listener.getsockname())
         ]
         connected = stack.enter_context(await first_of(addresses))
-        assert connected.getpeername() == good.getsockname()
+        assert connected.getpeername() == listener.getsockname()
         with pytest.raises(DialFailed, match="Connection refused"):
             await first_of([addresses[0], addresses[0]])
         with pytest.raises(DialFailed, match="no address"):
@@ -145,11 +150,11 @@ async def test_silent_address_does_not_delay_the_next():
 
 async def test_silent_endpoint_does_not_delay_the_next():
     async def call(request):
-        endpoints = f"127.0.0.1:{blackhole.getsockname()[1]},{running.endpoint}"
+        endpoints = f"127.0.0.1:{blackhole.getsockname()[1]},{server.endpoint}"
         async with client_of(endpoints, timeout_s=600, dial_timeout_s=600, shuffle=False) as client:
             await request(client)
 
-    async with serving(answers) as running:
+    async with serving(answers) as server:
         with socket.create_server(("127.0.0.1", 0)) as blackhole:
             drop_packets(blackhole)
             calls = [
@@ -170,14 +175,14 @@ async def test_endpoints_that_all_fail():
         while data := await peer.reader.read(1 << 16):
             received.append(data)
 
-    refusing = f"127.0.0.1:{free_ports(1)[0]}"
-    async with serving(listen) as running:
-        silent = running.endpoint
-        async with client_of(f"{silent},{refusing}", dial_timeout_s=0.5, shuffle=False) as client:
-            with pytest.raises(Unreachable) as failed:
+    closed_address = f"127.0.0.1:{free_ports(1)[0]}"
+    async with serving(listen) as server:
+        silent = server.endpoint
+        async with client_of(f"{silent},{closed_address}", dial_timeout_s=0.5, shuffle=False) as client:
+            with pytest.raises(Unreachable) as raised:
                 await client.put("a", "b")
-    reasons = {silent: f"no connection to {silent} within 0.5 s", refusing: "Connection refused"}
-    assert (failed.value.reasons, failed.value.definite) == (reasons, True)
+    reasons = {silent: f"no connection to {silent} within 0.5 s", closed_address: "Connection refused"}
+    assert (raised.value.reasons, raised.value.definite) == (reasons, True)
     assert b"KV/Put" not in b"".join(received)
 
 
@@ -205,8 +210,8 @@ async def test_closing_while_connecting():
         accepted.set()
         await peer.until_gone()
 
-    async with serving(accepts) as running:
-        client = client_of(running.endpoint)
+    async with serving(accepts) as server:
+        client = client_of(server.endpoint)
         put_task = asyncio.ensure_future(client.put("a", "1"))
         await accepted.wait()
         await client.close()
@@ -245,18 +250,18 @@ sends_no_message = answering(lambda peer, stream, *_: (peer.head(stream), peer.e
     ],
 )
 async def test_write_without_a_valid_response_has_an_unknown_outcome(script, reason):
-    async with serving(script) as running, client_of(running.endpoint) as client:
+    async with serving(script) as server, client_of(server.endpoint) as client:
         with pytest.raises(OutcomeUnknown, match=reason):
             await client.put("a", "1")
 
 
 async def test_malformed_response_is_an_error():
-    async with serving(sends_invalid_protobuf) as running, client_of(running.endpoint) as client:
+    async with serving(sends_invalid_protobuf) as server, client_of(server.endpoint) as client:
         with pytest.raises(ClientError, match="cannot decode the response"):
             await client.get("a")
 
 
-async def test_refused_call_is_retried_once_and_then_definite():
+async def test_refused_call_is_retried_once_and_then_fails_with_a_definite_error():
     attempts = 0
 
     @answering
@@ -268,12 +273,12 @@ async def test_refused_call_is_retried_once_and_then_definite():
         else:
             peer.send(h2.RST_STREAM, 0, stream, h2.U32.pack(h2.REFUSED_STREAM))
 
-    async with serving(refuses) as running, client_of(running.endpoint) as client:
+    async with serving(refuses) as server, client_of(server.endpoint) as client:
         await client.put("a", "1")
         assert attempts == 2
-        with pytest.raises(NotProposed, match="REFUSED_STREAM") as refused:
+        with pytest.raises(NotProposed, match="REFUSED_STREAM") as raised:
             await client.caller.at(client.caller.choice.pinned, RANGE, pb.RangeRequest(key=b"a"), write=True)
-        assert refused.value.definite
+        assert raised.value.definite
         assert attempts == 4
 
 
@@ -293,16 +298,16 @@ async def test_goaway_during_calls():
         peer.answer(first, pb.PutResponse(header=pb.ResponseHeader(revision=7)).SerializeToString())
         await peer.until_gone()
 
-    async with serving(leaves, answers) as running, client_of(running.endpoint) as client:
-        below = asyncio.ensure_future(client.put("a", "1"))
-        above = asyncio.ensure_future(client.put("b", "1"))
-        assert (await above).header.revision == 5
-        assert running.connections == 2
+    async with serving(leaves, answers) as server, client_of(server.endpoint) as client:
+        processed_put = asyncio.ensure_future(client.put("a", "1"))
+        unprocessed_put = asyncio.ensure_future(client.put("b", "1"))
+        assert (await unprocessed_put).header.revision == 5
+        assert server.connections == 2
         await client.put("c", "1")
-        assert not below.done()
+        assert not processed_put.done()
         first_done.set()
-        assert (await below).header.revision == 7
-        assert running.connections == 2
+        assert (await processed_put).header.revision == 7
+        assert server.connections == 2
 
 
 async def test_too_many_pings_doubles_the_interval():
@@ -311,7 +316,7 @@ async def test_too_many_pings_doubles_the_interval():
         await peer.request()
         peer.goaway(1, h2.ENHANCE_YOUR_CALM, b"too_many_pings")
 
-    async with serving(complains, answers) as running, client_of(running.endpoint, keepalive_s=9.0) as client:
+    async with serving(complains, answers) as server, client_of(server.endpoint, keepalive_s=9.0) as client:
         with pytest.raises(OutcomeUnknown, match="the server ended the connection: too_many_pings"):
             await client.put("a", "1")
         [channel] = client.caller._channels.values()
@@ -329,13 +334,13 @@ async def test_a_write_is_not_sent_after_its_deadline():
         received.append(data)
         peer.answer(stream)
 
-    async with serving(listens) as running, client_of(running.endpoint) as client:
+    async with serving(listens) as server, client_of(server.endpoint) as client:
         put = pb.PutRequest(key=b"a")
         await client.caller.write(PUT, put)
         for timeout_s in (0.0, -1.0):
-            with pytest.raises(Unreachable, match="no time is left") as late:
+            with pytest.raises(Unreachable, match="no time is left") as raised:
                 await client.caller.write(PUT, put, timeout_s=timeout_s)
-            assert late.value.definite
+            assert raised.value.definite
         await client.caller.write(PUT, put)
     assert len(received) == 2
 
@@ -356,8 +361,8 @@ async def test_retry_that_starts_after_the_deadline_keeps_the_servers_error(is_w
             loop.call_soon(time.sleep, 1.0)
 
     async with (
-        serving(has_no_leader) as running,
-        client_of(running.endpoint, interceptors=[stalls_after_the_attempt], timeout_s=1.0) as client,
+        serving(has_no_leader) as server,
+        client_of(server.endpoint, interceptors=[stalls_after_the_attempt], timeout_s=1.0) as client,
     ):
         with pytest.raises(NoLeader):
             await (client.put("a", "1") if is_write else client.get("a"))
@@ -384,13 +389,13 @@ async def test_a_cancelled_call_is_reset():
         await peer.until_gone()
 
     # An expired deadline also resets the stream, so the timeout is long.
-    async with serving(waits) as running, client_of(running.endpoint, timeout_s=600.0) as client:
+    async with serving(waits) as server, client_of(server.endpoint, timeout_s=600.0) as client:
         put_task = asyncio.ensure_future(client.put("a", "1"))
         await request_received.wait()
         put_task.cancel()
         await asyncio.wait((put_task,))
         await client.put("a", "1")
-        assert running.connections == 1
+        assert server.connections == 1
 
 
 async def test_closing_the_client_ends_its_calls():
@@ -403,22 +408,25 @@ async def test_closing_the_client_ends_its_calls():
         requests_received.set()
         await peer.until_gone()
 
-    async with serving(listens) as running:
-        client = client_of(running.endpoint)
-        writing, reading = asyncio.ensure_future(client.put("a", "1")), asyncio.ensure_future(client.get("a"))
+    async with serving(listens) as server:
+        client = client_of(server.endpoint)
+        write_task, read_task = (
+            asyncio.ensure_future(client.put("a", "1")),
+            asyncio.ensure_future(client.get("a")),
+        )
         await requests_received.wait()
         await client.close()
         with pytest.raises(OutcomeUnknown, match="the client was closed"):
-            await writing
+            await write_task
         with pytest.raises(ClientClosed, match="the client was closed"):
-            await reading
+            await read_task
         with pytest.raises(ClientClosed, match="the client is closed"):
             await client.get("a")
 
 
 async def test_connection_without_ping_response_is_closed():
     options = {"keepalive_s": 0.02, "keepalive_timeout_s": 0.02}
-    async with serving(silent) as running, client_of(running.endpoint, **options) as client:
+    async with serving(silent) as server, client_of(server.endpoint, **options) as client:
         with pytest.raises(OutcomeUnknown, match=r"no response to a keepalive ping within 0\.02 s"):
             await client.put("a", "1")
 
@@ -475,15 +483,15 @@ async def open_keepalive_stream(client):
 
 
 async def test_cancelled_read_loses_no_message():
-    async with serving(echoes_keepalives) as running, client_of(running.endpoint) as client:
+    async with serving(echoes_keepalives) as server, client_of(server.endpoint) as client:
         stream = await open_keepalive_stream(client)
         with pytest.raises(RequestTimeout, match=r"no response from .* within 0\.01 s"):
             await stream.read(0.01)
-        reading = asyncio.ensure_future(stream.read(None))
+        read_task = asyncio.ensure_future(stream.read(None))
         await asyncio.sleep(0)
-        reading.cancel()
+        read_task.cancel()
         with pytest.raises(asyncio.CancelledError):
-            await reading
+            await read_task
         for lease_id in (5, 6):
             await stream.write(pb.LeaseKeepAliveRequest(ID=lease_id))
         assert [(await stream.read(5.0)).ID for _ in range(2)] == [5, 6]
@@ -507,13 +515,13 @@ async def test_a_write_waits_for_the_servers_window():
         peer.say(frame(h2.WINDOW_UPDATE, 0, 1, h2.U32.pack(1000)))
         await peer.until_gone()
 
-    async with serving(has_small_window, silent) as running, client_of(running.endpoint) as client:
+    async with serving(has_small_window, silent) as server, client_of(server.endpoint) as client:
         stream = await open_keepalive_stream(client)
-        writing = asyncio.ensure_future(stream.write(pb.LeaseKeepAliveRequest(ID=5)))
+        write_task = asyncio.ensure_future(stream.write(pb.LeaseKeepAliveRequest(ID=5)))
         await asyncio.sleep(0)
-        assert not writing.done()
+        assert not write_task.done()
         may_open_window.set()
-        await writing
+        await write_task
 
 
 def test_selected_tests_pass_on_uvloop(tmp_path):
@@ -534,7 +542,7 @@ def test_stream_of_a_closed_loop_is_dropped_silently():
     streams = []
 
     async def run():
-        async with serving(echoes_keepalives) as running, client_of(running.endpoint) as client:
+        async with serving(echoes_keepalives) as server, client_of(server.endpoint) as client:
             streams.append(await open_keepalive_stream(client))
 
     asyncio.run(run())

@@ -57,13 +57,13 @@ async def test_a_client_serves_loops_on_several_threads(endpoint):
     gc.collect()
 
 
-async def test_a_dropped_client_ends_its_connections():
+async def test_a_garbage_collected_client_closes_its_connections():
     async with serving(answers) as running:
-        with pytest.warns(ResourceWarning, match=f"unclosed client of {running.endpoint}") as warned:
+        with pytest.warns(ResourceWarning, match=f"unclosed client of {running.endpoint}") as warning_records:
             await Client(running.endpoint).get("key")
             await asyncio.to_thread(synchronous.Client(running.endpoint).value, "key")
             # The background thread may keep a reference to its client briefly after the response.
-            await until(lambda: gc.collect() >= 0 and len(warned) == 2)
+            await until(lambda: gc.collect() >= 0 and len(warning_records) == 2)
         assert running.connections == 2
         await until(lambda: running.open_connections == 0)
         client = Client(running.endpoint)
@@ -84,9 +84,9 @@ async def test_a_server_that_is_still_starting_is_waited_for():
     async with Client(f"127.0.0.1:{port}", wait_for_endpoints=False, shuffle=False) as client:
         with pytest.raises(Unreachable, match="Connection refused"):
             await client.caller.reach(0.2)
-        reaching = asyncio.create_task(client.caller.reach(20.0))
+        reach_task = asyncio.create_task(client.caller.reach(20.0))
         async with tcp_server(lambda reader, writer: answers(Peer(reader, writer)), port=port):
-            await reaching
+            await reach_task
             await client.get("key")
             await client.close()
 
@@ -95,11 +95,11 @@ async def test_watch_without_a_reachable_member_is_logged(caplog):
     caplog.set_level("INFO")
     [port] = free_ports(1)
     async with Client(f"127.0.0.1:{port}", timeout_s=0.05) as client:
-        creating = asyncio.ensure_future(client.watch("config/").created())
+        create_task = asyncio.ensure_future(client.watch("config/").created())
         warning = f"no member serves the watch of 'config/': 127.0.0.1:{port}: Connection refused"
         await until(lambda: warning in caplog.text)
         async with tcp_server(lambda reader, writer: answers(Peer(reader, writer)), port=port):
-            assert await creating == 5
+            assert await create_task == 5
             await client.close()
     assert [record.levelname for record in caplog.records] == ["WARNING", "INFO"], (
         "the outage and the recovery are each logged once"
@@ -114,7 +114,7 @@ async def test_watch_that_every_member_temporarily_rejects_is_logged(caplog):
         peer.message(stream, refusal.SerializeToString())
 
     async with serving(has_no_leader) as running, Client(running.endpoint, timeout_s=0.05) as client:
-        creating = asyncio.ensure_future(client.watch("config/").created())
+        create_task = asyncio.ensure_future(client.watch("config/").created())
         warning = "no member serves the watch of 'config/': etcdserver: no leader"
         await until(lambda: warning in caplog.text)
-        creating.cancel()
+        create_task.cancel()

@@ -63,14 +63,14 @@ def test_any_fragmentation_of_received_bytes(wire, size):
 
 
 def test_header_cache_respects_changes_of_the_dynamic_table():
-    newest = b"\xbe"  # HPACK index 62, the newest entry of the dynamic table
+    newest_entry = b"\xbe"  # HPACK index 62, the newest entry of the dynamic table
     wire = Wire()
     statuses = []
     for stream, block in (
         (1, b"\x3f\xe1\x01" + b"\x40\x0bgrpc-status\x015"),  # a table of 256 bytes, and an entry
-        (3, newest),
+        (3, newest_entry),
         (5, b"\x40\x0bgrpc-status\x017"),
-        (7, newest),
+        (7, newest_entry),
     ):
         _, recorder = wire.open()
         wire.head(stream)
@@ -199,14 +199,14 @@ def test_cancelled_calls_are_reset_and_get_no_messages(wire):
     piece = frame(h2.DATA, 0, 1, bytes(h2.MAX_FRAME_BYTES))
     for _ in range(ACKNOWLEDGE_BYTES // h2.MAX_FRAME_BYTES):
         wire.machine.receive(piece)
-    returned = ACKNOWLEDGE_BYTES + len(framed(b"answer"))
-    assert wire.take() == [Frame(h2.WINDOW_UPDATE, 0, 0, h2.U32.pack(returned))]
+    window_increment = ACKNOWLEDGE_BYTES + len(framed(b"answer"))
+    assert wire.take() == [Frame(h2.WINDOW_UPDATE, 0, 0, h2.U32.pack(window_increment))]
 
 
 def test_deadlines(wire):
     _, late = wire.open(deadline=20.0)
     _, early = wire.open(deadline=10.0)
-    _, never = wire.open()
+    _, without_deadline = wire.open()
     assert wire.machine.next_deadline == 10.0
     wire.take()
     wire.machine.expire(10.0)
@@ -216,10 +216,10 @@ def test_deadlines(wire):
     wire.machine.expire(30.0)
     assert late.ending.status is Status.DEADLINE_EXCEEDED
     assert wire.machine.next_deadline is None
-    assert never.endings == []
+    assert without_deadline.endings == []
 
 
-# The limit of streams
+# The limit on concurrent streams
 
 
 def test_calls_wait_for_a_free_stream():
@@ -302,13 +302,13 @@ def test_no_call_starves_another_of_the_connections_window():
     wire.take()
     wire.window(0, 10_000)
     wire.window(0, 10_000)
-    assert [each.stream for each in wire.take()] == [1, 3]
+    assert [sent_frame.stream for sent_frame in wire.take()] == [1, 3]
 
 
 def test_full_socket_pauses_sending(wire):
     wire.machine.socket_full()
     call, recorder = wire.open(b"ask")
-    assert [each.kind for each in wire.take()] == [h2.HEADERS]
+    assert [sent_frame.kind for sent_frame in wire.take()] == [h2.HEADERS]
     assert call.pending
     wire.machine.socket_ready()
     assert wire.sent(1) == (framed(b"ask"), True)
@@ -385,7 +385,7 @@ def test_connection_error_is_described(wire, data, code, text):
     assert fault.value.code == code
     assert text in fault.value.reason
     wire.machine.fail(fault.value)
-    [goaway] = [each for each in wire.take() if each.kind == h2.GOAWAY]
+    [goaway] = [sent_frame for sent_frame in wire.take() if sent_frame.kind == h2.GOAWAY]
     assert goaway.payload[4:8] == h2.U32.pack(code)
     assert recorder.ending.text == f"the server violated HTTP/2: {fault.value.reason}"
 

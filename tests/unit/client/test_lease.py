@@ -34,16 +34,16 @@ async def test_a_lease_is_lost_when_the_host_wakes_after_its_expiry(monkeypatch)
 
 
 async def test_renewals_continue_after_an_unexpected_exception(monkeypatch):
-    renewed = asyncio.Event()
+    renewal_succeeded = asyncio.Event()
     failures = [KeyError("nobody expects it")]
 
     async def renew(*_, **__):
         if failures:
             raise failures.pop()
-        renewed.set()
+        renewal_succeeded.set()
 
     monkeypatch.setattr(lease.Renewals, "renew", renew)
     monkeypatch.setattr(lease, "_now", lambda: 5.0)  # the lease never expires, however slow the test is
     caller = Caller()
     async with LeaseSession(caller, 1):
-        await asyncio.wait_for(renewed.wait(), 10)
+        await asyncio.wait_for(renewal_succeeded.wait(), 10)

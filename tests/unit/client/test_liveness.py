@@ -29,8 +29,9 @@ class FakeConnection:
         self.end: tuple[float, str] | None = None
         self.is_busy = False
         self.retransmits, self.probes, self.unacknowledged = 0, 0, 0
-        self.answered_at: float | None = None  # when a probe was last answered; None if all are
-        self.probed: list[float] = []
+        # The time of the last response to a TCP probe, or None if no probe is unanswered.
+        self.answered_at: float | None = None
+        self.probed: list[float] = []  # the times at which an extra TCP keepalive probe was triggered
         self.rtt_s = 0.001
         loop = cast(asyncio.AbstractEventLoop, self.loop)
         self.liveness = Liveness(loop, self, ping_after_s=10.0, answer_within_s=5.0)

@@ -1,4 +1,4 @@
-"""The advice after "permission denied" grants what the member's rules require."""
+"""The commands that a "permission denied" error suggests grant the permissions that the member requires."""
 
 import re
 import shlex

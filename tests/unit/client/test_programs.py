@@ -38,9 +38,9 @@ os._exit(0)
 
 
 async def test_client_works_after_a_fork_in_c():
-    async with serving(answers) as running:
-        printed, errors = await run_program(FORKED, running.endpoint)
-    assert printed.splitlines() == ["[5, 5, 5, 5, 5, 5, 5, 5]", "0 5"] and not errors
+    async with serving(answers) as server:
+        output, errors = await run_program(FORKED, server.endpoint)
+    assert output.splitlines() == ["[5, 5, 5, 5, 5, 5, 5, 5]", "0 5"] and not errors
 
 
 WITH_GREENLETS = """
@@ -68,11 +68,9 @@ with Client(sys.argv[1]) as client:
 
 async def test_client_works_with_gevent():
     require_module("gevent")
-    async with serving(answers) as running:
-        printed, errors = await run_program(
-            WITH_GREENLETS, running.endpoint.replace("127.0.0.1", "localhost")
-        )
-    assert (printed, errors) == ("5\n", "")
+    async with serving(answers) as server:
+        output, errors = await run_program(WITH_GREENLETS, server.endpoint.replace("127.0.0.1", "localhost"))
+    assert (output, errors) == ("5\n", "")
 
 
 def test_eventlet_is_rejected_with_advice(monkeypatch):
@@ -108,6 +106,6 @@ assert not servers, servers
 
 
 async def test_client_imports_no_linux_only_module():
-    async with serving(answers) as running:
-        printed, errors = await run_program(WITHOUT_LINUX, running.endpoint)
-    assert "Python has no Unix sockets on this system" in printed and not errors
+    async with serving(answers) as server:
+        output, errors = await run_program(WITHOUT_LINUX, server.endpoint)
+    assert "Python has no Unix sockets on this system" in output and not errors

@@ -1,4 +1,4 @@
-"""Recipes against a store that fails at the wrong moment."""
+"""Tests locks and views against a fake store that fails at chosen points."""
 
 import asyncio
 from types import SimpleNamespace

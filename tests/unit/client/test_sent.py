@@ -13,41 +13,41 @@ from tests.unit.client.server import answering, serving
 
 
 async def test_interceptor_sees_errors_and_adds_metadata():
-    seen, sent = [], []
+    intercepted, traceparents = [], []
 
     @answering
     def refuse_the_second(peer, stream, fields, _):
-        sent.append(fields.get("traceparent"))
-        if len(sent) == 1:
+        traceparents.append(fields.get("traceparent"))
+        if len(traceparents) == 1:
             peer.answer(stream)
         else:
             peer.refuse(stream, 3, "key is not provided")
 
     @contextmanager
     def outer(call):
-        seen.append(call.method)
+        intercepted.append(call.method)
         call.metadata["Traceparent"] = "00-1-2-01"
         try:
             yield
         except EmptyKey as error:
-            seen.append(type(error))
+            intercepted.append(type(error))
             raise
 
     @contextmanager
     def inner(call):
-        seen.append(call.endpoint)
+        intercepted.append(call.endpoint)
         yield
 
     async with (
-        serving(refuse_the_second) as running,
-        Client(running.endpoint, interceptors=[outer, inner]) as client,
+        serving(refuse_the_second) as server,
+        Client(server.endpoint, interceptors=[outer, inner]) as client,
     ):
         await client.put("key", "value")
         with pytest.raises(EmptyKey):
             await client.get("")
     put, get = "/etcdserverpb.KV/Put", "/etcdserverpb.KV/Range"
-    assert seen == [put, running.endpoint, get, running.endpoint, EmptyKey]
-    assert sent == ["00-1-2-01"] * 2
+    assert intercepted == [put, server.endpoint, get, server.endpoint, EmptyKey]
+    assert traceparents == ["00-1-2-01"] * 2
 
 
 class Store:
@@ -75,8 +75,8 @@ class Store:
 async def test_password_callback_is_called_again_after_a_change():
     store, client_password = Store(), "first"
     async with (
-        serving(answering(store.answer)) as running,
-        Client(running.endpoint, user="ann", password=lambda: client_password) as client,
+        serving(answering(store.answer)) as server,
+        Client(server.endpoint, user="ann", password=lambda: client_password) as client,
     ):
         await client.put("key", "value")
         await client.get("key")
@@ -92,8 +92,8 @@ async def test_password_callback_is_called_again_after_a_change():
 async def test_token_callback_is_called_again_after_a_change():
     store = Store()
     async with (
-        serving(answering(store.answer)) as running,
-        Client(running.endpoint, token=lambda: f"token of {store.password}") as client,
+        serving(answering(store.answer)) as server,
+        Client(server.endpoint, token=lambda: f"token of {store.password}") as client,
     ):
         await client.put("key", "value")
         store.password = "second"
@@ -111,13 +111,13 @@ async def test_settings_of_kvctl():
         tokens.add(fields.get("token"))
         peer.answer(stream, answer)
 
-    async with serving(answer_all) as running:
-        endpoints = (running.endpoint,)
+    async with serving(answer_all) as server:
+        endpoints = (server.endpoint,)
         settings = Settings(endpoints=endpoints, max_request_bytes=500, auth_jwt_token="abc", user="somebody")
         async with settings.client() as client:
-            with pytest.raises(RequestTooLarge, match="Sent message larger than max") as refused:
+            with pytest.raises(RequestTooLarge, match="Sent message larger than max") as raised:
                 await client.put("key", bytes(1000))
-            assert refused.value.definite
+            assert raised.value.definite
             assert len((await client.get("key")).kvs[0].value) == 1000
         async with Settings(endpoints=endpoints, max_recv_bytes=500).client() as client:
             assert tokens == {"abc"}, "the token is sent with every call, without a login"
@@ -140,6 +140,6 @@ async def test_range_stream_is_joined():
         peer.end(stream)
         await peer.until_gone()
 
-    async with serving(send) as running, Client(running.endpoint) as client:
-        joined = await stream_range(client.caller, pb.RangeRequest(key=b"\0", range_end=b"\0"))
-    assert (list(joined.kvs), joined.count, joined.header.revision) == (pairs, 3, 7)
+    async with serving(send) as server, Client(server.endpoint) as client:
+        response = await stream_range(client.caller, pb.RangeRequest(key=b"\0", range_end=b"\0"))
+    assert (list(response.kvs), response.count, response.header.revision) == (pairs, 3, 7)

@@ -41,7 +41,7 @@ class Level(enum.Enum):
     LOW = 1
 
 
-def converted(annotation, value):
+def convert(annotation, value):
     return construct(make_dataclass("Settings", [("name", annotation)]), {"name": value}).name
 
 
@@ -66,7 +66,7 @@ def converted(annotation, value):
     ],
 )
 def test_values_are_converted_to_the_type_of_their_field(annotation, value, expected):
-    assert converted(annotation, value) == expected
+    assert convert(annotation, value) == expected
 
 
 @pytest.mark.parametrize(
@@ -82,7 +82,7 @@ def test_values_are_converted_to_the_type_of_their_field(annotation, value, expe
 )
 def test_invalid_value_names_its_field(annotation, value, reason):
     with pytest.raises(ValueError, match=f"invalid value for name: .*{re.escape(reason)}"):
-        converted(annotation, value)
+        convert(annotation, value)
 
 
 def test_missing_keys_take_defaults_and_unknown_keys_are_ignored():

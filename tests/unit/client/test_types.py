@@ -34,11 +34,11 @@ def test_types_of_the_clients_results_can_be_imported():
     assert {client.View, client.Change, client.Lock, client.Leader, client.Permission} < seen
 
 
-def test_synchronous_classes_have_all_that_the_asynchronous_ones_have():
-    mirrored = [
+def test_synchronous_classes_have_every_public_attribute_of_the_asynchronous_ones():
+    sync_classes = [
         cls for _, cls in inspect.getmembers(sync, inspect.isclass) if cls.__module__ == sync.__name__
     ]
-    assert len(mirrored) == 17
-    for cls in mirrored:
+    assert len(sync_classes) == 17
+    for cls in sync_classes:
         public = {name for name in dir(getattr(client, cls.__name__)) if not name.startswith("_")}
         assert public <= set(dir(cls)), cls

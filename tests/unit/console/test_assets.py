@@ -20,22 +20,23 @@ async def pages(member_context):
 
 async def test_links_are_relative_and_point_to_served_files():
     """Relative links let the page work under a path of a reverse proxy, and load nothing from another host."""
-    served = await pages(context("http://10.0.0.1:2379"))
-    assert served["/console/app.js"].content_type.startswith("text/javascript")
-    for path, page in served.items():
+    pages_by_path = await pages(context("http://10.0.0.1:2379"))
+    assert pages_by_path["/console/app.js"].content_type.startswith("text/javascript")
+    for path, page in pages_by_path.items():
         assert re.fullmatch(r'W/"\w+"', page.headers["ETag"])
         assert not re.search(r"""(src|href)="(https?:|/)|import .* from "(https?:|/)|url\(""", page.body), (
             path
         )
         links = re.findall(r'(?:src=|href=|from )"([^"#]+)"', page.body)
-        assert {urljoin(path, name) for name in links} <= served.keys(), path
-    assert len(re.findall(r'="console/', served["/console"].body)) > 5
+        assert {urljoin(path, name) for name in links} <= pages_by_path.keys(), path
+    assert len(re.findall(r'="console/', pages_by_path["/console"].body)) > 5
 
 
 async def test_content_security_policy_allows_only_the_members():
-    served = await pages(context("http://10.0.0.1:2379", "unix:///run/kv", "http://a;script-src *:1"))
+    pages_by_path = await pages(context("http://10.0.0.1:2379", "unix:///run/kv", "http://a;script-src *:1"))
     rules = dict(
-        rule.split(" ", 1) for rule in served["/console"].headers["Content-Security-Policy"].split("; ")
+        rule.split(" ", 1)
+        for rule in pages_by_path["/console"].headers["Content-Security-Policy"].split("; ")
     )
     assert rules["connect-src"] == "'self' http://10.0.0.1:2379 ws://10.0.0.1:2379"
     assert (rules["default-src"], rules["script-src"], rules["style-src"]) == ("'none'", "'self'", "'self'")
@@ -43,5 +44,7 @@ async def test_content_security_policy_allows_only_the_members():
 
 
 async def test_console_without_the_gateway_explains_the_flag():
-    served = await pages(context(gateway=False))
-    assert served["/console"].status == 404 and "--enable-grpc-gateway" in served["/console"].body
+    pages_by_path = await pages(context(gateway=False))
+    assert (
+        pages_by_path["/console"].status == 404 and "--enable-grpc-gateway" in pages_by_path["/console"].body
+    )

@@ -1,4 +1,4 @@
-"""The figures of the last hour that a member keeps for the console."""
+"""Tests the metric samples that a member keeps for the console, which cover the last hour."""
 
 from types import SimpleNamespace
 from typing import Any, cast
@@ -21,8 +21,8 @@ def test_history_keeps_one_hour():
     history = History()
     for at in range(1, TRIMMED_AT + 2):
         history.add(at, 10 * at, (at, 0, 0, 0, 0, 0))
-    kept = history.since(0)
-    assert len(kept.at) == len(kept.writes) == len(kept.revision) == KEPT
+    all_samples = history.since(0)
+    assert len(all_samples.at) == len(all_samples.writes) == len(all_samples.revision) == KEPT
     recent = history.since(TRIMMED_AT - 1)
     assert list(recent.at) == [TRIMMED_AT, TRIMMED_AT + 1] and recent.revision[-1] == 10 * (TRIMMED_AT + 1)
     assert not history.since(TRIMMED_AT + 1).at

@@ -67,7 +67,7 @@ class OverviewHarness:
 
 
 @pytest.fixture(params=[False])
-def running(request, tmp_path):
+def harness(request, tmp_path):
     """The parameter says whether authentication is enabled."""
     yield OverviewHarness(ApiHarness(str(tmp_path), Random(1), enabled=request.param), str(tmp_path))
 
@@ -77,78 +77,78 @@ def last(call):
     return pb.OverviewResponse.FromString(call.sent[-1])
 
 
-def test_members_are_polled_only_while_a_console_is_open(running):
-    running.pass_time(60)
-    assert running.peers.requests == []
-    running.history.add(100, 1, (1, 2, 3, 4, 5, 6))
-    call = running.watch()
+def test_members_are_polled_only_while_a_console_is_open(harness):
+    harness.pass_time(60)
+    assert harness.peers.requests == []
+    harness.history.add(100, 1, (1, 2, 3, 4, 5, 6))
+    call = harness.watch()
     first = last(call)
     assert [member.name for member in first.members] == ["n1", "n2"] and first.leader == 1
     assert list(first.members[0].samples.at) == [100] and first.members[0].round_trips[0].ms == pytest.approx(
         2
     )
-    assert running.peers.requests == [(PeerMessage.OVERVIEW, b"\0\0\0\0")]
+    assert harness.peers.requests == [(PeerMessage.OVERVIEW, b"\0\0\0\0")]
 
-    figures = pb.MemberOverview(applied=4, samples=pb.Samples(at=[90], writes=[7]))
-    running.peers.answer(MARK + pb.OverviewResponse(members=[figures]).SerializeToString())
-    running.pass_time(INTERVAL_S)
+    member_overview = pb.MemberOverview(applied=4, samples=pb.Samples(at=[90], writes=[7]))
+    harness.peers.answer(MARK + pb.OverviewResponse(members=[member_overview]).SerializeToString())
+    harness.pass_time(INTERVAL_S)
     update = last(call)
     assert not update.members[0].samples.at, "the sample was already sent"
     assert update.members[1].applied == 4 and list(update.members[1].samples.at) == [90]
-    assert running.peers.requests[-1] == (PeerMessage.OVERVIEW, b"\0\0\0\x5a")
-    running.history.add(105, 1, (1, 2, 3, 4, 5, 6))
-    assert list(last(running.watch()).members[1].samples.at) == [90], "a new console gets all samples"
-    running.pass_time(INTERVAL_S)
+    assert harness.peers.requests[-1] == (PeerMessage.OVERVIEW, b"\0\0\0\x5a")
+    harness.history.add(105, 1, (1, 2, 3, 4, 5, 6))
+    assert list(last(harness.watch()).members[1].samples.at) == [90], "a new console gets all samples"
+    harness.pass_time(INTERVAL_S)
     assert list(last(call).members[0].samples.at) == [105], "the first console still gets the new sample"
 
-    running.pass_time(SILENT_S)
+    harness.pass_time(SILENT_S)
     assert last(call).members[1].applied == 4 and not last(call).members[1].is_reached
 
 
-def test_slow_console_gets_all_samples_later(running):
-    """A member of an older version is also listed, without figures."""
-    call = running.watch()
-    running.peers.answer(b"\xff" * 9)
+def test_slow_console_gets_all_samples_later(harness):
+    """A member of an older version is also listed, without metrics."""
+    call = harness.watch()
+    harness.peers.answer(b"\xff" * 9)
     call.buffered_bytes = UNREAD_BYTES_MAX + 1
-    running.history.add(100, 1, (1, 2, 3, 4, 5, 6))
-    running.pass_time(INTERVAL_S)
+    harness.history.add(100, 1, (1, 2, 3, 4, 5, 6))
+    harness.pass_time(INTERVAL_S)
     assert len(call.sent) == 1
     call.buffered_bytes = 0
-    running.pass_time(INTERVAL_S)
-    local, older = last(call).members
+    harness.pass_time(INTERVAL_S)
+    local, older_member = last(call).members
     assert list(local.samples.at) == [100]
-    assert older.is_reached and not older.disk_bytes
+    assert older_member.is_reached and not older_member.disk_bytes
 
 
-def test_other_members_get_only_new_samples(running):
-    running.history.add(100, 1, (1, 2, 3, 4, 5, 6))
-    running.history.add(105, 1, (1, 2, 3, 4, 5, 6))
+def test_other_members_get_only_new_samples(harness):
+    harness.history.add(100, 1, (1, 2, 3, 4, 5, 6))
+    harness.history.add(105, 1, (1, 2, 3, 4, 5, 6))
     responses = []
-    running.overview.serve_peer(b"\0\0\0\x64", responses.append)
-    running.overview.serve_peer(b"", responses.append)
+    harness.overview.serve_peer(b"\0\0\0\x64", responses.append)
+    harness.overview.serve_peer(b"", responses.append)
     assert responses[0] is not None and responses[0].startswith(MARK) and responses[1] is None
-    figures = pb.OverviewResponse.FromString(responses[0][1:]).members[0]
-    assert list(figures.samples.at) == [105] and figures.disk_bytes > 0
+    member_overview = pb.OverviewResponse.FromString(responses[0][1:]).members[0]
+    assert list(member_overview.samples.at) == [105] and member_overview.disk_bytes > 0
 
 
-def test_routers_are_counted_and_the_longest_delay_is_reported(running):
-    call = running.watch()
+def test_routers_are_counted_and_the_longest_delay_is_reported(harness):
+    call = harness.watch()
     for after_ms in (3.0, 5.0, 4.0):
-        assert running.report_routed(key=b"a", since_ms=9, after_ms=after_ms).ended == (0, "")
-    running.pass_time(INTERVAL_S)
+        assert harness.report_routed(key=b"a", since_ms=9, after_ms=after_ms).ended == (0, "")
+    harness.pass_time(INTERVAL_S)
     assert [(instance.key, instance.routers, instance.after_ms) for instance in last(call).routed] == [
         (b"a", 3, 5.0)
     ]
-    running.pass_time(INTERVAL_S)
+    harness.pass_time(INTERVAL_S)
     assert not last(call).routed, "nothing has changed"
 
 
-@pytest.mark.parametrize("running", [True], indirect=True)
-def test_overview_respects_read_permissions(running):
-    tokens = running.api.tokens
-    assert running.report_routed(tokens["reader"], key=b"a", since_ms=9, after_ms=1).ended == (0, "")
-    refused = running.report_routed(tokens["reader"], key=b"d", since_ms=9, after_ms=1)
-    assert refused.ended is not None and refused.ended[0] == 7
-    running.report_routed(tokens["root"], key=b"d", since_ms=9, after_ms=1)
-    assert [instance.key for instance in last(running.watch(tokens["reader"])).routed] == [b"a"]
-    assert [instance.key for instance in last(running.watch(tokens["root"])).routed] == [b"a", b"d"]
+@pytest.mark.parametrize("harness", [True], indirect=True)
+def test_overview_respects_read_permissions(harness):
+    tokens = harness.api.tokens
+    assert harness.report_routed(tokens["reader"], key=b"a", since_ms=9, after_ms=1).ended == (0, "")
+    denied_call = harness.report_routed(tokens["reader"], key=b"d", since_ms=9, after_ms=1)
+    assert denied_call.ended is not None and denied_call.ended[0] == 7
+    harness.report_routed(tokens["root"], key=b"d", since_ms=9, after_ms=1)
+    assert [instance.key for instance in last(harness.watch(tokens["reader"])).routed] == [b"a"]
+    assert [instance.key for instance in last(harness.watch(tokens["root"])).routed] == [b"a", b"d"]

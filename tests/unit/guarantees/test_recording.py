@@ -31,12 +31,12 @@ def put_at(revision):
     return pb.PutResponse(header=pb.ResponseHeader(revision=revision))
 
 
-def written(key, revision, lease=0):
+def creation_events(key, revision, lease=0):
     """Returns the events of a revision that creates the key."""
     return (KeyValue(key, b"v", revision, revision, 1, lease),)
 
 
-async def recorded(calls, *responses):
+async def record_calls(calls, *responses):
     """Makes the (method, request) calls with these responses, and returns the recording."""
     caller = FakeCaller(*responses)
     recording = Recording()
@@ -50,11 +50,11 @@ async def recorded(calls, *responses):
 async def two_puts(second):
     """Records puts of the keys a and b. The first succeeds at revision 2, and `second` is the outcome of the other."""
     calls = [(PUT, pb.PutRequest(key=key, value=b"v")) for key in (b"a", b"b")]
-    return await recorded(calls, put_at(2), second)
+    return await record_calls(calls, put_at(2), second)
 
 
 # Each of these is a log with one revision. Tests combine them with |.
-A, B, C = ({revision: written(key, revision)} for revision, key in ((2, b"a"), (3, b"b"), (4, b"c")))
+A, B, C = ({revision: creation_events(key, revision)} for revision, key in ((2, b"a"), (3, b"b"), (4, b"c")))
 
 
 @pytest.mark.parametrize(
@@ -79,25 +79,25 @@ async def test_two_puts_are_checked_against_the_log(response, log, expected):
 
 async def test_in_a_shared_store_other_clients_may_write_in_between():
     recording = await two_puts(put_at(9))
-    ours = {5: written(b"a", 5), 9: written(b"b", 9)}
+    ours = {5: creation_events(b"a", 5), 9: creation_events(b"b", 9)}
     recording.operations[0].revision = 5
     assert all_checkers.check(recording.history(ours, shared=True))["operations"] == 2
     with pytest.raises(Violation, match="follows"):
         all_checkers.check(recording.history(ours))
     with pytest.raises(Violation, match="lost"):  # The log attributes revision 9 to an unrelated client.
-        all_checkers.check((await two_puts(put_at(9))).history({2: written(b"a", 2)}, shared=True))
+        all_checkers.check((await two_puts(put_at(9))).history({2: creation_events(b"a", 2)}, shared=True))
 
 
 async def test_a_lease_that_expires_early_is_detected():
     header = pb.ResponseHeader(revision=1)
-    log = {2: written(b"a", 2, lease=7), 3: (KeyValue(b"a", b"", 0, 3, 0, 0),)}
+    log = {2: creation_events(b"a", 2, lease=7), 3: (KeyValue(b"a", b"", 0, 3, 0, 0),)}
     calls = [(LEASE_GRANT, pb.LeaseGrantRequest(TTL=60)), (PUT, pb.PutRequest(key=b"a", value=b"v", lease=7))]
-    granted = pb.LeaseGrantResponse(header=header, ID=7, TTL=60)
+    grant_response = pb.LeaseGrantResponse(header=header, ID=7, TTL=60)
     with pytest.raises(Violation, match="lease early"):
-        all_checkers.check((await recorded(calls, granted, put_at(2))).history(log))
+        all_checkers.check((await record_calls(calls, grant_response, put_at(2))).history(log))
     calls.append((LEASE_REVOKE, pb.LeaseRevokeRequest(ID=7)))
-    revoked = pb.LeaseRevokeResponse(header=pb.ResponseHeader(revision=3))
-    history = (await recorded(calls, granted, put_at(2), revoked)).history(log)
+    revoke_response = pb.LeaseRevokeResponse(header=pb.ResponseHeader(revision=3))
+    history = (await record_calls(calls, grant_response, put_at(2), revoke_response)).history(log)
     assert all_checkers.check(history)["leases"] == 1
 
 
@@ -112,9 +112,13 @@ async def test_a_lease_may_have_expired_before_a_client_revokes_it_or_deletes_it
     deletion."""
     calls = [(LEASE_GRANT, pb.LeaseGrantRequest(TTL=0)), (PUT, pb.PutRequest(key=b"a", value=b"v", lease=7))]
     calls += [(PUT, pb.PutRequest(key=b"b", value=b"v")), last]
-    granted = pb.LeaseGrantResponse(header=pb.ResponseHeader(revision=1), ID=7)
-    recording = await recorded(calls, granted, put_at(2), put_at(4), OutcomeUnknown())
-    log = {2: written(b"a", 2, lease=7), 3: (KeyValue(b"a", b"", 0, 3, 0, 0),), 4: written(b"b", 4)}
+    grant_response = pb.LeaseGrantResponse(header=pb.ResponseHeader(revision=1), ID=7)
+    recording = await record_calls(calls, grant_response, put_at(2), put_at(4), OutcomeUnknown())
+    log = {
+        2: creation_events(b"a", 2, lease=7),
+        3: (KeyValue(b"a", b"", 0, 3, 0, 0),),
+        4: creation_events(b"b", 4),
+    }
     assert all_checkers.check(recording.history(log))["leases"] == 1
 
 
@@ -125,13 +129,20 @@ async def test_a_lease_may_expire_after_an_attempt_to_delete_an_earlier_key_of_t
     put = pb.PutRequest(key=b"a", value=b"v", lease=7)
     calls = [(LEASE_GRANT, pb.LeaseGrantRequest(TTL=0)), (PUT, put), (PUT, put)]
     calls += [(TXN, pb.TxnRequest(compare=[compare], success=[DELETE_A]))] * 2
-    granted = pb.LeaseGrantResponse(header=pb.ResponseHeader(revision=1), ID=7)
+    grant_response = pb.LeaseGrantResponse(header=pb.ResponseHeader(revision=1), ID=7)
     header = pb.ResponseHeader(revision=3)
-    deleted = pb.DeleteRangeResponse(header=header, deleted=1)
+    delete_response = pb.DeleteRangeResponse(header=header, deleted=1)
     txn_response = pb.TxnResponse(
-        header=header, succeeded=True, responses=[pb.ResponseOp(response_delete_range=deleted)]
+        header=header, succeeded=True, responses=[pb.ResponseOp(response_delete_range=delete_response)]
     )
-    recording = await recorded(calls, granted, put_at(2), OutcomeUnknown(), OutcomeUnknown(), txn_response)
+    recording = await record_calls(
+        calls, grant_response, put_at(2), OutcomeUnknown(), OutcomeUnknown(), txn_response
+    )
     tombstones = [(KeyValue(b"a", b"", 0, revision, 0, 0),) for revision in (3, 5)]
-    log = {2: written(b"a", 2, lease=7), 3: tombstones[0], 4: written(b"a", 4, lease=7), 5: tombstones[1]}
+    log = {
+        2: creation_events(b"a", 2, lease=7),
+        3: tombstones[0],
+        4: creation_events(b"a", 4, lease=7),
+        5: tombstones[1],
+    }
     assert all_checkers.check(recording.history(log))["leases"] == 1

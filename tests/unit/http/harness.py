@@ -15,7 +15,9 @@ CONFIG = {"max_request_bytes": 3 << 19, "enable_grpc_gateway": True, "cors": ("*
 
 @asynccontextmanager
 async def http_server(methods, *routes, **settings):
-    """Serves these methods and pages on a free port. Yields the server, with the port in its attribute `port`."""
+    """Serves the RPC `methods` and the HTTP `routes` on a free port. Yields the server, with the port in its attribute
+    `port`.
+    """
     machine = SimpleNamespace(
         alarms=[],
         applied_index=5,

@@ -1,4 +1,4 @@
-"""Allowed hosts and origins."""
+"""Tests which Host and Origin headers the HTTP server accepts."""
 
 import pytest
 
@@ -53,7 +53,7 @@ MEMBERS = ("http://10.0.0.1:2379", "http://db.example:2379")
         ),  # the page fails over to another member
     ],
 )
-def test_only_pages_of_members_may_write(origin, host, site, allowed):
+def test_only_web_pages_served_by_a_member_may_write(origin, host, site, allowed):
     access = AccessControl(origins=(), hosts=("*",), members=lambda: MEMBERS)
     assert access.origin_allowed(origin, host, site=site) is allowed
     assert AccessControl(origins=("*",), hosts=("*",)).origin_allowed(origin, host, site=site)

@@ -1,4 +1,4 @@
-"""The checks of each probe, and the combined result."""
+"""Tests the checks behind the probes /livez, /readyz, /writez and /health, and how their results are combined."""
 
 import asyncio
 import json
@@ -99,11 +99,13 @@ async def test_probes(tmp_path, path, state, failed):
 async def test_results_are_listed_if_verbose_or_if_a_check_failed(member):
     assert await member.get("/readyz") == Page("ok\n")
     names = ("data_corruption", "serializable_read", "linearizable_read", "non_learner")
-    listed = "".join(f"[+]{name} ok\n" for name in names)
-    assert await member.get("/readyz", verbose=[""]) == Page(f"{listed}ok\n")
+    passing_report = "".join(f"[+]{name} ok\n" for name in names)
+    assert await member.get("/readyz", verbose=[""]) == Page(f"{passing_report}ok\n")
     member.learners = (1,)
-    failed = listed.replace("[+]non_learner ok", "[-]non_learner failed: not supported for learner")
-    assert await member.get("/readyz") == Page(f"{failed}\n", 503)
+    failing_report = passing_report.replace(
+        "[+]non_learner ok", "[-]non_learner failed: not supported for learner"
+    )
+    assert await member.get("/readyz") == Page(f"{failing_report}\n", 503)
     assert await member.get("/readyz/serializable_read") == Page("ok\n")
 
 
@@ -127,14 +129,14 @@ async def test_health_reports_the_first_problem_in_etcds_order(member):
 
 async def test_exclude_and_allowlist(member):
     member.alarms, member.learners = alarms_of(AlarmType.CORRUPT), (1,)
-    failing = ["data_corruption", "non_learner"]
-    assert (await member.get("/readyz", exclude=failing)).status == 200
-    assert (await member.get("/readyz", exclude=failing[:1])).status == 503
-    assert (await member.get("/readyz", exclude=["unheard_of", *failing])).status == 200
+    failing_checks = ["data_corruption", "non_learner"]
+    assert (await member.get("/readyz", exclude=failing_checks)).status == 200
+    assert (await member.get("/readyz", exclude=failing_checks[:1])).status == 503
+    assert (await member.get("/readyz", exclude=["unheard_of", *failing_checks])).status == 200
     assert (await member.get("/readyz", allowlist=["linearizable_read"])).status == 200
-    assert (await member.get("/readyz", allowlist=failing)).status == 503
+    assert (await member.get("/readyz", allowlist=failing_checks)).status == 503
     assert (await member.get("/readyz", allowlist=["unheard_of"])).status == 400
-    assert (await member.get("/readyz", allowlist=failing, exclude=failing)).status == 400
+    assert (await member.get("/readyz", allowlist=failing_checks, exclude=failing_checks)).status == 400
 
 
 async def test_writez_needs_the_log_a_quorum_and_the_disk(member, monkeypatch):
@@ -170,9 +172,11 @@ async def test_hanging_disk_blocks_one_thread(member, monkeypatch):
 async def test_checks_run_concurrently():
     barrier = asyncio.Barrier(2)
 
-    async def meet():
+    async def wait_for_other_check():
         await barrier.wait()
         return ""
 
     async with asyncio.timeout(10):
-        assert await probe_routes("/p", {"one": meet, "other": meet})[0].handler({}) == Page("ok\n")
+        assert await probe_routes("/p", {"one": wait_for_other_check, "other": wait_for_other_check})[
+            0
+        ].handler({}) == Page("ok\n")

@@ -1,4 +1,4 @@
-"""The JSON gateway with fake services: what a service sees of a call over HTTP, and what the client receives."""
+"""The JSON gateway with fake services: how an HTTP request reaches a service, and what the client receives."""
 
 import asyncio
 import base64
@@ -112,11 +112,11 @@ async def start():
 
 
 @pytest.fixture
-async def running(start):
+async def gateway(start):
     return await start()
 
 
-async def settled(value):
+async def wait_until_stable(value):
     """Waits until the result of `value()` stops changing."""
     unchanged, last = 0, value()
     async with asyncio.timeout(10):
@@ -128,115 +128,119 @@ async def settled(value):
 # Unary calls
 
 
-async def test_errors_have_fields_for_old_and_new_clients(running):
+async def test_errors_have_fields_for_old_and_new_clients(gateway):
     text = "no such thing"
     body = {"error": text, "message": text, "code": 5, "details": []}
-    assert await running.post("/v3/kv/txn") == (404, body)
-    status, body = await running.post("/v3/lock/lock")
+    assert await gateway.post("/v3/kv/txn") == (404, body)
+    status, body = await gateway.post("/v3/lock/lock")
     assert status == 501 and body["code"] == 12 and body["message"] == "unknown service v3lockpb.Lock"
-    status, body = await running.post("/v3/kv/deleterange")
+    status, body = await gateway.post("/v3/kv/deleterange")
     assert body["message"] == "unknown method DeleteRange for service etcdserverpb.KV"
 
 
-async def test_an_exception_fails_its_call_only(running):
-    status, body = await running.post("/v3/kv/compaction")
+async def test_an_exception_fails_its_call_only(gateway):
+    status, body = await gateway.post("/v3/kv/compaction")
     assert (status, body["code"], body["message"]) == (500, 13, "internal error")
-    status, body = await running.post("/v3/watch", b'{"cancel_request":{"watch_id":666}}')
+    status, body = await gateway.post("/v3/watch", b'{"cancel_request":{"watch_id":666}}')
     assert (status, body["error"]["code"], body["error"]["message"]) == (500, 13, "internal error")
-    await (await running.stream()).until("cancelled")
-    assert (await running.post("/v3/kv/put"))[0] == 200
+    await (await gateway.stream()).until("cancelled")
+    assert (await gateway.post("/v3/kv/put"))[0] == 200
 
 
-async def test_unknown_paths_and_wrong_methods(running, start):
-    assert await running.post("/v3/kv/nothing") == (404, "Not Found\n")
-    assert await running.post("/nothing") == (404, "404 page not found\n")
+async def test_unknown_paths_and_wrong_methods(gateway, start):
+    assert await gateway.post("/v3/kv/nothing") == (404, "Not Found\n")
+    assert await gateway.post("/nothing") == (404, "404 page not found\n")
     for path, allow in (("/v3/kv/put", "POST"), ("/v3/watch", "POST")):
-        async with running.session.get(running.url + path) as response:
+        async with gateway.session.get(gateway.url + path) as response:
             assert (response.status, response.headers["Allow"]) == (405, allow)
-    async with running.session.post(running.url + "/version") as response:
+    async with gateway.session.post(gateway.url + "/version") as response:
         assert (response.status, response.headers["Allow"]) == (405, "GET, HEAD")
     no_gateway = await start(enable_grpc_gateway=False)
     assert await no_gateway.post("/v3/kv/put", b"{}") == (404, "404 page not found\n")
 
 
-async def test_size_limit(running):
+async def test_size_limit(gateway):
     def body(size):
         return io.BytesIO(json.dumps({"value": base64.b64encode(b"x" * size).decode()}).encode())
 
     largest = MESSAGE_BYTES_MAX - 4  # the field's tag and length take 4 bytes
-    status, reply = await running.post("/v3/kv/put", body(largest))
+    status, reply = await gateway.post("/v3/kv/put", body(largest))
     assert status == 200 and len(base64.b64decode(reply["prev_kv"]["value"])) == largest
-    status, reply = await running.post("/v3/kv/put", body(largest + 1))
+    status, reply = await gateway.post("/v3/kv/put", body(largest + 1))
     assert (status, reply["code"]) == (429, 8) and "larger than max (2097153 vs. 2097152)" in reply["message"]
     for path, expected_status in (("/v3/kv/put", 413), ("/v3/watch", 429)):
-        status, reply = await running.post(path, body(2 * largest))
+        status, reply = await gateway.post(path, body(2 * largest))
         assert (status, reply["code"]) == (expected_status, 8)
 
 
-async def test_metadata(running):
-    async def seen(headers):
-        task = asyncio.create_task(running.post("/v3/kv/range", headers=headers))
-        call = await running.service.calls.get()
+async def test_metadata(gateway):
+    async def metadata_for(headers):
+        task = asyncio.create_task(gateway.post("/v3/kv/range", headers=headers))
+        call = await gateway.service.calls.get()
         call.reply(b"")
         assert await task == (200, {}) and call.common_name == ""
         return dict(call.metadata)
 
-    assert await seen({}) == {}
-    assert await seen({"Grpc-Metadata-hasleader": "true"}) == {"hasleader": "true"}
-    assert (await seen({"Authorization": "abc.1"}))["token"] == "abc.1"
-    assert (await seen({"Authorization": "Bearer abc.1"}))["token"] == "abc.1"
-    both = {"Authorization": "abc.1", "Grpc-Metadata-Token": "def.2"}
-    assert await seen(both) == {"authorization": "abc.1", "token": "def.2"}
-    twice = [
+    assert await metadata_for({}) == {}
+    assert await metadata_for({"Grpc-Metadata-hasleader": "true"}) == {"hasleader": "true"}
+    assert (await metadata_for({"Authorization": "abc.1"}))["token"] == "abc.1"
+    assert (await metadata_for({"Authorization": "Bearer abc.1"}))["token"] == "abc.1"
+    both_headers = {"Authorization": "abc.1", "Grpc-Metadata-Token": "def.2"}
+    assert await metadata_for(both_headers) == {"authorization": "abc.1", "token": "def.2"}
+    repeated_headers = [
         (name, value) for name in ("Authorization", "Grpc-Metadata-Note") for value in ("first", "second")
     ]
-    assert await seen(CIMultiDict(twice)) == {"authorization": "first", "token": "first", "note": "first"}
+    assert await metadata_for(CIMultiDict(repeated_headers)) == {
+        "authorization": "first",
+        "token": "first",
+        "note": "first",
+    }
 
 
-async def test_deadlines(running):
-    status, body = await running.post("/v3/kv/range", headers={"Grpc-Timeout": "10m"})
+async def test_deadlines(gateway):
+    status, body = await gateway.post("/v3/kv/range", headers={"Grpc-Timeout": "10m"})
     assert (status, body["code"], body["message"]) == (504, 4, "context deadline exceeded")
-    call = await running.service.calls.get()
+    call = await gateway.service.calls.get()
     assert call.cancelled and call.deadline is not None
     call.reply(b"late")  # a late reply is ignored
-    status, body = await running.post("/v3/watch", b"{}", headers={"Grpc-Timeout": "20m"})
+    status, body = await gateway.post("/v3/watch", b"{}", headers={"Grpc-Timeout": "20m"})
     assert (status, body["error"]["grpc_code"]) == (504, 4)
-    await (await running.stream()).until("cancelled")
-    status, body = await running.post("/v3/kv/range", headers={"Grpc-Timeout": "soon"})
+    await (await gateway.stream()).until("cancelled")
+    status, body = await gateway.post("/v3/kv/range", headers={"Grpc-Timeout": "soon"})
     assert (status, body["message"]) == (400, "invalid grpc-timeout: soon")
     # A timeout of zero means no deadline, as in etcd.
-    assert (await running.post("/v3/kv/put", b"{}", headers={"Grpc-Timeout": "0S"}))[0] == 200
+    assert (await gateway.post("/v3/kv/put", b"{}", headers={"Grpc-Timeout": "0S"}))[0] == 200
 
 
-async def test_a_request_whose_body_arrives_after_its_deadline_is_not_executed(running):
-    async def slowly():
+async def test_a_request_whose_body_arrives_after_its_deadline_is_not_executed(gateway):
+    async def slow_body():
         yield b"{"
         await asyncio.sleep(0.05)
         yield b"}"
 
-    status, response = await running.post("/v3/kv/range", slowly(), headers={"Grpc-Timeout": "20m"})
+    status, response = await gateway.post("/v3/kv/range", slow_body(), headers={"Grpc-Timeout": "20m"})
     assert (status, response["message"]) == (504, "context deadline exceeded")
-    assert running.service.calls.empty()
+    assert gateway.service.calls.empty()
 
 
-async def test_disconnect_cancels_the_call(running):
-    task = asyncio.create_task(running.post("/v3/kv/range"))
-    call = await running.service.calls.get()
+async def test_disconnect_cancels_the_call(gateway):
+    task = asyncio.create_task(gateway.post("/v3/kv/range"))
+    call = await gateway.service.calls.get()
     task.cancel()
-    response = asyncio.create_task(running.session.post(running.url + "/v3/watch", data=b"{}"))
-    stream = await running.stream()
+    response = asyncio.create_task(gateway.session.post(gateway.url + "/v3/watch", data=b"{}"))
+    stream = await gateway.stream()
     stream.send(1)
     (await response).close()
     await stream.until("cancelled")
     await until(lambda: call.cancelled and stream.call.cancelled)
 
 
-async def test_large_reply(running):
+async def test_large_reply(gateway):
     reply = RangeResponse(count=5000)
     for number in range(5000):
         reply.kvs.add(key=b"%d" % number)
-    task = asyncio.create_task(running.post("/v3/kv/range"))
-    (await running.service.calls.get()).reply(reply.SerializeToString())
+    task = asyncio.create_task(gateway.post("/v3/kv/range"))
+    (await gateway.service.calls.get()).reply(reply.SerializeToString())
     status, body = await task
     assert status == 200 and body["count"] == "5000"
     assert [base64.b64decode(kv["key"]) for kv in body["kvs"]] == [b"%d" % number for number in range(5000)]
@@ -245,7 +249,7 @@ async def test_large_reply(running):
 # Streams
 
 
-async def test_stream_in_both_directions(running):
+async def test_stream_in_both_directions(gateway):
     chunks = asyncio.Queue()
 
     async def body():
@@ -253,8 +257,8 @@ async def test_stream_in_both_directions(running):
             yield chunk
 
     chunks.put_nowait(b'{"cancel_request":{"watch_id":1}}{"cancelRequest":')
-    response_task = asyncio.create_task(running.session.post(running.url + "/v3/watch", data=body()))
-    stream = await running.stream()
+    response_task = asyncio.create_task(gateway.session.post(gateway.url + "/v3/watch", data=body()))
+    stream = await gateway.stream()
     await stream.until("message")
     stream.send(1)
     response = await response_task
@@ -274,38 +278,38 @@ async def test_stream_in_both_directions(running):
     assert await response.content.read() == b""
 
 
-async def test_stream_that_fails_immediately_has_an_http_status(running):
-    task = asyncio.create_task(running.post("/v3/watch", b"{}"))
-    (await running.stream()).call.finish(Status.UNAVAILABLE, "etcdserver: no leader")
+async def test_stream_that_fails_immediately_has_an_http_status(gateway):
+    task = asyncio.create_task(gateway.post("/v3/watch", b"{}"))
+    (await gateway.stream()).call.finish(Status.UNAVAILABLE, "etcdserver: no leader")
     status, body = await task
     assert (status, body["error"]["code"]) == (503, 14)
-    task = asyncio.create_task(running.post("/v3/watch", b""))
-    (await running.stream()).call.finish()
+    task = asyncio.create_task(gateway.post("/v3/watch", b""))
+    (await gateway.stream()).call.finish()
     assert await task == (200, "")
-    task = asyncio.create_task(running.post("/v3/watch", b"{}"))
-    await (await running.stream()).until("half_closed")
-    await running.server.close()
+    task = asyncio.create_task(gateway.post("/v3/watch", b"{}"))
+    await (await gateway.stream()).until("half_closed")
+    await gateway.server.close()
     status, body = await task
     assert (status, body["error"]["message"]) == (503, "etcdserver: server stopped")
 
 
-async def test_malformed_json(running):
-    status, body = await running.post("/v3/watch", b"bad")
-    assert (status, body["code"]) == (400, 3) and running.service.streams.empty()
-    status, body = await running.post("/v3/watch", b'{"cancel_request":{}} {bad')
+async def test_malformed_json(gateway):
+    status, body = await gateway.post("/v3/watch", b"bad")
+    assert (status, body["code"]) == (400, 3) and gateway.service.streams.empty()
+    status, body = await gateway.post("/v3/watch", b'{"cancel_request":{}} {bad')
     assert (status, body["error"]["code"]) == (400, 3) and "ends within an object" in body["error"]["message"]
-    await (await running.stream()).until("cancelled")
+    await (await gateway.stream()).until("cancelled")
 
 
-async def test_stream_waits_for_a_slow_client(running):
-    response_task = asyncio.create_task(running.session.post(running.url + "/v3/watch", data=b"{}"))
-    stream = await running.stream()
+async def test_stream_waits_for_a_slow_client(gateway):
+    response_task = asyncio.create_task(gateway.session.post(gateway.url + "/v3/watch", data=b"{}"))
+    stream = await gateway.stream()
     await stream.until("half_closed")
     line, count = "x" * 50_000, 600  # 30 MB: more than the sockets and both sides' buffers hold
     for number in range(count):
         stream.send(number, line)
     response = await response_task
-    await settled(lambda: stream.call.buffered_bytes)
+    await wait_until_stable(lambda: stream.call.buffered_bytes)
     assert stream.call.buffered_bytes > 8 << 20 and stream.callbacks.empty()
     for number in range(count):
         assert json.loads(await response.content.readuntil(b"\n"))["result"].get("watch_id", "0") == str(
@@ -316,9 +320,9 @@ async def test_stream_waits_for_a_slow_client(running):
     response.close()
 
 
-async def test_a_server_stream_takes_one_request(running):
-    task = asyncio.create_task(running.post("/v3/maintenance/snapshot", b"{}{}"))
-    stream = await running.stream()
+async def test_a_server_stream_takes_one_request(gateway):
+    task = asyncio.create_task(gateway.post("/v3/maintenance/snapshot", b"{}{}"))
+    stream = await gateway.stream()
     await stream.until("half_closed")
     assert stream.watch_ids == [0]
     stream.call.finish()
@@ -328,11 +332,11 @@ async def test_a_server_stream_takes_one_request(running):
 # Websockets
 
 
-async def test_stream_over_a_websocket(running):
-    async with running.session.ws_connect(running.url + "/v3/watch", protocols=["Bearer", "abc.1"]) as socket:
+async def test_stream_over_a_websocket(gateway):
+    async with gateway.session.ws_connect(gateway.url + "/v3/watch", protocols=["Bearer", "abc.1"]) as socket:
         assert socket.protocol == "Bearer"
         await socket.send_str('{"cancel_request":{"watch_id":1}}')
-        stream = await running.stream()
+        stream = await gateway.stream()
         assert stream.call.metadata["token"] == "abc.1"
         await stream.until("message")
         await socket.send_str('{"cancel_request":{"watch_id":2}}\n{"cancel_request":{"watch_id":3}}')
@@ -344,17 +348,17 @@ async def test_stream_over_a_websocket(running):
     await stream.until("cancelled")  # closing a websocket cancels the call: there is no half-close
 
 
-async def test_a_websocket_ends_with_its_call(running):
-    async with running.session.ws_connect(running.url + "/v3/watch") as socket:
+async def test_a_websocket_ends_with_its_call(gateway):
+    async with gateway.session.ws_connect(gateway.url + "/v3/watch") as socket:
         await socket.send_str("{}")
-        (await running.stream()).call.finish(Status.UNAVAILABLE, "etcdserver: no leader")
+        (await gateway.stream()).call.finish(Status.UNAVAILABLE, "etcdserver: no leader")
         assert json.loads(await socket.receive_str())["error"]["grpc_code"] == 14
         assert (await socket.receive()).type == aiohttp.WSMsgType.CLOSE
     for path, sent, expected in (
         ("/v3/watch", "bad", {"code": 3}),
         ("/v3/kv/put", '{"value":"YQ=="}', {"prev_kv": {"value": "YQ=="}}),
     ):
-        async with running.session.ws_connect(running.url + path) as socket:
+        async with gateway.session.ws_connect(gateway.url + path) as socket:
             await socket.send_str(sent)
             assert json.loads(await socket.receive_str()).items() >= expected.items()
             assert (await socket.receive()).type == aiohttp.WSMsgType.CLOSE
@@ -367,35 +371,35 @@ async def test_a_browser_is_redirected_from_the_root_to_the_console(start):
     async def console(query):
         return Page("the console")
 
-    running = await start()
+    gateway = await start()
     browser = {"Accept": "text/html,*/*;q=0.8"}
-    async with running.session.get(running.url + "/", headers=browser) as response:
+    async with gateway.session.get(gateway.url + "/", headers=browser) as response:
         assert response.status == 404, "this server has no console"
-    running = await start(Route(CONSOLE, console))
-    async with running.session.get(running.url + "/", headers=browser, allow_redirects=False) as response:
+    gateway = await start(Route(CONSOLE, console))
+    async with gateway.session.get(gateway.url + "/", headers=browser, allow_redirects=False) as response:
         # The location is relative, because a reverse proxy may serve the member under a path prefix.
         assert (response.status, response.headers["Location"]) == (302, "console")
-    async with running.session.get(running.url + "/") as response:
+    async with gateway.session.get(gateway.url + "/") as response:
         assert (response.status, await response.text()) == (404, "404 page not found\n")
 
 
 async def test_hosts_and_origins(start):
-    running = await start(cors=["http://good"], host_whitelist=["127.0.0.1"])
-    async with running.session.get(running.url + "/version", headers={"Origin": "http://good"}) as response:
+    gateway = await start(cors=["http://good"], host_whitelist=["127.0.0.1"])
+    async with gateway.session.get(gateway.url + "/version", headers={"Origin": "http://good"}) as response:
         assert response.headers["Access-Control-Allow-Origin"] == "http://good"
-    async with running.session.get(running.url + "/version", headers={"Origin": "http://evil"}) as response:
+    async with gateway.session.get(gateway.url + "/version", headers={"Origin": "http://evil"}) as response:
         assert response.status == 200 and "Access-Control-Allow-Origin" not in response.headers
-    async with running.session.get(running.url + "/version", headers={"Host": "evil:2379"}) as response:
+    async with gateway.session.get(gateway.url + "/version", headers={"Host": "evil:2379"}) as response:
         assert response.status == 421 and "--host-whitelist=evil" in await response.text()
     options = {"Origin": "http://good", "Access-Control-Request-Method": "POST"}
-    async with running.session.options(running.url + "/v3/kv/put", headers=options) as response:
+    async with gateway.session.options(gateway.url + "/v3/kv/put", headers=options) as response:
         assert response.status == 200 and "POST" in response.headers["Access-Control-Allow-Methods"]
     for headers, status in (
         ({"Origin": "http://evil", "Content-Type": "text/plain"}, 403),
         ({"Sec-Fetch-Site": "cross-site"}, 403),
-        ({"Origin": running.url}, 200),
+        ({"Origin": gateway.url}, 200),
     ):
-        assert (await running.post("/v3/kv/put", b"", headers=headers))[0] == status
+        assert (await gateway.post("/v3/kv/put", b"", headers=headers))[0] == status
     with pytest.raises(aiohttp.WSServerHandshakeError) as refused:
-        await running.session.ws_connect(running.url + "/v3/watch", origin="http://evil")
+        await gateway.session.ws_connect(gateway.url + "/v3/watch", origin="http://evil")
     assert refused.value.status == 403

@@ -1,4 +1,6 @@
-"""JSON in etcd's spelling, including cases that protobuf's json_format would accept wrongly."""
+"""Tests the conversion between protobuf messages and etcd's JSON format, including cases that protobuf's json_format
+would accept wrongly.
+"""
 
 import base64
 import itertools
@@ -135,8 +137,8 @@ def test_large_replies_are_converted_in_pieces(data, count, piece_bytes):
     nested = pb.TxnResponse(succeeded=True, responses=[pb.ResponseOp(response_range=range_response)] * count)
     for message in (range_response, leases, nested, pb.RangeResponse()):
         encoded = message.SerializeToString()
-        cuts = sorted(data.draw(st.lists(st.integers(0, len(encoded)), max_size=4)))
-        parts = [encoded[start:end] for start, end in itertools.pairwise([0, *cuts, len(encoded)])]
+        split_points = sorted(data.draw(st.lists(st.integers(0, len(encoded)), max_size=4)))
+        parts = [encoded[start:end] for start, end in itertools.pairwise([0, *split_points, len(encoded)])]
         with pytest.MonkeyPatch.context() as patched:
             patched.setattr(json_mapping, "PIECE_BYTES", piece_bytes)
             patched.setattr(json_mapping, "WHOLE_BYTES_MAX", data.draw(st.integers(0, 60)))

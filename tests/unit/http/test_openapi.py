@@ -8,10 +8,10 @@ from kvstore.member.http.paths import table
 
 
 def test_every_path_is_described():
-    described = document()["paths"]
-    assert set(table()) <= set(described)
-    assert {"/version", "/health", "/livez", "/readyz", "/writez"} <= set(described)
-    assert described["/v3/kv/lease/revoke"]["post"]["deprecated"]
+    paths = document()["paths"]
+    assert set(table()) <= set(paths)
+    assert {"/version", "/health", "/livez", "/readyz", "/writez"} <= set(paths)
+    assert paths["/v3/kv/lease/revoke"]["post"]["deprecated"]
 
 
 def test_references_are_valid_and_operation_ids_unique():

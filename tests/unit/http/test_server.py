@@ -1,4 +1,6 @@
-"""The HTTP server behind the client port: it is loaded at the first request, and no data is lost meanwhile."""
+"""Tests the HTTP server on the client port. Its modules are imported at the first request, and no request data may be
+lost during the import.
+"""
 
 import asyncio
 import gzip
@@ -49,8 +51,8 @@ async def test_first_request_larger_than_the_buffer(server):
 async def test_the_command_line_is_served_without_bucket_secrets(server, monkeypatch):
     url = "s3://backup/kv?region=eu-west-1&secret_access_key="
     monkeypatch.setattr("sys.argv", ["kvstore", "--archive-url", f"{url}a", f"--archive-url={url}b"])
-    shown = json.loads((await exchange(server, "GET /debug/vars"))[1])["cmdline"]
-    assert shown == ["kvstore", "--archive-url", f"{url}xxxxx", f"--archive-url={url}xxxxx"]
+    command_line = json.loads((await exchange(server, "GET /debug/vars"))[1])["cmdline"]
+    assert command_line == ["kvstore", "--archive-url", f"{url}xxxxx", f"--archive-url={url}xxxxx"]
 
 
 async def test_pages(server):
@@ -91,8 +93,8 @@ async def test_loading_is_retried_after_a_failure(server, monkeypatch):
     def fail(name):
         raise OSError(24, "Too many open files")
 
-    with monkeypatch.context() as failing:
-        failing.setattr("kvstore.member.http.server.importlib.import_module", fail)
+    with monkeypatch.context() as patch:
+        patch.setattr("kvstore.member.http.server.importlib.import_module", fail)
         with pytest.raises(OSError, match="Too many"):
             await server.load()
     assert await exchange(server, "GET /livez") == (200, b"ok\n")

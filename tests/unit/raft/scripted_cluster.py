@@ -46,7 +46,7 @@ class ScriptedCluster:
         disk = self.disks[node]
         if not disk.base.conf_state.voters and node in self.conf.voters:
             disk.base = replace(disk.base, conf_state=self.conf)
-        raw = raft.RawNode(
+        raw_node = raft.RawNode(
             raft.Config(id=node, max_append_bytes=64, **self._options),
             hard_state=disk.hard_state,
             snapshot=disk.base,
@@ -54,8 +54,8 @@ class ScriptedCluster:
             applied=disk.base.index,
             random=Random(node),
         )
-        raw.trace = self.record
-        self.nodes[node] = raw
+        raw_node.trace = self.record
+        self.nodes[node] = raw_node
         self.applied[node] = []
         self.history.restarted(node)
 
@@ -66,20 +66,20 @@ class ScriptedCluster:
         self.network = [m for m in self.network if m.sender != node]
 
     def step(self, node, action, *arguments):
-        raw = self.nodes[node]
-        before = observe(raw)
+        raw_node = self.nodes[node]
+        state_before = observe(raw_node)
         try:
-            getattr(raw, action)(*arguments)
+            getattr(raw_node, action)(*arguments)
         except ProposalDropped as refusal:
             self.record(f"n{node} drops the proposal: {refusal}")
-        check_delta(before, raw)
+        check_delta(state_before, raw_node)
         self.pump(node)
 
     def pump(self, node):
         """Handles the node's pending output (messages, writes, commits and reads), and checks the invariants."""
-        raw = self.nodes[node]
-        while raw.has_ready():
-            ready = raw.ready()
+        raw_node = self.nodes[node]
+        while raw_node.has_ready():
+            ready = raw_node.ready()
             self.network += ready.messages
             if node in self.held:
                 self.held[node].append(ready)
@@ -90,29 +90,31 @@ class ScriptedCluster:
                 text = "config" if entry.kind == EntryKind.CONFIG else entry.data.decode() or "no-op"
                 self.record(f"n{node} applies {entry} {text}")
             if ready.committed:
-                raw.applied_to(ready.committed[-1].index)
-            for wanted in ready.to_read:
-                self.record(f"n{node} reads {wanted.first} to {wanted.last} for n{wanted.follower}")
+                raw_node.applied_to(ready.committed[-1].index)
+            for read_request in ready.to_read:
+                self.record(
+                    f"n{node} reads {read_request.first} to {read_request.last} for n{read_request.follower}"
+                )
                 entries = [
-                    stored
-                    for stored in self.disks[node].entries
-                    if wanted.first <= stored.index <= wanted.last
+                    entry_on_disk
+                    for entry_on_disk in self.disks[node].entries
+                    if read_request.first <= entry_on_disk.index <= read_request.last
                 ]
                 # Return at most two entries, so that a long range takes several reads.
-                raw.entries_read(wanted, entries[:2])
+                raw_node.entries_read(read_request, entries[:2])
             for state in ready.read_states:
                 self.record(f"n{node} may read {state.context} at {state.index}")
             for context in ready.reads_failed:
                 self.record(f"n{node} cannot read {context}")
-        check_state(raw)
-        self.history.check(raw)
+        check_state(raw_node)
+        self.history.check(raw_node)
 
     def _persist(self, node, ready):
         self.disks[node].write(ready)
         if ready.snapshot is not None:
             self.record(f"n{node} installs the snapshot at {ready.snapshot}")
-        raw = self.nodes[node]
-        raw.persisted(ready.number)
+        raw_node = self.nodes[node]
+        raw_node.persisted(ready.number)
         self.network += ready.messages_after_persist
 
     def hold(self, node):
@@ -141,14 +143,14 @@ class ScriptedCluster:
             self.deliver()
 
     def _deliver(self, message):
-        lost = message.to not in self.nodes or bool({message.sender, message.to} & self.isolated)
-        self.record(f"{describe(message)}{'  (lost)' if lost else ''}")
+        is_lost = message.to not in self.nodes or bool({message.sender, message.to} & self.isolated)
+        self.record(f"{describe(message)}{'  (lost)' if is_lost else ''}")
         if isinstance(message, raft.InstallSnapshot):
-            if not lost:
+            if not is_lost:
                 self.step(message.to, "step", message)
             if message.sender in self.nodes:
-                self.step(message.sender, "report_snapshot", message.to, not lost)
-        elif not lost:
+                self.step(message.sender, "report_snapshot", message.to, not is_lost)
+        elif not is_lost:
             self.step(message.to, "step", message)
 
     def compact(self, node, index):

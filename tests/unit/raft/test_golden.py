@@ -13,11 +13,11 @@ from raft import Change, ChangeKind
 from tests.unit.raft.scripted_cluster import ScriptedCluster
 
 SCRIPTS = sorted((Path(__file__).parent / "golden").glob("*.txt"))
-RULE = "----"
+SEPARATOR = "----"
 
 
 def run_command(cluster, words):
-    """Runs one command. The first of a script is `cluster SIZE [no-pre-vote] [no-check-quorum]`."""
+    """Runs one command. A script's first command is `cluster SIZE [no-pre-vote] [no-check-quorum]`."""
     verb, *rest = words
     if verb == "cluster":
         return ScriptedCluster(
@@ -71,12 +71,12 @@ def _node_command(cluster, verb, node, rest):
 
 
 def _status(cluster):
-    for node, raw in sorted(cluster.nodes.items()):
-        status = raw.status()
-        indices = range(raw.log.base + 1, raw.last_index + 1)
-        log = " ".join(str(raw.log.entry(index)) for index in indices)
+    for node, raw_node in sorted(cluster.nodes.items()):
+        status = raw_node.status()
+        indices = range(raw_node.log.base + 1, raw_node.last_index + 1)
+        log = " ".join(str(raw_node.log.entry(index)) for index in indices)
         line = f"n{node}@{status.term} {status.role.name.lower()} leader={status.leader_id}"
-        cluster.record(f"{line} commit={status.commit} base={raw.log.base} log=[{log}]")
+        cluster.record(f"{line} commit={status.commit} base={raw_node.log.base} log=[{log}]")
         for peer, progress in status.progress.items():
             if peer != node:
                 cluster.record(f"   n{peer} {progress.state.name.lower()} {progress.match}→{progress.next}")
@@ -105,17 +105,17 @@ def play(text):
         quiet = words[0] == "quiet"
         cluster = run_command(cluster, words[1:] if quiet else words)
         lines = cluster.take_lines()
-        blocks.append("\n".join([command, RULE, *([] if quiet else lines)]))
+        blocks.append("\n".join([command, SEPARATOR, *([] if quiet else lines)]))
     return "\n\n".join(blocks).replace("#\n\n", "#\n") + "\n"
 
 
 @pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: str(path.stem))
 def test_script(path):
     text = path.read_text()
-    played = play(text)
+    transcript = play(text)
     if os.environ.get("GOLDEN_REWRITE"):
-        path.write_text(played)
-    assert played == path.read_text()
+        path.write_text(transcript)
+    assert transcript == path.read_text()
 
 
 def test_scripts_are_found():

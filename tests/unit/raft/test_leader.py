@@ -61,20 +61,20 @@ def test_a_node_whose_removal_is_not_committed_can_be_elected():
     cluster.crash(1)
     cluster.start(1)
     cluster.run(60)
-    assert any(raw.is_leader for raw in cluster.nodes.values())
+    assert any(node.is_leader for node in cluster.nodes.values())
 
 
 def test_node_with_an_older_copy_of_its_disk_raises_entries_lost():
     cluster = led_cluster(3)
     cluster.commit(1, "a")
-    older = deepcopy(cluster.disks[2])
+    old_disk = deepcopy(cluster.disks[2])
     cluster.commit(1, "b")
     cluster.crash(2)
-    cluster.disks[2] = older
+    cluster.disks[2] = old_disk
     cluster.start(2)
-    with pytest.raises(EntriesLost) as lost:
+    with pytest.raises(EntriesLost) as raised:
         cluster.run(3, 1)
-    assert (lost.value.acknowledged, lost.value.last) == (3, 2)
+    assert (raised.value.acknowledged, raised.value.last) == (3, 2)
 
 
 @pytest.mark.parametrize("has_term", [False, True])
@@ -84,17 +84,17 @@ def test_older_copy_of_a_disk_with_a_longer_log_commits_none_of_it(has_term):
     cluster.isolated = {1}
     cluster.propose(1, *"abcde")
     cluster.crash(1)
-    older = deepcopy(cluster.disks[1])
+    old_disk = deepcopy(cluster.disks[1])
     cluster.run(60)
-    leader = next(raw for raw in cluster.nodes.values() if raw.is_leader)
+    leader = next(node for node in cluster.nodes.values() if node.is_leader)
     cluster.isolated = set()
     cluster.start(1)
     cluster.run(5)
     assert cluster.nodes[1].commit == leader.commit == 2
     cluster.crash(1)
     if has_term:
-        older.hard_state = HardState(leader.term, NOBODY, older.hard_state.commit)
-    cluster.disks[1] = older
+        old_disk.hard_state = HardState(leader.term, NOBODY, old_disk.hard_state.commit)
+    cluster.disks[1] = old_disk
     cluster.start(1)
     with contextlib.nullcontext() if has_term else pytest.raises(EntriesLost):
         cluster.run(5)

@@ -1,4 +1,7 @@
-"""raft/log.py: appends, conflicts, compaction and snapshots."""
+"""raft/log.py: appends, conflicts, compaction and snapshots.
+
+`RaftLog.stored` is the last index that has been evicted from memory, so that its entry exists only on disk.
+"""
 
 import pytest
 from hypothesis import given
@@ -33,9 +36,9 @@ def ids(raft_log):
 
 
 def test_a_truncated_configuration_is_not_in_force():
-    raft_log, newer = log(1), ConfState((1, 2))
-    raft_log.append([Entry(2, 1, membership.encode(newer), EntryKind.CONFIG)])
-    assert raft_log.conf == newer
+    raft_log, new_conf = log(1), ConfState((1, 2))
+    raft_log.append([Entry(2, 1, membership.encode(new_conf), EntryKind.CONFIG)])
+    assert raft_log.conf == new_conf
     raft_log.try_append(1, 1, entries(2, 2))
     assert raft_log.conf == CONF
 
@@ -78,15 +81,15 @@ def test_snapshot_replaces_the_whole_log():
 @given(st.lists(st.integers(1, 3), max_size=8), st.lists(st.integers(1, 3), max_size=8), st.integers(0, 8))
 def test_accepted_append_makes_the_logs_equal(followers, leaders, prev):
     """The logs are equal up to the last entry of the append."""
-    own_terms, leader_terms = sorted(followers), sorted(leaders)
+    follower_terms, leader_terms = sorted(followers), sorted(leaders)
     prev = min(prev, len(leader_terms))
-    follower, leader = log(*own_terms), log(*leader_terms)
-    sent = entries(prev + 1, *leader_terms[prev:])
+    follower, leader = log(*follower_terms), log(*leader_terms)
+    sent_entries = entries(prev + 1, *leader_terms[prev:])
     prev_term = leader.term(prev)
-    last = follower.try_append(prev, prev_term, sent)
+    last = follower.try_append(prev, prev_term, sent_entries)
     if last is None:
         assert follower.term(prev) != prev_term
-        assert ids(follower) == ids(log(*own_terms))
+        assert ids(follower) == ids(log(*follower_terms))
         return
     assert last == len(leader_terms)
     assert ids(follower)[prev:last] == ids(leader)[prev:last]
@@ -94,25 +97,34 @@ def test_accepted_append_makes_the_logs_equal(followers, leaders, prev):
 
 def test_oldest_applied_entries_are_evicted_from_memory():
     """A log with only its tail in memory gives the same results as a log that is entirely in memory."""
-    whole, evicted = (log(1, 1, 2, 2, 4, 4, 4, 5, committed=8) for _ in range(2))
-    for raft_log in (whole, evicted):
+    full_log, evicted_log = (log(1, 1, 2, 2, 4, 4, 4, 5, committed=8) for _ in range(2))
+    for raft_log in (full_log, evicted_log):
         raft_log.applying = 7
         raft_log.applied_to(7)
-    evicted.free_memory(1 << 20)
-    assert evicted.stored == 0
-    evicted.free_memory(0)
-    assert evicted.stored == 7
-    assert [evicted.term(index) for index in range(10)] == [whole.term(index) for index in range(10)]
+    evicted_log.free_memory(1 << 20)
+    assert evicted_log.stored == 0
+    evicted_log.free_memory(0)
+    assert evicted_log.stored == 7
+    assert [evicted_log.term(index) for index in range(10)] == [full_log.term(index) for index in range(10)]
     hints = [(index, term) for index in range(10) for term in range(7)]
-    assert [evicted.conflict_hint(*hint) for hint in hints] == [whole.conflict_hint(*hint) for hint in hints]
-    assert (evicted.last_index, evicted.last_term) == (8, 5)
-    assert evicted.last_stored_of_term(3) == 4
-    for raft_log in (whole, evicted):
+    assert [evicted_log.conflict_hint(*hint) for hint in hints] == [
+        full_log.conflict_hint(*hint) for hint in hints
+    ]
+    assert (evicted_log.last_index, evicted_log.last_term) == (8, 5)
+    assert evicted_log.last_stored_of_term(3) == 4
+    for raft_log in (full_log, evicted_log):
         raft_log.compact(3)
-    assert [evicted.term(index) for index in range(10)] == [whole.term(index) for index in range(10)]
-    assert [evicted.conflict_hint(*hint) for hint in hints] == [whole.conflict_hint(*hint) for hint in hints]
-    evicted.compact(7)
-    assert (evicted.base, evicted.base_term, evicted.stored, evicted.last_index) == (7, 4, 7, 8)
+    assert [evicted_log.term(index) for index in range(10)] == [full_log.term(index) for index in range(10)]
+    assert [evicted_log.conflict_hint(*hint) for hint in hints] == [
+        full_log.conflict_hint(*hint) for hint in hints
+    ]
+    evicted_log.compact(7)
+    assert (evicted_log.base, evicted_log.base_term, evicted_log.stored, evicted_log.last_index) == (
+        7,
+        4,
+        7,
+        8,
+    )
 
 
 def test_only_half_of_the_memory_is_freed_at_a_time():

@@ -17,9 +17,9 @@ VOTERS = st.sets(st.integers(1, 7), min_size=1, max_size=7)
 def test_committed_index_is_the_highest_that_a_majority_has(voters, match):
     conf = ConfState(tuple(sorted(voters)))
     index = committed_index(conf, lambda node: match.get(node, 0))
-    reached = [sum(1 for v in voters if match.get(v, 0) >= i) for i in (index, index + 1)]
-    assert reached[0] * 2 > len(voters)
-    assert reached[1] * 2 <= len(voters)
+    voter_counts = [sum(1 for v in voters if match.get(v, 0) >= i) for i in (index, index + 1)]
+    assert voter_counts[0] * 2 > len(voters)
+    assert voter_counts[1] * 2 <= len(voters)
 
 
 @given(VOTERS, VOTERS, st.dictionaries(st.integers(1, 7), st.integers(0, 20)))
@@ -125,7 +125,12 @@ def test_arbitrary_bytes_are_decoded_or_refused(data):
 
 
 def test_malformed_configurations_are_refused():
-    good = membership.encode(THREE)
-    for data in (b"", good[:-1], good.replace(b"\0\x02", b"\0\x09", 1), membership.encode(ConfState((2, 1)))):
+    encoded = membership.encode(THREE)
+    for data in (
+        b"",
+        encoded[:-1],
+        encoded.replace(b"\0\x02", b"\0\x09", 1),
+        membership.encode(ConfState((2, 1))),
+    ):
         with pytest.raises(membership.MalformedConfig):
             membership.decode(data)

@@ -1,4 +1,4 @@
-"""Claims of the Raft thesis that the core relies on and that no golden script shows, and known bugs of other
+"""Tests the rules of the Raft thesis that no golden script (test_golden.py) covers, and known bugs of other
 implementations. Test names start with the section of the thesis."""
 
 import pytest
@@ -26,7 +26,7 @@ from tests.unit.raft.scripted_cluster import ScriptedCluster, led_cluster
 
 
 def test_3_4_own_vote_counts_when_it_is_durable():
-    """If it counted earlier, a crash could make the node vote twice."""
+    """If a candidate counted its own vote before the write, it could crash, forget the vote, and vote again."""
     cluster = ScriptedCluster(3)
     cluster.hold(1)
     cluster.step(1, "campaign")
@@ -50,8 +50,8 @@ def test_3_4_one_vote_per_term_even_after_a_restart():
 
 def test_3_5_entries_with_a_gap_or_decreasing_terms_are_ignored():
     cluster = ScriptedCluster(3)
-    for bad in ([Entry(2, 1, b"")], [Entry(1, 2, b""), Entry(2, 1, b"")], [Entry(1, 9, b"")]):
-        cluster.step(2, "step", AppendEntries(1, 2, 2, 0, 0, bad, 0))
+    for invalid_entries in ([Entry(2, 1, b"")], [Entry(1, 2, b""), Entry(2, 1, b"")], [Entry(1, 9, b"")]):
+        cluster.step(2, "step", AppendEntries(1, 2, 2, 0, 0, invalid_entries, 0))
     assert cluster.nodes[2].last_index == 0
 
 
@@ -154,9 +154,9 @@ def test_isolated_node_with_a_higher_term_rejoins():
     cluster.nodes[3].become_follower(7, 0)
     cluster.pump(3)
     cluster.run(60)
-    leaders = [node for node, raw in cluster.nodes.items() if raw.is_leader]
+    leaders = [node for node, raw_node in cluster.nodes.items() if raw_node.is_leader]
     assert len(leaders) == 1
-    assert {raw.term for raw in cluster.nodes.values()} == {cluster.nodes[leaders[0]].term}
+    assert {raw_node.term for raw_node in cluster.nodes.values()} == {cluster.nodes[leaders[0]].term}
     assert cluster.nodes[leaders[0]].term >= 7
 
 
@@ -164,10 +164,10 @@ def test_proposals_are_refused_above_the_uncommitted_limit():
     """Row 20 of tests/simulation/mutants/FOUND.md."""
     cluster = led_cluster(3)
     cluster.isolated = {2, 3}
-    raw = cluster.nodes[1]
-    raw.propose([b"x" * (200 << 20)])
+    raw_node = cluster.nodes[1]
+    raw_node.propose([b"x" * (200 << 20)])
     with pytest.raises(ProposalDropped, match="too much"):
-        raw.propose([b"x" * (100 << 20)])
+        raw_node.propose([b"x" * (100 << 20)])
 
 
 @pytest.mark.parametrize(
@@ -192,7 +192,7 @@ def test_proposals_are_refused_above_the_uncommitted_limit():
     ids=lambda message: f"{type(message).__name__}-{message.sender}",
 )
 def test_leader_survives_any_message(message):
-    """Row 10 of tests/simulation/mutants/FOUND.md: messages of peers are validated, never asserted."""
+    """Row 10 of tests/simulation/mutants/FOUND.md: an invalid message must not trigger an assertion."""
     cluster = led_cluster(3)
     cluster.step(1, "step", message)
     raft = cluster.nodes[1]

@@ -14,7 +14,8 @@ def steady_cluster(size=3, *, ticks=HEARTBEATS_MIN + 10):
     return cluster
 
 
-def ticks_until_led(cluster, gone):
+def ticks_until_new_leader(cluster, gone):
+    """Returns the number of ticks until a node other than the old leader, `gone`, is the leader."""
     for ticks in range(1, 40):
         cluster.run(1)
         if any(node.is_leader for name, node in cluster.nodes.items() if name != gone):
@@ -26,13 +27,13 @@ def ticks_until_led(cluster, gone):
 def test_a_vanished_leader_is_replaced_after_half_the_election_timeout(size):
     cluster = steady_cluster(size)
     cluster.isolated = {1}
-    assert ticks_until_led(cluster, gone=1) <= 7
+    assert ticks_until_new_leader(cluster, gone=1) <= 7
 
 
 def test_a_new_leader_has_the_whole_election_timeout():
     cluster = steady_cluster(ticks=HEARTBEATS_MIN // 2)
     cluster.isolated = {1}
-    assert ticks_until_led(cluster, gone=1) >= 10
+    assert ticks_until_new_leader(cluster, gone=1) >= 10
 
 
 def test_the_full_election_timeout_applies_after_irregular_heartbeats():
@@ -43,7 +44,7 @@ def test_the_full_election_timeout_applies_after_irregular_heartbeats():
     cluster.run(20)
     assert cluster.nodes[1].is_leader
     cluster.isolated = {1}
-    assert ticks_until_led(cluster, gone=1) >= 9
+    assert ticks_until_new_leader(cluster, gone=1) >= 9
 
 
 def test_one_follower_that_receives_nothing_does_not_depose_the_leader():
@@ -60,7 +61,7 @@ def test_one_follower_that_receives_nothing_does_not_depose_the_leader():
     assert cluster.nodes[3].role == Role.FOLLOWER and cluster.nodes[3].leader_id == 1
 
 
-def test_a_gap_is_forgotten_after_two_windows():
+def test_a_late_heartbeat_stops_raising_the_limit_after_two_windows():
     silence = LeaderSilence(election_ticks=10, heartbeat_ticks=1)
     assert silence.limit == 0
     silence.heard(3)

@@ -8,7 +8,7 @@ from kvstore.relay.watch_source import encode
 from tests.unit.state.harness import RecordingSink
 
 
-def filled(revisions):
+def log_with(revisions):
     log = EventLog(revisions.start - 1)
     for revision in revisions:
         log.append(revision, 0, encode(KeyValue(b"k", b"v" * 1000, mod_revision=revision)), None, False)
@@ -26,14 +26,14 @@ def read_from(log, revision):
 
 
 def test_a_watcher_from_the_past_gets_each_revision_once():
-    reader = read_from(filled(range(11, 41)), 15)
+    reader = read_from(log_with(range(11, 41)), 15)
     assert reader.keys == [(revision, b"k") for revision in range(15, 41)]
     assert reader.compacted_at is None
 
 
 def test_old_revisions_are_dropped_entirely_and_their_watchers_notified(monkeypatch):
     monkeypatch.setattr(event_log, "BYTES_MAX", 10_500)
-    log = filled(range(11, 41))
+    log = log_with(range(11, 41))
     log.append(40, 1, encode(KeyValue(b"k2", b"", mod_revision=40)), b"before", True)
     log.trim()
     assert log.compact_revision == 32

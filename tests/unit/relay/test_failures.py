@@ -28,9 +28,9 @@ async def test_work_is_repeated_after_an_exception():
         times.append(now)
         fail()
 
-    running = asyncio.create_task(repeat(0.0, work))
+    task = asyncio.create_task(repeat(0.0, work))
     await until(lambda: len(times) > 2)
-    running.cancel()
+    task.cancel()
 
 
 async def test_clients_are_told_that_their_watch_has_ended():
@@ -57,8 +57,8 @@ async def test_clients_are_told_that_their_lease_cannot_be_renewed():
 async def test_pages_are_loaded_again_after_a_failure(monkeypatch):
     relay = SimpleNamespace(methods={}, message_bytes_max=1)
     http = RelayHttp(relay)
-    with monkeypatch.context() as failing:
-        failing.setattr("kvstore.member.http.server.importlib.import_module", fail)
+    with monkeypatch.context() as patch:
+        patch.setattr("kvstore.member.http.server.importlib.import_module", fail)
         with pytest.raises(KeyError):
             await http.load()
     assert (await http.load()).server is not None

@@ -16,7 +16,7 @@ from tests.support.fakes import FakeCall
 PUT, RANGE = "/etcdserverpb.KV/Put", "/etcdserverpb.KV/Range"
 
 
-async def forwarded(path, problem, left_s):
+async def forward_failing_call(path, problem, left_s):
     """Forwards a call that fails with `problem`. Returns the client's call and the options of the upstream request."""
     upstream_options = {}
 
@@ -37,13 +37,13 @@ async def forwarded(path, problem, left_s):
 async def test_write_reports_a_deadline_or_cancellation_only_after_the_clients_deadline(code):
     """Otherwise etcd's Go client would retry the write."""
     for left_s, expected in ((5.0, Status.UNAVAILABLE), (None, Status.UNAVAILABLE), (-1.0, code)):
-        call, _ = await forwarded(PUT, OutcomeUnknown("gone", code=code), left_s)
+        call, _ = await forward_failing_call(PUT, OutcomeUnknown("gone", code=code), left_s)
         assert call.ended == (expected, "gone")
-    call, _ = await forwarded(RANGE, RequestTimeout("gone", code=code), 5.0)
+    call, _ = await forward_failing_call(RANGE, RequestTimeout("gone", code=code), 5.0)
     assert call.ended == (code, "gone")
 
 
 async def test_the_remaining_time_is_forwarded_and_the_error_is_returned():
-    call, upstream_options = await forwarded(PUT, KeyNotFound("etcdserver: key not found"), 5.0)
+    call, upstream_options = await forward_failing_call(PUT, KeyNotFound("etcdserver: key not found"), 5.0)
     assert call.ended == (Status.INVALID_ARGUMENT, "etcdserver: key not found")
     assert 4.0 < upstream_options["timeout_s"] <= 5.0

@@ -32,14 +32,14 @@ async def test_the_end_of_a_watch_leaves_the_renewals_of_its_client_open():
     clients = Clients()
     upstream = Upstream(clients)
     watches, renewals = WatchRelay(upstream, Namespace(b"")), LeaseRenewals(upstream)
-    renewing = renewals.open(call())
+    renewal_stream = renewals.open(call())
     watches.open(TOKEN, b"a", b"", 0)
     for now in (0, IDLE_S + 1):
         await watches.close_idle(now)
         await renewals.close_idle(now)
     assert not watches.sources
     assert clients[TOKEN].is_open
-    renewing.cancelled()
+    renewal_stream.cancelled()
     for now in (0, IDLE_S + 1):
         await renewals.close_idle(now)
     assert not clients[TOKEN].is_open

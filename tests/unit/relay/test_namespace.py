@@ -75,10 +75,10 @@ def test_the_prefix_is_removed_from_responses():
             pb.ResponseOp(response_delete_range=pb.DeleteRangeResponse(prev_kvs=[kv])),
         ]
     )
-    ranged, put, deleted = to_client(TXN, response).responses
-    assert ranged.response_range.kvs[0].key == b"k"
+    range_result, put, delete_result = to_client(TXN, response).responses
+    assert range_result.response_range.kvs[0].key == b"k"
     assert put.response_put.prev_kv.key == b"k"
-    assert deleted.response_delete_range.prev_kvs[0].key == b"k"
+    assert delete_result.response_delete_range.prev_kvs[0].key == b"k"
     assert to_client(TIME_TO_LIVE, pb.LeaseTimeToLiveResponse(keys=[b"a/k", b"other"])).keys == [b"k"]
 
 
@@ -101,8 +101,10 @@ def test_locks_elections_and_announcements_are_below_the_prefix():
     assert (
         to_client("/v3electionpb.Election/Campaign", CampaignResponse(leader=prefixed)).leader.key == b"e/7"
     )
-    proclaimed = to_cluster("/v3electionpb.Election/Proclaim", ProclaimRequest(leader=leader, value=b"v"))
-    assert proclaimed == ProclaimRequest(leader=prefixed, value=b"v")
+    proclaim_request = to_cluster(
+        "/v3electionpb.Election/Proclaim", ProclaimRequest(leader=leader, value=b"v")
+    )
+    assert proclaim_request == ProclaimRequest(leader=prefixed, value=b"v")
     announce = to_cluster("/kvstore.v1.Readiness/Announce", AnnounceRequest(announce={"key": b"s"}))
     assert announce.announce.key == b"a/s"
     keep_alive = AnnounceRequest(keep_alive={})
@@ -113,8 +115,8 @@ def test_locks_elections_and_announcements_are_below_the_prefix():
     part = RangeStreamResponse(range_response={"kvs": [{"key": b"a/k"}]})
     assert to_client(RANGE_STREAM, part).range_response.kvs[0].key == b"k"
     assert to_client(HINTS, Hint(key=b"a/s", value=b"v")) == Hint(key=b"s", value=b"v")
-    listed = ChangesListRequest(key=b"s", range_end=b"\0")
-    assert to_cluster(CHANGES, listed) == ChangesListRequest(key=b"a/s", range_end=b"a0")
+    list_request = ChangesListRequest(key=b"s", range_end=b"\0")
+    assert to_cluster(CHANGES, list_request) == ChangesListRequest(key=b"a/s", range_end=b"a0")
     assert to_cluster(VERSIONS, ChangesVersionsRequest(key=b"s")).key == b"a/s"
     assert to_client(CHANGES, ChangesListResponse(changes=[{"key": b"a/k"}])).changes[0].key == b"k"
     version = {"change": {"key": b"a/k"}, "kv": {"key": b"a/k"}}

@@ -48,12 +48,16 @@ def test_only_events_after_the_loaded_revision_are_applied():
 
 def test_limits_single_keys_and_counts():
     cache = loaded_cache()
-    limited = ask(cache, key=b"a", range_end=b"d", limit=2)
-    assert ([kv.key for kv in limited.kvs], limited.more, limited.count) == ([b"a", b"b"], True, 3)
+    limited_response = ask(cache, key=b"a", range_end=b"d", limit=2)
+    assert ([kv.key for kv in limited_response.kvs], limited_response.more, limited_response.count) == (
+        [b"a", b"b"],
+        True,
+        3,
+    )
     assert [kv.value for kv in ask(cache, key=b"c", keys_only=True).kvs] == [b""]
     assert ask(cache, key=b"missing").count == 0
-    counted = ask(cache, key=b"a", range_end=b"\0", count_only=True)
-    assert (len(counted.kvs), counted.count) == (0, 4)
+    count_response = ask(cache, key=b"a", range_end=b"\0", count_only=True)
+    assert (len(count_response.kvs), count_response.count) == (0, 4)
 
 
 def test_reads_that_the_cache_cannot_serve_go_to_the_cluster():
@@ -65,20 +69,20 @@ def test_reads_that_the_cache_cannot_serve_go_to_the_cluster():
 @pytest.mark.parametrize("problem", [None, Unreachable("nobody"), KeyError("nobody expects it")])
 async def test_reads_that_come_while_the_range_is_loaded_wait_for_it(problem):
     client, forwarded = Client(""), []
-    loaded = asyncio.get_running_loop().create_future()
-    client.get = lambda *_, **__: loaded
+    load_result = asyncio.get_running_loop().create_future()
+    client.get = lambda *_, **__: load_result
     handler = SimpleNamespace(handler=lambda call, data: forwarded.append(call))
     watches = WatchRelay(Upstream(lambda token: client), Namespace(b""))
     reads = RangeReads(SimpleNamespace(unary=lambda path: handler), watches)
     calls = [FakeCall() for _ in range(5)]
     for call in calls:
         reads.range(call, RangeRequest(key=b"a", range_end=b"z", serializable=True).SerializeToString())
-    assert forwarded == calls[:2]  # the second one shows that the range is read often
+    assert forwarded == calls[:2]  # the second read also starts loading the cache
     if problem:
-        loaded.set_exception(problem)
+        load_result.set_exception(problem)
     else:
         kvs = [KeyValue(b"b", b"1", mod_revision=5)]
-        loaded.set_result(SimpleNamespace(kvs=kvs, revision=7, more=False))
+        load_result.set_result(SimpleNamespace(kvs=kvs, revision=7, more=False))
     await until(lambda: calls[-1].sent or calls[-1] in forwarded)
     if problem:
         assert (forwarded, reads.caches) == (calls, [])
@@ -88,7 +92,7 @@ async def test_reads_that_come_while_the_range_is_loaded_wait_for_it(problem):
     await watches.close()
 
 
-class CatchingUp(Client):
+class LaggingClient(Client):
     """A client whose watch has received the events up to revision 5, while the store is at revision 9."""
 
     async def created(self):
@@ -102,7 +106,7 @@ class CatchingUp(Client):
 
 async def test_an_answer_does_not_claim_a_revision_whose_events_are_still_to_come():
     """Otherwise a client that watches from the next revision would miss those events."""
-    source = WatchSource(CatchingUp(""), "", b"a", b"", 0, Namespace(b""), SimpleNamespace())
+    source = WatchSource(LaggingClient(""), "", b"a", b"", 0, Namespace(b""), SimpleNamespace())
     cache = source.cache = RangeCache(source)
     cache.load([], 4)
     await until(lambda: source.store_revision == 9)

@@ -1,4 +1,4 @@
-"""Automatic compaction: when, and to which revision."""
+"""Tests when automatic compaction runs, and which revision it compacts to."""
 
 from kvstore.member.server.auto_compaction import AutoCompaction
 
@@ -20,6 +20,8 @@ def test_mode_periodic_keeps_the_revisions_of_the_retention_period():
     assert [now for now, _ in targets] == [600, 1200, 1800]
     for now, target in targets:
         assert now - 600 - 60 <= target - 1 <= now - 600  # sampled every tenth of the retention
-    long = AutoCompaction("periodic", 10 * 3600.0, now=0.0)
-    hours = [now // 3600 for now in range(0, 15 * 3600, 60) if long.tick(float(now), now + 1) is not None]
+    long_retention = AutoCompaction("periodic", 10 * 3600.0, now=0.0)
+    hours = [
+        now // 3600 for now in range(0, 15 * 3600, 60) if long_retention.tick(float(now), now + 1) is not None
+    ]
     assert hours == [10, 11, 12, 13, 14], "at least once an hour"

@@ -9,6 +9,7 @@ from kvstore.pb.etcdserverpb_pb2 import Member
 from kvstore.pb.internal_pb2 import PeerWelcome
 
 OWN_URL = "http://127.0.0.1:1"
+# ADDED is the joining member. OLD is a removed member that had the same URL.
 ADDED, OLD = Member(ID=7, peerURLs=[OWN_URL]), Member(ID=3, name="new", peerURLs=[OWN_URL])
 OTHER = Member(ID=1, name="a", peerURLs=["http://127.0.0.1:2"])
 
@@ -20,8 +21,8 @@ def join(monkeypatch):
         urls = [f"http://127.0.0.1:{number}" for number in range(2, 2 + len(member_lists))]
 
         async def probe(url, *_):
-            listed = member_lists[urls.index(url)]
-            return None if listed is None else PeerWelcome(cluster_id=9, members=listed)
+            members = member_lists[urls.index(url)]
+            return None if members is None else PeerWelcome(cluster_id=9, members=members)
 
         monkeypatch.setattr(bootstrap, "probe", probe)
         monkeypatch.setattr(bootstrap, "LAG_TIMEOUT_S", 0.0)
@@ -34,7 +35,7 @@ def join(monkeypatch):
 
 
 @pytest.mark.parametrize("lagging", [[OTHER], [OTHER, OLD]], ids=["not listed yet", "its predecessor"])
-async def test_a_member_that_lags_does_not_decide(join, lagging):
+async def test_the_member_list_of_a_lagging_peer_is_not_used(join, lagging):
     assert await join(lagging, None, [OTHER, ADDED]) == ADDED.ID
 
 

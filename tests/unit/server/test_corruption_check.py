@@ -44,7 +44,7 @@ def test_corrupt_members(found, expected):
     assert corrupt_members(found, voters=found.keys()) == expected
 
 
-def test_only_voters_are_witnesses():
+def test_only_the_hashes_of_voters_form_the_quorum():
     assert corrupt_members(hashes(8, 7, 7, 8, 8), voters=(1, 2, 3)) == [1, 4, 5]
     assert corrupt_members(hashes(7, 8, 7, 7), voters=(1, 2)) == [UNKNOWN_MEMBER]
     assert corrupt_members(hashes(7, 8), voters=(1, 5, 6)) == [], "one voter is no quorum"
@@ -53,15 +53,15 @@ def test_only_voters_are_witnesses():
 def test_a_checksum_is_complete_though_its_revision_is_compacted_meanwhile(replica, monkeypatch):
     for number in range(20):
         replica.put(b"k", b"v%d" % number)
-    before, early = hash_kv(replica.machine), hash_kv(replica.machine, 5)
+    latest_hash, revision_5_hash = hash_kv(replica.machine), hash_kv(replica.machine, 5)
     replica.machine.scheduler.budget.items = 3
-    whole, late = (hash_versions(replica.machine.keyspace, revision) for revision in (0, 5))
-    next(whole)
-    next(late)
+    latest_job, revision_5_job = (hash_versions(replica.machine.keyspace, revision) for revision in (0, 5))
+    next(latest_job)
+    next(revision_5_job)
     replica.compact(10)
     replica.machine.flush()
     replica.turns()
-    assert (run_to_end(whole), run_to_end(late)) == (before, early)
+    assert (run_to_end(latest_job), run_to_end(revision_5_job)) == (latest_hash, revision_5_hash)
     with pytest.raises(errors.Compacted):
         run_to_end(hash_versions(replica.machine.keyspace, 5))
     with pytest.raises(errors.FutureRevision):
@@ -69,7 +69,9 @@ def test_a_checksum_is_complete_though_its_revision_is_compacted_meanwhile(repli
 
 
 def test_a_checksum_that_cannot_be_computed_is_none(replica, monkeypatch):
-    """The cluster-wide check needs a result in any case, because no other check starts until it ends."""
+    """The cluster-wide check needs a result in any case, because the next check starts only after this one has
+    finished.
+    """
 
     def broken(*_):
         yield

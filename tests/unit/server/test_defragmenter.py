@@ -30,6 +30,7 @@ class Member(Replica):
         return result
 
     def settle(self):
+        """Runs the state machine until compaction has finished and all changes are flushed."""
         while (
             self.machine.compactor.freed_revision < self.machine.compact_revision
             or not self.machine.storage.is_flushed
@@ -71,27 +72,27 @@ def change(replicas, rng):
 
 @pytest.mark.parametrize("seed", range(3))
 async def test_state_equals_that_of_a_member_that_was_not_defragmented(member, tmp_path, seed):
-    rng, twin = random.Random(seed), Replica(tmp_path / "twin")
-    twin.put(b"k", b"good value")
-    for replica in (member, twin):
+    rng, reference = random.Random(seed), Replica(tmp_path / "twin")
+    reference.put(b"k", b"good value")
+    for replica in (member, reference):
         replica.grant(1)
     for _ in range(2):
         for _ in range(200):
-            change((member, twin), rng)
+            change((member, reference), rng)
         inode, result = os.stat(member.machine.database.path).st_ino, member.defragment()
         while not result.done():
-            change((member, twin), rng)
-            assert member.values() == twin.values()
+            change((member, reference), rng)
+            assert member.values() == reference.values()
             await asyncio.sleep(0.005)
         assert result.result() is None
         assert os.stat(member.machine.database.path).st_ino != inode
     assert not member.machine.database.is_unconfirmed_copy
     member.reopen(crash=True)  # verifies every record
-    for replica in (member, twin):
+    for replica in (member, reference):
         replica.machine.flush()
-    assert hash_kv(member.machine) == hash_kv(twin.machine)
-    assert len({tables.comparable_sums(each.machine.storage.reader) for each in (member, twin)}) == 1
-    twin.machine.abandon()
+    assert hash_kv(member.machine) == hash_kv(reference.machine)
+    assert len({tables.comparable_sums(each.machine.storage.reader) for each in (member, reference)}) == 1
+    reference.machine.abandon()
 
 
 async def test_partly_empty_pages_are_packed(member):
@@ -102,9 +103,9 @@ async def test_partly_empty_pages_are_packed(member):
         member.delete(key)
     member.compact(member.put(b"k"))
     member.settle()
-    in_use = member.machine.space.stored_bytes
+    bytes_in_use = member.machine.space.stored_bytes
     assert await member.defragment() is None
-    assert os.path.getsize(member.machine.database.path) < 0.7 * in_use
+    assert os.path.getsize(member.machine.database.path) < 0.7 * bytes_in_use
     assert member.machine.space.db_size == member.machine.space.db_size_in_use
 
 

@@ -1,4 +1,4 @@
-"""Members that begin at the same moment elect one of them at the first attempt."""
+"""Members that start simultaneously elect a leader in the first election."""
 
 import asyncio
 from types import SimpleNamespace

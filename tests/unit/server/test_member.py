@@ -35,8 +35,8 @@ def nothing_ends_the_process(monkeypatch):
     monkeypatch.setattr(fatal, "fail", fail)
 
 
-def received(tmp_path, content, *, open_snapshot=None):
-    """Returns an exchange that has received a file, the failures that it reports, and the messages that it sends."""
+def exchange_with_snapshot(tmp_path, content, *, open_snapshot=None):
+    """Returns a SnapshotExchange that has received a snapshot file, and the lists of its failures and sent messages."""
 
     def received_snapshot(meta):
         exchange.install(meta, lambda: None)
@@ -71,14 +71,16 @@ async def test_a_member_ends_if_a_snapshot_cannot_be_installed(tmp_path, databas
     def open_snapshot(path):
         raise ValueError("half of it is installed")
 
-    exchange, problems, _ = received(tmp_path, database, open_snapshot=open_snapshot)
+    exchange, problems, _ = exchange_with_snapshot(tmp_path, database, open_snapshot=open_snapshot)
     await exchange.close()
     with pytest.raises(Stopped, match="half of it is installed"):
         fatal.fail_with(problems[0])
 
 
 async def test_a_corrupt_snapshot_is_not_installed_and_its_sender_is_notified(tmp_path, database):
-    exchange, problems, sent = received(tmp_path, database.replace(b"good value", b"evil value"))
+    exchange, problems, sent = exchange_with_snapshot(
+        tmp_path, database.replace(b"good value", b"evil value")
+    )
     await exchange.close()
     assert (problems, sent, os.listdir(tmp_path / "snap")) == ([], [(2, PeerMessage.BAD_COPY, b"")], [])
 
@@ -89,29 +91,30 @@ async def test_a_database_that_cannot_be_copied_stops_the_member():
     def snapshot_to(path):
         raise corruption
 
-    problems, arrived, peers = [], [], SimpleNamespace(connect=None)
+    problems, delivery_results, peers = [], [], SimpleNamespace(connect=None)
     exchange = SnapshotExchange(
         SimpleNamespace(database=SimpleNamespace(snapshot_to=snapshot_to)), None, peers, "", problems.append
     )
-    exchange.send(InstallSnapshot(1, 2, 1, SnapshotMeta(7, 1, ConfState((1, 2)))), arrived.append)
+    exchange.send(InstallSnapshot(1, 2, 1, SnapshotMeta(7, 1, ConfState((1, 2)))), delivery_results.append)
     await asyncio.gather(*exchange._tasks)
-    assert (problems, arrived) == ([corruption], [False])
+    assert (problems, delivery_results) == ([corruption], [False])
 
 
 def test_handshake():
-    """A member stops if the cluster needs a newer version. A peer's data ID reveals that the peer has lost its data
-    directory, even if the member record is applied only after the handshake."""
+    """A member stops if the cluster needs a newer version. A peer whose data directory ID differs from its member
+    record has lost its data directory. That is detected even if the record is applied after the handshake.
+    """
     machine = SimpleNamespace(cluster=SimpleNamespace(removed=set(), members={}))
     restarts = []
     handshake = PeerHandshake(machine, on_restart=lambda: restarts.append(1))
     with pytest.raises(Stopped, match=r"^the cluster holds .* Start this member with the version"):
         handshake.check(PeerHello(from_id=2, channel="raft", level=FEATURE_VERSION + 1))
-    wiped = PeerHello(from_id=2, channel="raft", data_id=77, incarnation=1, level=FEATURE_VERSION)
-    assert not handshake.check(wiped).refusal
+    wiped_peer_hello = PeerHello(from_id=2, channel="raft", data_id=77, incarnation=1, level=FEATURE_VERSION)
+    assert not handshake.check(wiped_peer_hello).refusal
     assert handshake.mismatched() == []
     machine.cluster.members[2] = MemberRecord(data_id=5)
     assert handshake.mismatched() == [2]
-    assert handshake.check(wiped).code == "already-bootstrapped"
+    assert handshake.check(wiped_peer_hello).code == "already-bootstrapped"
     assert len(restarts) == 1
     assert not handshake.check(PeerHello(from_id=2, channel="raft", data_id=5, incarnation=2)).refusal
     assert handshake.mismatched() == []
@@ -172,19 +175,19 @@ def test_a_member_that_restarts_itself_does_not_force_a_new_cluster_again(monkey
 
 def test_the_garbage_collector_visits_objects_once(monkeypatch):
     """Once a day, the collector visits all objects again."""
-    thresholds, now, thaws, kept = gc.get_threshold(), 0.0, [], []
-    thaw = gc.unfreeze
-    monkeypatch.setattr(gc, "unfreeze", lambda: thaws.append(now))
+    thresholds, now, unfreeze_times, live_objects = gc.get_threshold(), 0.0, [], []
+    real_unfreeze = gc.unfreeze
+    monkeypatch.setattr(gc, "unfreeze", lambda: unfreeze_times.append(now))
     freeze_gc_survivors(lambda: now)
     try:
         before = gc.get_freeze_count()
-        kept += [[] for _ in range(100_000)]
+        live_objects += [[] for _ in range(100_000)]
         assert gc.get_freeze_count() > before + 50_000
-        assert thaws == []
+        assert unfreeze_times == []
         now = THAW_EVERY_S + 1
-        kept += [[] for _ in range(100_000)]
-        assert thaws == [now]
+        live_objects += [[] for _ in range(100_000)]
+        assert unfreeze_times == [now]
     finally:
         gc.callbacks.pop()
         gc.set_threshold(*thresholds)
-        thaw()
+        real_unfreeze()

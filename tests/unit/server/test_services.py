@@ -29,9 +29,9 @@ def test_http_and_https_share_a_socket():
 
 
 def test_connections_to_a_starting_member_are_refused_immediately():
-    """The initial members of a cluster probe one another first. If connections were accepted and not answered, each
-    would
-    wait for a timeout."""
+    """The initial members of a cluster probe one another first. If a starting member accepted connections without
+    responding, each probe would wait for its timeout.
+    """
     with bind(client_url("http://127.0.0.1:0"), listens=False) as sock, socket.socket() as client:
         client.settimeout(5)
         with pytest.raises(ConnectionRefusedError):

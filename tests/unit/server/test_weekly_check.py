@@ -1,4 +1,4 @@
-"""The weekly check, on a database that is in use."""
+"""Tests the weekly corruption check on a database that is in use."""
 
 from kvstore.member.replication.database_check import find_corruption
 from kvstore.member.server.weekly_check import FIRST_AFTER_S, WeeklyCheck

@@ -16,15 +16,17 @@ def test_flag_forms(arguments):
     assert load(arguments, {}).name == "x"
 
 
-def test_switch_takes_no_separate_value():
+def test_a_boolean_flag_takes_no_separate_value():
     assert load(["--force-new-cluster=false", "--client-cert-auth=false"], {}).client_tls.is_empty
-    given = read_arguments(["--pre-vote", "--name", "x", "--strict-reconfig-check=false"])
-    texts = {name: setting.text for name, setting in given.items()}
+    settings = read_arguments(["--pre-vote", "--name", "x", "--strict-reconfig-check=false"])
+    texts = {name: setting.text for name, setting in settings.items()}
     assert texts == {"pre-vote": "true", "name": "x", "strict-reconfig-check": "false"}
 
 
 def test_precedence():
-    """The order is: a flag, a KVSTORE_ variable, an ETCD_ variable, and the image's default."""
+    """The order is: a flag, a KVSTORE_ variable, an ETCD_ variable, and the container image's default
+    (KVSTORE_DEFAULT_).
+    """
     environment = {"KVSTORE_DEFAULT_NAME": "image", "ETCD_NAME": "etcd", "KVSTORE_NAME": "kvstore"}
     assert load(["--name=flag"], environment).name == "flag"
     while environment:

@@ -1,4 +1,6 @@
-"""A member's directory: only its own files are removed, and --wal-dir puts the log on a separate disk."""
+"""Tests the data directory. A member removes only files that it has created, and --wal-dir puts the log on a separate
+disk.
+"""
 
 import contextlib
 import os
@@ -21,14 +23,19 @@ from tests.unit.state.harness import open_machine
 def test_only_the_members_leftover_files_are_removed(tmp_path):
     snap = tmp_path / "member" / "snap"
     snap.mkdir(parents=True)
-    own = ["out-1.db", "out-etcd-12-3.db", f"{1:016x}-{2:016x}.snapshot", f"{1:016x}-{2:016x}-0.snapshot.tmp"]
-    foreign = ["db", f"{1:016x}-{2:016x}.snap", "notes.txt", "backup.db"]
-    for name in own + foreign:
+    leftovers = [
+        "out-1.db",
+        "out-etcd-12-3.db",
+        f"{1:016x}-{2:016x}.snapshot",
+        f"{1:016x}-{2:016x}-0.snapshot.tmp",
+    ]
+    unrelated_files = ["db", f"{1:016x}-{2:016x}.snap", "notes.txt", "backup.db"]
+    for name in leftovers + unrelated_files:
         (snap / name).write_text(name)
     directory = acquire(str(tmp_path))
     directory.create()
     os.close(directory.lock_fd)
-    assert sorted(path.name for path in snap.iterdir()) == sorted(foreign)
+    assert sorted(path.name for path in snap.iterdir()) == sorted(unrelated_files)
 
 
 def test_state_is_set_aside_if_snap_was_moved_away(tmp_path):
@@ -39,10 +46,10 @@ def test_state_is_set_aside_if_snap_was_moved_away(tmp_path):
     assert not directory.is_purged
     os.rmdir(directory.snap)
     assert directory.is_purged
-    aside = directory.set_state_aside()
+    backup_dir = directory.set_state_aside()
     directory.create()
     assert os.listdir(directory.db) == []
-    assert Path(aside, "state").read_text() == "old"
+    assert Path(backup_dir, "state").read_text() == "old"
     os.close(directory.lock_fd)
 
 

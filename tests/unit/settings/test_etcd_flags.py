@@ -1,4 +1,4 @@
-"""Each flag of etcd 3.4 to 3.7 (etcd_flags.txt) has etcd's effect, or the log says why not."""
+"""Each flag of etcd 3.4 to 3.7 (etcd_flags.txt) has the same effect as in etcd, or a message explains why not."""
 
 from dataclasses import replace
 
@@ -37,11 +37,11 @@ def outcome(arguments, environment):
 
 @pytest.mark.parametrize("flag", ALL_FLAGS)
 def test_other_values_have_an_effect_or_are_logged(flag):
-    required = REQUIRED_FLAGS.get(flag.name, [])
-    arguments = [f"--{flag.name}={flag.other_value}", *required]
+    required_flags = REQUIRED_FLAGS.get(flag.name, [])
+    arguments = [f"--{flag.name}={flag.other_value}", *required_flags]
     result = outcome(arguments, {})
     if flag.handling == "honoured":
-        assert result != outcome(required, {})
+        assert result != outcome(required_flags, {})
         return
     entry = {**WITHOUT_EFFECT, **REFUSED}[ALIASES.get(flag.name, flag.name)]
     assert len(entry.reason) > 10
@@ -55,9 +55,9 @@ def test_other_values_have_an_effect_or_are_logged(flag):
 
 @pytest.mark.parametrize("flag", ALL_FLAGS)
 def test_variable_equals_the_flag(flag):
-    required = REQUIRED_FLAGS.get(flag.name, [])
-    by_flag = outcome([f"--{flag.name}={flag.other_value}", *required], {})
-    by_variable = outcome(required, {flag.variable: flag.other_value})
+    required_flags = REQUIRED_FLAGS.get(flag.name, [])
+    by_flag = outcome([f"--{flag.name}={flag.other_value}", *required_flags], {})
+    by_variable = outcome(required_flags, {flag.variable: flag.other_value})
     if isinstance(by_flag, str) and isinstance(by_variable, str):
         assert by_variable.replace(flag.variable, f"--{flag.name}") == by_flag
     else:

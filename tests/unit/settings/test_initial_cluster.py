@@ -1,4 +1,4 @@
-"""kvstore/member/settings/initial_cluster.py: --initial-cluster, and ids as etcd 3.5.1 printed them."""
+"""kvstore/member/settings/initial_cluster.py: --initial-cluster, and IDs that equal those of etcd 3.5.1."""
 
 import pytest
 
@@ -16,7 +16,7 @@ EIGHT = ",".join(f"n{number}=http://127.0.0.1:{number}" for number in range(1, 9
 
 
 def test_trailing_comma_and_spaces_are_ignored():
-    """`member add` prints members that have not started without a name, for the next member's configuration."""
+    """Empty names are accepted too, because `member add` prints no name for a member that has not started."""
     assert parse("a=http://h:1, a=http://h:2 ,") == {"a": ("http://h:1", "http://h:2")}
     assert parse("a=http://h:1,=http://h:2,=http://h:3")[""] == ("http://h:2", "http://h:3")
 

@@ -27,7 +27,7 @@ def test_preallocation_extends_a_file_and_keeps_its_content(on_macos, tmp_path):
     assert path.read_bytes() == b"kept".ljust(size, b"\0")
 
 
-def test_only_a_file_system_without_full_syncs_gets_a_plain_one(on_macos, monkeypatch):
+def test_fsync_is_used_only_if_the_file_system_lacks_fullfsync(on_macos, monkeypatch):
     synced, errors = [], [errno.ENOTSUP, errno.EIO]
 
     def fail(descriptor, command):

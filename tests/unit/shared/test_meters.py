@@ -3,7 +3,7 @@
 from kvstore.shared.meters import DISK_SECONDS, USAGES_MAX, HealthMeter, Histogram, Usages, doubling
 
 
-def test_a_value_on_a_bound_belongs_below_it():
+def test_a_value_equal_to_a_bucket_bound_is_counted_in_that_bucket():
     assert doubling(0.001, 4) == (0.001, 0.002, 0.004, 0.008)
     assert DISK_SECONDS[-1] == 8.192
     histogram = Histogram((1.0, 2.0))

@@ -1,4 +1,4 @@
-"""Jobs run in slices, clients take turns, and cancellation and errors affect one job only."""
+"""Jobs are generators that run in time slices. Clients take turns, and cancellation and errors affect one job only."""
 
 import asyncio
 from collections import deque
@@ -88,12 +88,12 @@ def test_an_exception_ends_only_its_own_job(raised, reported):
 
 
 def test_for_each_handles_one_step_immediately_and_keeps_the_order():
-    harness, seen = SchedulerHarness(Budget(items=3)), []
+    harness, handled_items = SchedulerHarness(Budget(items=3)), []
     harness.start("a", "uses up the slice", 1)
-    harness.scheduler.for_each(list(range(10)), seen.append)
-    assert seen == [0, 1, 2]
+    harness.scheduler.for_each(list(range(10)), handled_items.append)
+    assert handled_items == [0, 1, 2]
     harness.finish()
-    assert seen == list(range(10))
+    assert handled_items == list(range(10))
 
 
 def test_free_empties_containers_one_step_at_a_time():

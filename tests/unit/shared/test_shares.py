@@ -1,4 +1,7 @@
-"""kvstore/shared/shares.py: the instance weights that all routers derive from a traffic split."""
+"""kvstore/shared/shares.py: the instance weights that all routers derive from a traffic split.
+
+A Share is the percentage of traffic for the instances that have one tag. In these tests, each tag is a version.
+"""
 
 from dataclasses import replace
 

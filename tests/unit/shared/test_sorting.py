@@ -13,12 +13,12 @@ from kvstore.shared.sorting import Sorted
     run_size=st.integers(1, 9),
 )
 def test_equals_sorted(runs, limit, descending, run_size):
-    ordered, items = Sorted(run_size, descending=descending, limit=limit), []
+    sorter, items = Sorted(run_size, descending=descending, limit=limit), []
     for run in runs:
-        added = [(key, len(items) + number) for number, key in enumerate(run)]
-        items += added
-        ordered.add(added[:])
-        assert not 0 < limit < run_size or sum(map(len, ordered.runs)) <= limit
-        assert all(len(stored) >= run_size for stored in ordered.runs[:-1])
+        pairs = [(key, len(items) + number) for number, key in enumerate(run)]
+        items += pairs
+        sorter.add(pairs[:])
+        assert not 0 < limit < run_size or sum(map(len, sorter.runs)) <= limit
+        assert all(len(sorted_run) >= run_size for sorted_run in sorter.runs[:-1])
     expected = [item for _, item in sorted(items, key=lambda pair: pair[0], reverse=descending)]
-    assert list(ordered.items()) == (expected[:limit] if limit else expected)
+    assert list(sorter.items()) == (expected[:limit] if limit else expected)

@@ -13,7 +13,7 @@ from kvstore.services.routing.template import TemplateFailed, load
 from kvstore.shared.yaml_loader import TextLoader
 from tests.support.depth import scaled
 
-MARKS = {
+BYTE_ORDER_MARKS = {
     "utf-8": codecs.BOM_UTF8,
     "utf-16-le": codecs.BOM_UTF16_LE,
     "utf-16-be": codecs.BOM_UTF16_BE,
@@ -22,19 +22,19 @@ MARKS = {
 
 
 @pytest.mark.parametrize("newline", ["\n", "\r\n"])
-@pytest.mark.parametrize("encoding", MARKS)
+@pytest.mark.parametrize("encoding", BYTE_ORDER_MARKS)
 def test_every_reader_accepts_byte_order_marks_and_windows_line_endings(tmp_path, encoding, newline):
-    def saved(name, text):
+    def save(name, text):
         path = tmp_path / name
-        path.write_bytes(MARKS[encoding] + text.replace("\n", newline).encode(encoding))
+        path.write_bytes(BYTE_ORDER_MARKS[encoding] + text.replace("\n", newline).encode(encoding))
         return path
 
-    saved("part", "zürich\n")
-    assert load(str(saved("main", "a\n{% include 'part' %}"))).render() == "a\nzürich\n"
-    assert read_file(str(saved("conf", "name:\t\tzürich\t# here\n"))) == ({"name": "zürich"}, [])
-    assert read_file(str(saved("json", '{\n\t"name":\t"n1"\n}\n'))) == ({"name": "n1"}, [])
-    assert read_keys([str(saved("key", "ab" * 32 + "\n"))]) == (b"\xab" * 32,)
-    (service,) = read_services(saved("web", "service:\tweb\nzone:\tzürich\n").read_bytes())
+    save("part", "zürich\n")
+    assert load(str(save("main", "a\n{% include 'part' %}"))).render() == "a\nzürich\n"
+    assert read_file(str(save("conf", "name:\t\tzürich\t# here\n"))) == ({"name": "zürich"}, [])
+    assert read_file(str(save("json", '{\n\t"name":\t"n1"\n}\n'))) == ({"name": "n1"}, [])
+    assert read_keys([str(save("key", "ab" * 32 + "\n"))]) == (b"\xab" * 32,)
+    (service,) = read_services(save("web", "service:\tweb\nzone:\tzürich\n").read_bytes())
     assert (service.service, service.settings["zone"].values, service.settings["zone"].line) == (
         "web",
         ("zürich",),

@@ -23,8 +23,8 @@ def test_bucket_allows_at_most_rate_and_burst_in_any_period(per_s, burst, gaps):
     for gap in gaps:
         now += gap
         windows.append((now, taken))
-        room = min(burst + per_s * (now - begin) - (taken - before) for begin, before in windows)
-        assert bucket.refill(now) == pytest.approx(room, abs=1e-6)
+        expected_tokens = min(burst + per_s * (now - begin) - (taken - before) for begin, before in windows)
+        assert bucket.refill(now) == pytest.approx(expected_tokens, abs=1e-6)
         while bucket.take(now):
             taken += 1
 

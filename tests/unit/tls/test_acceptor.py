@@ -21,7 +21,7 @@ BIG = bytes(range(256)) * 4096 * 16  # 16 MiB
 
 
 @pytest.fixture
-def logged(caplog):
+def logged_reasons(caplog):
     """Returns a function that returns the logged reasons for rejected connections, one per line."""
     with caplog.at_level(logging.WARNING, logger="kvstore"):
         yield lambda: "\n".join(
@@ -78,9 +78,9 @@ class Listener:
 
     async def rejection(self, context):
         """Asserts that the connection is rejected, and returns the client's error."""
-        with pytest.raises((OSError, asyncio.IncompleteReadError)) as failed:
+        with pytest.raises((OSError, asyncio.IncompleteReadError)) as raised:
             await self.greeting(context)
-        return str(getattr(failed.value, "reason", failed.value))
+        return str(getattr(raised.value, "reason", raised.value))
 
     async def send_plain(self, payload):
         """Sends bytes without TLS, and waits until the server closes the connection."""
@@ -115,7 +115,7 @@ def client(authority, pair=None):
 
 
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
-async def test_with_client_certificates(mutual, authority, stranger, alice, version, logged):
+async def test_with_client_certificates(mutual, authority, stranger, alice, version, logged_reasons):
     """tests/compat/conformance/test_tls.py covers more rejected certificates."""
     async with serving(mutual) as listener:
         trusted, anonymous, untrusted = (
@@ -124,9 +124,9 @@ async def test_with_client_certificates(mutual, authority, stranger, alice, vers
         trusted.maximum_version = anonymous.maximum_version = version
         assert await listener.greeting(trusted) == "<alice>"
         assert "ALERT" in await listener.rejection(anonymous), "the server sends an alert before it closes"
-        assert "tls: client didn't provide a certificate" in logged()
+        assert "tls: client didn't provide a certificate" in logged_reasons()
         await listener.rejection(untrusted)
-        assert "tls: failed to verify certificate: unable to get local issuer" in logged()
+        assert "tls: failed to verify certificate: unable to get local issuer" in logged_reasons()
 
 
 async def test_trusted_ca_without_client_cert_auth(mutual, authority, alice):
@@ -135,21 +135,21 @@ async def test_trusted_ca_without_client_cert_auth(mutual, authority, alice):
         assert "CERTIFICATE_REQUIRED" in await listener.rejection(client(authority))
 
 
-async def test_address_of_a_peer_must_match_its_certificate(mutual, authority, server, logged):
-    peers = replace(mutual, side="peer", checks_address=True)
-    elsewhere = authority.issue("elsewhere", hosts=("10.9.8.7",))
-    named = authority.issue("named", hosts=("localhost",))
-    nameless = authority.issue("nameless", hosts=())
-    async with serving(peers) as listener:
+async def test_address_of_a_peer_must_match_its_certificate(mutual, authority, server, logged_reasons):
+    peer_settings = replace(mutual, side="peer", checks_address=True)
+    wrong_address_pair = authority.issue("elsewhere", hosts=("10.9.8.7",))
+    host_name_pair = authority.issue("named", hosts=("localhost",))
+    pair_without_hosts = authority.issue("nameless", hosts=())
+    async with serving(peer_settings) as listener:
         assert await listener.greeting(client(authority, server)) == "<server>"
-        assert await listener.greeting(client(authority, nameless)) == "<>"
-        assert await listener.greeting(client(authority, named)) == "<>", (
+        assert await listener.greeting(client(authority, pair_without_hosts)) == "<>"
+        assert await listener.greeting(client(authority, host_name_pair)) == "<>", (
             "the name resolves to the peer's address"
         )
-        await listener.rejection(client(authority, elsewhere))
-        assert "x509: certificate is valid for 10.9.8.7, not 127.0.0.1" in logged()
-    async with serving(replace(peers, checks_address=False)) as listener:
-        assert await listener.greeting(client(authority, elsewhere)) == "<>"
+        await listener.rejection(client(authority, wrong_address_pair))
+        assert "x509: certificate is valid for 10.9.8.7, not 127.0.0.1" in logged_reasons()
+    async with serving(replace(peer_settings, checks_address=False)) as listener:
+        assert await listener.greeting(client(authority, wrong_address_pair)) == "<>"
 
 
 async def test_all_names_of_a_peer_s_address_count(mutual, authority, monkeypatch):
@@ -176,11 +176,11 @@ async def test_tls_may_be_optional(mutual, authority, alice):
 
 async def test_every_certificate_in_the_ca_file_is_trusted(one_way, stranger):
     """This includes certificates that are not CAs, as in Go and therefore in etcd."""
-    pinned = stranger.issue("pinned", cn="pinned")
-    settings = replace(one_way, trusted_ca_file=str(pinned.cert), client_cert_auth=True)
+    leaf_pair = stranger.issue("pinned", cn="pinned")
+    settings = replace(one_way, trusted_ca_file=str(leaf_pair.cert), client_cert_auth=True)
     context = ssl.create_default_context()
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-    context.load_cert_chain(pinned.cert, pinned.key)
+    context.load_cert_chain(leaf_pair.cert, leaf_pair.key)
     async with serving(settings) as listener:
         assert await listener.greeting(context) == "<pinned>"
 
@@ -270,26 +270,26 @@ async def test_fragmented_handshake_and_a_modified_record(one_way, authority):
         (b"\x16\x03", "no handshake within 0.5 s"),
     ],
 )
-async def test_data_that_is_not_a_handshake_is_rejected(one_way, payload, reason, logged):
+async def test_data_that_is_not_a_handshake_is_rejected(one_way, payload, reason, logged_reasons):
     async with serving(one_way, handshake_timeout_s=0.5) as listener:
         await listener.send_plain(payload)
-        assert reason in logged()
+        assert reason in logged_reasons()
         assert not listener.acceptor.half_open and not listener.protocols
 
 
-async def test_log_of_refusals_is_limited(one_way, logged):
+async def test_log_of_refusals_is_limited(one_way, logged_reasons):
     async with serving(one_way) as listener:
         for _ in range(30):
             await listener.send_plain(b"nonsense" * 4)
-        assert 20 <= len(logged().splitlines()) < 30
+        assert 20 <= len(logged_reasons().splitlines()) < 30
 
 
 async def test_close_ends_half_open_connections(one_way):
     async with serving(one_way) as listener:
-        waiting = asyncio.ensure_future(listener.send_plain(b""))
+        send_task = asyncio.ensure_future(listener.send_plain(b""))
         await until(lambda: bool(listener.acceptor.half_open))
         await listener.acceptor.close()
-        await waiting
+        await send_task
 
 
 class FakeHandshake:

@@ -40,14 +40,14 @@ def test_host_names(presented, accepted, refused):
 
 
 def test_allowed_names():
-    peers = TlsSettings("peer", allowed_cns=("m1", "m2"))
+    peer_settings = TlsSettings("peer", allowed_cns=("m1", "m2"))
     assert common_name(certificate(cn="m2")) == "m2"
-    assert refusal(peers, certificate(cn="m2")) == ""
-    assert refusal(peers, certificate(cn="m3")).startswith("client certificate authentication failed")
-    assert refusal(peers, certificate(("DNS", "m1"))) != ""
-    hosts = TlsSettings("client", allowed_hostnames=("other", "node.example.com"))
-    assert refusal(hosts, DNS) == ""
-    assert "10.0.0.1" in refusal(hosts, IP)
+    assert refusal(peer_settings, certificate(cn="m2")) == ""
+    assert refusal(peer_settings, certificate(cn="m3")).startswith("client certificate authentication failed")
+    assert refusal(peer_settings, certificate(("DNS", "m1"))) != ""
+    host_settings = TlsSettings("client", allowed_hostnames=("other", "node.example.com"))
+    assert refusal(host_settings, DNS) == ""
+    assert "10.0.0.1" in refusal(host_settings, IP)
     assert revocation(frozenset({255}), [1, 255]) == "transport: certificate serial ff revoked"
     assert revocation(frozenset({255}), [1, 2]) == ""
 

@@ -30,11 +30,11 @@ async def serving(settings):
     sock = socket.create_server(("127.0.0.1", 0))
     acceptor = TlsAcceptor(CertificateReloader(settings)) if settings is not None else None
     add_tls = acceptor.add_tls if acceptor is not None else None
-    running = await serve(sock, {STATUS.path: UnaryMethod(echo_common_name)}, add_tls=add_tls)
+    server = await serve(sock, {STATUS.path: UnaryMethod(echo_common_name)}, add_tls=add_tls)
     try:
         yield sock.getsockname()[1]
     finally:
-        await running.close(0.1)
+        await server.close(0.1)
         if acceptor is not None:
             await acceptor.close()
 
@@ -48,28 +48,26 @@ async def identity_at(endpoint, tls=None):
 
 
 async def failure_reason(endpoint, tls=None):
-    with pytest.raises(ClientError) as failed:
+    with pytest.raises(ClientError) as raised:
         await identity_at(endpoint, tls)
-    assert isinstance(failed.value, Unreachable)
-    assert failed.value.by_tls or "refused" in failed.value.message
-    return failed.value.reasons.get(endpoint, failed.value.message)
+    assert isinstance(raised.value, Unreachable)
+    assert raised.value.by_tls or "refused" in raised.value.message
+    return raised.value.reasons.get(endpoint, raised.value.message)
 
 
 async def test_client_connects_with_tls(one_way, mutual, authority, alice):
-    trusting = Tls(str(authority.cert))
-    named = replace(trusting, cert_file=str(alice.cert), key_file=str(alice.key))
+    ca_only = Tls(str(authority.cert))
+    as_alice = replace(ca_only, cert_file=str(alice.cert), key_file=str(alice.key))
     async with serving(one_way) as port:
-        assert await identity_at(f"https://127.0.0.1:{port}", trusting) == "<>"
-        assert await identity_at(f"127.0.0.1:{port}", trusting) == "<>", (
-            "without a scheme the settings decide"
-        )
+        assert await identity_at(f"https://127.0.0.1:{port}", ca_only) == "<>"
+        assert await identity_at(f"127.0.0.1:{port}", ca_only) == "<>", "without a scheme the settings decide"
         assert await identity_at(f"https://127.0.0.1:{port}", Tls(insecure_skip_verify=True)) == "<>"
     async with serving(mutual) as port:
-        assert await identity_at(f"https://localhost:{port}", named) == "<alice>"
-        skipping = replace(named, ca_file="", insecure_skip_verify=True)
-        assert await identity_at(f"https://127.0.0.1:{port}", skipping) == "<alice>"
+        assert await identity_at(f"https://localhost:{port}", as_alice) == "<alice>"
+        without_verification = replace(as_alice, ca_file="", insecure_skip_verify=True)
+        assert await identity_at(f"https://127.0.0.1:{port}", without_verification) == "<alice>"
     async with serving(None) as port:
-        assert await identity_at(f"http://127.0.0.1:{port}", trusting) == "<>", "http:// stays plain"
+        assert await identity_at(f"http://127.0.0.1:{port}", ca_only) == "<>", "http:// stays plain"
 
 
 @pytest.mark.parametrize(
@@ -101,10 +99,10 @@ async def test_names_in_the_server_s_certificate(one_way, authority, names, host
 
 
 async def test_tls_errors_are_described(one_way, mutual, authority, alice, tmp_path):
-    trusting = Tls(str(authority.cert))
+    ca_only = Tls(str(authority.cert))
     stranger = Authority(tmp_path, "stranger")
     other = stranger.issue("other")
-    elsewhere = authority.issue("elsewhere", hosts=("10.9.8.7",))
+    wrong_address_pair = authority.issue("elsewhere", hosts=("10.9.8.7",))
     async with serving(one_way) as port:
         url = f"https://127.0.0.1:{port}"
         assert "the server's certificate is not accepted" in await failure_reason(url)
@@ -118,20 +116,22 @@ async def test_tls_errors_are_described(one_way, mutual, authority, alice, tmp_p
     async with serving(mutual) as port:
         url = f"https://127.0.0.1:{port}"
         assert (
-            await failure_reason(url, trusting) == "the server requires a client certificate (--cert, --key)"
+            await failure_reason(url, ca_only) == "the server requires a client certificate (--cert, --key)"
         )
-        untrusted = replace(trusting, cert_file=str(other.cert), key_file=str(other.key))
+        untrusted = replace(ca_only, cert_file=str(other.cert), key_file=str(other.key))
         assert await failure_reason(url, untrusted) == "the server does not accept this client: unknown ca"
     async with serving(replace(mutual, crl_file=str(authority.revoke("r", alice.serial)))) as port:
-        named = replace(trusting, cert_file=str(alice.cert), key_file=str(alice.key))
+        as_alice = replace(ca_only, cert_file=str(alice.cert), key_file=str(alice.key))
         assert "may not allow the client certificate" in await failure_reason(
-            f"https://127.0.0.1:{port}", named
+            f"https://127.0.0.1:{port}", as_alice
         )
-    async with serving(replace(one_way, cert_file=str(elsewhere.cert), key_file=str(elsewhere.key))) as port:
-        assert "not valid for '127.0.0.1'" in await failure_reason(f"https://127.0.0.1:{port}", trusting)
+    async with serving(
+        replace(one_way, cert_file=str(wrong_address_pair.cert), key_file=str(wrong_address_pair.key))
+    ) as port:
+        assert "not valid for '127.0.0.1'" in await failure_reason(f"https://127.0.0.1:{port}", ca_only)
     async with serving(None) as port:
-        assert "does it speak TLS?" in await failure_reason(f"https://127.0.0.1:{port}", trusting)
-    assert "refused" in await failure_reason(f"https://127.0.0.1:{port}", trusting)
+        assert "does it speak TLS?" in await failure_reason(f"https://127.0.0.1:{port}", ca_only)
+    assert "refused" in await failure_reason(f"https://127.0.0.1:{port}", ca_only)
 
 
 @pytest.mark.parametrize(

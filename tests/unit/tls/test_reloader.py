@@ -24,8 +24,8 @@ def settings_of(pair, **more):
 def serial_of(reloader, authority):
     """Returns the serial number of the server's current certificate, as seen in an in-memory handshake."""
     client = client_context(authority.cert)
-    presented = handshake(reloader.current().server, client, "localhost")
-    return int(str(presented["serialNumber"]), 16)
+    certificate = handshake(reloader.current().server, client, "localhost")
+    return int(str(certificate["serialNumber"]), 16)
 
 
 @pytest.mark.parametrize(
@@ -47,20 +47,20 @@ def serial_of(reloader, authority):
     ],
 )
 def test_errors_name_the_file(server, alice, tmp_path, fields, message):
-    locked = tmp_path / "locked.key"
+    encrypted_key = tmp_path / "locked.key"
     key = serialization.load_pem_private_key(server.key.read_bytes(), None)
-    locked.write_bytes(
+    encrypted_key.write_bytes(
         key.private_bytes(
             serialization.Encoding.PEM,
             serialization.PrivateFormat.PKCS8,
             serialization.BestAvailableEncryption(b"secret"),
         )
     )
-    paths = {"{key}": str(alice.key), "{cert}": str(alice.cert), "{locked}": str(locked)}
-    filled = {name: paths.get(str(value), value) for name, value in fields.items()}
-    with pytest.raises(TlsError) as failed:
-        load(settings_of(server, **filled))
-    assert message in str(failed.value)
+    paths = {"{key}": str(alice.key), "{cert}": str(alice.cert), "{locked}": str(encrypted_key)}
+    resolved_fields = {name: paths.get(str(value), value) for name, value in fields.items()}
+    with pytest.raises(TlsError) as raised:
+        load(settings_of(server, **resolved_fields))
+    assert message in str(raised.value)
 
 
 def test_ciphers_and_versions(server):
@@ -91,23 +91,23 @@ def test_changed_symbolic_link_is_noticed(authority, tmp_path):
     link = tmp_path / "data"
     link.symlink_to(tmp_path / "one")
     reloader = CertificateReloader(settings_of(KeyPair(link / "tls.crt", link / "tls.key", 0)))
-    before = serial_of(reloader, authority)
+    old_serial = serial_of(reloader, authority)
     other = tmp_path / "other"
     other.symlink_to(tmp_path / "two")
     other.rename(link)
-    assert serial_of(reloader, authority) != before
+    assert serial_of(reloader, authority) != old_serial
 
 
 def test_invalid_change_is_ignored_and_logged_once(authority, writable_pair, caplog):
     reloader = CertificateReloader(settings_of(writable_pair))
-    good = writable_pair.cert.read_bytes()
+    valid_pem = writable_pair.cert.read_bytes()
     assert reloader.current() is reloader.current(), "nothing has changed, so nothing is read"
     with caplog.at_level(logging.INFO, logger="kvstore"):
-        writable_pair.cert.write_bytes(good[: len(good) // 2])
+        writable_pair.cert.write_bytes(valid_pem[: len(valid_pem) // 2])
         assert [serial_of(reloader, authority) for _ in range(3)] == [writable_pair.serial] * 3
         writable_pair.cert.unlink()
         assert serial_of(reloader, authority) == writable_pair.serial
-        writable_pair.cert.write_bytes(good)
+        writable_pair.cert.write_bytes(valid_pem)
         assert serial_of(reloader, authority) == writable_pair.serial
     messages = [record.getMessage() for record in caplog.records]
     assert messages == [
@@ -119,9 +119,9 @@ def test_invalid_change_is_ignored_and_logged_once(authority, writable_pair, cap
 
 def test_temporarily_unreadable_files_are_retried(authority, writable_pair, monkeypatch):
     reloader = CertificateReloader(settings_of(writable_pair))
-    newer = authority.issue("newer")
-    os.replace(newer.cert, writable_pair.cert)
-    os.replace(newer.key, writable_pair.key)
+    new_pair = authority.issue("newer")
+    os.replace(new_pair.cert, writable_pair.cert)
+    os.replace(new_pair.key, writable_pair.key)
 
     def no_descriptor_left(*_):
         raise TlsError("open: too many open files")
@@ -129,4 +129,4 @@ def test_temporarily_unreadable_files_are_retried(authority, writable_pair, monk
     with monkeypatch.context() as patched:
         patched.setattr(contexts, "_check_readable", no_descriptor_left)
         assert serial_of(reloader, authority) == writable_pair.serial
-    assert serial_of(reloader, authority) == newer.serial
+    assert serial_of(reloader, authority) == new_pair.serial

@@ -18,7 +18,7 @@ def cert_of(folder, side="client"):
     return x509.load_pem_x509_certificate((folder / "fixtures" / side / "cert.pem").read_bytes())
 
 
-def test_created_once_in_etcds_place(tmp_path):
+def test_the_certificate_is_created_once_at_the_path_that_etcd_uses(tmp_path):
     settings = load(["--auto-tls", "--self-signed-cert-validity=2"], {}).client_tls
     reloader = open_side(settings, str(tmp_path), URLS)
     assert reloader is not None and reloader.settings.self_signed and reloader.current().server is not None

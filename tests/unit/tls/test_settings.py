@@ -56,6 +56,6 @@ def test_flags_of_clients_and_of_peers():
     ],
 )
 def test_contradicting_flags(flags, message):
-    with pytest.raises(ConfigError) as failed:
+    with pytest.raises(ConfigError) as raised:
         load(flags.split(), {})
-    assert message in str(failed.value)
+    assert message in str(raised.value)

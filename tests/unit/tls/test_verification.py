@@ -26,8 +26,8 @@ CLIENT_ONLY = (ExtendedKeyUsageOID.CLIENT_AUTH,)
 def test_a_common_name_does_not_count_as_a_host_name(authority, monkeypatch):
     """This holds for the contexts of clients, peers and HTTP clients."""
     monkeypatch.setenv("SSL_CERT_FILE", str(authority.cert))
-    peers = load(TlsSettings("peer", trusted_ca_file=str(authority.cert))).client
-    for client in (Tls(str(authority.cert)).context(), peers, https_context()):
+    peer_context = load(TlsSettings("peer", trusted_ca_file=str(authority.cert))).client
+    for client in (Tls(str(authority.cert)).context(), peer_context, https_context()):
         for pair, is_accepted in (
             (authority.issue("named", cn="localhost", hosts=["localhost"]), True),
             (authority.issue("common", cn="localhost", hosts=()), False),
@@ -72,15 +72,18 @@ def client_context(pair, ca):
 
 def test_two_cas_with_the_same_name(tmp_path, authority, server, alice):
     """This happens during a CA rotation. The certificates do not identify which of the two CAs issued them."""
-    new, bundle = Authority(tmp_path / "new"), tmp_path / "both.pem"
-    bundle.write_bytes(authority.cert.read_bytes() + new.cert.read_bytes())
-    new_server, new_alice = new.issue("server", cn="server"), new.issue("alice", cn="alice")
+    new_authority, bundle = Authority(tmp_path / "new"), tmp_path / "both.pem"
+    bundle.write_bytes(authority.cert.read_bytes() + new_authority.cert.read_bytes())
+    new_server, new_alice = (
+        new_authority.issue("server", cn="server"),
+        new_authority.issue("alice", cn="alice"),
+    )
     for server_pair in (server, new_server):
         for client_pair in (alice, new_alice):
             handshake(server_context(server_pair, bundle), client_context(client_pair, bundle))
-    for ca, refused in ((authority.cert, new_alice), (new.cert, alice)):
+    for ca, untrusted_pair in ((authority.cert, new_alice), (new_authority.cert, alice)):
         with pytest.raises(ssl.SSLCertVerificationError, match=r"local issuer|self-signed"):
-            handshake(server_context(server, ca), client_context(refused, bundle))
+            handshake(server_context(server, ca), client_context(untrusted_pair, bundle))
 
 
 @pytest.mark.parametrize(
@@ -133,5 +136,5 @@ verification.new_context(ssl.PROTOCOL_TLS_CLIENT)
 
 def test_threads_may_make_their_first_contexts_at_the_same_time():
     """Only a process's first contexts can race, and a race crashes the process. So each attempt is a new process."""
-    running = [subprocess.Popen([sys.executable, "-c", THREADS]) for _ in range(3)]
-    assert [process.wait() for process in running] == [0, 0, 0]
+    processes = [subprocess.Popen([sys.executable, "-c", THREADS]) for _ in range(3)]
+    assert [process.wait() for process in processes] == [0, 0, 0]

@@ -19,7 +19,7 @@ class FakeLoop:
     def __init__(self):
         self.now = 1000.0
         self._handles = []  # sorted by due time
-        self.problems = []
+        self.problems = []  # the contexts that were passed to the exception handler
 
     def time(self):
         return self.now
@@ -47,8 +47,8 @@ class FakeLoop:
 
     def iterate(self):
         """Runs one iteration: all scheduled callbacks, but not the callbacks that they schedule."""
-        waiting, self._handles = self._handles, []
-        for handle in waiting:
+        handles, self._handles = self._handles, []
+        for handle in handles:
             handle.call(*handle.arguments)
 
     def call_exception_handler(self, context):

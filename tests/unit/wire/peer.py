@@ -104,7 +104,7 @@ class Service:
 
 
 class Peer:
-    """A client of one connection. `now` is its clock."""
+    """The client of one in-memory server Connection. `now` is the time that the connection is given, in seconds."""
 
     def __init__(self, limits=None, *, window=h2.DEFAULT_WINDOW, greet=True, call_metrics=None, methods=None):
         """`window` is each stream's initial window for data from the server. `methods` are served in addition to

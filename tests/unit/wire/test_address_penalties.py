@@ -3,7 +3,7 @@
 from kvstore.transport.wire.address_penalties import ADDRESSES_MAX, FAULTS_BURST, AddressPenalties
 
 
-def test_only_the_address_of_a_flood_waits():
+def test_only_the_address_that_sent_a_flood_waits():
     penalties = AddressPenalties(2.0)
     assert penalties.wait_s("10.0.0.1", 100.0) == 0
     penalties.flooded("10.0.0.1", 100.0)
@@ -25,15 +25,15 @@ def test_penalties_are_limited_in_number_and_time():
     assert penalties.wait_s(str(penalized[-1]), 103.0) == 0
 
 
-def test_rare_faults_do_not_count():
+def test_rare_protocol_errors_cause_no_penalty():
     penalties = AddressPenalties(2.0)
     for second in range(100):
         penalties.faulted("10.0.0.1", float(second))
     assert penalties.wait_s("10.0.0.1", 99.0) == 0
 
 
-def test_frequent_faults_count_like_a_flood():
-    """When too many addresses have faults, the oldest ones are forgotten."""
+def test_frequent_protocol_errors_are_penalized_like_a_flood():
+    """When too many addresses have caused errors, the oldest ones are forgotten."""
     penalties, addresses = AddressPenalties(2.0), [str(number) for number in range(2 * ADDRESSES_MAX)]
     forgotten, newest = addresses[0], addresses[-1]
     for address in (*addresses, *[forgotten, newest] * int(FAULTS_BURST)):

@@ -1,4 +1,4 @@
-"""Metrics of calls, however they end."""
+"""Tests that RPC metrics are correct for every way in which a call can end."""
 
 import pytest
 

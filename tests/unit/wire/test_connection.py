@@ -1,5 +1,6 @@
-"""kvstore/transport/wire/connection.py: calls, flow control, and how streams end. test_rules.py has the protocol's
-rules, test_costs.py the limits."""
+"""kvstore/transport/wire/connection.py: calls, flow control, and how streams end. test_rules.py covers the protocol's
+rules, and test_costs.py covers the resource limits.
+"""
 
 import gzip
 
@@ -103,8 +104,8 @@ def test_frames_are_as_large_as_the_peer_allows(peer):
 
 def test_on_output_is_called_once(peer):
     """on_output is not called within receive(), after which the protocol checks for output itself."""
-    for number in (1, 3, 5):
-        peer.call(number, b"x", HOLD)
+    for stream_id in (1, 3, 5):
+        peer.call(stream_id, b"x", HOLD)
     assert peer.outputs == 0
     for call, _ in peer.service.held[:2]:
         call.reply(b"y")
@@ -120,10 +121,10 @@ def test_on_output_is_called_once(peer):
 @pytest.mark.parametrize("path", [HOLD, CHAT])
 @pytest.mark.parametrize("timeout", ["0n", "0m", "0S"])
 def test_a_call_with_an_expired_deadline_is_not_executed(peer, path, timeout):
-    """etcd's Go client sends a write that has timed out to the next member."""
-    for number in (1, 3):  # the second request uses cached headers
-        peer.call(number, b"", path, grpc_timeout=timeout)
-        assert peer.replies()[number][1]["grpc-status"] == "4"
+    """etcd's Go client resends a timed-out write to the next member, which must not execute it."""
+    for stream_id in (1, 3):  # the second request uses cached headers
+        peer.call(stream_id, b"", path, grpc_timeout=timeout)
+        assert peer.replies()[stream_id][1]["grpc-status"] == "4"
     assert peer.service.held == [] and peer.service.chats == []
     assert peer.connection.is_idle
 
@@ -131,8 +132,8 @@ def test_a_call_with_an_expired_deadline_is_not_executed(peer, path, timeout):
 def test_reaching_a_limit_while_closing_cancels_no_call_twice():
     """Canceling the first call makes the third call exceed the limit of queued bytes."""
     peer = Peer(Limits(queued_bytes=1000), window=0)
-    for number in (1, 3, 5):
-        peer.open(number, CHAT)
+    for stream_id in (1, 3, 5):
+        peer.open(stream_id, CHAT)
     chats = peer.service.chats
     chats[0].on_cancel = lambda: chats[2].call.send(b"x" * 2000)
     peer.connection.lost()
@@ -227,8 +228,8 @@ def test_fast_path_equals_the_general_path(following):
     outcomes = []
     for in_pieces in (False, True):
         peer = Peer(Limits(max_message_bytes=1_000))
-        for number in (1, 3):  # the first request fills the table, and the second caches the header block
-            peer.call(number, b"x")
+        for stream_id in (1, 3):  # the first request fills the table, and the second caches the header block
+            peer.call(stream_id, b"x")
         peer.take()
         assert len(peer.connection.heads.seen) == 1
         pieces = [h2.frame(h2.HEADERS, h2.END_HEADERS, 5, peer.head()), following(5)]
@@ -238,20 +239,20 @@ def test_fast_path_equals_the_general_path(following):
 
 @pytest.mark.parametrize("following", FOLLOWING_FRAMES.values(), ids=FOLLOWING_FRAMES)
 def test_batched_messages_equal_the_general_path(following):
-    messages = [h2.frame(h2.DATA, 0, 1, framed(b"%d" % number)) for number in range(95, 105)]
+    messages = [h2.frame(h2.DATA, 0, 1, framed(b"%d" % stream_id)) for stream_id in range(95, 105)]
     pieces = [*messages, following(1), *messages[:3]]
-    together, one_by_one = (Peer(Limits(max_message_bytes=1_000)) for _ in range(2))
-    together.open(1, BATCHES, grpc_encoding="gzip")
-    one_by_one.open(1, CHAT, grpc_encoding="gzip")
-    assert outcome_of(together, [b"".join(pieces)]) == outcome_of(one_by_one, pieces)
-    assert together.service.batch_sizes[0] >= len(messages)
+    batch_peer, single_message_peer = (Peer(Limits(max_message_bytes=1_000)) for _ in range(2))
+    batch_peer.open(1, BATCHES, grpc_encoding="gzip")
+    single_message_peer.open(1, CHAT, grpc_encoding="gzip")
+    assert outcome_of(batch_peer, [b"".join(pieces)]) == outcome_of(single_message_peer, pieces)
+    assert batch_peer.service.batch_sizes[0] >= len(messages)
 
 
-def test_no_fast_path_with_a_wrong_number_or_too_many_streams():
+def test_no_fast_path_with_an_even_stream_id_or_too_many_streams():
     peer = Peer(Limits(max_concurrent_streams=1))
-    for number in (1, 3, 5):
-        peer.call(number, b"x", HOLD)  # one stays open, the others are refused
+    for stream_id in (1, 3, 5):
+        peer.call(stream_id, b"x", HOLD)  # one stays open, the others are refused
     refused = h2.U32.pack(h2.REFUSED_STREAM)
-    assert peer.take() == [Frame(h2.RST_STREAM, 0, number, refused) for number in (3, 5)]
+    assert peer.take() == [Frame(h2.RST_STREAM, 0, stream_id, refused) for stream_id in (3, 5)]
     with pytest.raises(ConnectionFault, match="odd streams"):
         peer.call(6, b"x", HOLD)

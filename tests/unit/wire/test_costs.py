@@ -1,5 +1,7 @@
 """Limits on what a peer can cost: floods end the connection, memory is bounded, and work is linear in received bytes.
 
+A connection handles a limited number of frames per event loop iteration (a slice).
+
 Work is counted in executed lines of Python and copied bytes, which are the same on every machine. The limits are well
 above what linear work needs, and well below quadratic work.
 """
@@ -41,7 +43,7 @@ def send_frame(kind, payload=b"", stream=0):
 def no_setup(peer): ...
 
 
-# Each limit is (reason in the error, number allowed in a burst).
+# Each limit is (the text of the error, the number of frames allowed in a burst).
 RESETS, CONTROLS = ("streams reset", 1000), ("control frames", 2000)
 FLOODS = {
     # name: (setup, repeated step, limit)
@@ -134,11 +136,11 @@ def test_a_large_header_block_and_a_large_header_list(peer):
 
 def test_header_blocks_with_many_fields_are_limited(peer):
     """A field may take one byte in the block, and decoding thousands of them takes milliseconds."""
-    many = peer.head(HOLD) + b"\x82" * 1_000  # 0x82 is ":method: GET"
+    header_block = peer.head(HOLD) + b"\x82" * 1_000  # 0x82 is ":method: GET"
     blocks = 0
     with pytest.raises(ConnectionFault, match="too many control frames") as fault:
         for number in range(1, 1_001, 2):
-            peer.send(h2.HEADERS, h2.END_HEADERS, number, many)
+            peer.send(h2.HEADERS, h2.END_HEADERS, number, header_block)
             peer.connection.sender.output.clear()
             blocks += 1
     assert fault.value.code == h2.ENHANCE_YOUR_CALM
@@ -187,12 +189,12 @@ def lines_executed(action, peer):
         lines += event == "line"
         return count
 
-    before = sys.gettrace()
+    previous_tracer = sys.gettrace()
     sys.settrace(count)
     try:
         action(peer)
     finally:
-        sys.settrace(before)
+        sys.settrace(previous_tracer)
     return lines
 
 
@@ -286,16 +288,16 @@ def test_changes_of_the_initial_window_are_limited(peer):
     for number in range(1, 20_000, 2):
         peer.call(number, b"x", HOLD)
     change = h2.frame(h2.SETTINGS, 0, 0, h2.SETTING.pack(h2.INITIAL_WINDOW_SIZE, 7))
-    back = h2.frame(h2.SETTINGS, 0, 0, h2.SETTING.pack(h2.INITIAL_WINDOW_SIZE, 8))
+    change_back = h2.frame(h2.SETTINGS, 0, 0, h2.SETTING.pack(h2.INITIAL_WINDOW_SIZE, 8))
     with pytest.raises(ConnectionFault, match="too many control frames"):
-        peer.feed((change + back) * 100)
-    few = Peer()
-    few.call(1, b"x", HOLD)
-    few.feed((change + back) * 100)
-    unchanged = Peer()
+        peer.feed((change + change_back) * 100)
+    peer_with_one_stream = Peer()
+    peer_with_one_stream.call(1, b"x", HOLD)
+    peer_with_one_stream.feed((change + change_back) * 100)
+    peer_with_constant_window = Peer()
     for number in range(1, 20_000, 2):
-        unchanged.call(number, b"x", HOLD)
-    unchanged.feed((change) * 200)
+        peer_with_constant_window.call(number, b"x", HOLD)
+    peer_with_constant_window.feed((change) * 200)
 
 
 def test_calls_leave_nothing_behind(peer):
@@ -329,7 +331,7 @@ def test_calls_leave_nothing_behind(peer):
         ),
     ],
 )
-def test_new_streams_count_for_many_frames(opened):
+def test_a_new_stream_uses_as_much_of_a_slice_as_many_frames(opened):
     peer = Peer(Limits(slice_frames=100))
     peer.connection.receive(b"".join(opened(peer, number) for number in range(1, 101, 2)), peer.now)
     assert peer.connection.has_more
@@ -363,7 +365,7 @@ def test_slices_consider_the_size_of_header_blocks():
 
 
 class LargeReplies:
-    """A method with large replies, which are created only when there is room."""
+    """A method with large replies, which are built only when the connection is not congested."""
 
     def __init__(self, size):
         self.replies_built = 0
@@ -378,33 +380,33 @@ class LargeReplies:
 
 
 def peer_with_large_replies(limits, call_metrics=None):
-    large = LargeReplies(10_000)
-    methods = {"/test.Test/Large": UnaryMethod(large)}
-    return Peer(limits, window=0, call_metrics=call_metrics, methods=methods), large
+    large_replies = LargeReplies(10_000)
+    methods = {"/test.Test/Large": UnaryMethod(large_replies)}
+    return Peer(limits, window=0, call_metrics=call_metrics, methods=methods), large_replies
 
 
 def drain(peer):
     """Takes all output and resumes the connection, as the protocol does. Returns the merged replies by stream."""
-    merged = {}
+    merged_replies = {}
     while peer.connection.sender.output:
         for stream, (data, headers) in peer.replies().items():
-            before = merged.get(stream, (b"", {}))
-            merged[stream] = before[0] + data, before[1] | headers
+            before = merged_replies.get(stream, (b"", {}))
+            merged_replies[stream] = before[0] + data, before[1] | headers
         peer.connection.resume()
-    return merged
+    return merged_replies
 
 
 def test_no_more_replies_for_a_client_that_does_not_read():
-    peer, large = peer_with_large_replies(Limits(congested_bytes=100_000))
+    peer, large_replies = peer_with_large_replies(Limits(congested_bytes=100_000))
     for number in range(1, 101, 2):
         peer.call(number, b"q", "/test.Test/Large")
     drain(peer)
-    assert large.replies_built == 10  # including the reply that reaches the limit
+    assert large_replies.replies_built == 10  # including the reply that reaches the limit
     reset(peer, 99)
     open_all_windows(peer)
     peer.connection.resume()
     answers = drain(peer)
-    assert large.replies_built == 49  # all except the call that was reset
+    assert large_replies.replies_built == 49  # all except the call that was reset
     # The first ten replies were already taken by open_all_windows().
     assert [len(data) for data, _ in answers.values()].count(10_005) == 39
     assert peer.connection.is_idle
@@ -413,7 +415,7 @@ def test_no_more_replies_for_a_client_that_does_not_read():
 def test_no_large_replies_to_calls_that_are_reset_in_the_same_read():
     """Otherwise some calls of a rapid reset would be answered with a MiB each, while their resets wait for the next
     slice."""
-    peer, large = peer_with_large_replies(Limits(slice_frames=7))  # one frame or call at a time
+    peer, large_replies = peer_with_large_replies(Limits(slice_frames=7))  # one frame or call at a time
     open_all_windows(peer)
     attack = b"".join(
         peer.request(number, "/test.Test/Large")
@@ -426,11 +428,11 @@ def test_no_large_replies_to_calls_that_are_reset_in_the_same_read():
         peer.take()
         peer.connection.resume()
         peer.connection.receive(b"", peer.now)
-        replies_built.append(large.replies_built)
+        replies_built.append(large_replies.replies_built)
     peer.take()
     peer.connection.resume()
     assert replies_built[-1] <= 12  # only before the server has noticed the resets
-    assert large.replies_built == replies_built[-1] + 1
+    assert large_replies.replies_built == replies_built[-1] + 1
 
 
 def test_limit_over_all_clients_that_do_not_read():
@@ -441,7 +443,7 @@ def test_limit_over_all_clients_that_do_not_read():
             peer.call(number, b"q", "/test.Test/Large")
         drain(peer)
     # The shared allowance, plus one reply per client.
-    assert sum(large.replies_built for _, large in peers) <= 16 + 20
+    assert sum(large_replies.replies_built for _, large_replies in peers) <= 16 + 20
     for peer, _ in peers:
         while peer.connection.lost():
             pass

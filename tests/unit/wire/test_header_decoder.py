@@ -34,24 +34,34 @@ def corrupted(random, block):
 def test_agrees_with_the_hpack_package(seed):
     random, accepted, rejected = Random(seed), 0, 0
     for _ in range(40):
-        encoder, ours, theirs = Encoder(), HeaderDecoder(LIST_BYTES_MAX), Decoder(LIST_BYTES_MAX)
+        encoder, our_decoder, reference_decoder = (
+            Encoder(),
+            HeaderDecoder(LIST_BYTES_MAX),
+            Decoder(LIST_BYTES_MAX),
+        )
         for _ in range(30):
             block = random_block(random, encoder)
             if random.random() < 0.1:
                 block = corrupted(random, block)
-            before = list(theirs.header_table.dynamic_entries), theirs.header_table_size
+            table_before = (
+                list(reference_decoder.header_table.dynamic_entries),
+                reference_decoder.header_table_size,
+            )
             try:
-                expected = theirs.decode(block, raw=True)
+                expected = reference_decoder.decode(block, raw=True)
             except HPACKError as error:
                 with pytest.raises(ConnectionFault) as fault:
-                    ours.decode(block)
+                    our_decoder.decode(block)
                 is_large = isinstance(error, OversizedHeaderListError)
                 assert fault.value.code == (ENHANCE_YOUR_CALM if is_large else COMPRESSION_ERROR), block
                 rejected += 1
                 break
-            assert ours.decode(block) == expected, block
-            after = list(theirs.header_table.dynamic_entries), theirs.header_table_size
-            assert ours.has_table_changed or after == before
+            assert our_decoder.decode(block) == expected, block
+            table_after = (
+                list(reference_decoder.header_table.dynamic_entries),
+                reference_decoder.header_table_size,
+            )
+            assert our_decoder.has_table_changed or table_after == table_before
             accepted += 1
     assert accepted > 200 and rejected > 20
 

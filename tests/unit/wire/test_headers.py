@@ -176,10 +176,10 @@ def test_block_that_changes_the_size_of_the_table_is_not_cached():
 
 @given(st.lists(st.tuples(st.sampled_from("abc"), st.sampled_from(["", "1", "22", "x" * 900])), max_size=40))
 def test_cache_does_not_change_results(notes):
-    encoder, reader, naive = Encoder(), HeadReader(METHODS, Limits()), Decoder()
+    encoder, reader, reference_decoder = Encoder(), HeadReader(METHODS, Limits()), Decoder()
     for name, value in notes:
         block = encoder.encode([*REQUEST.items(), (name, value)])
-        expected = [(bytes(field), bytes(text)) for field, text in naive.decode(block, raw=True)]
+        expected = [(bytes(field), bytes(text)) for field, text in reference_decoder.decode(block, raw=True)]
         assert reader.read(block).fields == expected
 
 

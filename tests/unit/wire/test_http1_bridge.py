@@ -78,7 +78,7 @@ class Server(asyncio.Protocol):
     def __init__(self):
         self.instances.append(self)
         self.request = b""
-        self.lost = []
+        self.lost = []  # the argument of each connection_lost() call
         self.pauses = 0
         self.transport = None
 
@@ -141,11 +141,11 @@ async def client():
     Server.instances = []
     sock = socket.create_server(("127.0.0.1", 0))
     sock.setblocking(False)
-    listening = await serve(sock, {}, http1_factory=Server, limits=Limits(stream_window_bytes=1 << 16))
+    listener = await serve(sock, {}, http1_factory=Server, limits=Limits(stream_window_bytes=1 << 16))
     reader, writer = await asyncio.open_connection(*sock.getsockname())
     yield Client(reader, writer)
     writer.close()
-    await listening.close(0.1)
+    await listener.close(0.1)
 
 
 async def test_get(client):
@@ -178,8 +178,8 @@ async def test_malformed_request_is_answered_without_the_server(client):
 async def test_incomplete_reply_resets_the_stream(client):
     client.get(1, "/broken")
     assert (await client.frame(h2.DATA)).payload == b"short"
-    broken = await client.frame(h2.RST_STREAM, h2.DATA)
-    assert (broken.kind, broken.payload) == (h2.RST_STREAM, h2.U32.pack(h2.INTERNAL_ERROR))  # 8.1
+    reset = await client.frame(h2.RST_STREAM, h2.DATA)
+    assert (reset.kind, reset.payload) == (h2.RST_STREAM, h2.U32.pack(h2.INTERNAL_ERROR))  # 8.1
 
 
 async def test_the_server_waits_for_a_client_that_does_not_read(client):

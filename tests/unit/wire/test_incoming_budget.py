@@ -1,4 +1,4 @@
-"""Incomplete requests of all connections share one limit."""
+"""Incomplete requests of all connections share one memory limit."""
 
 from random import Random
 
@@ -18,19 +18,19 @@ LIMIT, SIZE, FRAME = 500_000, 200_000, h2.MAX_FRAME_BYTES
 def test_concurrent_uploads_stay_within_the_limit_and_some_finish(seed):
     random, metrics, data = Random(seed), CallMetrics(), framed(bytes(SIZE))
     peers = [Peer(Limits(partial_bytes_of_all=LIMIT), call_metrics=metrics) for _ in range(12)]
-    sent = dict.fromkeys(peers, 0)
+    sent_bytes = dict.fromkeys(peers, 0)
     for peer in peers:
         peer.open(1, HOLD)
-    while sent:
-        peer = random.choice(list(sent))
-        start, sent[peer] = sent[peer], sent[peer] + FRAME
-        is_last = sent[peer] >= len(data)
+    while sent_bytes:
+        peer = random.choice(list(sent_bytes))
+        start, sent_bytes[peer] = sent_bytes[peer], sent_bytes[peer] + FRAME
+        is_last = sent_bytes[peer] >= len(data)
         peer.send(h2.DATA, h2.END_STREAM if is_last else 0, 1, data[start : start + FRAME])
         if is_last:
-            del sent[peer]
+            del sent_bytes[peer]
         elif random.random() < 0.02:
             peer.connection.abandon()
-            del sent[peer]
+            del sent_bytes[peer]
         assert metrics.partial_bytes <= LIMIT + SIZE + len(peers) * 2 * FRAME
     assert metrics.partial_bytes == 0
     assert 2 <= sum(len(peer.service.held) for peer in peers) < len(peers)

@@ -24,10 +24,10 @@ def compressed(data):
 )
 def test_any_fragmentation(messages, cuts):
     data = b"".join(map(framed, messages))
-    edges = sorted({0, len(data), *(cut for cut in cuts if cut < len(data))})
+    boundaries = sorted({0, len(data), *(cut for cut in cuts if cut < len(data))})
     reader = MessageReader(5_000, b"identity")
     received = []
-    for begin, end in pairwise(edges):
+    for begin, end in pairwise(boundaries):
         received += reader.feed(data[begin:end])
         assert reader.partial_bytes == end - sum(map(len, map(framed, received)))
     assert received == messages

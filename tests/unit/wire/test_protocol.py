@@ -1,4 +1,8 @@
-"""kvstore/transport/wire/protocol.py: a connection on a fake event loop."""
+"""kvstore/transport/wire/protocol.py: a connection on a fake event loop.
+
+`side` is the server's side of one connection (Side in tests/support/fixtures/wire_protocol.py), and `sides` creates
+more of them. A penalty is the delay before the server reads from an address that has sent a flood.
+"""
 
 import gc
 import math
@@ -142,10 +146,10 @@ def test_calls_of_a_lost_connection_end_over_several_iterations(side):
     side.receive(b"".join(side.request(number, HOLD, grpc_timeout="5S") for number in range(1, 2001, 2)))
     side.loop.run()
     side.protocol.connection_lost(None)
-    ended = [sum(call.cancelled for call, _ in side.service.held)]
-    side.loop.call_soon(lambda: ended.append(sum(call.cancelled for call, _ in side.service.held)))
+    cancelled_counts = [sum(call.cancelled for call, _ in side.service.held)]
+    side.loop.call_soon(lambda: cancelled_counts.append(sum(call.cancelled for call, _ in side.service.held)))
     side.loop.run()
-    assert 0 < ended[0] <= ended[1] < 1000
+    assert 0 < cancelled_counts[0] <= cancelled_counts[1] < 1000
     side.loop.run(1)
     assert all(call.cancelled for call, _ in side.service.held)
     assert side.loop.waiting == 0
@@ -171,19 +175,19 @@ def test_an_exception_in_a_service_aborts_the_connection(side):
 
 
 def test_one_timer_for_all_deadlines(side):
-    waiting = side.loop.waiting
+    timers_before = side.loop.waiting
     for number, seconds in ((1, 3), (3, 1), (5, 2)):
         side.receive(side.request(number, HOLD, grpc_timeout=f"{seconds}S"))
-    assert side.loop.waiting == waiting + 1
-    seen = []
+    assert side.loop.waiting == timers_before + 1
+    frames_per_second = []
     side.loop.run(2 * CLOCK_LAG_S)
     for _ in range(4):
         side.loop.run(0.999)
         assert side.kinds() == []
         side.loop.run(0.001)
-        seen.append(side.kinds())
-        assert side.loop.waiting <= waiting + 1
-    assert seen == [[h2.HEADERS]] * 3 + [[]]
+        frames_per_second.append(side.kinds())
+        assert side.loop.waiting <= timers_before + 1
+    assert frames_per_second == [[h2.HEADERS]] * 3 + [[]]
     assert all(call.cancelled for call, _ in side.service.held)
 
 
@@ -347,11 +351,11 @@ def test_large_replies_are_delayed_only_for_slow_clients(sides):
             call.reply(b"x" * 60_000)
 
     side.receive(b"".join(side.request(number, HOLD) for number in range(1, 9, 2)))
-    began = side.loop.time()
+    start_time = side.loop.time()
     for call, _ in side.service.held:
         answer(call)
     side.loop.run()
-    assert reply_times == [began] * 2  # the first fits the window, the second does not
+    assert reply_times == [start_time] * 2  # the first fits the window, the second does not
     side.loop.run(THROTTLE_DELAY_S / 2)
     assert len(reply_times) == 2
     side.receive(h2.frame(h2.WINDOW_UPDATE, 0, 0, h2.U32.pack(1 << 20)))
@@ -361,13 +365,13 @@ def test_large_replies_are_delayed_only_for_slow_clients(sides):
 
 def test_large_replies_continue_when_all_frames_are_handled(side):
     seen_calls = []
-    replied = []
+    replied_indexes = []
 
     def answer(call):
         if call.congested:
             call.when_room(lambda: answer(call))
         else:
-            replied.append(seen_calls.index(call))
+            replied_indexes.append(seen_calls.index(call))
             call.reply(b"x")
 
     def serve_pending():
@@ -376,7 +380,7 @@ def test_large_replies_continue_when_all_frames_are_handled(side):
             seen_calls.append(call)
             answer(call)
         if side.protocol._connection is not None and side.protocol._connection.has_more:
-            assert not replied
+            assert not replied_indexes
             side.loop.call_later(THROTTLE_DELAY_S / 2, serve_pending)
 
     data = reset_streams(side.client)
@@ -384,7 +388,7 @@ def test_large_replies_continue_when_all_frames_are_handled(side):
     side.receive(data)
     side.loop.call_soon(serve_pending)
     side.loop.run(1)
-    assert sorted(replied) == list(range(100))
+    assert sorted(replied_indexes) == list(range(100))
 
 
 # Closing
@@ -423,7 +427,7 @@ def test_end_of_file_closes_the_connection(sides):
 
 
 def count_connections():
-    return sum(type(each) is Connection for each in gc.get_objects())
+    return sum(type(obj) is Connection for obj in gc.get_objects())
 
 
 def test_a_closed_connection_is_freed_without_the_garbage_collector(side):

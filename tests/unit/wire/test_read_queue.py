@@ -1,4 +1,4 @@
-"""Connections share the event loop's time: what each may do in one iteration, and when it writes."""
+"""Connections share the event loop's time: how much each may read in one iteration, and when it writes."""
 
 from functools import partial
 from itertools import count
@@ -63,16 +63,16 @@ def test_input_of_many_connections_is_handled_late_and_in_order(sides):
         half = len(requests) // 2
         side.receive(b"".join(requests[:half]))
         side.receive(b"".join(requests[half:]))
-    late = [side for side in connections if side.protocol._deferred_input]
-    assert late and not late[-1].service.held, "some connections must be deferred"
-    new = sides(after=first)
-    new.receive(START + new.request(1, HOLD, b"new"))
-    late[0].transport.close()
+    deferred = [side for side in connections if side.protocol._deferred_input]
+    assert deferred and not deferred[-1].service.held, "some connections must be deferred"
+    new_side = sides(after=first)
+    new_side.receive(START + new_side.request(1, HOLD, b"new"))
+    deferred[0].transport.close()
     first.loop.run(1.0)
-    for side in (*connections, new):
+    for side in (*connections, new_side):
         received = [data for _, data in side.service.held]
-        if side is not late[0]:
-            assert received == ([b"new"] if side is new else messages)
+        if side is not deferred[0]:
+            assert received == ([b"new"] if side is new_side else messages)
         else:
             assert received == messages[: len(received)]
 
@@ -122,9 +122,9 @@ def test_busy_connections_wait_while_the_server_is_behind():
 def test_connections_that_end_together_are_closed_in_several_iterations(sides):
     first = sides(greet=True, clock=lambda: 0.0)
     connections = [sides(greet=True, after=first) for _ in range(round(2.5 * SLICE_S / CLOSE_S))]
-    late = [side for side in connections if side.protocol.eof_received()]
-    assert len(late) == pytest.approx(1.5 * SLICE_S / CLOSE_S, abs=1)
+    deferred = [side for side in connections if side.protocol.eof_received()]
+    assert len(deferred) == pytest.approx(1.5 * SLICE_S / CLOSE_S, abs=1)
     first.loop.iterate()
-    assert 0 < sum(side.transport.is_closing() for side in late) < len(late)
+    assert 0 < sum(side.transport.is_closing() for side in deferred) < len(deferred)
     first.loop.iterate()
-    assert all(side.transport.is_closing() for side in late)
+    assert all(side.transport.is_closing() for side in deferred)

@@ -1,4 +1,4 @@
-"""The rules of RFC 9113 that a connection enforces: received bytes, and the resulting error code."""
+"""The rules of RFC 9113 that a connection enforces. Each case sends invalid frames and checks the error code."""
 
 import pytest
 from hypothesis import given
@@ -52,7 +52,7 @@ def interrupted_by(kind, stream, payload):
     return act
 
 
-def stream_window_beyond_by_settings(peer):
+def overflow_stream_window_with_settings(peer):
     """6.9.2: a new initial window applies to open streams, and overflows a window that was already enlarged."""
     peer.open(1, HOLD)
     peer.send(h2.WINDOW_UPDATE, 0, 1, h2.U32.pack(1000))
@@ -98,7 +98,7 @@ RULES = [
     # Padding counts against the window: only 900 of these 1,101 bytes are message data.
     ("6.9.1", "window of stream 1", h2.FLOW_CONTROL_ERROR, after_open(h2.DATA, h2.PADDED, 1, PADDED)),
     ("6.9.1", "beyond the connection's window", h2.FLOW_CONTROL_ERROR, data_beyond_the_connections_window),
-    ("6.9.2", "window update out", h2.FLOW_CONTROL_ERROR, stream_window_beyond_by_settings),
+    ("6.9.2", "window update out", h2.FLOW_CONTROL_ERROR, overflow_stream_window_with_settings),
     ("6.10", "CONTINUATION without", h2.PROTOCOL_ERROR, sends(h2.CONTINUATION, 0, 1)),
     ("6.10", "CONTINUATION without", h2.PROTOCOL_ERROR, interrupted_by(h2.CONTINUATION, 3, b"")),
     ("8.1", "in the middle of a stream", h2.PROTOCOL_ERROR, opens(1, 1)),

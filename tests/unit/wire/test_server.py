@@ -6,7 +6,7 @@ import socket
 from kvstore.transport.wire.server import serve
 
 
-async def test_a_connection_that_is_half_accepted_ends_with_the_others():
+async def test_a_connection_accepted_during_a_protocol_switch_is_closed():
     """Otherwise its client would stay connected to a member forever after a cutover to another cluster."""
     loop, factories = asyncio.get_running_loop(), []
 

@@ -1,4 +1,4 @@
-"""kvstore/transport/wire/sender.py: a call as its service sees it, before and after its end (kvstore/rpc.py)."""
+"""kvstore/transport/wire/sender.py: the call interface of kvstore/rpc.py, before and after a call has ended."""
 
 import pytest
 
@@ -66,7 +66,7 @@ def test_nothing_is_sent_after_finish():
 
 
 @for_each_ending
-def test_no_cancelled_after_finish(end):
+def test_cancelled_is_not_called_after_finish(end):
     """rpc.StreamHandler promises no cancelled() after finish(), even while the trailers wait for a window."""
     peer = Peer(window=10)
     call = streaming_call(peer, grpc_timeout="1S")
@@ -91,7 +91,7 @@ def test_streams_that_finish_one_another_end_once(peer, end):
     assert peer.connection.is_idle
 
 
-def test_messages_sent_in_drained():
+def test_the_drained_callback_may_send_messages():
     peer = Peer(window=10)
     call = streaming_call(peer)
     peer.service.chats[0].on_drain = lambda: call.send(b"more")
