@@ -2,6 +2,8 @@
 the simulator tests the code that runs in production.
 
     client ─► wire ─► guard ─► a service of api/ ─► driver ─► log, other members ─► driver ─► state ─► service ─► wire
+
+The wire is the gRPC transport, the guard authorizes requests, and the driver runs Raft.
 """
 
 from __future__ import annotations
@@ -121,8 +123,8 @@ class Member:
         return self.context.guard.wrap(self.require_leader.wrap(methods))
 
     def begin(self) -> None:
-        """Starts Raft. A single voter elects itself immediately. Other members start two ticks short of the election
-        timeout, as in etcd. Pre-vote keeps an early election from disrupting an existing leader."""
+        """Starts Raft. A single voter elects itself immediately. In a larger cluster, the election timer starts two
+        ticks short of its timeout, as in etcd. Pre-vote keeps an early election from disrupting an existing leader."""
         node = self.driver.node
         if node.conf.voters == (self.driver.member_id,):
             node.campaign()
@@ -156,6 +158,7 @@ class Member:
             reply(None)
 
     def _bad_copy_reported(self, from_id: int, payload: bytes) -> None:
+        """Checks the database, because a peer that was repairing itself received a corrupt copy from this member."""
         logging.warn(
             "a member reports that this member's copy was corrupt; checking the database", peer=f"{from_id:x}"
         )
@@ -163,10 +166,11 @@ class Member:
 
 
 def all_know_authors(machine: StateMachine, node: RawNode, member_id: int) -> bool:
-    """Returns whether all members support Kind.AUTHORS. An initial member that has never started might not."""
-    started = {started_id for started_id, record in machine.cluster.members.items() if record.data_id}
-    older = set(machine.cluster.members_older_than(REQUIRED_VERSIONS[Kind.AUTHORS]))
-    return started | {member_id} >= set(node.conf.voters) and older <= {member_id}
+    """Returns whether all members support Kind.AUTHORS. A voter that has never started has not published its feature
+    version, so it is assumed not to support the command."""
+    started_ids = {started_id for started_id, record in machine.cluster.members.items() if record.data_id}
+    older_ids = set(machine.cluster.members_older_than(REQUIRED_VERSIONS[Kind.AUTHORS]))
+    return started_ids | {member_id} >= set(node.conf.voters) and older_ids <= {member_id}
 
 
 def assemble(

@@ -29,8 +29,8 @@ class ChildFoundCorruption(ChildFailed):
 
 
 class ChildProcess:
-    """Runs the main() of a kvstore module in a new process. As an async context manager, it kills the process on
-    exit."""
+    """Runs the main() of a kvstore module in a new process. As an async context manager, it kills the process when the
+    block ends."""
 
     def __init__(
         self,
@@ -45,8 +45,9 @@ class ChildProcess:
         """Starts the process. Raises OSError.
 
         With `is_service`, the process ignores the signals that a terminal or systemd sends to all of a member's
-        processes, because it must finish its work when the member stops. It exits when its input is closed, and shares
-        the member's stderr. With `is_minimal`, the process imports only its module and has no output pipe."""
+        processes, because the process must finish its work when the member stops. Such a process exits when its stdin
+        is closed, and shares the member's stderr. With `is_minimal`, the process imports only its module and has no
+        output pipe."""
         paths = [*filter(None, sys.path), _PACKAGE_PARENT]
         code = f"import sys; sys.path[:] = {paths!r}; from {module} import main; main()"
         # The child inherits the mask, so the signals are blocked from its start.

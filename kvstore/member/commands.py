@@ -1,7 +1,7 @@
 """The replicated commands, and their encoding as log entries. Pure.
 
-A log entry holds a batch: all writes that a member received in one iteration of its event loop. That member encodes
-the batch once, and the same bytes go to the leader, the write-ahead log and every follower
+A log entry holds a batch: all writes that a member received in one iteration of its event loop. That member encodes the
+batch once, and the same bytes go to the leader, the write-ahead log and every follower
 (docs/explanation/decisions/0002).
 
     batch   := origin u64 | incarnation u64 | sequence u64 | count u32 | command * count        (big-endian)
@@ -11,7 +11,7 @@ A member may resend a batch to a new leader, but the batch is applied at most on
 `incarnation` increases each time the member starts, and `sequence` increases with each batch. The state machine ignores
 a batch whose (incarnation, sequence) is not above the last one from the same origin.
 
-A payload is the client's encoded request, unless the member has to add something to it.
+A payload is the client's encoded request, unless the member has to add data, such as a lease ID or the user.
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ Members publish their feature versions. A command is not proposed if its require
 published version, because the command would stop the members that do not support it. The state records the highest
 feature version of all commands that changed it. A member with a lower feature version refuses to open that state
 (Applier._recording_version)."""
-# The feature versions that kinds, and then single fields, require.
+# The feature version that each kind requires. The constants after the table do the same for individual fields.
 REQUIRED_VERSIONS: Final = {
     Kind.LEASE_CHECKPOINT: 1,
     Kind.QUOTA_SET: 1,
@@ -97,7 +97,7 @@ REQUIRED_VERSIONS: Final = {
 }
 TAKE_OVER_VERSION: Final = 1  # Announce.take_over
 EXPIRED_GRANTS_VERSION: Final = 2  # LeaseExpire.grant_indexes
-READ_ONLY_VERSION: Final = 3  # MemberRecord.read_only; a leader without it would promote the member
+READ_ONLY_VERSION: Final = 3  # MemberRecord.read_only; an older leader would promote the member
 ALARM_VERSIONS: Final = {100: 5, 101: 6}
 """The feature version that each alarm type requires. 100 is AlarmType.READONLY, and 101 is AlarmType.CUTOVER."""
 
@@ -111,7 +111,7 @@ MEMBER_ONLY_KINDS: Final = frozenset(
 in AUTHORIZED, because a member that has not applied AUTH_ENABLE yet still accepts requests without a user."""
 
 SIGNED: Final = Kind.AUTHORIZED, Kind.LOGGED_BY_ETCD
-"""Kinds that wrap another command together with the user who sent it."""
+"""Kinds that wrap another command together with the user who sent it. No cryptographic signature is involved."""
 
 ETCD_ORIGIN: Final = 0
 """The `origin` of batches from the log of the etcd cluster that this cluster replaced. No member has this ID."""
@@ -120,15 +120,16 @@ NOTHING: Final = Kind.TXN, b""
 
 
 def own_command(kind: Kind, payload: bytes) -> tuple[Kind, bytes]:
-    """Wraps a command that the member itself initiates, so that no user's permissions apply. This is needed for kinds
-    that clients can also request."""
+    """Wraps a command that the member itself initiates, so that no user's permissions apply. Without the wrapper, a
+    kind that clients can also request is rejected while authentication is enabled."""
     command = AuthorizedCommand(member=True, kind=kind, payload=payload)
     return Kind.AUTHORIZED, command.SerializeToString()
 
 
 def authors_command(authors: Sequence[bytes], at_ms: int) -> bytes:
-    """Encodes the AUTHORS command that ends a batch. `authors` has the encoded author of each other command
-    (shared/author.py), and `at_ms` is the Unix time in milliseconds."""
+    """Encodes the AUTHORS command that ends a batch. An author identifies the sender of a command for the audit log
+    (shared/author.py). `authors` has one encoded author for each of the other commands, and `at_ms` is the Unix time in
+    milliseconds."""
     fields = authors[0]
     if authors.count(fields) != len(authors):
         runs = [(author, len(list(run))) for author, run in groupby(authors)]

@@ -110,13 +110,16 @@ class Context:
         call.reply(header if response is None else header + response.SerializeToString())
 
     def send_deferred_response(self, call: UnaryCall, revision: int, reply: Late) -> None:
-        """Reads the deferred response to the write that was applied at `revision`, then sends it."""
-        machine, keyspace, oldest = self.machine, self.machine.keyspace, reply.oldest()
-        view = ReadView(keyspace, oldest)  # protects the revisions that the response needs from compaction
+        """Reads the deferred response to the write that was applied at `revision`, then sends it. A response is
+        deferred if its key-values are read in steps after the write, instead of while the write is applied."""
+        machine, keyspace, oldest_revision = self.machine, self.machine.keyspace, reply.oldest()
+        view = ReadView(
+            keyspace, oldest_revision
+        )  # protects the revisions that the response needs from compaction
 
         def answer() -> Job[None]:
             # A snapshot may have replaced the keyspace with one that lacks those revisions.
-            if machine.keyspace is not keyspace and oldest < machine.compact_revision:
+            if machine.keyspace is not keyspace and oldest_revision < machine.compact_revision:
                 raise errors.OutcomeUnknown
             self.long_calls.check_room(call)
             parts = yield from reply.read(machine.keyspace)
@@ -124,7 +127,7 @@ class Context:
 
         def reject(problem: errors.StoreError) -> None:
             if isinstance(problem, errors.ResponseTooLarge | errors.TooManyRequests):
-                # These errors would tell the client that the write had no effect.
+                # The write was committed, but these errors would tell the client that it had no effect.
                 log.warn("cannot return the response of a committed transaction", error=problem.text)
                 problem = errors.OutcomeUnknown()
             fail(call, problem)
@@ -142,14 +145,14 @@ class Context:
         """Calls go_on() after `delay_s` seconds on behalf of a waiting client. If go_on() raises an exception, this
         method logs the exception and calls `failed` with an Internal error."""
 
-        def guarded() -> None:
+        def run_guarded() -> None:
             try:
                 go_on()
             except Exception as error:
                 log.unexpected(error)
                 failed(errors.Internal())
 
-        self.call_later(delay_s, guarded)
+        self.call_later(delay_s, run_guarded)
 
     def require_feature_version(self, feature_version: int) -> None:
         """Raises OlderMembers if any member does not support `feature_version`."""
@@ -171,7 +174,8 @@ def simple_tokens(
 
 
 class Reply:
-    """Responds to an RPC with the outcome of its write. An instance is cheaper than a closure for each put."""
+    """Responds to an RPC with the outcome of its write. This is a class because creating an instance for each put is
+    cheaper than creating a closure."""
 
     __slots__ = ("call", "context")
 
@@ -197,8 +201,8 @@ class Reply:
 
 
 class Custom(Reply):
-    """Passes the outcome of a write to a function. Unlike a bare function, it reports when the RPC is abandoned, so
-    that the write is not proposed after its deadline."""
+    """Passes the outcome of a write to a function. Unlike a bare function, this object reports when the RPC is
+    abandoned, so that the write is not proposed after the RPC's deadline."""
 
     __slots__ = ("_done",)
 
@@ -211,7 +215,8 @@ class Custom(Reply):
 
 
 class Undoable(Custom):
-    """The callback of a write that the service undoes if the client has given up (replication/proposals.py)."""
+    """The callback of a write that the service undoes if the client has given up. The service therefore needs the
+    outcome even after the RPC is abandoned (replication/proposals.py)."""
 
     __slots__ = ()
 

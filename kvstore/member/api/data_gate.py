@@ -1,9 +1,8 @@
 """Holds client requests until a new member has the cluster's data.
 
-Until then its state is empty or incomplete: a serializable read would report that old keys do not exist, a watch would
-start at revision 1, and authentication would appear to be disabled. The member still accepts connections, so that
-metrics and liveness probes work during a long transfer.
-"""
+Until then, the member's state is empty or incomplete: a serializable read would report that old keys do not exist, a
+watch would start at revision 1, and authentication would appear to be disabled. The member still accepts connections,
+so that metrics and liveness probes work during a long transfer."""
 
 from __future__ import annotations
 
@@ -19,14 +18,15 @@ STATUS = "/etcdserverpb.Maintenance/Status"
 
 
 def has_cluster_data(driver: Driver) -> bool:
-    """Returns whether the member has ever applied one of its own writes, and therefore everything that was committed
-    before its first start. Such a write always occurs, because every member writes its own record at startup. The
-    result comes from the database, so a restarted member does not need a quorum."""
+    """Returns whether the member has ever applied one of its own writes. If so, it has also applied everything that was
+    committed before its first start. Such a write always occurs, because every member writes its own record at startup.
+    The result comes from the database, so a restarted member does not need a quorum."""
     return driver.machine.last_batch(driver.member_id) != (0, 0)  # (incarnation, sequence)
 
 
 class DataGate:
-    """Holds requests until has_cluster_data() is true or a linearizable read succeeds, which is usually sooner."""
+    """Holds requests until has_cluster_data() is true or a linearizable read succeeds, whichever comes first. The read
+    usually does."""
 
     def __init__(
         self, driver: Driver, now: Callable[[], float], election_timeout_s: float, on_open: Callable[[], None]
@@ -38,7 +38,7 @@ class DataGate:
         self._on_open = on_open
         self._is_open = False
         self._waiting: dict[object, tuple[str, ReadDone]] = {}  # ticket -> (method path, callback)
-        driver.on_turn.append(self._after_turn)
+        driver.on_turn.append(self._after_iteration)
 
     def holds(self, path: str) -> bool:
         """Returns whether a request for the method `path` has to wait. After an election timeout without a leader,
@@ -61,7 +61,7 @@ class DataGate:
             _, done = self._waiting.pop(ticket)
             done(errors.NoDataYet() if isinstance(problem, errors.RequestTimeout) else problem)
 
-    def _after_turn(self) -> None:
+    def _after_iteration(self) -> None:
         if has_cluster_data(self._driver):
             self._open()
         elif self._driver.leader_id:
@@ -76,7 +76,7 @@ class DataGate:
             return
         self._is_open = True
         # A new list, because the driver may be iterating over the current one.
-        self._driver.on_turn = [hook for hook in self._driver.on_turn if hook != self._after_turn]
+        self._driver.on_turn = [hook for hook in self._driver.on_turn if hook != self._after_iteration]
         self._on_open()
         waiting, self._waiting = self._waiting, {}
         for _, done in waiting.values():

@@ -49,7 +49,7 @@ def read(wait: Callable[[ReadDone], None], call: UnaryCall, answer: Callable[[],
     """Calls answer() when wait(), such as Driver.read(), reports that the local state is recent enough. Fails the call
     if wait() reports an error, or if answer() raises a StoreError."""
 
-    def ready(problem: errors.StoreError | None) -> None:
+    def on_caught_up(problem: errors.StoreError | None) -> None:
         if call.cancelled:
             return
         try:
@@ -59,7 +59,7 @@ def read(wait: Callable[[ReadDone], None], call: UnaryCall, answer: Callable[[],
         except errors.StoreError as error:
             fail(call, error)
 
-    wait(ready)
+    wait(on_caught_up)
 
 
 def decoded(kind: type[M], data: bytes) -> M:
@@ -71,8 +71,9 @@ def decoded(kind: type[M], data: bytes) -> M:
 
 
 class Guard:
-    """Passes an RPC to its service if the user has permission. If the client requires a leader, the member must also
-    have a leader. The guard also turns a StoreError that the service raises into the RPC's error status.
+    """Passes an RPC to its service if the user has permission. If the client has set the metadata `hasleader`, the
+    member must also have a leader. The guard also turns a StoreError that the service raises into the RPC's error
+    status.
 
         call ─► guarded method ───┬─ authentication off: the service itself
                                   └─ on: identify the user (token or certificate), check access.py, then the service
@@ -143,21 +144,21 @@ class Guard:
         call.usage = call.usage.of_user(name)
         return identity
 
-    def stream_identity(self, call: StreamCall, known: Identity | None) -> Identity:
-        """Returns the identity of an open stream. `known` is the identity determined earlier, if any.
+    def stream_identity(self, call: StreamCall, previous_identity: Identity | None) -> Identity:
+        """Returns the identity of an open stream. `previous_identity` is the identity determined earlier, if any.
 
         A stream that presented a token keeps its user after the token expires or the password changes, so that
-        applications keep running until they receive the new password. A certificate can be checked again at any time,
-        so a certificate's identity stays valid even if authentication is temporarily disabled. Raises the same errors
-        as identity()."""
+        applications keep running until they receive the new password. Disabling authentication invalidates that user. A
+        stream that presented a certificate is identified again from the certificate each time, so it survives if
+        authentication is disabled and enabled again. Raises the same errors as identity()."""
         auth = self._auth
         if (
-            known is not None
+            previous_identity is not None
             and ("token" in call.metadata or "authorization" in call.metadata)
-            and known.user in auth.users
-            and known.revision >= auth.ended_revision
+            and previous_identity.user in auth.users
+            and previous_identity.revision >= auth.ended_revision
         ):
-            return Identity(known.user, auth.revision)
+            return Identity(previous_identity.user, auth.revision)
         return self.identity(call)
 
     def check(self, call: Call, request: Message) -> None:
@@ -175,7 +176,7 @@ class Guard:
             raise errors.PermissionDenied
 
     def sign(self, identity: Identity, kind: Kind, payload: bytes) -> tuple[Kind, bytes]:
-        """Wraps a command with the caller's identity for the Raft log."""
+        """Wraps a command with the caller's identity for the Raft log. No cryptography is involved."""
         command = AuthorizedCommand(
             user=identity.user, revision=identity.revision, kind=kind, payload=payload
         )
@@ -245,7 +246,7 @@ class Guard:
     def _stream(self, path: str, opener: StreamOpener) -> StreamOpener:
         auth, service_checks_messages = self._auth, RULES.get(path) is Rule.MESSAGE
 
-        def opened(call: StreamCall) -> StreamHandler:
+        def open_stream(call: StreamCall) -> StreamHandler:
             if service_checks_messages:
                 return opener(call)
             stream = GuardedStream(partial(self._check_stream, path, call), call, opener)
@@ -256,23 +257,24 @@ class Guard:
             if self._gate is not None:
                 return PendingStream(partial(self._gate.wait, path), call, guarded)
             if auth.enabled and self._is_token_ahead(call):
-                return PendingStream(self._driver.read, call, opened)
-            return opened(call)
+                return PendingStream(self._driver.read, call, open_stream)
+            return open_stream(call)
 
         return guarded
 
     def _check_stream(
-        self, path: str, call: StreamCall, known: Identity | None, data: bytes
+        self, path: str, call: StreamCall, previous_identity: Identity | None, data: bytes
     ) -> Identity | None:
-        """Checks the request of a GuardedStream and returns the stream's identity, which stays `known` while
-        authentication is off. Raises the errors of stream_identity() and check_path()."""
+        """Checks the request of a GuardedStream and returns the stream's identity. While authentication is off, it
+        returns `previous_identity`. Raises the errors of stream_identity() and check_path()."""
         if not self._auth.enabled:
-            return known
-        identity = self.stream_identity(call, known)
+            return previous_identity
+        identity = self.stream_identity(call, previous_identity)
         self.check_path(path, identity, data)
         return identity
 
     def _is_token_ahead(self, call: StreamCall) -> bool:
+        """Returns whether the call's token was granted by a log entry that this member has not applied yet."""
         try:
             self.identity(call)
         except TokenAhead:

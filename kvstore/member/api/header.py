@@ -37,6 +37,7 @@ class HeaderEncoder:
             self._header_end = end = varint(high_bits) + (_TERM_TAG + varint(term) if term else b"")
             self._header_start = header[: len(header) - len(end) - 1]
         if high_bits:
+            # CONTINUED[n] is the varint byte for the 7 bits n, with the continuation bit set.
             return self._header_start + CONTINUED[revision & 0x7F] + self._header_end
         return self._encode_uncached(revision, term)
 

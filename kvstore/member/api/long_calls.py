@@ -1,9 +1,8 @@
 """Runs the jobs of client calls on the scheduler, and limits the memory that their partial responses take.
 
-All responses share one memory budget, from the first step of their job until they are sent. A call whose response alone
-exceeds the budget fails with ResponseTooLarge. If only the total of all responses exceeds the budget, a call with a
-large response fails with TooManyRequests.
-"""
+A job is a generator that does a bounded amount of work in each step. All responses share one memory budget, from the
+first step of their job until they are sent. A call whose response alone exceeds the budget fails with ResponseTooLarge.
+If only the total of all responses exceeds the budget, a call with a large response fails with TooManyRequests."""
 
 from __future__ import annotations
 
@@ -28,7 +27,8 @@ reader cannot block ordinary reads."""
 
 @dataclass(slots=True, eq=False)
 class _LongCall:
-    """An RPC with the arguments of LongCalls.run(). `is_waiting` is true while it is queued for a slot."""
+    """An RPC with the arguments of LongCalls.run(). `is_waiting` is true while the RPC is queued for one of the
+    STARTED_MAX slots."""
 
     call: UnaryCall | StreamCall
     client: Hashable
@@ -53,9 +53,8 @@ class LongCalls:
         self._memory = MemoryBudget(machine.memory_bytes)
         self._client_of = client_of
         self._response_bytes = 0  # the total size of the partial responses of all unfinished calls
-        self._admitted: dict[
-            Hashable, _LongCall
-        ] = {}  # by client: the call that holds one of the STARTED_MAX slots
+        # The calls that hold one of the STARTED_MAX slots, by client.
+        self._admitted: dict[Hashable, _LongCall] = {}
         self._waiting: OrderedDict[Hashable, deque[_LongCall]] = OrderedDict()
 
     def run(
@@ -82,7 +81,7 @@ class LongCalls:
             client=long_call.client,
             is_cancelled=lambda: long_call.call.cancelled,
             on_error=long_call.refuse,
-            on_end=partial(self._ended, long_call),
+            on_end=partial(self._on_ended, long_call),
             defer=is_resumed,
         )
 
@@ -95,9 +94,9 @@ class LongCalls:
             is_suspended = False
             try:
                 while keyspace is machine.keyspace:
-                    began, bytes_before, is_suspended = clock(), meter.response_bytes, False
+                    started_at, bytes_before, is_suspended = clock(), meter.response_bytes, False
                     is_suspended = next(job, True) is None  # a step yields None; True means finished
-                    long_call.call.usage.seconds += clock() - began
+                    long_call.call.usage.seconds += clock() - started_at
                     if not is_suspended or not self._admit(long_call):
                         return
                     size += meter.response_bytes - bytes_before
@@ -126,7 +125,7 @@ class LongCalls:
             if self._response_bytes + self.unsent_bytes() > bytes_max:
                 raise errors.TooManyRequests
 
-    def _ended(self, long_call: _LongCall) -> None:
+    def _on_ended(self, long_call: _LongCall) -> None:
         if long_call.is_waiting:
             return
         if self._admitted.get(long_call.client) is long_call:

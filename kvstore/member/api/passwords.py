@@ -7,7 +7,8 @@ Computing a hash takes tens of milliseconds by design, so the computations are q
   - a repeated wrong password is rejected immediately, so clients with an outdated password delay no one;
   - all unknown user names share one queue, and their passwords are hashed too, so that neither the timing nor the
     response reveals which users exist;
-  - a login that is about to time out lets others go first. Otherwise, with a long queue, every hash would finish just
+  - a login that cannot finish before its deadline yields to other logins. Otherwise, with a long queue, every hash
+  would finish just
     after its client has given up, and no client would ever get a token;
   - queues have a maximum length, above which requests are rejected.
 The hashes are computed in PasswordThread. Everything else runs on the event loop.
@@ -34,10 +35,10 @@ PAUSE_FIRST_S = 0.05
 PAUSE_MAX_S = 1.0
 REJECTED_ATTEMPTS_MAX = 1024
 GRANT_S = 0.25
-"""The seconds that a login needs after its hash, to replicate the token and respond, on a busy member."""
+"""The seconds that a busy member needs, after computing the hash, to replicate the token and respond."""
 COST_MIN, COST_MAX = 4, 16
 """The accepted bcrypt costs of hashes that were computed elsewhere. A hash of cost 16 takes 3 s, during which no other
-user can log in. A higher --bcrypt-cost raises the limit."""
+user can log in. A --bcrypt-cost above COST_MAX raises the upper limit."""
 # The groups are: everything up to the salt's last character, the cost, the salt's last character, and the checksum.
 _HASH = re.compile(rb"(\$2[abxy]\$(\d\d)\$[./A-Za-z0-9]{21})([./A-Za-z0-9])([./A-Za-z0-9]{31})")
 _LETTERS = b"./ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789"  # bcrypt's base64 alphabet
@@ -91,12 +92,12 @@ class Passwords:
         self._call_later = call_later
         self._is_running = False
         self._running_since = 0.0
-        self._hash_s = 0.0  # how long the last hash took
+        self._last_hash_s = 0.0  # how long the last hash took
         self._waiting_count = 0
         self._queues: dict[str, deque[_Job]] = {}  # by user, in the order in which the users are served
         # By user: the number of consecutive wrong passwords, and the time at which the pause ends.
         self._failures: dict[str, tuple[int, float]] = {}
-        self._rejected_attempts: dict[bytes, None] = {}  # digests of wrong attempts, the latest last
+        self._rejected_attempts: dict[bytes, None] = {}  # digests of failed attempts, oldest first
         self._timer_at: float | None = None
         self._dummy_hash = b"$2b$%02d$" % cost + b"." * 53  # 22 characters of salt and 31 of checksum
 
@@ -113,9 +114,9 @@ class Passwords:
         None if the user does not exist or has no password. Raises TooManyRequests, or AuthenticationFailed if the same
         attempt has already failed. `deadline` is the time at which the client will give up."""
         password_bytes = password.encode()
-        usable = self.usable(hashed or b"")
+        usable_hash = self.usable(hashed or b"")
         has_valid_length = len(password_bytes) <= PASSWORD_BYTES_MAX
-        compared_hash = usable or self._dummy_hash
+        compared_hash = usable_hash or self._dummy_hash
         queue = user if hashed is not None else _UNKNOWN_USERS
         attempt, callers = (user, password_bytes, compared_hash), [(done, wanted)]
         if self._rejected_attempts and _digest(attempt) in self._rejected_attempts:
@@ -131,13 +132,13 @@ class Passwords:
             import bcrypt  # loaded in the thread, and only if there are passwords
 
             matches = bcrypt.checkpw(password_bytes[:PASSWORD_BYTES_MAX], compared_hash)
-            return matches and bool(usable) and has_valid_length
+            return matches and bool(usable_hash) and has_valid_length
 
         def finished(result: bool | errors.Internal) -> None:
             is_correct = result is True
             if is_correct:
                 self._failures.pop(queue, None)
-                self._on_accepted(self._now() - queued_at, self._hash_s)
+                self._on_accepted(self._now() - queued_at, self._last_hash_s)
             else:
                 count, _ = self._failures.get(queue, (0, 0.0))
                 pause_s = delay_s(PAUSE_FIRST_S, PAUSE_MAX_S, count)
@@ -159,8 +160,8 @@ class Passwords:
         match = _HASH.fullmatch(hashed)
         if match is None or not COST_MIN <= int(match[2]) <= max(COST_MAX, self._cost):
             return b""
-        last = _LETTERS.index(match[3]) & 0x30  # keeps the high two of the character's six bits
-        return match[1] + _LETTERS[last : last + 1] + match[4]
+        last_salt_index = _LETTERS.index(match[3]) & 0x30  # keeps the high two of the character's six bits
+        return match[1] + _LETTERS[last_salt_index : last_salt_index + 1] + match[4]
 
     def make(self, password: str, done: Callable[[bytes | errors.Internal], None]) -> None:
         """Hashes the password and calls done(hash). Raises PasswordTooLong or TooManyRequests."""
@@ -186,11 +187,11 @@ class Passwords:
     def _run_next(self) -> None:
         while self._waiting_count and not self._is_running:
             now = self._now()
-            unpaused = [name for name in self._queues if self._paused_until(name) <= now]
-            if not unpaused:
+            unpaused_queues = [name for name in self._queues if self._paused_until(name) <= now]
+            if not unpaused_queues:
                 self._wake_at(min(self._paused_until(name) for name in self._queues))
                 return
-            job = self._take_job(self._choose(unpaused, now))
+            job = self._take_job(self._choose(unpaused_queues, now))
             if job.is_wanted:
                 self._is_running, self._running_since = True, now
                 self._run(job.work, lambda result, job=job: self._finished(job, result))  # type: ignore[misc]
@@ -198,7 +199,7 @@ class Passwords:
     def _choose(self, queues: list[str], now: float) -> str:
         """Returns the first queue whose next job can finish before its deadline, or is no longer wanted. If there is
         none, returns the queue whose next job has the most time left."""
-        finished_at = now + 2 * self._hash_s + GRANT_S
+        finished_at = now + 2 * self._last_hash_s + GRANT_S
         for name in queues:
             job = self._queues[name][0]
             if job.deadline >= finished_at or not job.is_wanted:
@@ -215,7 +216,7 @@ class Passwords:
         return job
 
     def _finished(self, job: _Job, result: Any) -> None:
-        self._is_running, self._hash_s = False, self._now() - self._running_since
+        self._is_running, self._last_hash_s = False, self._now() - self._running_since
         try:
             job.done(result)
         finally:
@@ -238,7 +239,8 @@ class Passwords:
 
 
 def _digest(attempt: Attempt) -> bytes:
-    """Returns a digest that identifies a login attempt until the password changes. It covers the salted stored hash."""
+    """Returns a digest that identifies a login attempt until the password changes. The input includes the stored hash,
+    which salts the digest."""
     import hashlib  # imported late, because an idle member does not need it
 
     return hashlib.sha256(repr(attempt).encode()).digest()

@@ -1,5 +1,5 @@
-"""Enforces quotas on requests per second, with a token bucket for each prefix on each member. Pure: `now` is passed
-in.
+"""Enforces quotas on requests per second, with a token bucket for each prefix on each member. This module does no I/O,
+and its clock is passed in.
 
 Each member allows an equal fraction of the quota without coordination, so the cluster as a whole never exceeds the
 quota. A client that uses only one member gets only that member's fraction.
@@ -30,7 +30,7 @@ class RateLimits:
 
     def admit(self, keys: Iterable[bytes]) -> None:
         """Counts one request for these keys. Raises PrefixQuotaExceeded, in which case nothing is counted."""
-        if not self._quotas.rated:
+        if not self._quotas.rated:  # no quota has a rate limit
             return
         now = self._now()
         quotas = {quota.prefix: quota for key in keys for quota in self._rate_quotas(key)}
@@ -65,7 +65,8 @@ class RateLimits:
         if bucket is not None:
             bucket.set_rate(per_s=per_s, burst=burst, now=now)
             return bucket
-        if len(self._buckets) >= self._quotas.rated:  # some buckets belong to removed quotas
+        # `rated` is the number of quotas with a rate limit. Any buckets beyond that number belong to removed quotas.
+        if len(self._buckets) >= self._quotas.rated:
             self._buckets = {
                 known_prefix: known_bucket
                 for known_prefix, known_bucket in self._buckets.items()

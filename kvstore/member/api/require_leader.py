@@ -17,8 +17,8 @@ class RequireLeaderInterceptor:
     so that no client waits on a partitioned member. The guard performs this check for unary RPCs.
 
     RPCs that this member serves locally are exempt, because operators use them to diagnose a missing leader. Announce
-    is exempt too: an instance should survive a period without a leader, and closing its stream would start its grace
-    period."""
+    is exempt too, because an announced service instance should survive a period without a leader. Closing its stream
+    would start the grace period, after which the instance is removed."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
@@ -34,7 +34,7 @@ class RequireLeaderInterceptor:
         return wrapped
 
     def _stream(self, opener: StreamOpener) -> StreamOpener:
-        def opened(call: StreamCall) -> StreamHandler:
+        def open_stream(call: StreamCall) -> StreamHandler:
             if not requires_leader(call):
                 return opener(call)
             stream = StreamWrapper(call, opener(call))
@@ -44,7 +44,7 @@ class RequireLeaderInterceptor:
                 self._open_streams[stream] = None
             return stream
 
-        return opened
+        return open_stream
 
     def tick(self) -> None:
         if self._context.driver.leader_id:

@@ -38,7 +38,7 @@ class ServerStream(Generic[M]):
             self._call.finish(status, text)
 
     def half_closed(self) -> None:
-        """Keeps the stream open, because the client may still be listening."""
+        """Keeps the stream open, because a client that has finished sending may still be reading responses."""
 
     def cancelled(self) -> None:
         self._ended = True

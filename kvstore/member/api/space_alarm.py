@@ -45,38 +45,38 @@ class SpaceAlarm:
             self._has_room_since = now
         if self._is_proposing:
             return
-        alarmed = self._alarmed_members()
-        if is_full and own_id not in alarmed:
-            self._raise()
-        elif self.auto_disarm and alarmed:
+        alarmed_ids = self._alarmed_members()
+        if is_full and own_id not in alarmed_ids:
+            self._raise_alarm()
+        elif self.auto_disarm and alarmed_ids:
             if (
-                own_id in alarmed
+                own_id in alarmed_ids
                 and self._has_room_since is not None
                 and now - self._has_room_since >= DISARM_AFTER_S
             ):
                 log.warn("alarm disarmed", alarm="NOSPACE", used_bytes=space.used, quota_bytes=space.quota)
                 self._propose(AlarmRequest.DEACTIVATE, own_id)
             elif self.driver.is_leader:
-                # Disarm one alarm per tick. ID 0 is not a removed member.
-                for removed_id in sorted(alarmed - machine.cluster.members.keys() - {0})[:1]:
+                # Disarm one alarm per tick. An alarm with ID 0 names no member, so it is left alone.
+                for removed_id in sorted(alarmed_ids - machine.cluster.members.keys() - {0})[:1]:
                     self._propose(AlarmRequest.DEACTIVATE, removed_id)
 
     def raise_if_full(self, done: Callable[[], None]) -> None:
-        """Called when a write was rejected for lack of space. Raises the alarm if needed, and calls done() when
-        it is active or could not be raised."""
+        """Called when a write was rejected for lack of space. Raises the alarm if needed, and calls done() when the
+        alarm is active or could not be raised."""
         self.machine.space.measure()
         if self._alarmed_members() or not self.machine.space.is_full:
             done()
             return
         self._waiting.append(done)
         if not self._is_proposing:
-            self._raise()
+            self._raise_alarm()
 
     def _alarmed_members(self) -> set[int]:
         """Returns the ids of the members with an active alarm."""
         return {alarm.memberID for alarm in self.machine.alarms if alarm.alarm == AlarmType.NOSPACE}
 
-    def _raise(self) -> None:
+    def _raise_alarm(self) -> None:
         own_id, space = self.driver.member_id, self.machine.space
         log.warn(
             "alarm raised",

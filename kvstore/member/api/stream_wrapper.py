@@ -13,7 +13,7 @@ from kvstore.member.replication.reads import ReadDone
 from kvstore.member.state.auth.store import Identity
 from kvstore.rpc import StreamCall, StreamHandler, StreamOpener, UnaryCall
 
-EARLY_MESSAGES_MAX = 1000
+EARLY_MESSAGES_MAX = 1000  # the most messages that a PendingStream buffers
 S = TypeVar("S")
 NEEDS_NO_LEADER = frozenset(
     (
@@ -35,8 +35,8 @@ NEEDS_NO_LEADER = frozenset(
         "/kvstore.v1.Readiness/Announce",
     )
 )
-"""The RPCs that ignore a client's requirement for a leader. Alarm is included because it also lists alarms. Changes of
-alarms are replicated and wait for a leader like any write."""
+"""The RPCs that ignore a client's requirement for a leader. Alarm is included because listing alarms needs no leader.
+Changes to alarms are replicated and wait for a leader like any write."""
 
 
 class StreamWrapper:
@@ -90,7 +90,7 @@ class GuardedStream(StreamWrapper):
     """A stream with one request, which the guard authorizes before the service sees it. The stream is closed when the
     user loses the permission.
 
-    `check` receives the identity that it returned last time, if any, and the request. It returns the stream's identity,
+    `check` is called with its own previous result (None at first) and the request. It returns the stream's identity,
     or raises a StoreError if the permission is denied."""
 
     def __init__(

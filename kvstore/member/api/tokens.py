@@ -1,7 +1,7 @@
 """Tokens, which clients send instead of their password after logging in.
 
 simple   Random letters plus the index of the log entry that granted the token on every member. Index 0 means that a
-         member without a leader granted it locally. It expires when it has not been used on this member for
+         member without a leader granted it locally. The token expires when it has not been used on this member for
          --auth-token-ttl, when the member restarts, or when the password changes.
 jwt      Signed, so that members need not store it. It contains the user, the auth revision of the login and an expiry
          time. It expires at that time, or when the password changes.
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 LETTERS = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ"
 LETTER_COUNT = 16
 SWEEP_EVERY_S = 1.0
-VERIFIED_MAX = 10_000
+VERIFIED_MAX = 10_000  # the size of the cache of verified JWTs
 TTL_S = 300.0
 LEEWAY_S = 60.0
 """How many seconds the clock of an application that issues its own tokens may be ahead."""
@@ -38,7 +38,7 @@ METHODS = (*(f"{family}{size}" for family in _FAMILIES for size in (256, 384, 51
 
 
 class TokenAhead(errors.InvalidAuthToken):
-    """The token is newer than what this member has applied."""
+    """The token refers to a log index or auth revision that this member has not applied yet."""
 
 
 @dataclass(eq=False, repr=False)
@@ -57,8 +57,9 @@ class SimpleTokens:
         """Returns the random part of a new token, which has a dot in the middle.
 
         etcd assumes that it issued any token with exactly one dot, and blocks the request until its log reaches the
-        token's index. After a cutover, that may never happen. etcd rejects a token with two dots immediately, so the
-        client logs in again. Members of every version read the index after the last dot."""
+        token's index. If clients were moved from this cluster to etcd (a cutover), etcd may never reach that index.
+        etcd rejects a token with two dots immediately, so the client logs in again. All kvstore versions take the index
+        from after the last dot, so they accept the extra dot."""
         letters = "".join(self.random.choice(LETTERS) for _ in range(LETTER_COUNT))
         return f"{letters[: LETTER_COUNT // 2]}.{letters[LETTER_COUNT // 2 :]}"
 
@@ -89,8 +90,10 @@ class SimpleTokens:
         if now < self._sweep_at:
             return
         self._sweep_at = now + SWEEP_EVERY_S
-        stale = [token for token, deadline in deadlines.items() if deadline <= now or token not in tokens]
-        for token in stale:
+        stale_tokens = [
+            token for token, deadline in deadlines.items() if deadline <= now or token not in tokens
+        ]
+        for token in stale_tokens:
             tokens.pop(token, None)
             del deadlines[token]
         for token in tokens:
@@ -127,13 +130,13 @@ class JwtTokens:
 
     def identity(self, token: str) -> Identity:
         """Returns the token's identity. Raises InvalidAuthToken, or AuthStoreOld if the user changed after login."""
-        verified = self._verified.get(token)
-        if verified is None:
-            verified = self._verify(token)
+        cache_entry = self._verified.get(token)
+        if cache_entry is None:
+            cache_entry = self._verify(token)
             if len(self._verified) >= VERIFIED_MAX:
                 self._verified.clear()
-            self._verified[token] = verified
-        identity, expires_at = verified
+            self._verified[token] = cache_entry
+        identity, expires_at = cache_entry
         if expires_at <= self.wall_s():
             del self._verified[token]
             raise errors.InvalidAuthToken
@@ -189,9 +192,9 @@ class TokenOptions:
 
 def parse_options(text: str) -> TokenOptions:
     """Parses the value of --auth-token. Raises ValueError with the reason."""
-    kind, *rest = text.split(",")
+    kind, *option_texts = text.split(",")
     options: dict[str, str] = {}
-    for part in rest:
+    for part in option_texts:
         name, equals, value = part.partition("=")
         if not equals or name in options or name not in ("sign-method", "pub-key", "priv-key", "ttl"):
             raise ValueError(f"invalid token option {part!r}")

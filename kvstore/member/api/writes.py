@@ -1,6 +1,14 @@
 """The pipeline through which every client write reaches the Raft log.
 
-submit() ─► rate limits ─► preparation ─► space ─► window for large writes ─► size ─► signing ─► driver
+submit() takes a write through these steps:
+
+1. Check the rate limits.
+2. Do any slow preparation, such as selecting the keys of a large deletion.
+3. Check the space quota.
+4. If the write is large, wait for room in the window, which limits the large writes in flight.
+5. Check the request size.
+6. If authentication is enabled, attach the user's identity.
+7. Pass the write to the Raft driver.
 """
 
 from __future__ import annotations
@@ -27,10 +35,11 @@ from kvstore.shared.scheduler import Job
 
 LARGE_WEIGHT: Final = 8 << 10
 """A write's weight estimates the memory that applying it takes. A write with at least this weight (about 25 small puts)
-is large, and must wait for room in the window. A transaction weighs at least its cost (checks.put_cost)."""
+is large, and must wait for room in the window. A transaction's weight is at least the number of bytes that it may add
+to the database (checks.put_cost)."""
 WINDOW_WEIGHT: Final = 384 << 10
-"""The size of the window: the limit on the total weight of large writes that are proposed but not yet applied. Other
-writes wait behind them."""
+"""The size of the window: the limit on the total weight of large writes that are proposed but not yet applied. Small
+writes bypass the window, but queue behind those large writes in the Raft log, so this limit bounds their delay."""
 WEIGHT_MAX: Final = WINDOW_WEIGHT // 3
 """The cap on the weight of one write, so that any three writes fit into the window."""
 
@@ -42,7 +51,7 @@ Enqueue = Callable[[int, bytes, Done, bytes], None]
 
 
 class WritePipeline:
-    """Checks, prepares and signs the writes of all services."""
+    """Checks, prepares and proposes the writes of all services."""
 
     def __init__(
         self,
@@ -84,12 +93,13 @@ class WritePipeline:
     ) -> None:
         """Replicates a command. `done` receives its outcome or the reason for its rejection, unless the client cancels.
 
-        `keys` count towards rate limits, and `cost` is the space in bytes that the command may take. `weight`
-        stands for the memory that applying it takes (services/write_memory.py).
+        `keys` count towards rate limits, and `cost` is the space in bytes that the command may take. `weight` estimates
+        the memory that applying the command takes (services/write_memory.py).
 
-        A stream passes its `identity`, which outlives its token, and may pass an `enqueue` to use instead of the
-        driver's. Neither is supported for transactions or together with `prepare`."""
-        if self._machine.quotas.rated:
+        A long-lived stream, such as Announce, passes `identity`, because the token with which it was opened may have
+        expired. `enqueue` replaces Driver.enqueue(). Neither argument is supported for transactions or together with
+        `prepare`."""
+        if self._machine.quotas.rated:  # some quota has a rate limit
             try:
                 self._rates.admit(keys)
             except errors.StoreError as error:
@@ -107,14 +117,14 @@ class WritePipeline:
     ) -> Job[None]:
         payload, deletions = yield from prepare()
 
-        def prepared() -> None:
+        def on_prepared() -> None:
             if not call.cancelled:  # a client that gave up may have sent a newer write
                 self._admit(call, kind, payload, done, cost, weight)
 
         if deletions:
-            self._prepare_deletions(deletions, prepared)
+            self._prepare_deletions(deletions, on_prepared)
         else:
-            prepared()
+            on_prepared()
 
     def _admit(
         self,

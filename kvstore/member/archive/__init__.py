@@ -1,5 +1,8 @@
 """Continuous backup: copies the committed log and base snapshots to a directory or a bucket.
 
+The archiver is a child process of the leader. It writes a history: one directory of the archive, which holds the log
+of one cluster. A base snapshot is a copy of the database, onto which a restore replays the log.
+
     member:    tracker.py ─► archiving.py
                                   │ pipe
     archiver:                process.py ─► writer.py, maintenance.py ─► repository.py ─► stores.py
@@ -9,7 +12,7 @@
     entries.py      log entries as they are archived: with a timestamp and without tokens
     checkpoints.py  the leader's state after an entry, with which a restore compares its replay
     lineage.py      decides which history a leader continues
-    store_ids.py    finds the histories of one store, and the ID that the store keeps for life
+    store_ids.py    groups the histories by the cluster that wrote them, and finds that cluster's permanent ID
     retention.py    decides which files have expired
     s3*.py          the Store for S3 buckets, its settings and its error messages
     log_tail.py     reads the member's write-ahead log

@@ -30,7 +30,8 @@ if TYPE_CHECKING:
 _STATUS: Final = struct.Struct(">qQ")
 """The payload of ARCHIVE_STATUS: the restorable index, and the leader's Unix time in milliseconds."""
 SEND_EVERY_S: Final = 0.5
-"""Observations are sent to the archiver this often. Each batch with new entries becomes a segment."""
+"""Observations (reports of how far the log has been applied) are sent to the archiver this often. Each batch with new
+entries becomes a segment."""
 CONFIRM_EVERY_S: Final = 1.0
 """The leader confirms its leadership this often (see Observation.confirmed)."""
 RESTART_AFTER_S: Final = 5.0
@@ -75,8 +76,8 @@ class Archiving:
         self._start_at = self._sent_at = self._confirm_at = 0.0
         self._leader_heard_at = self._loop.time()
         self._last_observation: Observation | None = None
-        self._unsent: list[Observation] = []
-        self._confirmed: tuple[float, int] | None = None
+        self._unsent_observations: list[Observation] = []
+        self._confirmation_times: tuple[float, int] | None = None
         self._clock_jumped = False
         self._failures: dict[str, _LoggedFailure] = {}
         """The failure that was last logged for each failing activity."""
@@ -100,7 +101,7 @@ class Archiving:
             self._finish()
             return
         if self._process is None and now >= self._start_at:
-            self._term, self._last_observation, self._unsent = driver.term, None, []
+            self._term, self._last_observation, self._unsent_observations = driver.term, None, []
             self._process = self._loop.create_task(self._run())
         self._observe()
         if now >= self._confirm_at:
@@ -143,19 +144,20 @@ class Archiving:
             after_ms=0 if previous is None else previous.time_ms,
             time_ms=wall_ms,
             clock_jumped=self._clock_jumped,
-            confirmed=None if self._clock_jumped else self._confirmed,
+            confirmed=None if self._clock_jumped else self._confirmation_times,
             checkpoints=checkpoints.observed(machine),
         )
         if self._process is None:
             return
         if previous is None:
-            # The backlog may be large, so it is divided at known entries.
-            marks = [
+            # The backlog since the archive ended may be large. Extra observations, for earlier entries whose terms are
+            # known, let the archiver read it in parts.
+            known_entries = [
                 (last, term) for last, term in self._driver.trimmer.log_marks() if last < observation.last
             ]
-            self._unsent += (
+            self._unsent_observations += (
                 observation._replace(last=last, term=term, revision=0, confirmed=None, checkpoints=())
-                for last, term in marks
+                for last, term in known_entries
             )
         if (
             previous is None
@@ -163,25 +165,27 @@ class Archiving:
             or observation.confirmed
             or (observation.last, observation.stored) != (previous.last, previous.stored)
         ):
-            self._unsent.append(observation)
-        self._clock_jumped, self._confirmed = False, None
+            self._unsent_observations.append(observation)
+        self._clock_jumped, self._confirmation_times = False, None
 
     def _confirm(self) -> None:
-        """Starts a linearizable read, whose success proves that this member was still the leader at its start."""
-        # The archiver compares the start time with its own time.monotonic(); the event loop's clock is too coarse.
-        began, term = (time.monotonic(), _wall_ms()), self._driver.term
+        """Starts a linearizable read, whose success proves that this member was still the leader when the read
+        started."""
+        # The event loop's clock is too coarse here, because the archiver compares this time with its own
+        # time.monotonic().
+        started_at, term = (time.monotonic(), _wall_ms()), self._driver.term
 
-        def confirmed(error: Exception | None) -> None:
+        def on_read_done(error: Exception | None) -> None:
             if error is None and self._driver.is_leader and self._driver.term == term:
-                self._confirmed = began
+                self._confirmation_times = started_at
 
         self._confirm_at = self._loop.time() + CONFIRM_EVERY_S
-        self._driver.read(confirmed)
+        self._driver.read(on_read_done)
 
     def _send(self) -> None:
         if self._input is not None:
-            self._input.writelines(_json_line(observation) for observation in self._unsent)
-            self._unsent = []
+            self._input.writelines(_json_line(observation) for observation in self._unsent_observations)
+            self._unsent_observations = []
         self._sent_at = self._loop.time()
 
     def _send_status(self) -> None:
@@ -191,7 +195,7 @@ class Archiving:
 
     def _finish(self) -> None:
         """Makes the archiver exit once it has archived all observed entries."""
-        self._term, self._confirmed = 0, None
+        self._term, self._confirmation_times = 0, None
         if self._input is not None:
             self._send()
             self._input.close()
@@ -201,8 +205,10 @@ class Archiving:
 
     async def _run(self) -> None:
         pause_s = RESTART_AFTER_S
-        published = {record.data_id for record in self._machine.cluster.members.values() if record.data_id}
-        task = replace(self._task, data_ids=tuple(sorted({*self._task.data_ids, *published})))
+        published_data_ids = {
+            record.data_id for record in self._machine.cluster.members.values() if record.data_id
+        }
+        task = replace(self._task, data_ids=tuple(sorted({*self._task.data_ids, *published_data_ids})))
         try:
             async with ChildProcess(
                 "kvstore.member.archive.process", stdin=subprocess.PIPE, is_service=True
@@ -210,7 +216,7 @@ class Archiving:
                 self._input = await child.open_input()
                 self._input.write(_json_line(asdict(task)))
                 self._send()
-                if not self._term:
+                if not self._term:  # _finish() was called while the process was starting
                     self._finish()
                 async for line in child.output:
                     self._handle_report(json.loads(line))
@@ -250,8 +256,10 @@ class Archiving:
             self._recovered("leader")
 
     def _failed(self, activity: str, reason: str) -> None:
-        logged, now = self._failures.get(activity), self._loop.time()
-        if logged is None or (logged.reason != reason and now - logged.time > LOG_AGAIN_AFTER_S):
+        logged_failure, now = self._failures.get(activity), self._loop.time()
+        if logged_failure is None or (
+            logged_failure.reason != reason and now - logged_failure.time > LOG_AGAIN_AFTER_S
+        ):
             self._failures[activity] = _LoggedFailure(reason, now)
             log.warn(FAILURES[activity], url=redacted(self._task.url), error=reason)
 

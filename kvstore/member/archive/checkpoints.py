@@ -1,5 +1,5 @@
-"""Checkpoints: what the leader's state was after a log entry. Files record them, and a restore compares its replay with
-them. This module performs no I/O of its own."""
+"""Checkpoints, which summarize the leader's state after a log entry. Archive files record checkpoints, and a restore
+compares its replayed state with them. This module performs no I/O of its own."""
 
 from __future__ import annotations
 
@@ -28,7 +28,8 @@ class Checkpoint(NamedTuple):
     key_count: int
     compact_revision: int
     checksum: str = ""
-    """Covers keys, values, leases, users, roles and quotas. It is known only where the database was flushed."""
+    """The checksum of keys, values, leases, users, roles and quotas. It is "" unless the database was flushed at this
+    entry."""
 
     def difference(self, recorded: Checkpoint) -> str:
         """Returns a clause that says how this state differs from the recorded one, or "" if they agree."""
@@ -54,10 +55,10 @@ def applied(machine: StateMachine) -> Checkpoint:
 def stored(machine: StateMachine) -> Checkpoint:
     """Returns the checkpoint of the database file. The database maintains the checksums, so no data is read."""
     reader = machine.storage.reader
-    position, encoded = tables.load_applied(reader), reader.get(META, SUMS_KEY)
+    position, encoded_sums = tables.load_applied(reader), reader.get(META, SUMS_KEY)
     checksum = ""
-    if encoded is not None:
-        sums, _ = decode_sums(encoded)
+    if encoded_sums is not None:
+        sums, _ = decode_sums(encoded_sums)
         text = " ".join(str(sums[number] if number < len(sums) else 0) for number in _TABLES)
         checksum = hashlib.sha256(text.encode()).hexdigest()[:16]
     return Checkpoint(
@@ -77,8 +78,8 @@ def observed(machine: StateMachine) -> tuple[Checkpoint, ...]:
 
 
 def thinned(checkpoints: Iterable[Checkpoint], count: int = PER_FILE) -> tuple[Checkpoint, ...]:
-    """Returns the newest checkpoint, and up to `count` evenly spaced ones that have a checksum, oldest first."""
-    ordered = sorted(set(checkpoints))
-    with_checksum = [checkpoint for checkpoint in ordered if checkpoint.checksum]
+    """Returns the newest checkpoint, and up to `count` evenly spaced checkpoints that have a checksum, oldest first."""
+    sorted_checkpoints = sorted(set(checkpoints))
+    with_checksum = [checkpoint for checkpoint in sorted_checkpoints if checkpoint.checksum]
     step = max(1, -(-len(with_checksum) // count))  # the division rounds up
-    return tuple(sorted({*with_checksum[::-step], *ordered[-1:]}))
+    return tuple(sorted({*with_checksum[::-step], *sorted_checkpoints[-1:]}))

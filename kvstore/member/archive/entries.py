@@ -3,9 +3,9 @@
     record := index u64 | term u64 | kind u8 | time in ms u64 | uncertain u8 | length u32 | data        (big-endian)
 
 A timestamp is never later than the moment at which the entry was committed. So every write that was acknowledged
-before a given time precedes the first entry with a later timestamp. Where that cannot be ensured, the entry is marked
-as uncertain. A time between the timestamps of an uncertain entry and its predecessor does not identify a log position.
-"""
+before a given time precedes the first entry with a later timestamp. If that cannot be ensured, for example after a
+clock jump, the entry is marked as uncertain. A time between the timestamp of an uncertain entry and that of its
+predecessor cannot be mapped to a log position."""
 
 from __future__ import annotations
 
@@ -55,10 +55,12 @@ def prepare(entry: Entry) -> tuple[Entry, int | None]:
 
 
 def witness(entries: Sequence[Entry]) -> str:
-    """Returns a description of the last entry with data, or "" if there is none.
+    """Returns a witness: a fingerprint of the last entry with data, by which two logs can be compared. Returns "" if no
+    entry has data.
 
-    Two copies of a data directory produce the same indexes and terms, but not the same batch at the same millisecond.
-    The description reveals no keys or values, so it can be stored unencrypted."""
+    Indexes and terms are not enough, because two copies of a data directory produce the same ones. The copies do not
+    produce the same batch at the same millisecond, though. The witness reveals no keys or values, so it can be stored
+    unencrypted."""
     for entry in reversed(entries):
         if entry.data:
             header_crc = zlib.crc32(entry.data[: BATCH.size])
@@ -80,7 +82,7 @@ class Stamper:
     """Assigns timestamps to consecutive entries.
 
     The proposal time in an entry is exact and survives restarts, but it comes from the clock of whichever member
-    received the request. It is used only if it agrees with the leader's observation, or if the leader did not observe
+    received the request. It is used only if it agrees with the leader's observation, or if the leader does not know
     when the entry was applied."""
 
     def __init__(self, time_ms: int, *, is_uncertain: bool = False) -> None:
@@ -89,33 +91,37 @@ class Stamper:
         self.is_uncertain = is_uncertain
         """Whether the clock jumped, or a write had no usable time, since the last timestamp."""
 
-    def stamp(self, entries: Iterable[Entry], seen: Observation) -> Iterator[Stamped]:
-        """Yields `entries` with timestamps. The leader applied them between its previous observation and `seen`."""
-        for original in entries:
-            entry, proposed_ms = prepare(original)
+    def stamp(self, entries: Iterable[Entry], observation: Observation) -> Iterator[Stamped]:
+        """Yields `entries` with timestamps. The leader applied them between its previous observation and
+        `observation`."""
+        for original_entry in entries:
+            entry, proposed_ms = prepare(original_entry)
             # A clock jump caused by a change of leader does not affect entries from before the new leader's term.
-            is_near_jump = seen.clock_jumped and entry.term == seen.term
-            time_ms = None if is_near_jump else _time_of(proposed_ms, seen)
+            is_near_jump = observation.clock_jumped and entry.term == observation.term
+            time_ms = None if is_near_jump else _time_of(proposed_ms, observation)
             if time_ms is None:
                 self.is_uncertain |= is_near_jump or (bool(entry.data) and entry.kind != EntryKind.CONFIG)
-                if self.is_uncertain and entry.index == seen.last and seen.revision:
+                if self.is_uncertain and entry.index == observation.last and observation.revision:
                     # Use the latest possible apply time, so that later times still identify a log position.
-                    time_ms = seen.time_ms
+                    time_ms = observation.time_ms
             if time_ms is None:
                 yield Stamped(entry, self._time_ms)
             else:
                 yield Stamped(entry, time_ms, self.is_uncertain)
                 self._time_ms, self.is_uncertain = time_ms, False
-        if seen.clock_jumped and self._time_ms != seen.time_ms:
+        if observation.clock_jumped and self._time_ms != observation.time_ms:
             self.is_uncertain = True
 
 
-def _time_of(proposed_ms: int | None, seen: Observation) -> int | None:
+def _time_of(proposed_ms: int | None, observation: Observation) -> int | None:
     """Returns the proposal time if it agrees with the observation. Otherwise returns the start of the observed
     interval, or None if that interval is too long to give a usable time."""
-    if proposed_ms is not None and seen.after_ms - PROPOSAL_LEAD_MS <= proposed_ms <= seen.time_ms:
+    if (
+        proposed_ms is not None
+        and observation.after_ms - PROPOSAL_LEAD_MS <= proposed_ms <= observation.time_ms
+    ):
         return proposed_ms
-    return seen.after_ms if seen.time_ms - seen.after_ms <= CLOCK_TOLERANCE_MS else None
+    return observation.after_ms if observation.time_ms - observation.after_ms <= CLOCK_TOLERANCE_MS else None
 
 
 def encode_blocks(entries: Iterable[Stamped]) -> Iterator[bytes]:
@@ -148,8 +154,9 @@ def decode_blocks(blocks: Iterable[bytes]) -> Iterator[Stamped]:
 def decode_format_1_blocks(blocks: Iterable[bytes], marks: Sequence[Sequence[int]]) -> Iterator[Stamped]:
     """Yields the entries of a format 1 segment, whose blocks hold write-ahead log records. Raises Corrupt.
 
-    A mark is (index, revision, time in ms). Its time is an upper bound for the entries up to that index. The bound can
-    be far too late after an election, so an entry without commands takes the time of its predecessor, or 0."""
+    `marks` comes from the segment's header, and each mark is (index, revision, time in ms). A mark's time is an upper
+    bound for the entries up to that index. The bound can be far too late after an election, so an entry without
+    commands takes the time of its predecessor, or 0."""
     mark_indexes = [index for index, _, _ in marks]
     mark_times_ms = [mark_ms for _, _, mark_ms in marks]
     at = time_ms = 0
@@ -158,10 +165,10 @@ def decode_format_1_blocks(blocks: Iterable[bytes], marks: Sequence[Sequence[int
             records = decode_records(block)
         except DecodeError as error:
             raise Corrupt(str(error)) from None
-        for original in (record for record in records if isinstance(record, Entry)):
-            while at + 1 < len(marks) and mark_indexes[at] < original.index:
+        for original_entry in (record for record in records if isinstance(record, Entry)):
+            while at + 1 < len(marks) and mark_indexes[at] < original_entry.index:
                 at += 1
-            entry, proposed_ms = prepare(original)
+            entry, proposed_ms = prepare(original_entry)
             if entry.data and entry.kind != EntryKind.CONFIG:
                 time_ms = mark_times_ms[at] if proposed_ms is None else min(proposed_ms, mark_times_ms[at])
             yield Stamped(entry, time_ms)

@@ -4,12 +4,13 @@
     block := length u32 | content
 
 The header is zlib-compressed JSON. It is never encrypted, so that histories can be identified without a key, and it
-contains the path of the file, so that a file cannot stand in for another. The other blocks are zlib-compressed too.
+contains the path of the file, so that one file cannot be substituted for another. The other blocks are zlib-compressed
+too.
 
-In an encrypted file they are then sealed with AES-256-GCM. The file's key is the HMAC-SHA256 of its header, which
-includes a random salt, and the nonce is the number of the block. A sealed empty block marks the end. Blocks therefore
-cannot be changed, reordered, moved to another file or cut off without the key. The header's checkpoints are sealed
-too, because the difference between two checksums says something about the values.
+In an encrypted file they are then encrypted with AES-256-GCM. The file's key is the HMAC-SHA256 of its header, which
+includes a random salt, and the nonce is the number of the block. An encrypted empty block marks the end. Blocks
+therefore cannot be changed, reordered, moved to another file or cut off without the key. The header's checkpoints are
+encrypted too, because the difference between two checksums leaks information about the stored values.
 
 Readers ignore unknown fields at the top level of the header, but reject unknown fields inside its "identity" object.
 New fields therefore go to the top level.
@@ -88,7 +89,8 @@ class Parent:
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """Describes a history and the cluster that writes it. Every file repeats this, so no file is indispensable."""
+    """Describes a history and the cluster that writes it. Every file repeats the identity, so that it survives the loss
+    of any file."""
 
     name: str  # the leader's name, for display
     data_ids: tuple[int, ...]  # the random IDs of the members' data directories
@@ -96,12 +98,13 @@ class Identity:
     retention_s: float  # 0: forever
     parent: Parent | None = None
     ancestors: Mapping[str, Sequence[int]] = field(default_factory=dict)
-    """For each ancestor: its last known age, and the age of this history when the ancestor was first seen to have that
-    age (retention.py)."""
+    """Maps the ID of each ancestor history to two ages in ms: the ancestor's last known age, and the age of this
+    history when that value was first seen (retention.py). An age is how long a history has been archived."""
     store_ids: tuple[str, ...] = ()
     """The ID of the store and its aliases (store_ids.py). It is empty if an earlier release wrote the file."""
     min_base_age_ms: int = 0
-    """The log is not known to lead from an older base snapshot to the current state."""
+    """The lowest age of a usable base snapshot. Replaying the log onto an older snapshot might not yield the current
+    state."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,7 +114,7 @@ class Header:
     identity: Identity
     term: int  # the term of the last log entry that the file covers
     key_count: int | None  # the number of keys in the store at that entry; None if unknown
-    witness: str = ""  # identifies the last entry with data up to that entry (entries.py); "" if unknown
+    witness: str = ""  # a fingerprint of the log up to that entry (see entries.witness()), or "" if unknown
     key_id: str = ""  # the ID of the encryption key; "" for plaintext
     checkpoints: tuple[Checkpoint, ...] = ()  # oldest first; empty if unknown or if the key is missing
 
@@ -149,7 +152,7 @@ def _cipher(key: bytes) -> Any:
 
 
 def _checkpoint_cipher(key: bytes, fields: Mapping[str, Any]) -> Any:
-    """Returns the cipher for the checkpoints in a header. The salt makes its key unique, so the nonce is 0."""
+    """Returns the cipher for the checkpoints in a header. The salt makes its key unique, so a nonce of 0 is safe."""
     return _cipher(hmac.digest(key, f"checkpoints {fields['salt']} {fields['path']}".encode(), "sha256"))
 
 
@@ -253,8 +256,10 @@ def decode(
         key = next((key for key in keys if key_id(key) == fields["key_id"]), None)
         checkpoints = fields.get("checkpoints", ())
         if checkpoints and key is not None:
-            sealed = bytes.fromhex(checkpoints)
-            checkpoints = json.loads(_decrypt(_checkpoint_cipher(key, fields), bytes(_NONCE_BYTES), sealed))
+            ciphertext = bytes.fromhex(checkpoints)
+            checkpoints = json.loads(
+                _decrypt(_checkpoint_cipher(key, fields), bytes(_NONCE_BYTES), ciphertext)
+            )
         elif fields["key_id"]:
             checkpoints = ()
         header = Header(
@@ -293,7 +298,8 @@ def decode_format_1(
 ) -> tuple[bool, Iterator[bytes]]:
     """Returns whether a format 1 file is encrypted, and an iterator over its JSON header and its blocks.
 
-    Errors are those of decode(). Format 1 has no key ID, so the checksum tells a wrong key from corruption."""
+    Errors are those of decode(). Format 1 has no key ID, so a file that cannot be decrypted counts as corrupt if its
+    checksum is wrong, and as having another key otherwise."""
     magic = read(len(MAGIC))
     if magic not in (FORMAT_1_PLAIN, FORMAT_1_ENCRYPTED):
         raise Corrupt("it does not start with the signature of archive format 1")

@@ -6,8 +6,8 @@
         INDEX-REVISION-TIME-AGE-UNCERTAIN.heartbeat         proof that the log still ended at INDEX at TIME
 
 Numbers are hexadecimal. Times are Unix times in milliseconds. AGE is the number of milliseconds for which the history
-had been archived when the file was written; it comes from a monotonic clock, so it orders files and drives retention
-even if the wall clock jumps.
+had been archived when the file was written; AGE comes from a monotonic clock, so it can be used for ordering files and
+for retention even if the wall clock jumps.
 
 Format 1 named a directory after its start time and cluster ID, and its file names have no age:
 
@@ -66,19 +66,20 @@ class Segment(File):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Heartbeat(File):
-    """A record that no entry after `last` was acknowledged before `time_ms`. It is uncertain after a clock jump."""
+    """A record that no entry after `last` was acknowledged before `time_ms`. `is_uncertain` is set after a clock
+    jump."""
 
     is_uncertain: bool = False
 
 
 def name_of(file: File) -> str:
     """Returns the name under which a new file is stored."""
-    common = f"{file.last:016x}-{file.revision:x}-{file.time_ms:x}-{file.age_ms:x}"
+    common_fields = f"{file.last:016x}-{file.revision:x}-{file.time_ms:x}-{file.age_ms:x}"
     if isinstance(file, Segment):
-        return f"{file.first:016x}-{common}-{file.earliest_ms:x}-{file.latest_ms:x}-{file.level}.log"
+        return f"{file.first:016x}-{common_fields}-{file.earliest_ms:x}-{file.latest_ms:x}-{file.level}.log"
     if isinstance(file, Heartbeat):
-        return f"{common}-{file.is_uncertain:d}.heartbeat"
-    return f"{common}.base"
+        return f"{common_fields}-{file.is_uncertain:d}.heartbeat"
+    return f"{common_fields}.base"
 
 
 def _parse(name: str, size: int, is_format_1: bool) -> File | None:
@@ -173,16 +174,16 @@ class History:
     def after(self, index: int) -> list[Segment]:
         """Returns the fewest segments that hold the entries after `index`, up to the first gap."""
         path: list[Segment] = []
-        best: Segment | None = None
+        best_segment: Segment | None = None
         for segment in self.segments:
-            if best is not None and segment.first > index + 1:
-                path.append(best)
-                index, best = best.last, None
+            if best_segment is not None and segment.first > index + 1:
+                path.append(best_segment)
+                index, best_segment = best_segment.last, None
             if segment.first > index + 1:
                 return path
-            if segment.last > index and (best is None or segment.last > best.last):
-                best = segment
-        return path if best is None else [*path, best]
+            if segment.last > index and (best_segment is None or segment.last > best_segment.last):
+                best_segment = segment
+        return path if best_segment is None else [*path, best_segment]
 
     def reach(self, index: int) -> int:
         """Returns the last index that is reachable from `index` without a gap in the log."""
@@ -197,7 +198,7 @@ class History:
         return index
 
     def spans(self) -> list[Span]:
-        """Returns what can be restored, oldest first. Entries are missing between two spans."""
+        """Returns the restorable spans, oldest first. Consecutive spans are separated by a gap in the log."""
         spans: list[Span] = []
         for base in self.bases:
             if spans and base.last <= spans[-1].end.last:
@@ -212,7 +213,7 @@ class History:
 
     def gaps(self) -> list[Span]:
         """Returns the spans after which entries are missing."""
-        # A base snapshot can be a moment ahead of the log while the history is being written.
+        # Base snapshots are left out, because one can be briefly ahead of the archived log, which is not a gap.
         last_logged_index = max((file.last for file in (*self.segments, *self.heartbeats)), default=0)
         return [span for span in self.spans() if span.end.last < last_logged_index]
 
@@ -229,17 +230,17 @@ class History:
 
     def redundant(self) -> list[File]:
         """Returns the segments that lie within another segment, and the heartbeats that newer files supersede."""
-        contained: list[File] = []
+        contained_segments: list[File] = []
         last = -1
         for segment in self.segments:
             if segment.last <= last:
-                contained.append(segment)
+                contained_segments.append(segment)
             last = max(last, segment.last)
-        newest = {heartbeat.last: heartbeat for heartbeat in self.heartbeats}
-        return contained + [
+        newest_by_index = {heartbeat.last: heartbeat for heartbeat in self.heartbeats}
+        return contained_segments + [
             heartbeat
             for heartbeat in self.heartbeats
-            if heartbeat is not newest[heartbeat.last] or self.after(heartbeat.last)
+            if heartbeat is not newest_by_index[heartbeat.last] or self.after(heartbeat.last)
         ]
 
     def merges(self) -> list[list[Segment]]:

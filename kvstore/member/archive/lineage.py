@@ -1,10 +1,9 @@
 """Decides whether a leader continues a history in the archive or starts a new one.
 
-Each data directory has a random ID. A history belongs to a cluster if it lists the ID of one of the cluster's data
-directories. That excludes unrelated stores, restored copies and members on empty volumes, whatever their cluster IDs.
-A data directory that was copied or rolled back keeps its ID, so the end of the history must also match the leader's
-log.
-"""
+A history is one directory of the archive (layout.py). Each data directory has a random ID. A history belongs to a
+cluster if it lists the ID of one of the cluster's data directories. That excludes unrelated stores, restored copies and
+members on empty volumes, whatever their cluster IDs. A data directory that was copied or rolled back keeps its ID, so
+the end of the history must also match the leader's log."""
 
 from __future__ import annotations
 
@@ -42,11 +41,11 @@ class Choice(NamedTuple):
 
     continued: CatalogEntry | None = None
     parent: Parent | None = None
-    witness: str = ""  # identifies the end of the continued history; see entries.witness()
+    witness: str = ""  # a fingerprint of the end of the continued history; see entries.witness()
     store_ids: tuple[str, ...] = ()  # the IDs that the store already has; empty for a new store
     ahead: int = 0
-    """If not 0, the archive reaches this index, which the leader has not applied. The choice holds only if the leader
-    then confirms its leadership; otherwise a successor wrote those entries."""
+    """An archived index that the leader has not applied, or 0 if there is none. If it is set, the choice is valid only
+    after the leader has confirmed its leadership, because a newer leader may have archived those entries."""
 
 
 class _LastEntry(NamedTuple):
@@ -76,30 +75,30 @@ def choose(
     for candidate in catalog.values():
         # Format 1 encrypts the data IDs, so only the cluster ID in the history's name is known.
         may_be_own = candidate.id.endswith(f"-{cluster_id:x}")
-        if repository.keys:  # The key of an older history may have been retired.
+        if repository.keys:  # An older history may use a retired key, so its key is not always required.
             needs_key = may_be_own and not own_histories
         else:
             needs_key = may_be_own or candidate in own_histories or restored_from in candidate.store_ids
         if needs_key and not repository.has_key(candidate):
             raise KeyRequired(repository, candidate)
     if not own_histories:
-        origins = [entry for entry in catalog.values() if restored_from in entry.store_ids]
-        if origins:
-            origin = max(origins, key=lambda entry: entry.history.last)
+        source_histories = [entry for entry in catalog.values() if restored_from in entry.store_ids]
+        if source_histories:
+            origin = max(source_histories, key=lambda entry: entry.history.last)
             return Choice(parent=Parent(origin.id, "restore", origin.history.age_ms))
         return Choice(parent=Parent(restored_from, "restore", 0) if restored_from else None)
     is_one_store = len({candidate.store_id for candidate in own_histories}) == 1
     archived_index = max(candidate.history.last for candidate in own_histories)
     # A history is superseded if the same store has continued it in another history.
-    superseded = {
+    superseded_ids = {
         entry.identity.parent.id
         for entry in own_histories
         if entry.identity.parent
         and entry.identity.parent.id in entry.store_ids
         and not entry.history.is_format_1
     }
-    current = [candidate for candidate in own_histories if candidate.id not in superseded]
-    own_histories = current or own_histories
+    current_histories = [candidate for candidate in own_histories if candidate.id not in superseded_ids]
+    own_histories = current_histories or own_histories
     # Prefer a history that can be continued as it is, then the newest one. The best candidate sorts last.
     own_histories.sort(
         key=lambda candidate: (
@@ -118,17 +117,17 @@ def choose(
             raise KeyRequired(repository, candidate)
         if matches and end and not history.is_format_1 and candidate.is_encrypted == bool(repository.keys):
             return Choice(candidate, witness=end.witness, store_ids=candidate.store_ids)
-        # The log must not be appended to this history without proof that the two match. They most likely come from the
-        # same store, though, so the new history is a continuation.
+        # This history cannot be appended to: it is not proven to match the log, or its format or encryption differs. It
+        # most likely comes from the same store, though, so the new history is recorded as its continuation.
         return Choice(
             parent=Parent(candidate.id, "continuation", history.age_ms), store_ids=candidate.store_ids
         )
-    best = own_histories[-1]
-    if not repository.has_key(best):
-        raise KeyRequired(repository, best)
+    best_candidate = own_histories[-1]
+    if not repository.has_key(best_candidate):
+        raise KeyRequired(repository, best_candidate)
     end_indexes = [archived_index, *(candidate.history.last for candidate in own_histories)]
     ahead = min((end for end in end_indexes if end > applied), default=0)
-    return Choice(parent=Parent(best.id, "divergence", best.history.age_ms), ahead=ahead)
+    return Choice(parent=Parent(best_candidate.id, "divergence", best_candidate.history.age_ms), ahead=ahead)
 
 
 def _matches(repository: Repository, history: History, end: _LastEntry | None, log_dir: str) -> bool | None:

@@ -39,14 +39,15 @@ def read_log(directory: str, after: int, last: int, term: int) -> list[Entry] | 
 class LogTail:
     """Follows a write-ahead log and returns its committed entries in order.
 
-    An uncommitted entry may be replaced by an entry with the same index later in the log. So reading stops at an entry
-    that is known, by index and term, to be committed. All earlier entries are then committed too."""
+    An uncommitted entry may be replaced by an entry with the same index later in the log. The caller therefore names an
+    entry that it knows to be committed, by index and term, and reading stops there. All entries before a committed
+    entry are committed too."""
 
     def __init__(self, directory: str, last: int) -> None:
         """`last` is the index before the first entry to read. Raises LogGap."""
         self.last = last
         self._directory = directory
-        self._handle = -1
+        self._descriptor = -1
         self._pending: list[tuple[int, bytes]] = []
         """The term and record of each entry after `last` that has been read so far."""
         self._gap: LogGap | None = None
@@ -59,20 +60,25 @@ class LogTail:
         raise LogGap(f"the log does not reach back to entry {last + 1}")
 
     def close(self) -> None:
-        if self._handle >= 0:
-            os.close(self._handle)
-            self._handle = -1
+        if self._descriptor >= 0:
+            os.close(self._descriptor)
+            self._descriptor = -1
 
     def take(self, index: int, term: int) -> list[Entry] | None:
         """Returns the entries up to the committed one with this index and term, or None if the log does not have them
-        all yet. Raises LogGap, also on every later call."""
+        all yet. Raises LogGap if entries are missing, and then raises it on every later call too."""
         count = max(0, index - self.last)
         while count and self._pending_term(count - 1) != term:
             if not self._read_frames():
                 return None
-        taken, self._pending = self._pending[:count], self._pending[count:]
+        taken_records, self._pending = self._pending[:count], self._pending[count:]
         self.last += count
-        return [entry for _, record in taken for entry in decode_records(record) if isinstance(entry, Entry)]
+        return [
+            entry
+            for _, record in taken_records
+            for entry in decode_records(record)
+            if isinstance(entry, Entry)
+        ]
 
     def _pending_term(self, position: int) -> int | None:
         """Returns the term of the pending entry at this position, or None if that entry has not been read yet."""
@@ -88,7 +94,7 @@ class LogTail:
         except FileNotFoundError:
             return None
         self.close()
-        self._handle, self._sequence = handle, sequence
+        self._descriptor, self._sequence = handle, sequence
         data = os.pread(handle, _FIRST_FRAME_BYTES, 0)
         try:
             _, salt = decode_preamble(data)
@@ -109,7 +115,8 @@ class LogTail:
         """Reads some more frames. Returns False if there are none yet."""
         if self._gap is not None:
             raise self._gap
-        # A segment is created only when the previous one is complete, and the last segment is never deleted.
+        # A segment is created only when the previous one is complete, and the last segment is never deleted. This
+        # segment is therefore the last one if it exists and its successor does not.
         path, next_path = self._path(self._sequence), self._path(self._sequence + 1)
         is_last = os.path.exists(path) and not os.path.exists(next_path)
         frames = self._frames.read()

@@ -1,9 +1,8 @@
 """Keeps the current state restorable: verifies the archive, takes base snapshots, merges segments and applies
 retention.
 
-Whatever the cause of a gap, the same check finds it: do verified files lead from a base snapshot to the last entry
-that was written? If they do not, the remedy is always a new base snapshot.
-"""
+Whatever the cause of a gap, the same check finds it: the verified files must include a base snapshot and an unbroken
+log from there to the last archived entry. If they do not, the remedy is always a new base snapshot."""
 
 from __future__ import annotations
 
@@ -40,7 +39,8 @@ CopyDatabase = Callable[[str], tuple[int, int, int, int]]
 
 
 class Maintenance:
-    """Inspects and tidies the history of a session. Methods raise StoreFailed and OSError."""
+    """Inspects and cleans up the history that the writer is currently writing (its Session). Methods raise StoreFailed
+    and OSError."""
 
     def __init__(
         self, task: Task, repository: Repository, environment: Environment, copy_database: CopyDatabase
@@ -50,10 +50,10 @@ class Maintenance:
         self._environment = environment
         self._copy_database = copy_database
         self._history = History("")
-        self._verified: dict[str, int] = {}
+        self._verified_sizes: dict[str, int] = {}
         """The size of each file that was read successfully, least recently read first."""
         self._bad_names = set[str]()
-        self._agreeing = set[str]()
+        self._consistent_segments = set[str]()
         """Segments that are known to agree with the segments that they overlap."""
         self._scrub_credit = 0
         self._gaps: set[int] | None = None
@@ -62,7 +62,7 @@ class Maintenance:
         self._was_broken = False
         self._has_ancestors = True
         self.base_from: int | None = None
-        """If a base snapshot is due, the lowest index that it must have."""
+        """The lowest log index that the next base snapshot must include, or None if no snapshot is due."""
 
     def inspect(self, session: Session) -> None:
         """Finds out whether the current state can be restored, and whether a base snapshot is due."""
@@ -73,73 +73,79 @@ class Maintenance:
             raise
 
     def _inspect(self, session: Session) -> None:
-        written = session.written
+        written_index = session.written
         self._list(session)
         self.base_from = None
         if self._find_conflict(session):
             return
         bad_count_before = len(self._bad_names)
-        self._scrub(self._needed(written))
-        needed = self._needed(written)
-        while unverified := [file for file in needed if self._verified.get(file.name) != file.size]:
-            for file in unverified:
+        self._scrub(self._needed(written_index))
+        needed_files = self._needed(written_index)
+        while unverified_files := [
+            file for file in needed_files if self._verified_sizes.get(file.name) != file.size
+        ]:
+            for file in unverified_files:
                 self._verify(file)
-            needed = self._needed(written)
-        intact = self._history.without(self._bad_names)
-        if not needed and (session.is_intact or self._history.bases) and not self._was_broken:
+            needed_files = self._needed(written_index)
+        usable_history = self._history.without(self._bad_names)
+        if not needed_files and (session.is_intact or self._history.bases) and not self._was_broken:
             self._environment.log(
                 "warn",
                 "archive files are missing or corrupt, so the present cannot be restored; taking a new base snapshot",
                 history=session.identity.store_ids[0],
             )
-        gaps = {span.end.last for span in intact.gaps()} if needed else None
+        gaps = {span.end.last for span in usable_history.gaps()} if needed_files else None
         if gaps is not None and self._gaps is not None and gaps - self._gaps:
             self._environment.log("warn", "older archive files are missing; run `kvctl archive verify`")
-        self._gaps, self._was_broken = gaps, not needed
-        session.is_intact = bool(needed) and needed[0].age_ms >= session.identity.min_base_age_ms
-        # If `needed` is not empty, its first file is the base snapshot.
-        if not needed:
-            self.base_from = intact.unbroken_from(written)
-        elif not session.is_intact or len(self._bad_names) > bad_count_before or self._has_old_key(needed[0]):
-            self.base_from = needed[0].last
-        elif _is_slow_to_replay(needed, session.age_ms()):
-            self.base_from = needed[0].last + 1
+        self._gaps, self._was_broken = gaps, not needed_files
+        session.is_intact = bool(needed_files) and needed_files[0].age_ms >= session.identity.min_base_age_ms
+        # If `needed_files` is not empty, its first file is the base snapshot.
+        if not needed_files:
+            self.base_from = usable_history.unbroken_from(written_index)
+        elif (
+            not session.is_intact
+            or len(self._bad_names) > bad_count_before
+            or self._has_old_key(needed_files[0])
+        ):
+            self.base_from = needed_files[0].last
+        elif _is_slow_to_replay(needed_files, session.age_ms()):
+            self.base_from = needed_files[0].last + 1
 
     def _list(self, session: Session) -> None:
         if session.history_id != self._history.id:
-            self._verified, self._bad_names, self._agreeing = {}, set(), set()
+            self._verified_sizes, self._bad_names, self._consistent_segments = {}, set(), set()
             self._gaps, self._was_broken, self._has_ancestors = None, False, True
         self._history = self._repository.history(session.history_id)
         session.listed = self._history.last, self._environment.now()
         names = {file.name for file in self._history.files}
-        self._verified = {name: size for name, size in self._verified.items() if name in names}
+        self._verified_sizes = {name: size for name, size in self._verified_sizes.items() if name in names}
         self._bad_names &= names
-        self._agreeing &= names
+        self._consistent_segments &= names
 
     def _find_conflict(self, session: Session) -> bool:
         """Returns whether overlapping segments disagree, and if so records that in the session."""
         for group in self._history.without(self._bad_names).overlaps():
             names = {segment.name for segment in group}
-            if names <= self._agreeing:
+            if names <= self._consistent_segments:
                 continue
             if self._repository.first_conflict(self._history, group, self._record_bad_file) is not None:
                 session.is_intact, session.has_conflict = False, True
                 return True
-            self._agreeing |= names
+            self._consistent_segments |= names
         return False
 
-    def _needed(self, written: int) -> list[File]:
+    def _needed(self, written_index: int) -> list[File]:
         """Returns the base snapshot and the segments needed to restore the current state, or an empty list."""
-        intact = self._history.without(self._bad_names)
-        if intact.bases and intact.reach(intact.bases[-1].last) >= written:
-            return [intact.bases[-1], *intact.after(intact.bases[-1].last)]
+        usable_history = self._history.without(self._bad_names)
+        if usable_history.bases and usable_history.reach(usable_history.bases[-1].last) >= written_index:
+            return [usable_history.bases[-1], *usable_history.after(usable_history.bases[-1].last)]
         return []
 
-    def _scrub(self, needed: Sequence[File]) -> None:
+    def _scrub(self, needed_files: Sequence[File]) -> None:
         """Reads some verified files again, in rotation."""
-        by_name = {file.name: file for file in needed}
+        by_name = {file.name: file for file in needed_files}
         self._scrub_credit += SCRUB_BYTES
-        for file in [by_name[name] for name in self._verified if name in by_name]:
+        for file in [by_name[name] for name in self._verified_sizes if name in by_name]:
             if self._scrub_credit < max(file.size, SCRUB_FILE_BYTES):
                 return
             self._scrub_credit -= max(file.size, SCRUB_FILE_BYTES)
@@ -152,8 +158,8 @@ class Maintenance:
         except BadFile as bad:
             self._record_bad_file(bad)
             return False
-        self._verified.pop(file.name, None)
-        self._verified[file.name] = file.size
+        self._verified_sizes.pop(file.name, None)
+        self._verified_sizes[file.name] = file.size
         return True
 
     def _record_bad_file(self, bad: BadFile) -> None:
@@ -201,11 +207,11 @@ class Maintenance:
         history = self._history
         for group in history.without(self._bad_names).merges():
             self._merge(session, group)
-        intact = history.without(self._bad_names)
-        obsolete = intact.redundant()
+        usable_history = history.without(self._bad_names)
+        obsolete_files = usable_history.redundant()
         if self._task.retention_s and session.is_intact:
-            obsolete += self._expired(session.age_ms() - int(self._task.retention_s * 1000))
-        self._delete(history, obsolete)
+            obsolete_files += self._expired(session.age_ms() - int(self._task.retention_s * 1000))
+        self._delete(history, obsolete_files)
         self._repository.store.remove_unfinished(history.id)
         has_relatives = session.identity.parent or len(session.identity.store_ids) > 1
         if self._task.retention_s and session.is_intact and has_relatives and self._has_ancestors:
@@ -218,12 +224,12 @@ class Maintenance:
                 self._environment.log("info", "deleted an expired archive history", history=ancestor.id)
 
     def _expired(self, before_age_ms: int) -> list[File]:
-        """Returns the expired files, after verifying the base snapshot that replaces the expired snapshots."""
+        """Returns the expired files, after verifying the oldest base snapshot that will remain."""
         while True:
-            intact = self._history.without(self._bad_names)
-            expired = retention.expired_files(self._history, intact, before_age_ms)
-            kept_bases = [base for base in intact.bases if base not in expired]
-            if len(kept_bases) == len(intact.bases) or self._verify(kept_bases[0]):
+            usable_history = self._history.without(self._bad_names)
+            expired = retention.expired_files(self._history, usable_history, before_age_ms)
+            kept_bases = [base for base in usable_history.bases if base not in expired]
+            if len(kept_bases) == len(usable_history.bases) or self._verify(kept_bases[0]):
                 return expired
 
     def _delete(self, history: History, files: Sequence[File]) -> None:
@@ -242,7 +248,8 @@ class Maintenance:
                 last = segment.last
 
         try:
-            # The header comes first, but needs the checkpoints of all inputs. Compression bounds the memory meanwhile.
+            # The header is written first, but needs the checkpoints of all inputs. The blocks are therefore buffered
+            # until all inputs are read, and are compressed to save memory.
             blocks = [zlib.compress(block, COMPRESSION_LEVEL) for block in encode_blocks(entries())]
             checkpoints = thinned(checkpoint for header in headers for checkpoint in header.checkpoints)
             header = replace(headers[-1], identity=session.identity, checkpoints=checkpoints)
@@ -253,14 +260,14 @@ class Maintenance:
         # The inputs become redundant only when the result has been read back.
         if not self._verify(result):
             raise StoreFailed(f"{history.id}/{result.name} cannot be read back")
-        self._agreeing |= {result.name, *(segment.name for segment in group)}
+        self._consistent_segments |= {result.name, *(segment.name for segment in group)}
         history.segments = sorted(
             [*history.segments, result], key=lambda segment: (segment.first, -segment.last)
         )
 
 
-def _is_slow_to_replay(needed: Sequence[File], age_ms: int) -> bool:
+def _is_slow_to_replay(needed_files: Sequence[File], age_ms: int) -> bool:
     """Returns whether the log after a base snapshot is so old or large that replaying it would be slow."""
-    base, *segments = needed
+    base, *segments = needed_files
     is_old = bool(segments) and age_ms - base.age_ms >= BASE_EVERY_MS
     return is_old or sum(segment.size for segment in segments) > max(base.size, SMALL_LOG_BYTES)

@@ -1,8 +1,8 @@
 """The archiver: a child process of the leader that writes the archive, so that clients never wait for it.
 
 The first line on stdin is the Task, and every other line is an Observation, in JSON. The task is not an argument,
-because its URL may contain credentials. Reports to the member are lines of JSON on stdout. When stdin ends, the
-process archives what it has been told about and exits.
+because its URL may contain credentials. Reports to the member are lines of JSON on stdout. When stdin is closed, the
+process archives the entries of all observations that it has received, and exits.
 
 The main thread runs the Writer, and a second thread runs Maintenance, so a large base snapshot does not delay segments.
 """
@@ -64,11 +64,11 @@ def copy_database(task: Task, path: str) -> tuple[int, int, int, int]:
     try:
         with closing(open_database(task.database, read_only=True)) as env:
             with closing(Reader(env, open_tables(env, create=False))) as reader:
-                needed, free = reader.sizes().stored, shutil.disk_usage(task.spool).free
-            if 2 * needed > free:
+                needed_bytes, free_bytes = reader.sizes().stored, shutil.disk_usage(task.spool).free
+            if 2 * needed_bytes > free_bytes:
                 raise StoreFailed(
-                    f"{task.spool} has {free >> 20} MiB free, but a base snapshot of {needed >> 20} MiB is taken only "
-                    "if twice its size is free"
+                    f"{task.spool} has {free_bytes >> 20} MiB free, but a base snapshot of "
+                    f"{needed_bytes >> 20} MiB is taken only if twice its size is free"
                 )
             index, term, revision = snapshot.write(env, path)
         # Checking the copy covers exactly the bytes that will be archived.
@@ -92,7 +92,7 @@ class Lines:
     def __init__(self, descriptor: int) -> None:
         self.is_open = True
         self._descriptor = descriptor
-        self._rest = b""
+        self._partial_line = b""
 
     def read(self, wait_s: float | None) -> list[Any]:
         """Returns the complete lines that have arrived, after waiting up to `wait_s` (None: forever) for input."""
@@ -100,7 +100,7 @@ class Lines:
         while self.is_open and select([self._descriptor], [], [], wait_s)[0]:
             data = os.read(self._descriptor, 1 << 16)
             self.is_open, wait_s = bool(data), 0.0
-            *lines, self._rest = (self._rest + data).split(b"\n")
+            *lines, self._partial_line = (self._partial_line + data).split(b"\n")
             values += map(json.loads, lines)
         return values
 
@@ -122,27 +122,27 @@ class Archiver:
         self._inspect_now = threading.Event()
         self._lock = threading.Lock()
         self._status: dict[str, int] = {}
-        self._is_working: dict[str, bool] = {}
+        self._has_succeeded: dict[str, bool] = {}
         """Whether the last attempt of each activity succeeded."""
 
-    def run(self, lines: Lines, received: list[Any]) -> None:
-        """Returns when the input has ended and everything in it has been archived, or cannot be."""
+    def run(self, lines: Lines, messages: list[Any]) -> None:
+        """Returns when the input has ended and everything in it has been archived, or archiving has failed."""
         writer = self._writer
         threading.Thread(target=self._maintain, daemon=True).start()
         while True:
-            for fields in received:
+            for fields in messages:
                 observation = Observation(*fields)  # JSON has turned the checkpoints into lists.
                 writer.observe(
                     observation._replace(checkpoints=tuple(map(Checkpoint._make, observation.checkpoints)))
                 )
-            session, was_failing = writer.session, not self._is_working.get("log")
+            session, was_failing = writer.session, not self._has_succeeded.get("log")
             with self._activity("log"):
                 while writer.write(is_final=not lines.is_open):
                     self._report_status()
                     if writer.session is not session:
                         session = writer.session
                         self._inspect_now.set()
-            is_failing = not self._is_working["log"]
+            is_failing = not self._has_succeeded["log"]
             if writer.session is not session or (session is not None and was_failing and not is_failing):
                 self._inspect_now.set()
             self._report_status()
@@ -150,9 +150,9 @@ class Archiver:
                 return
             if is_failing:
                 time.sleep(RETRY_S)
-                received = lines.read(0.0)
+                messages = lines.read(0.0)
             else:
-                received = lines.read(None if writer.is_idle else LOG_DELAY_S)
+                messages = lines.read(None if writer.is_idle else LOG_DELAY_S)
 
     def _maintain(self) -> None:
         wait_s = None
@@ -168,7 +168,7 @@ class Archiver:
         with self._activity("inspection"):
             maintenance.inspect(session)
         self._report_status()
-        if not self._is_working["inspection"]:
+        if not self._has_succeeded["inspection"]:
             return RETRY_S
         while maintenance.base_from is not None and session.stored < maintenance.base_from:
             self._report(flush=True)
@@ -181,7 +181,7 @@ class Archiver:
             with self._activity("inspection"):
                 maintenance.inspect(session)
             self._report_status()
-            if not self._is_working["inspection"]:
+            if not self._has_succeeded["inspection"]:
                 return RETRY_S
         with self._activity("cleanup"):
             maintenance.tidy(session)
@@ -189,15 +189,16 @@ class Archiver:
 
     @contextmanager
     def _activity(self, name: str) -> Iterator[None]:
-        """Reports the failure of an activity, or its first success in this process or after a failure."""
+        """Reports an activity's outcome to the member. Every failure is reported. A success is reported only if it is
+        the first attempt or follows a failure."""
         try:
             yield
         except (StoreFailed, OSError, KeyRequired, LogGap, CorruptDatabase) as error:
-            self._is_working[name] = False
+            self._has_succeeded[name] = False
             self._report(failed=name, error=str(error), check_database=isinstance(error, CorruptDatabase))
         else:
-            if not self._is_working.get(name):
-                self._is_working[name] = True
+            if not self._has_succeeded.get(name):
+                self._has_succeeded[name] = True
                 self._report(recovered=name)
 
     def _report_status(self) -> None:
@@ -230,12 +231,12 @@ def main() -> None:
         os._exit(1)  # The member starts another process.
 
     threading.excepthook = lambda arguments: fail(arguments.exc_value)
-    lines, received = Lines(sys.stdin.fileno()), list[Any]()
-    while lines.is_open and not received:
-        received = lines.read(None)
+    lines, messages = Lines(sys.stdin.fileno()), list[Any]()
+    while lines.is_open and not messages:
+        messages = lines.read(None)
     try:
-        if received:
-            Archiver(Task(**received[0]), report).run(lines, received[1:])
+        if messages:
+            Archiver(Task(**messages[0]), report).run(lines, messages[1:])
     except Exception as error:
         fail(error)
     os._exit(0)  # The maintenance thread may be inside a transfer, which is safe to abandon.

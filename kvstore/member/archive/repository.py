@@ -20,8 +20,9 @@ from kvstore.member.archive.stores import NotFound, Store
 AnyFile = TypeVar("AnyFile", bound=File)
 COMPARED_SEGMENTS: Final = 3
 """Two histories are compared in this many pairs of overlapping segments, starting with the newest. Logs that have
-diverged never agree again, but a single pair may share only an entry without data."""
-_UNKNOWN = Identity(name="", data_ids=(), created_ms=0, retention_s=0.0)
+diverged never agree again, so the newest pair is usually enough. More are needed if that pair overlaps only in an entry
+without data."""
+_UNKNOWN_IDENTITY = Identity(name="", data_ids=(), created_ms=0, retention_s=0.0)
 
 
 class BadFile(Exception):
@@ -36,14 +37,15 @@ class BadFile(Exception):
 
 @dataclass(frozen=True, slots=True)
 class CatalogEntry:
-    """A history and the header of its newest readable file."""
+    """A history and the header of its newest readable file. In this class, "store" means the cluster that wrote the
+    history (store_ids.py)."""
 
     history: History
     header: Header
     store_ids: tuple[str, ...] = ()
     """The ID of the store that wrote the history, followed by the store's aliases."""
     origin: Parent | None = None
-    """The parent, under the ID of its store, if the history descends from another store."""
+    """The parent if the history descends from another store, and otherwise None. Its `id` is the ID of that store."""
 
     @property
     def store_id(self) -> str:
@@ -87,16 +89,17 @@ class Repository:
             if entry.history.is_format_1:
                 entries[position] = _with_format_1_parent(entry, entries[:position])
         ids = store_ids({entry.id: entry for entry in entries}, self._disagree)
-        store_of = {name: names[0] for names in ids.values() for name in names}
+        store_id_by_alias = {name: names[0] for names in ids.values() for name in names}
         for position, entry in enumerate(entries):
             parent, origin = entry.identity.parent, None
             if parent is not None and parent.id not in ids[entry.id]:
-                origin = replace(parent, id=store_of.get(parent.id, parent.id))
+                origin = replace(parent, id=store_id_by_alias.get(parent.id, parent.id))
             entries[position] = replace(entry, store_ids=ids[entry.id], origin=origin)
         return {entry.id: entry for entry in entries}
 
     def reader_of(self, entry: CatalogEntry) -> Repository:
-        """Returns a repository that reads a history even if it is plaintext, which no key can authenticate."""
+        """Returns a repository that can read this history. A repository with keys rejects plaintext files, so a
+        plaintext history needs a repository without keys."""
         if entry.is_encrypted or not self.keys:
             return self
         reader = Repository(self.store)
@@ -105,7 +108,9 @@ class Repository:
 
     def has_key(self, entry: CatalogEntry) -> bool:
         """Returns whether the newest readable file of a history is plaintext or can be decrypted."""
-        if entry.history.is_format_1:  # Format 1 has no key ID, but encrypts the data IDs.
+        if (
+            entry.history.is_format_1
+        ):  # Format 1 has no key ID. The data IDs are known only if decryption succeeded.
             return not entry.is_encrypted or bool(entry.identity.data_ids)
         return entry.header.key_id in ("", *map(files.key_id, self.keys))
 
@@ -137,31 +142,33 @@ class Repository:
                 return CatalogEntry(history, self.header(history, file))
             except BadFile:
                 continue
-        return CatalogEntry(history, Header(_UNKNOWN, 0, None))
+        return CatalogEntry(history, Header(_UNKNOWN_IDENTITY, 0, None))
 
     def header(self, history: History, file: File) -> Header:
         """Reads only the beginning of a file. Raises BadFile."""
         path = f"{history.id}/{file.name}"
-        with _as_bad_file(history, file), self.store.open(path) as opened:
+        with _as_bad_file(history, file), self.store.open(path) as stream:
             if not history.is_format_1:
-                return files.decode(opened.read, path, self.keys)[0]
-            is_encrypted, blocks = files.decode_format_1(opened.read, self.keys, accept_plaintext=True)
+                return files.decode(stream.read, path, self.keys)[0]
+            is_encrypted, blocks = files.decode_format_1(stream.read, self.keys, accept_plaintext=True)
             try:
                 fields = json.loads(next(blocks, b"{}"))
             except WrongKey:
                 fields = {}
-        started, _, cluster_id = history.id.partition("-")
-        created_ms = min(int(datetime.fromisoformat(started).timestamp() * 1000), history.files[0].time_ms)
+        start_time_text, _, cluster_id = history.id.partition("-")
+        created_ms = min(
+            int(datetime.fromisoformat(start_time_text).timestamp() * 1000), history.files[0].time_ms
+        )
         identity = Identity(f"cluster {cluster_id}", tuple(fields.get("data_ids", ())), created_ms, 0.0)
         return Header(identity, fields.get("term", 0), None, key_id="unknown" if is_encrypted else "")
 
     def blocks(self, history: History, file: File, map_blocks: files.MapBlocks = map) -> Iterator[bytes]:
         """Yields the content of a file as it arrives. The checksum is verified only at the end. Raises BadFile."""
         path = f"{history.id}/{file.name}"
-        with _as_bad_file(history, file), self.store.open(path) as opened:
+        with _as_bad_file(history, file), self.store.open(path) as stream:
 
             def read(size: int) -> bytes:
-                data = opened.read(size)
+                data = stream.read(size)
                 if self.on_read is not None:
                     self.on_read(len(data))
                 return data
@@ -179,8 +186,8 @@ class Repository:
         """Yields the entries of a segment, after verifying its checksum. Raises BadFile."""
         path = f"{history.id}/{segment.name}"
         with _as_bad_file(history, segment):
-            with self.store.open(path) as opened:
-                data = opened.read()
+            with self.store.open(path) as stream:
+                data = stream.read()
             if self.on_read is not None:
                 self.on_read(len(data))
             files.check_digest(data)
@@ -192,14 +199,14 @@ class Repository:
                 if on_header is not None:
                     on_header(header)
                 entries = decode_blocks(blocks)
-            expected = segment.first
+            expected_index = segment.first
             for stamped in entries:
-                if stamped.entry.index != expected or expected > segment.last:
-                    raise Corrupt(f"it holds entry {stamped.entry.index} in place of entry {expected}")
-                expected += 1
+                if stamped.entry.index != expected_index or expected_index > segment.last:
+                    raise Corrupt(f"it holds entry {stamped.entry.index} in place of entry {expected_index}")
+                expected_index += 1
                 yield stamped
-            if expected <= segment.last:
-                raise Corrupt(f"it lacks entry {expected}")
+            if expected_index <= segment.last:
+                raise Corrupt(f"it lacks entry {expected_index}")
 
     def verify(self, history: History, file: File) -> None:
         """Reads a whole file. Raises BadFile."""
@@ -213,16 +220,16 @@ class Repository:
 
         Segments of one cluster always agree. A conflict proves that a copy of a data directory also wrote to this
         history."""
-        seen: dict[int, int] = {}
+        digest_by_index: dict[int, int] = {}
         conflicts: list[int] = []
         for segment in segments:
             try:
                 for index, digest in _digests(self.entries(history, segment)):
-                    if seen.setdefault(index, digest) != digest:
+                    if digest_by_index.setdefault(index, digest) != digest:
                         conflicts.append(index)
                         break
-            except BadFile as bad:
-                on_bad(bad)
+            except BadFile as error:
+                on_bad(error)
         return min(conflicts, default=None)
 
     def write(self, history_id: str, file: AnyFile, header: Header, blocks: Iterable[bytes]) -> AnyFile:
@@ -254,8 +261,8 @@ def _as_bad_file(history: History, file: File) -> Iterator[None]:
 
 
 def _with_format_1_parent(entry: CatalogEntry, older: Sequence[CatalogEntry]) -> CatalogEntry:
-    """Links a format 1 history to its predecessor. Format 1 started a new directory after each gap in the log,
-    also if a member that writes format 2 had been the leader in between."""
+    """Links a format 1 history to its predecessor. Format 1 started a new directory after each gap in the log. That
+    includes the gaps during which a member that writes format 2 was the leader."""
     for other in reversed(older):
         if not set(entry.identity.data_ids).isdisjoint(other.identity.data_ids):
             if other.history.is_format_1:

@@ -1,8 +1,8 @@
 """Decides which files have expired. This module performs no I/O.
 
-All durations are differences of ages (layout.py), never of wall-clock times. A clock that jumps, or that differs
-between two stores, therefore cannot make a file expire early.
-"""
+An age is the time for which a history has been archived, by a monotonic clock (layout.py). All durations are
+differences of ages, never of wall-clock times. A clock that jumps, or that differs between two stores, therefore cannot
+make a file expire early."""
 
 from __future__ import annotations
 
@@ -35,10 +35,11 @@ def expired_files(history: History, intact: History, before_age_ms: int) -> list
 def ancestry(
     catalog: Mapping[str, CatalogEntry], parent: Parent | None
 ) -> Iterator[tuple[Parent, CatalogEntry]]:
-    """Yields each link and the ancestor that it leads to, nearest first, as far as the archive has them."""
-    seen = set[str]()
-    while parent is not None and parent.id in catalog and parent.id not in seen:
-        seen.add(parent.id)
+    """Yields each parent link with the history that it refers to, nearest ancestor first. Stops at the first ancestor
+    that is not in the archive."""
+    visited_ids = set[str]()
+    while parent is not None and parent.id in catalog and parent.id not in visited_ids:
+        visited_ids.add(parent.id)
         yield parent, catalog[parent.id]
         parent = catalog[parent.id].identity.parent
 
@@ -46,12 +47,12 @@ def ancestry(
 def _relatives(catalog: Mapping[str, CatalogEntry], identity: Identity) -> list[CatalogEntry]:
     """Returns the histories that the writer of a history may delete once they have expired, nearest first.
 
-    Format 1 records neither its retention nor heartbeats, so only the store that wrote it may delete it. Such a history
-    need not be an ancestor: an old member may have started it during a rolling upgrade."""
-    same_store = (catalog[name] for name in reversed(identity.store_ids) if name in catalog)
+    Format 1 records neither its retention nor heartbeats, so a format 1 history may be deleted only by the store that
+    wrote it. Such a history need not be an ancestor: an old member may have started it during a rolling upgrade."""
+    same_store_entries = (catalog[name] for name in reversed(identity.store_ids) if name in catalog)
     return [
         *(entry for _, entry in ancestry(catalog, identity.parent) if not entry.history.is_format_1),
-        *(entry for entry in same_store if entry.history.is_format_1),
+        *(entry for entry in same_store_entries if entry.history.is_format_1),
     ]
 
 
@@ -60,8 +61,8 @@ def watch_ancestors(catalog: Mapping[str, CatalogEntry], identity: Identity, age
     history that `identity` describes."""
     ancestors = {}
     for ancestor in _relatives(catalog, identity):
-        recorded, ancestor_age_ms = identity.ancestors.get(ancestor.id), ancestor.history.age_ms
-        is_unchanged = recorded is not None and recorded[_ANCESTOR_AGE] == ancestor_age_ms
+        recorded_ages, ancestor_age_ms = identity.ancestors.get(ancestor.id), ancestor.history.age_ms
+        is_unchanged = recorded_ages is not None and recorded_ages[_ANCESTOR_AGE] == ancestor_age_ms
         ancestors[ancestor.id] = (
             identity.ancestors[ancestor.id] if is_unchanged else [ancestor_age_ms, age_ms]
         )
@@ -69,7 +70,8 @@ def watch_ancestors(catalog: Mapping[str, CatalogEntry], identity: Identity, age
 
 
 def expired_ancestors(catalog: Mapping[str, CatalogEntry], identity: Identity, age_ms: int) -> list[History]:
-    """Returns the ancestors of a history of this age that nothing needs any longer, oldest first.
+    """Returns the expired ancestors of the history that `identity` describes, oldest first. `age_ms` is the current age
+    of that history.
 
     An ancestor expires when it has not changed for the longest retention among itself and all of its descendants.
     A running store writes heartbeats, so a restored copy never deletes the history of its original."""

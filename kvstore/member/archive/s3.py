@@ -34,7 +34,8 @@ SLOWEST_UPLOAD: Final = 16 << 10
 """The lowest upload rate, in bytes per second, that never times out. obstore does not report the progress of a request
 body, and its read timeout includes the time to send that body."""
 FIRST_CONTACT_S: Final = 3.0
-"""Seconds for which a server that has never responded is retried, because its address may be mistyped."""
+"""The retry period, in seconds, for a server that has never responded. It is short, because its address may be
+mistyped."""
 FIRST_WAIT_S: Final = 0.1
 LONGEST_WAIT_S: Final = 10.0
 """The wait between retries doubles from FIRST_WAIT_S to this many seconds."""
@@ -69,7 +70,8 @@ class Bucket:
             self._client()
 
     def list(self, directory: str = "") -> list[tuple[str, int]]:
-        # Listing level by level avoids foreign trees, which may be huge or have keys that obstore rejects.
+        # Listing level by level avoids the directory trees of other programs, which may be huge or have keys that
+        # obstore rejects.
         files, directories = self._list_level(directory)
         for name in () if directory else directories:
             try:
@@ -91,7 +93,7 @@ class Bucket:
             if size < PART_BYTES:
                 self._put(path, b"".join(first_parts))
             else:
-                self._put_multipart(path, chain(_drained(first_parts), remaining_parts))
+                self._put_multipart(path, chain(_pop_each(first_parts), remaining_parts))
         except _RequestFailed as error:
             # Object Lock requires checksums, but some compatible servers reject them, so they are sent on demand.
             wants_checksum = error.failure.status == 400 and "x-amz-checksum" in error.failure.reason
@@ -106,22 +108,22 @@ class Bucket:
     def open(self, path: str) -> Iterator[BinaryIO]:
         download = _Download(self._client(), path)
 
-        def retrying(step: Callable[[], _T]) -> _T:
+        def with_retries(step: Callable[[], _T]) -> _T:
             try:
                 return self._retrying("read", path, step)
             except _RequestFailed as error:
                 if error.failure.code == "NoSuchKey":
                     raise NotFound(str(error)) from None
                 raise
-            except _Replaced:
+            except _ObjectReplaced:
                 raise NotFound(
                     f"{self._settings.location(path)} was replaced while it was being read"
                 ) from None
 
-        retrying(download.request)
+        with_retries(download.request)
         try:
             # Each read has its own retry period, so only time without progress counts.
-            yield reader(lambda size: retrying(lambda: download.read(size)))
+            yield reader(lambda size: with_retries(lambda: download.read(size)))
         finally:
             download.close()
 
@@ -138,16 +140,16 @@ class Bucket:
     def _list_level(self, directory: str) -> tuple[builtins.list[tuple[str, int]], builtins.list[str]]:
         """Returns the files and the subdirectories of a directory.
 
-        obstore takes a page without a continuation token for the last one, even if the server marks it as truncated.
-        A restore would then take old data for the newest, so a second request checks that nothing follows."""
-        missed = ""
+        obstore treats a page without a continuation token as the last page, even if the server marks it as truncated. A
+        restore would then miss the newest files, so a second request checks that nothing follows."""
+        missed_name = ""
         for _ in range(LIST_ATTEMPTS):
             files, directories = self._list_pages(directory)
             last = max([*(path for path, _ in files), *(f"{name}/" for name in directories)], default="")
-            if missed and last.rstrip("/") >= missed:
+            if missed_name and last.rstrip("/") >= missed_name:
                 return files, directories
-            missed = self._name_after(directory, last)
-            if not missed:
+            missed_name = self._name_after(directory, last)
+            if not missed_name:
                 return files, directories
         raise StoreFailed(
             f"cannot list {self._settings.location(directory)}: the listing is incomplete, because the server does "
@@ -155,8 +157,9 @@ class Bucket:
         )
 
     def _name_after(self, directory: str, last: str) -> str:
-        """Returns the path of a file or subdirectory that a listing which ends with `last` has missed, or "" if no name
-        of kvstore can follow. A server that ignores the offset of a listing always seems to have missed one."""
+        """Checks a listing that ended with `last`. Returns the path of a later file or subdirectory, or "" if the
+        listing cannot have missed any of kvstore's files. If the server ignores the offset of a listing, a path is
+        always returned."""
         prefix = f"{directory}/".lstrip("/")
         name = last.removeprefix(prefix)
         if not name or name >= "g":  # kvstore's names start with a hexadecimal digit.
@@ -204,9 +207,9 @@ class Bucket:
 
     def _put_multipart(self, path: str, parts: Iterator[bytes]) -> None:
         """Uploads a file in parts. obstore retries each part, and aborts the upload if a part or the iterator fails."""
-        raised: builtins.list[BaseException] = []
+        iterator_errors: builtins.list[BaseException] = []
 
-        def pieces() -> Iterator[bytes]:
+        def chunks_to_upload() -> Iterator[bytes]:
             try:
                 for part in parts:
                     # obstore enforces its limit on parts in flight only between two items of this iterator.
@@ -215,7 +218,7 @@ class Bucket:
             except GeneratorExit:
                 raise
             except BaseException as error:
-                raised.append(error)
+                iterator_errors.append(error)
                 raise
 
         if not self._has_responded:
@@ -224,12 +227,12 @@ class Bucket:
         try:
             with self._errors("write", path):
                 client = self._client(PART_BYTES, retries=True)
-                obstore.put(client, path, pieces(), chunk_size=PART_BYTES, max_concurrency=2)
+                obstore.put(client, path, chunks_to_upload(), chunk_size=PART_BYTES, max_concurrency=2)
         except StoreFailed:
-            if not raised:
+            if not iterator_errors:
                 raise
-        if raised:
-            raise raised[0]
+        if iterator_errors:
+            raise iterator_errors[0]
 
     def _client(self, upload_bytes: int = 0, *, retries: bool = False) -> S3Store:
         """Returns a client whose timeout allows for a request body of the given size. obstore sets timeouts per client,
@@ -257,7 +260,7 @@ class Bucket:
             config=cast(Any, self._options),
             client_options=cast(Any, http),
             retry_config={
-                # The limit is a count, because obstore's retry_timeout includes the time in which a part made progress.
+                # Retries are limited by count, because obstore's retry_timeout also counts the time spent uploading.
                 "max_retries": math.ceil(min(self._retry_s, 600) / wait_s) if retries else 0,
                 # Retries reuse a signature, which expires after 15 minutes.
                 "retry_timeout": timedelta(minutes=10),
@@ -312,14 +315,14 @@ class Bucket:
             raise _RequestFailed(message, replace(failure, reason=reason)) from None
 
 
-def _drained(items: list[bytes]) -> Iterator[bytes]:
+def _pop_each(items: list[bytes]) -> Iterator[bytes]:
     """Yields the items of a list and removes them, so that their memory is freed during the upload."""
     items.reverse()
     while items:
         yield items.pop()
 
 
-class _Replaced(Exception):
+class _ObjectReplaced(Exception):
     """An object changed between two requests of a download."""
 
 
@@ -335,38 +338,38 @@ class _Download:
         self._client = client
         self._path = path
         self._version: _ObjectVersion | None = None  # from the first response
-        self._received = 0
+        self._received_bytes = 0
         self._chunks: Iterator[Any] | None = None
         self._unread = memoryview(b"")
 
     def request(self) -> None:
         """Requests the first range, or the rest of the object once that range has started to arrive."""
-        wanted = {"offset": self._received} if self._received else (0, FIRST_RANGE_BYTES)
+        byte_range = {"offset": self._received_bytes} if self._received_bytes else (0, FIRST_RANGE_BYTES)
         try:
-            response = obstore.get(self._client, self._path, options=cast(Any, {"range": wanted}))
+            response = obstore.get(self._client, self._path, options=cast(Any, {"range": byte_range}))
         except BaseError as error:
             is_beyond_end = diagnose(error).status == _RANGE_NOT_SATISFIABLE
-            if is_beyond_end and self._received:
-                raise _Replaced from None
-            if self._received or not (is_beyond_end or "range" in diagnose(error).reason.lower()):
+            if is_beyond_end and self._received_bytes:
+                raise _ObjectReplaced from None
+            if self._received_bytes or not (is_beyond_end or "range" in diagnose(error).reason.lower()):
                 raise
             # An empty object has no valid range, and some servers answer a range that covers everything with 200.
             response = obstore.get(self._client, self._path)
         version = _ObjectVersion(response.meta["size"], response.meta["e_tag"])
-        if self._received and version != self._version:
-            raise _Replaced
+        if self._received_bytes and version != self._version:
+            raise _ObjectReplaced
         self._version, self._chunks = version, iter(response.stream(min_chunk_size=1))
 
     def read(self, size: int) -> bytes:
-        while not self._unread and self._version and self._received < self._version.size:
-            is_new = self._chunks is None
-            if is_new:
+        while not self._unread and self._version and self._received_bytes < self._version.size:
+            is_new_request = self._chunks is None
+            if is_new_request:
                 self.request()
             chunks, self._chunks = self._chunks, None  # a stream that has failed is not used again
             if chunks and (chunk := next(chunks, None)):
                 self._chunks, self._unread = chunks, memoryview(chunk)
-                self._received += len(self._unread)
-            elif is_new and self._version.size:
+                self._received_bytes += len(self._unread)
+            elif is_new_request and self._version.size:
                 raise OSError("HTTP error: the response has no data")
         data, self._unread = bytes(self._unread[:size]), self._unread[size:]
         return data

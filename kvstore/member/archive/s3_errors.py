@@ -1,5 +1,5 @@
-"""Extracts the cause from obstore's exceptions. They have no structured fields: the text is a summary, which may
-contain an S3 error document, followed by a dump of the Rust error."""
+"""Extracts the cause from obstore's exceptions. Those exceptions have no structured fields. Their text consists of a
+summary, which may contain an S3 error document, and a dump of the Rust error."""
 
 from __future__ import annotations
 
@@ -80,8 +80,8 @@ def _from_response(summary: str) -> Failure | None:
 def _from_connection(summary: str, dump: str) -> Failure | None:
     if "HTTP error" not in summary or "builder error" in summary:
         return None
-    if tls := _TLS.search(dump):
-        category, detail = tls.groups()
+    if tls_match := _TLS.search(dump):
+        category, detail = tls_match.groups()
         kind = "invalid certificate" if category == "InvalidCertificate" else category
         advice = f"; {_TLS_ADVICE[detail]}" if detail in _TLS_ADVICE else ""
         return Failure(
@@ -94,15 +94,15 @@ def _from_connection(summary: str, dump: str) -> Failure | None:
     elif re.search("Incomplete|UnexpectedEof|ChannelClosed|Canceled", dump):
         reason = "the server closed the connection"
     else:
-        innermost = re.findall(r"\b[A-Z]\w+(?=,)", dump)[-1:]
-        reason = ": ".join([summary.rpartition("HTTP error: ")[2], *innermost])
+        innermost_error = re.findall(r"\b[A-Z]\w+(?=,)", dump)[-1:]
+        reason = ": ".join([summary.rpartition("HTTP error: ")[2], *innermost_error])
     return Failure(_one_line(reason), is_transient=True)
 
 
 def _from_library(summary: str) -> Failure:
-    if unknown := re.match(r"Configuration key: ('.*') is not valid", summary):
+    if unknown_option := re.match(r"Configuration key: ('.*') is not valid", summary):
         return Failure(
-            f"unknown option {unknown[1]} in the archive URL: expected one such as endpoint or region"
+            f"unknown option {unknown_option[1]} in the archive URL: expected one such as endpoint or region"
         )
     return Failure(_one_line(re.sub(r"Generic \w+ error: |Error performing \w+ http.*? - ", "", summary)))
 

@@ -68,7 +68,8 @@ def read_settings(url: str, environment: Mapping[str, str]) -> Settings:
         if value:
             options[name] = _checked(name, value, f"the archive URL's option {name!r}")
 
-    # Each candidate is an endpoint or None, with its source for messages. The first non-empty endpoint is used.
+    # Each candidate is a pair: an endpoint or None, and a description of its source for error messages. The first
+    # non-empty endpoint is used.
     candidates = [(options.pop(name, None), "the archive URL") for name in ("endpoint_url_s3", "endpoint")]
     candidates += [(environment.get(variable), variable) for variable in _ENDPOINT_VARIABLES]
     endpoint = next((_endpoint(text, source) for text, source in candidates if text), "")

@@ -1,12 +1,13 @@
 """Finds the histories that together hold the log of one store, and the ID by which operators know that store.
 
-A store starts a continuation, in a new directory, when it cannot append to its history: after an upgrade from format 1,
-when encryption is turned on, or when the end of the history cannot be verified. The store keeps the ID of its first
-history for life, and the ID of every later history is an alias. Files repeat the IDs, which outlive the directories.
+Here, a store is a cluster with its data, and a history is one directory of the archive. A store starts a new history,
+called a continuation, when it cannot append to its history: after an upgrade from format 1, when encryption is turned
+on, or when the end of the history cannot be verified. The store keeps the ID of its first history permanently, and the
+ID of every later history is an alias. Every file repeats these IDs, so they remain known after the older directories
+are deleted.
 
-A copy of a data directory can claim to continue the history of its original, so each claim is checked. This
-module performs no I/O.
-"""
+A history claims the older histories whose IDs it lists. A cluster that runs on a copied data directory makes the same
+claims as the original, so each claim is checked. This module performs no I/O."""
 
 from __future__ import annotations
 
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
     from kvstore.member.archive.repository import CatalogEntry
 
 HANDOVER_MS: Final = 10_000
-"""A former leader may add files to a history for this long after its successor has started a continuation."""
+"""A former leader may add files to a history for this long after the new leader has started a continuation."""
 
 
 def store_ids(
@@ -32,10 +33,10 @@ def store_ids(
     `disagree` returns whether two histories are known to hold different entries at the same index."""
     # `stores` maps each history to all histories of its store. A valid claim merges two of these lists.
     stores = {entry.id: [entry] for entry in catalog.values()}
-    accepted: dict[str, list[str]] = {}  # for each history, its own ID and its valid claims
+    accepted_ids: dict[str, list[str]] = {}  # for each history, its own ID and its valid claims
     for entry in catalog.values():
         claims = _claims(entry)
-        valid = {entry.id}
+        valid_ids = {entry.id}
         for claim in reversed(claims):
             own_store, claimed_store = stores[entry.id], stores.get(claim)
             if claimed_store is not None and claimed_store is not own_store:
@@ -45,18 +46,18 @@ def store_ids(
                     break
                 claimed_store += own_store
                 stores.update((history.id, claimed_store) for history in own_store)
-            valid.add(claim)
-        accepted[entry.id] = [
-            name for name in (*entry.identity.store_ids, *claims, entry.id) if name in valid
+            valid_ids.add(claim)
+        accepted_ids[entry.id] = [
+            name for name in (*entry.identity.store_ids, *claims, entry.id) if name in valid_ids
         ]
 
     ids_by_store = {}  # keyed by the ID of the first history in the store's list
     for histories in {store[0].id: store for store in stores.values()}.values():
-        names = max((accepted[history.id] for history in histories), key=len)
+        names = max((accepted_ids[history.id] for history in histories), key=len)
         # Earlier releases recorded only the parent, so the first ID may have a predecessor of its own.
-        while (older := accepted.get(names[0], names)[0]) not in names:
-            names = [older, *names]
-        aliases = (name for history in histories for name in accepted[history.id])
+        while (predecessor_id := accepted_ids.get(names[0], names)[0]) not in names:
+            names = [predecessor_id, *names]
+        aliases = (name for history in histories for name in accepted_ids[history.id])
         ids_by_store[histories[0].id] = tuple(dict.fromkeys([*names, *aliases]))
     # If two stores claim the ID of a deleted history, operators need other IDs to tell them apart.
     claim_counts = Counter(names[0] for names in ids_by_store.values())
@@ -67,7 +68,8 @@ def store_ids(
 
 
 def _claims(entry: CatalogEntry) -> list[str]:
-    """Returns the IDs of the other histories that a history attributes to its store. Its parent is the last."""
+    """Returns the IDs of the other histories that a history attributes to its store. The ID of its parent comes
+    last."""
     parent = entry.identity.parent
     parents = [parent.id] if parent is not None and parent.reason == "continuation" else []
     return [name for name in entry.identity.store_ids if name not in (entry.id, *parents)] + parents

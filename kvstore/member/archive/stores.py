@@ -25,13 +25,13 @@ from kvstore.shared import disk_sync
 
 LEFTOVER_S: Final = 24 * 3600.0
 """A temporary file that has not been modified for this many seconds was left by a process that has exited."""
-_UNFINISHED: Final = re.compile(
+_TEMPORARY_NAME: Final = re.compile(
     r".+\.kvstore-[0-9a-f]{16}\.part|[0-9a-f]{16}-[0-9a-f-]+\.(base|log)\.\d+\.part"
 )
 """The names of kvstore's temporary files. Format 1 appended a process ID to the name of a base snapshot or segment."""
 HISTORY_NAME: Final = re.compile(r"[0-9a-f]{16}|\d{8}T\d{6}Z-[0-9a-f]+")
 """The names of the directories that kvstore creates in formats 2 and 1."""
-_GONE: Final = (errno.ENOENT, errno.ENOTDIR, errno.ESTALE)
+_MISSING_ERRNOS: Final = (errno.ENOENT, errno.ENOTDIR, errno.ESTALE)
 """The errors for a missing file. NFS returns ESTALE when another host has deleted an open file."""
 
 
@@ -80,8 +80,9 @@ def open_store(url: str, *, retry_s: float = 300.0, on_retry: Callable[[str], No
 
 
 def create_folder(url: str, record: str) -> None:
-    """Creates the root directory of an archive on a member's first start with this URL. `record` is the file that
-    holds the previous URL. Errors are ignored, because the archiver reports the missing directory."""
+    """Creates the root directory of an archive on a member's first start with this URL. `record` is the path of the
+    file in which the member remembers its previous URL. Errors are ignored, because the archiver reports the missing
+    directory."""
     with contextlib.suppress(OSError):
         previous_url = Path(record).read_text() if os.path.exists(record) else ""
         if url.startswith("file:") and url != previous_url:
@@ -108,7 +109,7 @@ class Folder:
 
     def __init__(self, path: str) -> None:
         self._path = path
-        self._root: os.stat_result | None = None
+        self._root_stat: os.stat_result | None = None
         """The stat result of the root directory at the last write, or None if the directory has since been reported
         missing."""
 
@@ -116,7 +117,7 @@ class Folder:
         if directory:
             return self._files(directory)
         with self._errors(), os.scandir(self._path) as entries:
-            # Unlike DirEntry.is_dir, os.path.isdir tolerates a foreign symbolic link that cannot be followed.
+            # Unlike DirEntry.is_dir, os.path.isdir tolerates another program's symbolic link that cannot be followed.
             names = [entry.name for entry in entries if os.path.isdir(entry)]
         files: list[tuple[str, int]] = []
         for name in names:
@@ -182,42 +183,42 @@ class Folder:
 
     def remove_unfinished(self, directory: str) -> None:
         for name, status in self._scan(directory).items():
-            if _UNFINISHED.fullmatch(name) and status.st_mtime < time.time() - LEFTOVER_S:
+            if _TEMPORARY_NAME.fullmatch(name) and status.st_mtime < time.time() - LEFTOVER_S:
                 self.delete(f"{directory}/{name}")
 
     def _check_mounted(self) -> None:
         """Raises StoreFailed if the root has turned into an empty directory, as a mount point does on unmounting."""
         root = os.stat(self._path)
-        if self._root and not os.path.samestat(root, self._root) and not os.listdir(self._path):
+        if self._root_stat and not os.path.samestat(root, self._root_stat) and not os.listdir(self._path):
             raise StoreFailed(
                 f"{self._path} was replaced by an empty directory: is its disk mounted? "
                 "For a new archive, restart the member"
             )
-        self._root = root
+        self._root_stat = root
 
     def _files(self, directory: str) -> builtins.list[tuple[str, int]]:
         statuses = self._scan(directory).items()
         return [
             (f"{directory}/{name}", status.st_size)
             for name, status in statuses
-            if not _UNFINISHED.fullmatch(name)
+            if not _TEMPORARY_NAME.fullmatch(name)
         ]
 
     def _scan(self, directory: str) -> dict[str, os.stat_result]:
         """Returns the files in a directory by name."""
-        statuses, seen = {}, set[str]()
+        statuses, seen_names = {}, set[str]()
         path = os.path.join(self._path, directory)
         with contextlib.suppress(NotFound), self._errors(path):
             names = os.listdir(path)
             while names:
-                seen.add(name := names.pop())
+                seen_names.add(name := names.pop())
                 try:
                     status = os.stat(os.path.join(path, name))
                 except OSError as error:
-                    if error.errno not in _GONE and not os.path.islink(os.path.join(path, name)):
+                    if error.errno not in _MISSING_ERRNOS and not os.path.islink(os.path.join(path, name)):
                         raise
                     # The leader may have merged the file into a new file. List again, or the log would show a gap.
-                    names = [name for name in os.listdir(path) if name not in seen]
+                    names = [name for name in os.listdir(path) if name not in seen_names]
                     continue
                 if not stat.S_ISDIR(status.st_mode):
                     statuses[name] = status
@@ -230,9 +231,9 @@ class Folder:
         try:
             yield
         except OSError as error:
-            is_missing = error.errno in _GONE
+            is_missing = error.errno in _MISSING_ERRNOS
             if is_missing and not os.path.exists(self._path):
-                self._root = None
+                self._root_stat = None
                 raise StoreFailed(
                     f"{self._path} does not exist: is its disk mounted? For a new archive, create the directory"
                 ) from None

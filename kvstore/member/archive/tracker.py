@@ -26,7 +26,7 @@ class Observation(NamedTuple):
     term: int
     revision: int  # 0: unknown, because the entry was applied before the archiver started
     key_count: int
-    stored: int  # the database file has the entries up to this index
+    stored: int  # the last index that has been flushed to the database file
     after_ms: int  # the entries since the previous observation were applied after this time; 0: unknown
     time_ms: int  # those entries were applied no later than this time
     clock_jumped: bool = False  # whether the clock jumped between after_ms and time_ms
@@ -36,7 +36,7 @@ class Observation(NamedTuple):
     checkpoints: tuple[Checkpoint, ...] = ()  # the states at `stored` and at `last`, if they are known
 
 
-class _Applied(NamedTuple):
+class _AppliedIndex(NamedTuple):
     """A log index that cannot be restored yet, and the monotonic time at which it was seen to be applied."""
 
     log_index: int
@@ -48,35 +48,36 @@ class Tracker:
 
     def __init__(self) -> None:
         self.restorable = NOT_RESTORABLE
-        """The newest log index that can be restored, provided that it is the end of the archive."""
-        self._waiting: deque[_Applied] = deque()
+        """The last archived log index, or NOT_RESTORABLE if the state at that index cannot be restored."""
+        self._unrestorable: deque[_AppliedIndex] = deque()
         self._clock_offset_ms: float | None = None
 
     def applied(self, index: int, now: float) -> None:
         """Records the member's applied index. The member calls this on every tick."""
-        waiting = self._waiting
-        if index > (waiting[-1].log_index if waiting else self.restorable):
-            waiting.append(_Applied(index, now))
-            if len(waiting) > WAITING_MAX:
+        unrestorable = self._unrestorable
+        if index > (unrestorable[-1].log_index if unrestorable else self.restorable):
+            unrestorable.append(_AppliedIndex(index, now))
+            if len(unrestorable) > WAITING_MAX:
                 # Combine the two oldest items, and keep the older time.
-                waiting[0] = _Applied(waiting[1].log_index, waiting[0].time)
-                del waiting[1]
+                unrestorable[0] = _AppliedIndex(unrestorable[1].log_index, unrestorable[0].time)
+                del unrestorable[1]
 
     def set_restorable(self, index: int) -> None:
         self.restorable = index
-        while self._waiting and self._waiting[0].log_index <= index:
-            self._waiting.popleft()
+        while self._unrestorable and self._unrestorable[0].log_index <= index:
+            self._unrestorable.popleft()
 
     def behind_s(self, applied_index: int, now: float) -> float:
-        """Returns the number of seconds since the oldest unrestorable change became known as unrestorable. The result
-        is 0 only if the current state can be restored."""
+        """Returns the number of seconds since this member applied the oldest change that cannot be restored yet. The
+        result is 0 only if the current state can be restored."""
         if applied_index <= self.restorable:
             return 0.0
-        return max(_BEHIND_MIN_S, now - self._waiting[0].time if self._waiting else 0.0)
+        return max(_BEHIND_MIN_S, now - self._unrestorable[0].time if self._unrestorable else 0.0)
 
     def clock_jumped(self, wall_ms: int, now: float) -> bool:
         """Records a reading of the leader's clock, and returns whether it has jumped since the previous reading.
 
-        Followers pass the readings that the leader sends them, so a new leader with a different clock sees a jump."""
+        Followers pass the readings that the leader sends them, so a follower that becomes leader sees a jump if its own
+        clock differs."""
         previous, self._clock_offset_ms = self._clock_offset_ms, wall_ms - now * 1000
         return previous is not None and abs(self._clock_offset_ms - previous) > CLOCK_TOLERANCE_MS

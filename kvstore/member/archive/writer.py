@@ -23,12 +23,14 @@ from kvstore.member.archive.tracker import NOT_RESTORABLE, Observation
 SEGMENT_BYTES: Final = 4 << 20
 """A segment is closed at this uncompressed size, which bounds the archiver's memory while it catches up."""
 HEARTBEAT_MS: Final = 30_000
-"""An idle store writes a heartbeat this often, so that a recent time is known to lie inside the archive."""
+"""An idle store writes a heartbeat this often, so that a restore can tell that the archive covers recent times. A
+heartbeat is a file that says that the log had no newer entries."""
 WITNESS_ENTRIES: Final = 8
-"""A new history searches this many entries back in the log for an entry with data, by which later leaders recognize the
-history."""
+"""A new history searches this many entries back in the log for an entry with data. That entry's fingerprint (the
+witness) lets later leaders recognize the history."""
 WAITING_MAX: Final = 10_000
-"""During an outage, observations beyond this number are combined. Entries then rely on their proposal times."""
+"""During an outage, queued observations are merged in pairs when they exceed this number. The timestamps of their
+entries then depend on the proposal times."""
 
 
 @dataclass(frozen=True)
@@ -71,16 +73,16 @@ class Session:
     age_ms: Callable[[], int]
     # The writer sets these fields.
     written: int
-    """Every entry of the session up to this index has been stored."""
+    """Every entry of the session up to this index has been archived."""
     stored: int
     """The member's database file has the entries up to this index."""
     # Maintenance sets these fields.
     is_intact: bool = False
-    """Whether verified files lead from a base snapshot to `written`."""
+    """Whether the verified files include a base snapshot and an unbroken log from there to `written`."""
     has_conflict: bool = False
     """Whether another cluster has written different entries to the history."""
     listed: tuple[int, float] = (0, 0.0)
-    """The last index in the history, and the monotonic time at which it was listed."""
+    """The history's last index according to the latest listing of its files, and the monotonic time of that listing."""
     base_age_ms: int = 0
     """The age of the newest base snapshot of this session. The snapshot can be restored by time only once a later file
     exists."""
@@ -95,17 +97,17 @@ class _Batch:
 
 
 class Writer:
-    """Turns the leader's observations into segments and heartbeats."""
+    """Turns the leader's observations (its reports of how far it has applied the log) into segments and heartbeats."""
 
     def __init__(self, task: Task, repository: Repository, environment: Environment) -> None:
         self.session: Session | None = None
         self._task = task
         self._repository = repository
         self._environment = environment
-        self._waiting: deque[Observation] = deque()
-        self._confirmed: Observation | None = None
-        """The newest observation that carries a confirmation."""
-        self._ahead = 0, 0.0
+        self._observations: deque[Observation] = deque()
+        self._confirmed_observation: Observation | None = None
+        """The newest observation for which the leader has confirmed its leadership."""
+        self._ahead_listing = 0, 0.0
         """Like Session.listed, for a history that was ahead of the leader's log when the writer tried to open it."""
         self._tail: LogTail | None = None
         self._stamper = Stamper(0)
@@ -113,8 +115,9 @@ class Writer:
         self._revision, self._key_count = 0, 0
         self._witness = ""
         self._checkpoints: tuple[Checkpoint, ...] = ()
-        """The checkpoints for the next file. Every file repeats the newest ones, so heartbeats stay dispensable."""
-        self._resumed_at = 0
+        """The checkpoints for the next file. Every file repeats the newest checkpoints, so deleting a heartbeat loses
+        none."""
+        self._resume_index = 0
         """The index at which the session began. Earlier states are not recorded, because a repair may have changed
         them since their entries were archived."""
         self._file_age_ms = 0
@@ -128,42 +131,43 @@ class Writer:
 
     @property
     def is_idle(self) -> bool:
-        return not self._waiting and not self._batch.entries
+        return not self._observations and not self._batch.entries
 
     def observe(self, observation: Observation) -> None:
-        waiting = self._waiting
-        if waiting and waiting[-1].last == observation.last:
+        observations = self._observations
+        if observations and observations[-1].last == observation.last:
             # An observation without new entries is queued only if it reports a clock jump.
             if observation.clock_jumped:
-                waiting.append(observation)
+                observations.append(observation)
             else:
-                waiting[-1] = waiting[-1]._replace(
+                observations[-1] = observations[-1]._replace(
                     stored=observation.stored, checkpoints=observation.checkpoints
                 )
         else:
-            waiting.append(observation)
-        if len(waiting) > WAITING_MAX:
-            self._waiting = deque(
-                _combined(waiting.popleft(), waiting.popleft()) for _ in range(len(waiting) // 2)
+            observations.append(observation)
+        if len(observations) > WAITING_MAX:
+            self._observations = deque(
+                _merge_observations(observations.popleft(), observations.popleft())
+                for _ in range(len(observations) // 2)
             )
-            self._waiting += waiting
+            self._observations += observations
         if observation.confirmed is not None:
-            self._confirmed = observation
+            self._confirmed_observation = observation
         if self.session is not None:
             self.session.stored = observation.stored
 
     def write(self, *, is_final: bool = False) -> bool:
         """Stores one file if one is due, and returns whether it should be called again immediately.
 
-        Raises StoreFailed, OSError and KeyRequired. Nothing is lost then, and the call can be repeated."""
+        Raises StoreFailed, OSError and KeyRequired. After an error, nothing is lost and the call can be repeated."""
         session = self.session
         if (
             session is not None
-            and self._waiting
+            and self._observations
             and (session.has_conflict or self._is_foreign_entry(*session.listed))
         ):
             self._start(Choice(parent=Parent(session.history_id, "divergence", session.age_ms())))
-        if self.session is None and not (self._waiting and self._open()):
+        if self.session is None and not (self._observations and self._open()):
             return False
         assert self.session is not None
         try:
@@ -188,7 +192,7 @@ class Writer:
     def _is_foreign_entry(self, index: int, listed_at: float) -> bool:
         """Returns whether the entry at `index`, which the archive contained at `listed_at`, is proven not to come from
         this cluster."""
-        observation = self._confirmed
+        observation = self._confirmed_observation
         if observation is None or observation.confirmed is None:
             return False
         confirmed_at, _ = observation.confirmed
@@ -196,11 +200,11 @@ class Writer:
 
     def _open(self) -> bool:
         """Starts the first session. Returns False if that has to wait for another observation."""
-        task, newest = self._task, self._waiting[-1]
+        task, newest = self._task, self._observations[-1]
         # A leader can apply an entry before its own disk has it, and the comparison needs the log.
         if read_log(task.log, newest.stored, newest.last, newest.term) is None:
             return False
-        ahead_index, listed_at = self._ahead
+        ahead_index, listed_at = self._ahead_listing
         if ahead_index > newest.last and not self._is_foreign_entry(ahead_index, listed_at):
             return False
         choice = lineage.choose(
@@ -212,26 +216,29 @@ class Writer:
             restored_from=task.restored_from,
         )
         if choice.ahead and not self._is_foreign_entry(ahead_index, listed_at):
-            self._ahead = choice.ahead, self._environment.now()
+            self._ahead_listing = choice.ahead, self._environment.now()
             return False
         self._start(choice)
         return True
 
     def _start(self, choice: Choice) -> None:
         """Starts a session that appends to an existing history, or that writes a new history."""
-        continued, parent = choice.continued, choice.parent
-        task, environment, newest = self._task, self._environment, self._waiting[-1]
+        continued_entry, parent = choice.continued, choice.parent
+        task, environment, newest = self._task, self._environment, self._observations[-1]
         identity = Identity(
             task.name, task.data_ids, int(environment.wall_s() * 1000), task.retention_s, parent
         )
         history_id, age_zero_at = environment.new_id(), environment.now()
-        if continued is not None:
+        if continued_entry is not None:
             identity = replace(
-                continued.identity, name=task.name, data_ids=task.data_ids, retention_s=task.retention_s
+                continued_entry.identity, name=task.name, data_ids=task.data_ids, retention_s=task.retention_s
             )
-            history_id, age_zero_at = continued.id, age_zero_at - (continued.history.age_ms + 1) / 1000
-            if not _is_unchanged(continued.header.checkpoints, newest.checkpoints):
-                identity = replace(identity, min_base_age_ms=continued.history.age_ms + 1)
+            history_id, age_zero_at = (
+                continued_entry.id,
+                age_zero_at - (continued_entry.history.age_ms + 1) / 1000,
+            )
+            if not _is_unchanged(continued_entry.header.checkpoints, newest.checkpoints):
+                identity = replace(identity, min_base_age_ms=continued_entry.history.age_ms + 1)
         identity = replace(identity, store_ids=tuple(dict.fromkeys([*choice.store_ids, history_id])))
         session = Session(
             history_id,
@@ -240,7 +247,7 @@ class Writer:
             written=newest.stored,
             stored=newest.stored,
         )
-        if continued is None:
+        if continued_entry is None:
             self._resume_at_database(session)
             if choice.store_ids:
                 environment.log(
@@ -254,18 +261,18 @@ class Writer:
             level = "warn" if parent is not None and parent.reason != "restore" else "info"
             environment.log(level, "started a new archive history", history=history_id, **parent_fields)
             return
-        history = continued.history
+        history = continued_entry.history
         end = history.without({base.name for base in history.bases}).files[-1]
         self._revision, session.written = end.revision, end.last
         self._resume(
             session, Stamper(end.time_ms, is_uncertain=isinstance(end, Heartbeat) and end.is_uncertain)
         )
         self._witness = choice.witness
-        environment.log("info", "continuing the archive history", history=continued.store_id)
+        environment.log("info", "continuing the archive history", history=continued_entry.store_id)
 
     def _resume_at_database(self, session: Session) -> None:
         """Starts the session at the state of the database file, from which the next base snapshot will be taken."""
-        newest = self._waiting[-1]
+        newest = self._observations[-1]
         session.written, session.is_intact = newest.stored, False
         self._resume(session, Stamper(newest.time_ms))
         self._witness = ""
@@ -280,24 +287,24 @@ class Writer:
         tail = LogTail(self._task.log, session.written)
         self.close()
         self._tail, self._stamper, self._batch, self._file_age_ms = tail, stamper, _Batch(), 0
-        self._checkpoints, self._resumed_at = (), session.written
+        self._checkpoints, self._resume_index = (), session.written
         self.session = session
 
     def _read(self) -> None:
         """Moves observed entries from the log to the batch, until it is full. Raises LogGap."""
         assert self._tail is not None
         batch = self._batch
-        while self._waiting and batch.size < SEGMENT_BYTES:
-            observation = self._waiting[0]
+        while self._observations and batch.size < SEGMENT_BYTES:
+            observation = self._observations[0]
             entries = self._tail.take(observation.last, observation.term)
             if entries is None:
                 return  # The leader's own disk will have the entry in a moment.
-            self._waiting.popleft()
+            self._observations.popleft()
             batch.entries += self._stamper.stamp(entries, observation)
             batch.size += sum(len(entry.data) for entry in entries)
             self._witness = witness(entries) or self._witness
             new_checkpoints = (
-                checkpoint for checkpoint in observation.checkpoints if checkpoint.last > self._resumed_at
+                checkpoint for checkpoint in observation.checkpoints if checkpoint.last > self._resume_index
             )
             self._checkpoints = thinned([*self._checkpoints, *new_checkpoints])
             if observation.revision and observation.last == self._tail.last:
@@ -322,9 +329,9 @@ class Writer:
 
     def _write_heartbeat(self, session: Session, is_final: bool) -> None:
         """Writes a heartbeat if one is due and the leader has confirmed that its log ends where the archive does."""
-        observation = self._confirmed
+        observation = self._confirmed_observation
         if (
-            self._waiting
+            self._observations
             or observation is None
             or observation.confirmed is None
             or observation.last != session.written
@@ -357,8 +364,9 @@ class Writer:
 def _is_unchanged(recorded: Sequence[Checkpoint], current: Sequence[Checkpoint]) -> bool:
     """Returns whether the leader's state is consistent with the last checkpoints in the archive.
 
-    A repair can change a stopped member's state outside the log. What it discards shows as a new compaction revision.
-    A compaction that has not been archived yet looks the same, and costs only an additional base snapshot."""
+    A repair can change a stopped member's state outside the log. If it discards history, the compaction revision
+    changes. An ordinary compaction that has not been archived yet has the same effect, but that false alarm only causes
+    an additional base snapshot."""
     if not recorded or not current or recorded[-1].compact_revision != current[-1].compact_revision:
         return False
     return not any(
@@ -366,5 +374,5 @@ def _is_unchanged(recorded: Sequence[Checkpoint], current: Sequence[Checkpoint])
     )
 
 
-def _combined(first: Observation, second: Observation) -> Observation:
+def _merge_observations(first: Observation, second: Observation) -> Observation:
     return second._replace(after_ms=first.after_ms, clock_jumped=first.clock_jumped or second.clock_jumped)

@@ -30,7 +30,7 @@ _ORIGIN: Final = re.compile(r"https?://[A-Za-z0-9.:\[\]_-]+")
 
 
 class Console(Overview):
-    """Serves the cluster overview and samples this member's metrics for it."""
+    """Serves the cluster overview, and samples this member's metrics for the overview's charts."""
 
     def __init__(
         self, context: Context, peers: PeerTransport, log_writer: WalWriter, calls: CallMetrics
@@ -107,6 +107,8 @@ def _page(path: Path, headers: dict[str, str]) -> Page:
         return Page(f"{path.name}: {error.strerror}\n", 500, TEXT)
     import hashlib  # imported late, because an idle member does not need it
 
-    tag = hashlib.sha256(text.encode()).hexdigest()[:20]
-    common = {"ETag": f'W/"{tag}"', "Cache-Control": "no-cache", "X-Content-Type-Options": "nosniff"}
-    return Page(text, 200, CONTENT_TYPES[path.suffix], {**common, **headers, "Vary": "Accept-Encoding"})
+    etag = hashlib.sha256(text.encode()).hexdigest()[:20]
+    common_headers = {"ETag": f'W/"{etag}"', "Cache-Control": "no-cache", "X-Content-Type-Options": "nosniff"}
+    return Page(
+        text, 200, CONTENT_TYPES[path.suffix], {**common_headers, **headers, "Vary": "Accept-Encoding"}
+    )

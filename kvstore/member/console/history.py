@@ -41,7 +41,8 @@ class History:
         }
 
     def add(self, at: int, revision: int, figures: Iterable[float]) -> None:
-        """Appends a sample. `at` is the Unix time in seconds, and `figures` are the values in column order."""
+        """Appends a sample. `at` is the Unix time in seconds, and `figures` are the metric values, in the order of the
+        columns in `_figures`."""
         columns: list[array[Any]] = [self._at, self._revision, *self._figures.values()]
         for column, value in zip(columns, (at, revision, *figures), strict=True):
             column.append(value)
@@ -50,7 +51,7 @@ class History:
 
     @property
     def last_at(self) -> int:
-        """Unix time of the last sample in seconds; 0 if there is none."""
+        """The Unix time of the last sample in seconds, or 0 if there is none."""
         return self._at[-1] if self._at else 0
 
     def since(self, at: int) -> Samples:
@@ -111,18 +112,18 @@ def latency(
     The percentile is interpolated within its bucket. Both are NOT_MEASURED if there were no observations."""
     sum_before, counts_before = before
     sum_after, counts_after = after
-    earlier = counts_before or [0] * len(counts_after)
-    counts = [new - old for new, old in zip(counts_after, earlier, strict=True)]
+    earlier_counts = counts_before or [0] * len(counts_after)
+    counts = [new - old for new, old in zip(counts_after, earlier_counts, strict=True)]
     count = sum(counts)
     if not count:
         return NOT_MEASURED, NOT_MEASURED
     mean = 1000 * (sum_after - sum_before) / count
-    rank, below = 0.99 * count, 0
-    for index, in_bucket in enumerate(counts):
-        if below + in_bucket >= rank:
+    rank, count_below = 0.99 * count, 0
+    for index, bucket_count in enumerate(counts):
+        if count_below + bucket_count >= rank:
             lower = bounds[index - 1] if index else 0.0
             upper = bounds[index] if index < len(bounds) else lower
-            p99 = 1000 * (lower + (upper - lower) * (rank - below) / in_bucket)
+            p99 = 1000 * (lower + (upper - lower) * (rank - count_below) / bucket_count)
             return round(mean, 3), round(max(p99, mean), 3)
-        below += in_bucket
+        count_below += bucket_count
     raise AssertionError("the buckets hold all that was counted")

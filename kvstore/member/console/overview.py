@@ -3,6 +3,9 @@
     console ─► Watch ─► this member ─┬─ local metrics                   every 2 s, only while a console is open
                                      └─ PeerMessage.OVERVIEW ─► every other member
 
+A member's "figures" are its current metric values, and its "samples" are their history (history.py). Routers also
+report how long each instance took from becoming ready to receiving traffic. These are the "routed" reports.
+
 All consoles receive the same encoded response. Data from other members is discarded when the last console closes.
 """
 
@@ -73,7 +76,7 @@ class Overview:
         self._history = history
         self._now = context.now
         self._started_at = context.now()
-        # Captured when the other members are queried, so that the members' progress is comparable.
+        # This member's figures are captured when the others are queried, so that all figures are from the same moment.
         self._own_figures = pb.MemberOverview()
         self._streams: dict[WatchStream, None] = {}
         self._others: dict[int, Other] = {}
@@ -180,11 +183,11 @@ class Overview:
     def _ping_ms(self, peer: int) -> float:
         """Returns the mean round-trip time in milliseconds since the previous call, or 0 before the first ping."""
         histogram = self._peers.meter(peer).round_trip
-        count, seconds, mean = self._pings.get(peer, (0, 0.0, 0.0))
+        count, seconds, mean_ms = self._pings.get(peer, (0, 0.0, 0.0))
         if histogram.count > count:
-            mean = 1000 * (histogram.sum - seconds) / (histogram.count - count)
-            self._pings[peer] = histogram.count, histogram.sum, mean
-        return round(mean, 3)
+            mean_ms = 1000 * (histogram.sum - seconds) / (histogram.count - count)
+            self._pings[peer] = histogram.count, histogram.sum, mean_ms
+        return round(mean_ms, 3)
 
     # The other members
 
@@ -231,6 +234,7 @@ class Overview:
     # Reports from routers
 
     def routed(self, call: UnaryCall, request: pb.RoutedRequest) -> None:
+        """Handles the Routed RPC, in which a router reports the instances to which it has begun to send traffic."""
         context = self._context
         for instance in request.instances:
             context.guard.check(call, RangeRequest(key=instance.key))
@@ -244,20 +248,23 @@ class Overview:
 
     def _all_routed(self) -> list[pb.RoutedInstance]:
         """Merges the reports of all members, newest last. Each router reports to only one member."""
-        merged: dict[tuple[bytes, int], pb.RoutedInstance] = {}
+        merged_reports: dict[tuple[bytes, int], pb.RoutedInstance] = {}
         for report in (
             *self._routed.values(),
             *(peer_report for other in self._others.values() for peer_report in other.routed),
         ):
-            _add(merged, report, report.routers)
-        return sorted(merged.values(), key=lambda entry: (entry.since_ms, entry.key))
+            _add(merged_reports, report, report.routers)
+        return sorted(merged_reports.values(), key=lambda entry: (entry.since_ms, entry.key))
 
 
-def _add(merged: dict[tuple[bytes, int], pb.RoutedInstance], report: pb.RoutedInstance, routers: int) -> None:
+def _add(
+    merged_reports: dict[tuple[bytes, int], pb.RoutedInstance], report: pb.RoutedInstance, routers: int
+) -> None:
+    """Merges a report into `merged_reports`. `routers` is the number of routers that the report stands for."""
     identity = report.key, report.since_ms
-    entry = merged.get(identity)
+    entry = merged_reports.get(identity)
     if entry is None:
-        entry = merged[identity] = pb.RoutedInstance(key=report.key, since_ms=report.since_ms)
+        entry = merged_reports[identity] = pb.RoutedInstance(key=report.key, since_ms=report.since_ms)
     entry.routers += routers
     entry.after_ms = max(entry.after_ms, report.after_ms)
 
@@ -280,11 +287,11 @@ class WatchStream(ServerStream[pb.OverviewRequest]):
         if self.is_behind:
             return
         if response.routed and self._context.auth.enabled:
-            readable = [report for report in response.routed if self._may_read(report.key)]
-            response, unfiltered = pb.OverviewResponse(), response
-            response.CopyFrom(unfiltered)
+            readable_reports = [report for report in response.routed if self._may_read(report.key)]
+            response, unfiltered_response = pb.OverviewResponse(), response
+            response.CopyFrom(unfiltered_response)
             del response.routed[:]
-            response.routed.extend(readable)
+            response.routed.extend(readable_reports)
             encoded = b""
         self._call.send(encoded or response.SerializeToString())
 

@@ -6,13 +6,13 @@ than browsers send neither Origin nor Sec-Fetch-Site, and are not affected.
 
 DNS rebinding (CVE-2018-5702) makes a foreign page look like a member's own by pointing its host name at the member's
 address. A host name is therefore trusted only if it is an IP address, has no dot, or appears in the members' client
-URLs. In addition, --host-whitelist rejects all requests for names that it does not list. Neither check applies with
-TLS, because a certificate is valid only for specific hosts.
+URLs. In addition, --host-whitelist rejects all requests for names that it does not list. Neither of these host name
+checks applies with TLS, because the member's certificate is valid only for specific hosts.
 
-A browser also presents its client certificate with the requests of any page. The certificate therefore identifies a
-user only for the members' own pages, whatever --cors allows.
+A browser presents its client certificate with the requests of every page, including foreign ones. The certificate
+therefore identifies a user only for the members' own pages, whatever --cors allows.
 
-"*" allows everything, and is the default of --host-whitelist.
+In both flags, "*" allows everything. It is the default of --host-whitelist.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class AccessControl:
         self, *, origins: Sequence[str], hosts: Sequence[str], members: Callable[[], Collection[str]] = tuple
     ) -> None:
         """`origins` are allowed in addition to the members' own origins. `members` returns the origins of the members'
-        client URLs, so that a page can fail over to another member when the one that served it is down."""
+        client URLs, so that a page can fail over to another member when the member that served the page is down."""
         self._origins = frozenset(origins)
         self._hosts = frozenset(hosts) or {ANY}
         self._members = members
@@ -74,20 +74,20 @@ class AccessControl:
         )
 
     def cors_headers(self, origin: str) -> Mapping[str, str]:
-        """Returns the CORS headers for a response to `origin`, or none if it is not allowed. `origin` is "" if the
-        request has no Origin header."""
+        """Returns the CORS headers for a response to `origin`, or no headers if that origin is not allowed. `origin` is
+        "" if the request has no Origin header."""
         if ANY in self._origins:
-            allowed = ANY
+            allowed_origin = ANY
         elif origin and (origin in self._origins or origin in self._members()):
-            allowed = origin
+            allowed_origin = origin
         else:
             return {}
         headers = {
             "Access-Control-Allow-Methods": METHODS,
-            "Access-Control-Allow-Origin": allowed,
+            "Access-Control-Allow-Origin": allowed_origin,
             "Access-Control-Allow-Headers": HEADERS,
         }
-        if allowed != ANY:
+        if allowed_origin != ANY:
             headers["Vary"] = "Origin"
         return headers
 

@@ -25,7 +25,8 @@ from kvstore.transport.tls.certificates import common_name
 LOGIN = ROOT + "/auth/authenticate"
 TARGETS = "/prometheus/targets"
 USER_HEADER = "Kvstore-Certificate-User"
-"""Tells the console which user its certificate identifies, because a page cannot read the certificate."""
+"""Tells the console which user the browser's client certificate identifies, because a web page cannot read that
+certificate."""
 _NO_SNIFFING = {"X-Content-Type-Options": "nosniff"}
 COMPRESSED_FROM_BYTES = 4 << 10
 """Smaller pages cost more to compress than to send."""
@@ -100,8 +101,8 @@ class App:
         headers = {"Content-Type": page.content_type, **page.headers}
         if page.content_type == TEXT:
             headers |= _NO_SNIFFING
-        tag = page.headers.get("ETag")
-        if tag and tag in request.headers.get("If-None-Match", ""):
+        etag = page.headers.get("ETag")
+        if etag and etag in request.headers.get("If-None-Match", ""):
             return web.Response(status=304, headers=page.headers)
         body = page.body.encode()
         if len(body) >= COMPRESSED_FROM_BYTES and accepts_gzip(request.headers.get("Accept-Encoding", "")):
@@ -115,7 +116,8 @@ class App:
         if request.method not in ("GET", "HEAD"):
             return _text(405, "Method Not Allowed\n", allow="GET, HEAD")
         # This GET reads keys, so it needs the gateway's protection against DNS rebinding. A browser omits Origin from a
-        # GET to the page's own host, but a script cannot remove Accept-Language, which Prometheus does not send.
+        # GET to the page's own host, so browsers are recognized by Accept-Language instead. A script cannot remove that
+        # header, and Prometheus does not send it.
         if "Accept-Language" in request.headers:
             origin = request.headers.get("Origin", f"{request.scheme}://{host.lower()}")
             if not self.access.origin_allowed(origin, host, secure=request.secure):

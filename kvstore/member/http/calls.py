@@ -25,8 +25,8 @@ if TYPE_CHECKING:
     from kvstore.shared.scheduler import Job, Scheduler
 
 WriteLine = Callable[..., Awaitable[None]]
-"""write(text, http) sends one line. `http` is the response status, used if this is the first line. Returns when there
-is room for more. Raises OSError if the client has disconnected."""
+"""write(text, http) sends one line. `http` is the HTTP status, which is used only if this is the first line. The call
+returns when the send buffer has room again. Raises OSError if the client has disconnected."""
 
 
 class Answer(NamedTuple):
@@ -65,7 +65,7 @@ class UnaryHttpCall(HttpCall):
     def when_cancelled(self, tell: Callable[[], None]) -> None:
         self._on_cancelled = tell
 
-    congested = False  # one request at a time, with one reply each
+    congested = False  # responses never queue up, because HTTP/1.1 handles one request at a time
 
     def when_room(self, go_on: Callable[[], None]) -> None:
         go_on()
@@ -84,7 +84,8 @@ class UnaryHttpCall(HttpCall):
             self._answer.set_result(answer)
 
     async def answer(self) -> Answer:
-        """Returns the service's response, or DEADLINE_EXCEEDED. Is canceled if the client disconnects."""
+        """Returns the service's response, or DEADLINE_EXCEEDED. This coroutine is canceled if the client
+        disconnects."""
         try:
             async with asyncio.timeout_at(self.deadline):
                 return await self._answer
@@ -139,7 +140,7 @@ class StreamHttpCall(HttpCall):
     # Called by the gateway
 
     def abandon(self) -> None:
-        """The client has disconnected: run() returns, although the service has not finished the call."""
+        """Makes run() return although the service has not finished the RPC. Called when the client has disconnected."""
         self.cancelled = True
         self._queue.clear()
         self._has_room.set()
@@ -172,13 +173,14 @@ class StreamHttpCall(HttpCall):
                 return
             self._has_work.clear()
             if has_messages:
-                handler.drained()  # may send, which sets the event again
+                handler.drained()  # the handler may send more messages, which sets _has_work again
             await self._has_work.wait()
 
 
 async def encoded(kind: type[Message], parts: list[bytes], scheduler: Scheduler | None) -> list[bytes]:
-    """Converts a response to JSON parts, and consumes `parts`. A large response is converted in a job, not in a thread:
-    a thread would hold the GIL, and the event loop would wait for the GIL after each system call."""
+    """Converts a response from protobuf chunks to JSON chunks, and empties the list `parts`. A large response is
+    converted in a job, not in a thread: a thread would hold the GIL, and the event loop would wait for the GIL after
+    each system call."""
     if scheduler is None or sum(map(len, parts)) <= WHOLE_BYTES_MAX:
         return list(reply_json(kind, parts))
     return await scheduler.run(_collected(reply_json(kind, parts)))

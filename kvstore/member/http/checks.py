@@ -1,8 +1,8 @@
 """Probes: /health as in etcd, /livez and /readyz as for Kubernetes, and /writez, which etcd does not have.
 
     livez    this member can read its state; if not, restart it
-    readyz   it also reaches a quorum, is not a learner awaiting promotion, and has no known corruption
-    writez   it would also accept a write: it has space, and its log and disk work. Writes nothing to the key space.
+    readyz   this member also reaches a quorum, is not a learner awaiting promotion, and has no known corruption
+    writez   this member would accept a write: it has space, and its log and disk work. The probe writes no keys.
 
 A check returns "" or the reason of its failure. The checks of a probe run concurrently.
 """
@@ -53,10 +53,13 @@ class Checks:
     async def health(self, query: Query) -> Page:
         """Reports healthy if no alarm is active, there is a leader, and a linearizable read succeeds.
         ?serializable=true checks only this member."""
-        excluded, is_serializable = query.get("exclude", ()), query.get("serializable", [""])[0] == "true"
+        excluded_names, is_serializable = (
+            query.get("exclude", ()),
+            query.get("serializable", [""])[0] == "true",
+        )
         reason = ""
         alarms = [AlarmType.Name(alarm.alarm) for alarm in self._context.machine.alarms]
-        alarm = next((name for name in alarms if name not in excluded), "")
+        alarm = next((name for name in alarms if name not in excluded_names), "")
         if alarm:
             reason = f"ALARM {alarm}"
         elif not is_serializable and not self._context.driver.leader_id:
@@ -77,24 +80,24 @@ class Checks:
     async def linearizable_read(self) -> str:
         done: asyncio.Future[errors.StoreError | None] = asyncio.get_running_loop().create_future()
 
-        def answered(problem: errors.StoreError | None) -> None:
+        def on_read_done(problem: errors.StoreError | None) -> None:
             if not done.done():
                 done.set_result(problem)
 
-        self._context.driver.read(answered)
+        self._context.driver.read(on_read_done)
         problem = await done
         return "" if problem is None else problem.text
 
     async def data_corruption(self) -> str:
-        alarmed = any(alarm.alarm == AlarmType.CORRUPT for alarm in self._context.machine.alarms)
-        return "alarm activated: CORRUPT" if alarmed else ""
+        has_alarm = any(alarm.alarm == AlarmType.CORRUPT for alarm in self._context.machine.alarms)
+        return "alarm activated: CORRUPT" if has_alarm else ""
 
     async def non_learner(self) -> str:
         conf = self._context.driver.node.conf
-        learner = self._context.member_id in (*conf.learners, *conf.learners_next)
+        is_learner = self._context.member_id in (*conf.learners, *conf.learners_next)
         record = self._context.machine.cluster.members.get(self._context.member_id)
         is_read_only = record is not None and record.read_only  # a read-only member is never promoted
-        return "not supported for learner" if learner and not is_read_only else ""
+        return "not supported for learner" if is_learner and not is_read_only else ""
 
     async def leader(self) -> str:
         return "" if self._context.driver.leader_id else "no leader"
@@ -119,9 +122,9 @@ class Checks:
     async def log(self) -> str:
         """Checks that everything submitted to the write-ahead log so far becomes durable."""
         driver = self._context.driver
-        target, loop = driver.submitted_to, asyncio.get_running_loop()
+        target_position, loop = driver.submitted_to, asyncio.get_running_loop()
         deadline = loop.time() + STALL_TIMEOUT_S
-        while driver.persisted_to < target:
+        while driver.persisted_to < target_position:
             if loop.time() > deadline:
                 return f"the write-ahead log has stalled for {STALL_TIMEOUT_S:g} s"
             await asyncio.sleep(POLL_INTERVAL_S)
@@ -147,22 +150,26 @@ class Checks:
 def probe_routes(root: str, checks: Mapping[str, Check], meter: HealthMeter | None = None) -> list[Route]:
     """Returns the route of a probe, and a route under it for each of its checks."""
 
-    async def run(chosen: Mapping[str, Check], query: Query) -> Page:
-        reasons = await asyncio.gather(*(check() for check in chosen.values()))
+    async def run(selected_checks: Mapping[str, Check], query: Query) -> Page:
+        reasons = await asyncio.gather(*(check() for check in selected_checks.values()))
         if meter is not None:
-            for name, reason in zip(chosen, reasons):
+            for name, reason in zip(selected_checks, reasons):
                 meter.record_check(root.lstrip("/"), name, not reason)
-        return _result_page(chosen, reasons, query)
+        return _result_page(selected_checks, reasons, query)
 
     async def run_probe(query: Query) -> Page:
-        allowed, excluded = _names(query, "allowlist"), _names(query, "exclude")
-        if allowed and excluded:
+        allowed_names, excluded_names = _names(query, "allowlist"), _names(query, "exclude")
+        if allowed_names and excluded_names:
             return Page("only one of allowlist and exclude can be given\n", 400)
-        unknown = ", ".join(sorted(allowed - checks.keys()))
-        if unknown:  # answering ok without running the requested check would be wrong
-            return Page(f"unknown check {unknown}; the checks are {', '.join(checks)}\n", 400)
-        chosen = [name for name in checks if (name in allowed if allowed else name not in excluded)]
-        return await run({name: checks[name] for name in chosen}, query)
+        unknown_names = ", ".join(sorted(allowed_names - checks.keys()))
+        if unknown_names:  # answering ok without running the requested check would be wrong
+            return Page(f"unknown check {unknown_names}; the checks are {', '.join(checks)}\n", 400)
+        selected_checks = [
+            name
+            for name in checks
+            if (name in allowed_names if allowed_names else name not in excluded_names)
+        ]
+        return await run({name: checks[name] for name in selected_checks}, query)
 
     single_check_routes = [
         Route(f"{root}/{name}", partial(run, {name: check})) for name, check in checks.items()

@@ -3,9 +3,9 @@
     unary     the first JSON value in the body ─► one JSON reply
     stream    each JSON object in the body, as it arrives ─► lines of {"result": …}; the last may be {"error": …}
 
-A stream starts with its first request. Earlier failures are reported as for unary calls, and the status can differ
-from 200 until the first line is sent. A watch ends when the client disconnects, not at the end of the body.
-"""
+A stream starts with its first request. A failure before that request is reported in the same way as for a unary call.
+The HTTP status is sent with the first line, so later failures have status 200. A watch ends when the client
+disconnects, not at the end of the body."""
 
 from __future__ import annotations
 
@@ -65,7 +65,8 @@ class Gateway:
         scheduler: Scheduler | None = None,
         certificate_user: Callable[[web.Request], str] = lambda request: "",
     ) -> None:
-        """`certificate_user` returns the user as whom a request without a token runs, or "" if there is none."""
+        """`certificate_user` returns the user that a request's client certificate identifies, or "". That user applies
+        to requests without a token."""
         self.certificate_user = certificate_user
         self._scheduler = scheduler
         self._methods = methods
@@ -231,7 +232,7 @@ class Gateway:
             return
         handler = _call_service(lambda: method.opener(call))
         self._streams.add(call)
-        forwarding = asyncio.create_task(_forward_requests(call, handler, binding, first_request, requests))
+        forward_task = asyncio.create_task(_forward_requests(call, handler, binding, first_request, requests))
         try:
             async with asyncio.timeout_at(call.deadline):
                 await call.run(handler, binding.reply, write, self._scheduler)
@@ -244,7 +245,7 @@ class Gateway:
                 await _fail(write, call.ending.status, call.ending.text)
         finally:
             self._streams.discard(call)
-            forwarding.cancel()
+            forward_task.cancel()
             if call.ending is None:
                 call.abandon()
                 handler.cancelled()
@@ -281,7 +282,7 @@ async def _forward_requests(
                     handler.message(data)
         handler.half_closed()
         if not binding.client_streams:
-            async for _ in requests:  # only to notice the end of a websocket
+            async for _ in requests:  # discard further requests, but notice when a WebSocket closes
                 pass
     except ClientGone:
         call.abandon()
@@ -334,7 +335,7 @@ async def _response(
     while parts:  # freeing all parts at the end would stall the event loop
         await response.write(parts.pop())
         if scheduler is not None:
-            await wait_for_turn(scheduler)  # write() does not wait for a client that reads fast enough
+            await wait_for_turn(scheduler)  # write() never yields to the event loop if the client reads fast
     await response.write_eof()
     return response
 
@@ -357,9 +358,9 @@ def metadata_of(request: web.Request) -> Mapping[str, str]:
     """Returns the RPC's metadata: the token, and the first Grpc-Metadata-<name> header of each name."""
     metadata: dict[str, str] = {}
     for name, value in request.headers.items():
-        lowered = name.lower()
-        if lowered.startswith(METADATA_PREFIX):
-            metadata.setdefault(lowered[len(METADATA_PREFIX) :], value)
+        lowercase_name = name.lower()
+        if lowercase_name.startswith(METADATA_PREFIX):
+            metadata.setdefault(lowercase_name[len(METADATA_PREFIX) :], value)
     authorization = request.headers.get("Authorization", "")
     protocol = request.headers.get("Sec-WebSocket-Protocol", "")
     if not authorization and "Bearer" in protocol:

@@ -48,8 +48,8 @@ class BadRequest(ValueError):
 def parse(text: bytes) -> object:
     """Returns the first JSON value in `text`, and ignores the rest, as etcd does. Empty input counts as {}."""
     try:
-        decoded = text.decode("utf-8").lstrip(" \t\r\n")
-        return _decoder.raw_decode(decoded)[0] if decoded else {}
+        json_text = text.decode("utf-8").lstrip(" \t\r\n")
+        return _decoder.raw_decode(json_text)[0] if json_text else {}
     except UnicodeDecodeError as error:
         raise BadRequest(f"invalid JSON: not UTF-8 at byte {error.start}") from None
     except json.JSONDecodeError as error:
@@ -65,17 +65,17 @@ def to_message(value: object, kind: type[M]) -> M:
     message = kind()
     if value is None:
         return message
-    checked = _message(value, cast(Descriptor, kind.DESCRIPTOR), "", 0)
+    checked_fields = _message(value, cast(Descriptor, kind.DESCRIPTOR), "", 0)
     try:
-        json_format.ParseDict(checked, message)
+        json_format.ParseDict(checked_fields, message)
     except json_format.ParseError as error:
         raise BadRequest(f"invalid request: {error}") from None
     return message
 
 
 def reply_json(kind: type[Message], parts: list[bytes]) -> Iterator[bytes]:
-    """Converts an encoded response, given as consecutive parts, to JSON. Each yielded part takes about a millisecond.
-    The list is emptied along the way, because freeing all parts at the end would stall the event loop."""
+    """Converts an encoded response, given as consecutive parts, to JSON. Producing each yielded chunk takes about a
+    millisecond. `parts` is emptied along the way, because freeing all parts at the end would stall the event loop."""
     return _object(kind, _PartsReader(parts), sum(map(len, parts)))
 
 
@@ -87,19 +87,19 @@ class _PartsReader:
         self._parts, self._data, self.at = parts, b"", 0
 
     def peek(self, size: int) -> bytes:
-        missing, more = self.at + size - len(self._data), []
-        while missing > 0 and self._parts:
-            more.append(self._parts.pop())
-            missing -= len(more[-1])
-        if more:
-            self._data, self.at = b"".join([self._data[self.at :], *more]), 0
+        missing_bytes, new_parts = self.at + size - len(self._data), []
+        while missing_bytes > 0 and self._parts:
+            new_parts.append(self._parts.pop())
+            missing_bytes -= len(new_parts[-1])
+        if new_parts:
+            self._data, self.at = b"".join([self._data[self.at :], *new_parts]), 0
         return self._data[self.at : self.at + size]
 
 
 def _object(kind: type[Message], encoded: _PartsReader, size: int) -> Iterator[bytes]:
     """Yields the JSON of the message in the next `size` bytes."""
     separator = "{"  # what precedes the next field's name
-    open_list = ""  # the repeated field to which the last part belongs
+    open_list = ""  # the name of the repeated field whose JSON array is still open
     for name, is_list, value in _fields(kind, encoded, size):
         if name == open_list:  # more elements of the same list
             start = ","
@@ -131,8 +131,12 @@ def _fields(
                 if field.message_type is None:
                     yield field.name, field.is_repeated, _base64(encoded, chunk_bytes - content_offset)
                 else:
-                    inner = message_factory.GetMessageClass(cast(Descriptor, field.message_type))
-                    yield field.name, field.is_repeated, _object(inner, encoded, chunk_bytes - content_offset)
+                    nested_type = message_factory.GetMessageClass(cast(Descriptor, field.message_type))
+                    yield (
+                        field.name,
+                        field.is_repeated,
+                        _object(nested_type, encoded, chunk_bytes - content_offset),
+                    )
                 continue
             while chunk_bytes < (end := end_of_field(window, chunk_bytes)) <= PIECE_BYTES:
                 chunk_bytes = end
@@ -165,6 +169,8 @@ _decoder = json.JSONDecoder(parse_constant=_reject_constant)
 
 
 def _message(value: object, kind: Descriptor, path: str, depth: int) -> dict[str, Any]:
+    """Checks a JSON value against a message type, and returns its known fields in normalized form. `path` locates the
+    value for error messages. Raises BadRequest."""
     if not isinstance(value, dict):
         raise _type_error(path, "a JSON object", value)
     if depth > DEPTH_MAX:
@@ -173,29 +179,29 @@ def _message(value: object, kind: Descriptor, path: str, depth: int) -> dict[str
     if fields_by_name is None:
         fields_by_name = {name: field for field in kind.fields for name in (field.name, field.json_name)}
         _FIELDS_BY_NAME[kind.full_name] = fields_by_name
-    checked: dict[str, Any] = {}
-    chosen: dict[str, str] = {}  # oneof -> the first field given for it
+    checked_fields: dict[str, Any] = {}
+    oneof_choices: dict[str, str] = {}  # oneof -> the first field given for it
     for name, field_value in value.items():
         field = fields_by_name.get(name)
         if field is None or field_value is None:
             continue
         field_path = f"{path}.{name}" if path else name
         if field.containing_oneof is not None:
-            other = chosen.setdefault(field.containing_oneof.name, field.name)
+            other = oneof_choices.setdefault(field.containing_oneof.name, field.name)
             if other != field.name:
                 raise BadRequest(
                     f"invalid request: {_subject(path)}can have only one of {other} and {field.name}"
                 )
         if not field.is_repeated:
-            checked[name] = _check_value(field_value, field, field_path, depth)
+            checked_fields[name] = _check_value(field_value, field, field_path, depth)
         elif isinstance(field_value, list):
-            checked[name] = [
+            checked_fields[name] = [
                 _check_value(element, field, f"{field_path}[{i}]", depth)
                 for i, element in enumerate(field_value)
             ]
         else:
             raise _type_error(field_path, "a JSON array", field_value)
-    return checked
+    return checked_fields
 
 
 def _check_value(value: object, field: FieldDescriptor, path: str, depth: int) -> object:
@@ -217,19 +223,19 @@ def _check_value(value: object, field: FieldDescriptor, path: str, depth: int) -
 
 
 def _bytes(value: object, path: str) -> str:
-    """The value as standard base64 with padding, which json_format decodes correctly."""
+    """Returns the value as standard base64 with padding, which json_format decodes correctly."""
     if not isinstance(value, str):
         raise _type_error(path, "a base64 string", value)
-    padded = value.translate(_TO_STANDARD_BASE64)
-    standard = padded.rstrip("=")
-    if len(padded) - len(standard) not in (0, -len(standard) % 4):
+    translated_text = value.translate(_TO_STANDARD_BASE64)
+    standard_text = translated_text.rstrip("=")
+    if len(translated_text) - len(standard_text) not in (0, -len(standard_text) % 4):
         raise BadRequest(f"invalid request: {_subject(path)}must be base64")
-    standard += "=" * (-len(standard) % 4)
+    standard_text += "=" * (-len(standard_text) % 4)
     try:
-        base64.b64decode(standard, validate=True)
+        base64.b64decode(standard_text, validate=True)
     except (binascii.Error, ValueError):
         raise BadRequest(f"invalid request: {_subject(path)}must be base64") from None
-    return standard
+    return standard_text
 
 
 def _integer(value: object, path: str) -> int:
@@ -243,8 +249,8 @@ def _integer(value: object, path: str) -> int:
         return int(value)
     if isinstance(value, int) and not isinstance(value, bool):
         return value
-    shown = json.dumps(value)[:40] if isinstance(value, (str, float)) else _type_name(value)
-    raise BadRequest(f"invalid request: {_subject(path)}must be an integer, not {shown}")
+    value_text = json.dumps(value)[:40] if isinstance(value, (str, float)) else _type_name(value)
+    raise BadRequest(f"invalid request: {_subject(path)}must be an integer, not {value_text}")
 
 
 def _enum(value: object, kind: EnumDescriptor, path: str) -> object:
@@ -262,8 +268,8 @@ def _enum(value: object, kind: EnumDescriptor, path: str) -> object:
     raise _type_error(path, "a name or a number", value)
 
 
-def _type_error(path: str, wanted: str, value: object) -> BadRequest:
-    return BadRequest(f"invalid request: {_subject(path)}must be {wanted}, not {_type_name(value)}")
+def _type_error(path: str, expected: str, value: object) -> BadRequest:
+    return BadRequest(f"invalid request: {_subject(path)}must be {expected}, not {_type_name(value)}")
 
 
 def _subject(path: str) -> str:

@@ -1,8 +1,7 @@
-"""Splits a streamed body into its JSON objects, which may be on separate lines or not.
+"""Splits a streamed body into its JSON objects, with or without line breaks between them.
 
-Pure. Each byte is scanned once, however the body is fragmented. Only finds where objects end: json_mapping.parse()
-checks whether they are well formed.
-"""
+This module does no I/O. Each byte is scanned once, no matter how the body is fragmented. The scan only finds where
+objects end, and json_mapping.parse() checks whether they are well formed."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
 """Creates an OpenAPI 3.1 document from the proto descriptors, and a page that shows it in a browser.
 
-Each message is a schema with its full name. The same schema describes requests and replies. So formats that only
-requests may use (numbers for 64-bit integers, camelCase) are left out.
-"""
+Each message is a schema with its full name. One schema describes a message in both requests and responses, so it omits
+the notations that only requests may use (numbers for 64-bit integers, and camelCase names)."""
 
 from __future__ import annotations
 
@@ -172,10 +171,11 @@ def _schema_of(kind: type[Message], schemas: dict[str, Any]) -> dict[str, Any]:
 
 
 def _reference(kind: Descriptor, schemas: dict[str, Any]) -> dict[str, Any]:
-    """Adds the message and all messages it refers to, and returns a reference."""
+    """Adds the schemas of a message and of all messages that it refers to, and returns a $ref to the message's
+    schema."""
     if kind.full_name not in schemas:
         schema: dict[str, Any] = {"type": "object"}
-        schemas[kind.full_name] = schema  # before its fields, which may refer to it
+        schemas[kind.full_name] = schema  # registered first, because a field may refer back to this message
         if kind.fields:
             schema["properties"] = {field.name: _field(field, schemas) for field in kind.fields}
         for group in kind.oneofs:

@@ -3,8 +3,7 @@
     /v3/<service>/<method in lower case>     KV.DeleteRange -> /v3/kv/deleterange
 
 Methods of a group, such as MemberAdd and UserGet, have the group as a path segment (/v3/cluster/member/add). If a
-method's name begins with its service, that part is dropped (LeaseGrant -> /v3/lease/grant).
-"""
+method's name begins with the service's name, that prefix is dropped (LeaseGrant -> /v3/lease/grant)."""
 
 from __future__ import annotations
 
@@ -50,7 +49,7 @@ _GROUPED = re.compile(r"(Member|User|Role)([A-Z].*)")
 
 @dataclass(frozen=True)
 class Binding:
-    """One method of the gateway. paths[0] is the documented path, the others are older ones."""
+    """One method of the gateway. paths[0] is its documented path, and any other paths are deprecated aliases."""
 
     paths: tuple[str, ...]
     method: str  # such as "/etcdserverpb.KV/Put"
@@ -65,7 +64,7 @@ class Binding:
 
 
 def bindings() -> Iterator[Binding]:
-    """All methods with a JSON path, in the order of the descriptors."""
+    """Yields all methods with a JSON path, in the order of the descriptors."""
     for file in _FILES:
         for service in file.services_by_name.values():
             for method in service.methods:
@@ -101,7 +100,7 @@ def _derived(service: str, method: MethodDescriptor) -> str:
     name = method.name
     if name.startswith(service) and name != service and name[len(service)].isupper():
         name = name[len(service) :]
-    grouped = _GROUPED.fullmatch(name)
-    if grouped:
-        return f"/{service.lower()}/{grouped[1].lower()}/{grouped[2].lower()}"
+    group_match = _GROUPED.fullmatch(name)
+    if group_match:
+        return f"/{service.lower()}/{group_match[1].lower()}/{group_match[2].lower()}"
     return f"/{service.lower()}/{name.lower()}"

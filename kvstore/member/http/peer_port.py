@@ -1,4 +1,4 @@
-"""The plain HTTP pages that etcd has on its peer URLs, for scripts, probes and tools that know only these URLs."""
+"""Serves the plain HTTP pages that etcd has on its peer URLs, for scripts and probes that know only these URLs."""
 
 from __future__ import annotations
 
@@ -49,6 +49,7 @@ class PeerPages:
         return Page("false", content_type="text/plain", headers=self._headers)
 
     async def leases(self, query: Query) -> Page:
-        """Responds with 405. etcd's followers renew leases at their leader, and may still send renewals here after this
-        member has replaced that leader. A follower would take a 404 to mean that the lease has expired."""
+        """Responds with 405. etcd's followers forward lease renewals to their leader. During a migration, they may
+        still send renewals to this address after this member has replaced the etcd leader. A follower would take a 404
+        to mean that the lease has expired."""
         return Page("Method Not Allowed\n", 405)

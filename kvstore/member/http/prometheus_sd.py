@@ -1,8 +1,8 @@
 """Lists the announced instances in the format of Prometheus's HTTP service discovery (http_sd).
 
-The keys are read with the same RPCs as any client's, so the caller's permissions apply. Every failure is an HTTP error
-and never a shorter list, because Prometheus keeps its targets after an error but drops those that a list omits.
-"""
+The keys are read with the RPCs that any client uses, so the caller's permissions apply. A failure always results in an
+HTTP error and never in a partial list, because Prometheus keeps its targets after an error, but drops the targets that
+a list omits."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ STEP_KEYS = 50
 MAX_BYTES = 32 << 20
 """The limit on the keys and values that one request reads. It is enough for about 100,000 instances."""
 MAX_SERVICES = 100  # in one request's filter
-MAX_READERS = 2  # further requests wait
+MAX_READERS = 2  # the number of requests that may read keys concurrently
 MAX_TOKENS = 64  # the number of cached tokens
 TIMEOUT_S = 10.0
 _NEEDS_LOGIN = {errors.NoUserName.text, errors.InvalidAuthToken.text, errors.AuthStoreOld.text}
@@ -46,7 +46,8 @@ class PrometheusTargets:
     def __init__(self, gateway: Gateway) -> None:
         self._gateway = gateway
         self._readers = asyncio.Semaphore(MAX_READERS)
-        # By the hash of the credentials. Without this cache, every refresh would hash a password and write to the log.
+        # The tokens, keyed by the hash of the credentials. Without this cache, every refresh would hash a password and
+        # write to the log.
         self._tokens: dict[bytes, str] = {}
 
     async def serve(self, request: web.Request) -> web.Response:
@@ -66,9 +67,9 @@ class PrometheusTargets:
                     f"{refusal.text}; check basic_auth in Prometheus, or that its client certificate names a user",
                 ) from None
             if refusal.status == Status.PERMISSION_DENIED:
-                needed = ", ".join(key_prefix.decode() for key_prefix in prefixes)
+                prefixes_text = ", ".join(key_prefix.decode() for key_prefix in prefixes)
                 raise Refused(
-                    refusal.status, f"{refusal.text}; the user must be able to read {needed}"
+                    refusal.status, f"{refusal.text}; the user must be able to read {prefixes_text}"
                 ) from None
             raise
         return web.Response(body=body, content_type=JSON, headers={"Cache-Control": "no-store"})
@@ -150,8 +151,10 @@ def target_group(instance: Instance) -> dict[str, object]:
 
 def _prefixes(request: web.Request) -> list[bytes]:
     """Returns the key prefixes that the query selects. Raises Refused."""
-    if unknown := sorted(set(request.query) - {"service"}):
-        raise Refused(Status.INVALID_ARGUMENT, f"unknown parameter {unknown[0]!r}: expected service=NAME")
+    if unknown_parameters := sorted(set(request.query) - {"service"}):
+        raise Refused(
+            Status.INVALID_ARGUMENT, f"unknown parameter {unknown_parameters[0]!r}: expected service=NAME"
+        )
     services = sorted(set(request.query.getall("service", ())))
     if len(services) > MAX_SERVICES:
         raise Refused(

@@ -54,7 +54,7 @@ class LazyHttp:
         try:
             return await self._loading
         except Exception:
-            self._loading = None  # the next request tries again: there may have been no file descriptor left
+            self._loading = None  # let the next request retry, because errors such as EMFILE are temporary
             raise
 
     async def _load(self) -> web.AppRunner:

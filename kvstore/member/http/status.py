@@ -39,17 +39,17 @@ def http_status(status: int) -> int:
 
 
 def error_body(status: int, message: str) -> str:
-    """The body for a failed call."""
+    """Returns the response body for a failed RPC."""
     return _line({"error": message, "code": int(status), "message": message, "details": []})
 
 
 def stream_error(status: int, message: str) -> str:
-    """The last line of a stream that failed."""
-    number = http_status(status)
-    phrase = "Client Closed Request" if number == 499 else HTTPStatus(number).phrase
+    """Returns the last line of a stream that failed."""
+    http_code = http_status(status)
+    phrase = "Client Closed Request" if http_code == 499 else HTTPStatus(http_code).phrase
     error = {
         "grpc_code": int(status),
-        "http_code": number,
+        "http_code": http_code,
         "message": message,
         "http_status": phrase,
         "code": int(status),

@@ -1,5 +1,5 @@
-"""Converts a Reading to Prometheus text. Imports prometheus-client, so nothing may import this module before the first
-scrape.
+"""Converts a Reading (a snapshot of the metrics) to Prometheus text. This module imports prometheus-client, which costs
+memory and startup time, so it must not be imported before the first scrape.
 
 names.py has the names and help texts. Histograms have etcd's buckets.
 """
@@ -33,7 +33,7 @@ OPERATIONS = {
     Kind.MEMBER_PUBLISH: "ClusterMemberAttrSet",
     Kind.TOKEN_GRANT: "Authenticate",
 }
-"""etcd's names of commands, where they differ from ours."""
+"""etcd's names of commands, where they differ from the names in Kind."""
 REQUEST_TYPES = {
     "/etcdserverpb.KV/Range": "range",
     "/etcdserverpb.KV/Put": "put",
@@ -54,8 +54,8 @@ Samples = Iterable[tuple[Sequence[str], float]]
 """Pairs of label values and a sample value."""
 Lines = Iterator[str]
 """Output lines, generated lazily so that the event loop can do other work in between. prometheus-client does not render
-the lines, because it renders an entire family in one call and requires counter names to end in _total, which some of
-etcd's do not."""
+the lines, because it renders an entire metric family in one call. It also requires counter names to end in _total, and
+some of etcd's names do not."""
 _ESCAPES = str.maketrans({"\\": r"\\", "\n": r"\n", '"': r"\""})
 
 
@@ -95,14 +95,14 @@ def _families(reading: Reading, scrapes: Sequence[int]) -> Iterator[Lines]:
     yield _family("etcd_server_healthchecks_total", check_results)
     yield _family("etcd_server_feature_enabled", reading.features.items())
     alarms = sorted(reading.alarms.items())
-    raised = [((f"{node:x}", AlarmType.Name(kind)), is_raised) for (node, kind), is_raised in alarms]
-    yield _family("etcd_debugging_server_alarms", raised)
+    alarm_samples = [((f"{node:x}", AlarmType.Name(kind)), is_raised) for (node, kind), is_raised in alarms]
+    yield _family("etcd_debugging_server_alarms", alarm_samples)
     yield from _quotas(reading)
     # A running member of an earlier release may load this module after an upgrade, and its context lacks the attribute.
     context = reading.sources.context
     expiries = context.expiries() if hasattr(context, "expiries") else ()
-    dates = [((expiry.side, expiry.kind, expiry.file), expiry.not_after_s) for expiry in expiries]
-    yield _family("kvstore_certificate_expiration_timestamp_seconds", dates)
+    expiry_samples = [((expiry.side, expiry.kind, expiry.file), expiry.not_after_s) for expiry in expiries]
+    yield _family("kvstore_certificate_expiration_timestamp_seconds", expiry_samples)
     yield _family("etcd_debugging_store_reads_total", [(["getRecursive"], 0)])
     yield _family("etcd_debugging_store_writes_total", [(["create"], 0), (["set"], 0)])
     yield _family("etcd_network_server_stream_failures_total")
@@ -156,8 +156,10 @@ def _histograms(reading: Reading) -> Iterator[Lines]:
             yield _histogram(name, [((), Histogram(EMPTY.get(name, DISK_SECONDS)))])
     for name, histogram in reading.histograms.items():
         yield _histogram(name, [((), histogram)])
-    applied = sorted(state.apply_seconds.copy().items())
-    times = [(("v3", _operation(kind), str(ok).lower()), histogram) for (kind, ok), histogram in applied]
+    apply_histograms = sorted(state.apply_seconds.copy().items())
+    times = [
+        (("v3", _operation(kind), str(ok).lower()), histogram) for (kind, ok), histogram in apply_histograms
+    ]
     yield _histogram("etcd_server_apply_duration_seconds", times)
     yield _histogram("etcd_server_range_duration_seconds", zip((["false"], ["true"]), state.range_seconds))
 
@@ -173,9 +175,11 @@ def _operation(kind: int) -> str:
 def _peers(reading: Reading) -> Iterator[Lines]:
     own_id = f"{reading.sources.context.member_id:x}"
     peers = [(f"{node:x}", meter) for node, meter in reading.peers]
-    connected = [((own_id, f"{node:x}"), is_connected) for node, is_connected in reading.active_peers]
-    yield _family("etcd_network_active_peers", connected)
-    yield _family("etcd_network_known_peers", [(labels, 1) for labels, _ in connected])
+    connection_samples = [
+        ((own_id, f"{node:x}"), is_connected) for node, is_connected in reading.active_peers
+    ]
+    yield _family("etcd_network_active_peers", connection_samples)
+    yield _family("etcd_network_known_peers", [(labels, 1) for labels, _ in connection_samples])
     yield _family(
         "etcd_network_disconnected_peers_total",
         [((own_id, node), meter.disconnects) for node, meter in peers],
@@ -199,15 +203,15 @@ def _peers(reading: Reading) -> Iterator[Lines]:
 
 def _quotas(reading: Reading) -> Iterator[Lines]:
     """Yields the quota metrics, which etcd does not have. A limit that is not set has no sample."""
-    limits, usage, refused = [], [], []
+    limits, usage, refusal_samples = [], [], []
     for prefix, record, refusals in reading.quotas:
         limit_by_name = {"bytes": record.bytes_max, "keys": record.keys_max, "qps": record.qps_max}
         limits += [((prefix, name), limit) for name, limit in limit_by_name.items() if limit]
-        refused += [((prefix, name), refusals[name]) for name in limit_by_name]
+        refusal_samples += [((prefix, name), refusals[name]) for name in limit_by_name]
         usage += [((prefix, "bytes"), record.used_bytes), ((prefix, "keys"), record.used_keys)]
     yield _family("kvstore_quota_limit", limits)
     yield _family("kvstore_quota_used", usage)
-    yield _family("kvstore_quota_refusals_total", refused)
+    yield _family("kvstore_quota_refusals_total", refusal_samples)
 
 
 def _instances(numbers: Mapping[tuple[str, str], int]) -> Lines:
@@ -257,10 +261,10 @@ def _calls(reading: Reading) -> Iterator[Lines]:
         for path, is_stream in reading.paths.items()
     ]
     yield _family("grpc_server_started_total", [(method.labels, method.started) for method in methods])
-    handled = (
+    handled_samples = (
         ([*method.labels, code], count) for method in methods for code, count in zip(CODES, method.codes)
     )
-    yield _family("grpc_server_handled_total", handled)
+    yield _family("grpc_server_handled_total", handled_samples)
     yield _family("grpc_server_msg_received_total", [(method.labels, method.received) for method in methods])
     yield _family("grpc_server_msg_sent_total", [(method.labels, method.sent) for method in methods])
     unary = [method for method in methods if method.kind == "unary"]

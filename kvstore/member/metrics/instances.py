@@ -1,8 +1,7 @@
 """Counts the announced instances by service and state, for /metrics.
 
-A service whose last instance is gone is reported for another day with zero ready instances. Without a sample, an alert
-would never fire, or would clear while the service is still down.
-"""
+A service whose last instance is gone is reported for another day with zero ready instances. If its time series
+disappeared instead, an alert on the count would never fire, or would clear while the service is still down."""
 
 from __future__ import annotations
 
@@ -33,10 +32,10 @@ class InstanceCounts:
         """Returns the instance counts by (service, state). `stored` holds the encoded KeyValues under instance.ROOT by
         key, and `announced` is Context.announced."""
         with self._lock:
-            deleted = self._stored.keys() - stored.keys()
-            changed = [key for key, encoded in stored.items() if self._stored.get(key) != encoded]
-            self._table.apply(Item(key, None) for key in deleted)
-            self._table.apply(Item(key, KeyValue.FromString(stored[key]).value) for key in changed)
+            deleted_keys = self._stored.keys() - stored.keys()
+            changed_keys = [key for key, encoded in stored.items() if self._stored.get(key) != encoded]
+            self._table.apply(Item(key, None) for key in deleted_keys)
+            self._table.apply(Item(key, KeyValue.FromString(stored[key]).value) for key in changed_keys)
             self._stored = stored
             counts = Counter((instance.service, instance.state.value) for _, instance in self._table)
             for key, seen_at in announced.items():

@@ -42,8 +42,8 @@ class MetricsPage:
         if self._instances is None:
             self._instances = await loop.run_in_executor(None, _load)
         context = self._sources.context
-        stored = await context.machine.scheduler.run(self._sources.stored_instances())
-        count = partial(self._instances.count, stored, dict(context.announced), context.now())
+        instance_records = await context.machine.scheduler.run(self._sources.stored_instances())
+        count = partial(self._instances.count, instance_records, dict(context.announced), context.now())
         try:
             text = await self._text(count)
         except Exception:
@@ -57,11 +57,11 @@ class MetricsPage:
 
         loop = asyncio.get_running_loop()
         instances = await loop.run_in_executor(None, count)
-        process = await loop.run_in_executor(None, families.process_text)
+        process_metrics = await loop.run_in_executor(None, families.process_text)
         scheduler = self._sources.context.machine.scheduler
 
         def render() -> Job[str]:
-            parts = [process]
+            parts = [process_metrics]
             lines = families.lines(self._sources.read(), instances, (self._succeeded, self._failed))
             for batch in scheduler.budget.batches(lines):
                 parts += batch
@@ -72,7 +72,7 @@ class MetricsPage:
 
 
 def _load() -> InstanceCounts:
-    from kvstore.member.metrics import families  # noqa: F401  takes 10 ms or more
+    from kvstore.member.metrics import families  # noqa: F401  imported in this thread, because it takes 10 ms or more
     from kvstore.member.metrics.instances import InstanceCounts
 
     return InstanceCounts()

@@ -91,7 +91,8 @@ class Sources:
         values = {name: attrgetter(row.attribute)(parts) for name, row in ROWS.items() if row.attribute}
         histograms = {name: value for name, value in values.items() if isinstance(value, Histogram)}
         numbers = {name: value for name, value in values.items() if name not in histograms}
-        # Not an attribute in names.py, because members of earlier releases lack this meter.
+        # names.py cannot name this meter, because a running member of an earlier release may load that table and lacks
+        # the meter.
         histograms["etcd_disk_backend_defrag_duration_seconds"] = parts.meter.defragment_seconds
         return Reading(
             sources=self,
@@ -142,13 +143,13 @@ class Sources:
     def _alarms(self) -> dict[tuple[int, AlarmType], bool]:
         machine = self.context.machine
         kinds = (AlarmType.NOSPACE, AlarmType.CORRUPT)
-        raised = {(alarm.memberID, alarm.alarm): True for alarm in machine.alarms}
-        return {(node, kind): False for node in machine.cluster.members for kind in kinds} | raised
+        active_alarms = {(alarm.memberID, alarm.alarm): True for alarm in machine.alarms}
+        return {(node, kind): False for node in machine.cluster.members for kind in kinds} | active_alarms
 
     def parts(self) -> SimpleNamespace:
         """Returns the namespace in which the attribute paths of names.py are resolved."""
         machine = self.context.machine
-        others = {
+        extra_objects = {
             # The paths of names.py must also resolve in a member of an earlier release, so they keep these names.
             "machine": SimpleNamespace(
                 applied_index=machine.applied_index,
@@ -165,7 +166,7 @@ class Sources:
             "hub": machine.hub,
             "driver": self.context.driver,
         }
-        return SimpleNamespace(**vars(self), **others)
+        return SimpleNamespace(**vars(self), **extra_objects)
 
     def _server(self) -> dict[str, float]:
         context, driver, behind_s = self.context, self.context.driver, self.archive_behind_s
@@ -174,7 +175,7 @@ class Sources:
             "etcd_server_has_leader": bool(driver.leader_id),
             "etcd_server_is_learner": is_learner(driver.node.conf, context.member_id),
             "etcd_server_quota_backend_bytes": max(0, context.config.quota_backend_bytes),
-            "etcd_server_snapshot_apply_in_progress_total": 0,  # installed without returning to the loop
+            "etcd_server_snapshot_apply_in_progress_total": 0,  # no scrape can observe an installation
             **({} if behind_s is None else {"kvstore_archive_behind_seconds": behind_s()}),
         }
 

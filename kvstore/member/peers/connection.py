@@ -5,9 +5,8 @@
       ◄── WELCOME(rejection, or its own hello)   closes after a rejection
       WELCOME(rejection, or empty) ────────────► only if the acceptor has sent its own hello
 
-A member sends nothing else before the other end has accepted it. The accepting end is in transport.py, which
-decides who is accepted.
-"""
+The channel states the purpose of the connection (protocol.py). A member sends nothing else before the other end has
+accepted it. The accepting end is in transport.py, which decides who is accepted."""
 
 from __future__ import annotations
 
@@ -69,7 +68,8 @@ class Connection(asyncio.Protocol):
 
     def __init__(self) -> None:
         self.transport: asyncio.Transport | None = None
-        self.hello: PeerHello | None = None  # from the other end; acceptors of minor version 0 send none
+        # The other end's hello; an acceptor with minor protocol version 0 sends none.
+        self.hello: PeerHello | None = None
         self.meter: PeerMeter | None = None
         self.lost: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._parser = FrameParser()
@@ -296,11 +296,11 @@ def keep_alive(sock: socket.socket | None, unacknowledged_ms: int = UNACKNOWLEDG
 def unacknowledged(transport: asyncio.Transport) -> int:
     """Returns the number of written bytes that the peer's host has not acknowledged. On systems other than Linux, only
     the bytes that are still buffered in this process are counted."""
-    sock, queued = transport.get_extra_info("socket"), 0
+    sock, kernel_queue_bytes = transport.get_extra_info("socket"), 0
     if sock is not None and sys.platform.startswith("linux"):
         with contextlib.suppress(OSError):
-            [queued] = struct.unpack("i", fcntl.ioctl(sock.fileno(), termios.TIOCOUTQ, b"\0" * 4))
-    return transport.get_write_buffer_size() + int(queued)
+            [kernel_queue_bytes] = struct.unpack("i", fcntl.ioctl(sock.fileno(), termios.TIOCOUTQ, b"\0" * 4))
+    return transport.get_write_buffer_size() + int(kernel_queue_bytes)
 
 
 _logged_at: Final[dict[str, float]] = {}  # the event-loop time at which each line was last logged

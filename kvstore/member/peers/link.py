@@ -92,13 +92,13 @@ class PeerLink:
         self._meter = owner.meter(node_id)
         self._dialed: Connection | None = None
         self._accepted: Connection | None = None  # set only if the peer handles messages on it
-        self._active: Connection | None = None  # _dialed, _accepted or None
+        self._active_connection: Connection | None = None  # _dialed, _accepted or None
         self._active_since = 0.0
         self._transport: asyncio.Transport | HeldWrites | None = None  # of the active connection
         self._responded_at = 0.0
-        self._unacknowledged_bytes = 0  # bytes, as of the last check()
-        self._acknowledged_bytes = 0  # bytes, as of the last check()
-        self._queued: list[bytes] = []  # frames to write at the end of this event-loop iteration
+        self._unacknowledged_bytes = 0  # as of the last check()
+        self._acknowledged_bytes = 0  # as of the last check()
+        self._queued_frames: list[bytes] = []  # frames to write at the end of this event-loop iteration
         self._queued_bytes = 0
         self._requests: dict[int, tuple[RequestDone, asyncio.TimerHandle, Connection]] = {}
         """The pending requests by number: each one's callback, its timeout, and the connection it was sent on."""
@@ -110,15 +110,15 @@ class PeerLink:
 
     @property
     def connected(self) -> bool:
-        return self._active is not None
+        return self._active_connection is not None
 
     # Sending
 
     def write(self, parts: list[bytes], size: int) -> bool:
         """Writes complete frames after everything queued before. Returns False if the frames were dropped because there
         is no connection or its send buffer is full."""
-        if self._queued:
-            parts, self._queued = self._queued + parts, []
+        if self._queued_frames:
+            parts, self._queued_frames = self._queued_frames + parts, []
             size, self._queued_bytes = self._queued_bytes + size, 0
         transport = self._transport
         if transport is None or transport.is_closing():
@@ -132,21 +132,21 @@ class PeerLink:
     def queue(self, parts: Iterable[bytes]) -> bool:
         """Sends frames at the end of this event-loop iteration, or with the next write(). Returns False if there is no
         connection."""
-        if self._active is None:
+        if self._active_connection is None:
             return False
-        if not self._queued:
+        if not self._queued_frames:
             asyncio.get_running_loop().call_soon(self.flush)
         for part in parts:
-            self._queued.append(part)
+            self._queued_frames.append(part)
             self._queued_bytes += len(part)
         return True
 
     def flush(self) -> None:
-        if self._queued and not self.write([], 0):
+        if self._queued_frames and not self.write([], 0):
             self._owner.report_unreachable(self.node_id)
 
     def request(self, number: int, kind: int, payload: bytes, timeout_s: float, done: RequestDone) -> None:
-        loop, connection = asyncio.get_running_loop(), self._active
+        loop, connection = asyncio.get_running_loop(), self._active_connection
         is_full = len(self._requests) >= REQUESTS_MAX
         if connection is None or is_full or not self.queue(protocol.encode_request(number, kind, payload)):
             loop.call_soon(done, None, PeerUnreachable(f"{self.node_id:x}"))
@@ -157,12 +157,13 @@ class PeerLink:
         done, _, connection = self._requests.pop(number)
         silent_s = asyncio.get_running_loop().time() - max(self._responded_at, self._active_since)
         if (
-            connection is self._active
+            connection is self._active_connection
             and silent_s > self._owner.silence_s
             and connection.transport is not None
         ):
             if not unacknowledged(connection.transport):
-                # An intermediary, such as a proxy, acknowledges the data and keeps a dead connection open.
+                # All data was acknowledged, yet nothing came back. An intermediary, such as a proxy, may be keeping a
+                # dead connection open.
                 log.warn(
                     "closing a connection on which a peer does not respond",
                     remote_peer_id=f"{self.node_id:x}",
@@ -181,8 +182,10 @@ class PeerLink:
 
     def _fail_requests(self, connection: Connection) -> None:
         """Fails the requests that were sent on a connection that is lost."""
-        failed = [number for number, (_, _, sent_on) in self._requests.items() if sent_on is connection]
-        for number in failed:
+        failed_numbers = [
+            number for number, (_, _, sent_on) in self._requests.items() if sent_on is connection
+        ]
+        for number in failed_numbers:
             done, timer, _ = self._requests.pop(number)
             timer.cancel()
             done(None, PeerUnreachable(f"{self.node_id:x}"))
@@ -190,13 +193,17 @@ class PeerLink:
     # The active connection
 
     def accepted(self, connection: Connection) -> None:
-        """Registers a connection that the peer has dialed and on which it accepts messages."""
-        dialed, self._accepted = self._dialed, connection
-        if dialed is not None and dialed.hello is not None and connection.hello is not None:
-            if dialed.hello.incarnation < connection.hello.incarnation:
-                dialed.abort()  # it belongs to the peer's previous process, whose exit went unnoticed
-                self.lost(dialed)
-        if self._active is None:
+        """Registers a connection that the peer has dialed and on which the peer also accepts messages."""
+        dialed_connection, self._accepted = self._dialed, connection
+        if (
+            dialed_connection is not None
+            and dialed_connection.hello is not None
+            and connection.hello is not None
+        ):
+            if dialed_connection.hello.incarnation < connection.hello.incarnation:
+                dialed_connection.abort()  # it belongs to the peer's previous process, whose exit went unnoticed
+                self.lost(dialed_connection)
+        if self._active_connection is None:
             log.debug("a peer has connected", remote_peer_id=f"{self.node_id:x}")
             self._activate(connection)
 
@@ -205,27 +212,28 @@ class PeerLink:
         certificate identify the peer. If the accepted connection was active, writes are held until the peer has read
         everything sent on that connection, so that no message overtakes an earlier one."""
         self._dialed = connection
-        if self._active is None:
+        if self._active_connection is None:
             self._activate(connection)
             return
         self._owner.request(self.node_id, PeerMessage.BARRIER, b"", DIAL_TIMEOUT_S, self._release_held)
         self.flush()
-        self._active, self._transport = connection, HeldWrites()
+        self._active_connection, self._transport = connection, HeldWrites()
 
     def _release_held(self, response: bytes | None, error: Exception | None) -> None:
-        """Writes the held data to the active connection. This is also called if the barrier times out."""
-        if isinstance(self._transport, HeldWrites) and self._active is not None:
-            self._activate(self._active)
+        """Writes the held data to the active connection. This is called when the BARRIER request of _use_dialed() is
+        answered, fails or times out."""
+        if isinstance(self._transport, HeldWrites) and self._active_connection is not None:
+            self._activate(self._active_connection)
 
     def _activate(self, connection: Connection | None) -> None:
         """Sends on `connection` from now on. None means that there is no connection, and drops the queued frames."""
-        held = self._transport.parts if isinstance(self._transport, HeldWrites) else []
-        self._active, self._active_since = connection, asyncio.get_running_loop().time()
+        held_writes = self._transport.parts if isinstance(self._transport, HeldWrites) else []
+        self._active_connection, self._active_since = connection, asyncio.get_running_loop().time()
         self._transport = connection.transport if connection is not None else None
         if connection is None:
-            self._queued, self._queued_bytes = [], 0
-        elif held and self._transport is not None:
-            self._transport.write(b"".join(held))
+            self._queued_frames, self._queued_bytes = [], 0
+        elif held_writes and self._transport is not None:
+            self._transport.write(b"".join(held_writes))
 
     def lost(self, connection: Connection) -> None:
         if connection is self._dialed:
@@ -235,14 +243,14 @@ class PeerLink:
             self._redial.set()
         else:
             return  # this link does not use it any more
-        was_in_use = connection is self._active or isinstance(self._transport, HeldWrites)
-        if connection is self._active:
+        was_in_use = connection is self._active_connection or isinstance(self._transport, HeldWrites)
+        if connection is self._active_connection:
             self._activate(self._dialed or self._accepted)
         self._fail_requests(connection)
         if not was_in_use or self._closing:
             return
         peer = f"{self.node_id:x}"
-        if self._active is None:
+        if self._active_connection is None:
             self._meter.disconnects += 1
             log.warn("lost the connection to a peer", remote_peer_id=peer)
         else:
@@ -252,19 +260,21 @@ class PeerLink:
     def check(self) -> None:
         """Aborts the active connection if it is stuck and another is available. A connection is stuck if data was in
         flight but the peer's host has acknowledged nothing since the last call. This is called once per second."""
-        connection, unacknowledged_bytes = self._active, 0
+        connection, unacknowledged_bytes = self._active_connection, 0
         if self._dialed is not None and self._accepted is not None and connection is not None:
             if connection.transport is not None:
                 unacknowledged_bytes = unacknowledged(connection.transport)
-        acknowledged = self._meter.sent_bytes - unacknowledged_bytes
+        acknowledged_bytes = self._meter.sent_bytes - unacknowledged_bytes
         is_stuck = (
-            unacknowledged_bytes and self._unacknowledged_bytes and acknowledged <= self._acknowledged_bytes
+            unacknowledged_bytes
+            and self._unacknowledged_bytes
+            and acknowledged_bytes <= self._acknowledged_bytes
         )
         if is_stuck and connection is not None:
             unacknowledged_bytes = 0
             connection.abort()
             self.lost(connection)
-        self._unacknowledged_bytes, self._acknowledged_bytes = unacknowledged_bytes, acknowledged
+        self._unacknowledged_bytes, self._acknowledged_bytes = unacknowledged_bytes, acknowledged_bytes
 
     def disconnect(self) -> None:
         """Aborts the dialed connection if the peer can send messages on it."""
@@ -333,14 +343,14 @@ class PeerLink:
     def _log_failure(self, url: str, error: Exception) -> None:
         """Logs a failed dial. If the peer is up but its URL, a flag or a certificate is wrong, each distinct reason is
         logged once as a warning. A peer that is down is logged at debug level."""
-        text, is_linked = str(error), False
+        text, has_accepted_connection = str(error), False
         if self._accepted is not None:
-            is_linked = asyncio.get_running_loop().time() - self._active_since > BACKOFF_MAX_S
+            has_accepted_connection = asyncio.get_running_loop().time() - self._active_since > BACKOFF_MAX_S
         is_misconfigured = isinstance(error, PeerProtocolError | ValueError) or is_tls_error(error)
         log_function, message = log.debug, "could not reach a peer"
-        if (is_linked or is_misconfigured) and text != self._last_dial_error:
+        if (has_accepted_connection or is_misconfigured) and text != self._last_dial_error:
             log_function, message, self._last_dial_error = log.warn, "cannot dial a peer", text
-            if is_linked:
+            if has_accepted_connection:
                 message += (
                     ", so the connection that it has dialed is used: check its peer URL, and correct it with "
                     "`kvctl member update`"

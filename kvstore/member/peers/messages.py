@@ -28,8 +28,8 @@ class PeerMessage(IntEnum):
     BAD_COPY = 24  # empty: the copy of the database that the receiver sent was corrupt
     COPY_STATE = 25
     CONFIRMED = 26
-    RENEWALS_DELAYED = 27  # seconds as f32 for which the leader should stop its lease clock
-    PING = 41  # empty -> the sum of the receiver's delays as f32, or empty from older versions
+    RENEWALS_DELAYED = 27  # f32: the seconds for which the leader should pause lease expiry
+    PING = 41  # empty -> the receiver's total delay (member_delays.py) as f32, or empty from older versions
     HASH_KV = 42  # revision u64 -> checksum u32 and compaction revision u64, or empty
     OVERVIEW = 43  # time of the last known sample u32 -> overview.MARK and an OverviewResponse
     PREPARE_DELETIONS = 44  # PrepareDeletions -> empty, once they are prepared

@@ -30,8 +30,8 @@ from raft.messages import InstallSnapshot, Message
 __all__ = ["PROTOCOL", "FrameParser", "PeerProtocolError", "decode_message"]
 
 MINOR: Final = 1
-"""The minor protocol version, which is sent in the hello. On a connection that it has dialed, a member with version 1
-accepts all kinds of frames, whereas a member with version 0 accepts only responses."""
+"""The minor protocol version, which is sent in the hello. It determines which frames a member accepts on a connection
+that the member has dialed: all kinds in version 1, and only responses in version 0."""
 FRAME_BYTES_MAX: Final = 256 << 20
 HELLO_BYTES_MAX: Final = 64 << 10  # a welcome may include all members
 
@@ -171,7 +171,7 @@ def answer_hello(
     hello: PeerHello, *, cluster_id: int, self_id: int, check: Callable[[PeerHello], PeerWelcome]
 ) -> PeerWelcome:
     """Returns the response to a hello. A hello for another protocol, cluster or member is rejected. Otherwise the
-    response comes from `check`, which knows the members' data IDs."""
+    response comes from `check`, which checks the sender against the member list."""
     if hello.protocol != PROTOCOL:
         refusal = f"protocol {hello.protocol} is not supported: this member uses {PROTOCOL}"
         return PeerWelcome(refusal=refusal, code="protocol")
@@ -233,10 +233,10 @@ def decode_request(frame: Frame) -> tuple[int, int, bytes]:
 
 def decode_response(frame: Frame) -> tuple[int, bytes | None]:
     """Returns (request number, payload). The payload is None if the request was declined."""
-    number, answered = _int(frame, _NUMBER_BYTES), _int(frame, _FLAG_BYTES, at=_NUMBER_BYTES)
-    if answered > 1:
-        raise PeerProtocolError(f"a response's flag is {answered}, not 0 or 1")
-    return number, frame.data[frame.start + _NUMBER_BYTES + _FLAG_BYTES : frame.end] if answered else None
+    number, has_payload = _int(frame, _NUMBER_BYTES), _int(frame, _FLAG_BYTES, at=_NUMBER_BYTES)
+    if has_payload > 1:
+        raise PeerProtocolError(f"a response's flag is {has_payload}, not 0 or 1")
+    return number, frame.data[frame.start + _NUMBER_BYTES + _FLAG_BYTES : frame.end] if has_payload else None
 
 
 def _int(frame: Frame, size: int, at: int = 0) -> int:

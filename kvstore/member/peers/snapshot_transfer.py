@@ -1,11 +1,11 @@
-"""Transfers a snapshot's file from the leader to a follower, on a separate connection, so that it delays no heartbeat.
+"""Transfers a snapshot's file from the leader to a follower, on a separate connection so as not to delay heartbeats.
 
     sender: SNAPSHOT_BEGIN(InstallSnapshot, size, number)       SNAPSHOT_CHUNK*  SNAPSHOT_END(CRC-32 of the data)
     receiver:                              SNAPSHOT_RESUME(offset)    SNAPSHOT_RESULT("" or an error)
 
 The sender dials if it can, and otherwise invites the receiver to dial (PeerTransport.connect()). If the connection
-breaks, the receiver keeps the partial file for a minute, and a retry with the same number resumes the transfer. The
-transfer rate is limited so that a snapshot does not slow down log replication.
+breaks, the receiver keeps the partial file for a minute, and a retry with the same file number resumes the transfer.
+The transfer rate is limited so that a snapshot does not slow down log replication.
 
 The receiver writes to a temporary file, checks length and CRC, syncs, renames, and syncs the directory. Then it
 confirms the snapshot and passes the message on to raft. Files are read and written on executor threads. A receiver with
@@ -38,7 +38,9 @@ CHUNK_BYTES: Final = 256 << 10
 PROGRESS_TIMEOUT_S: Final = 30.0  # the longest wait for any progress, or for the final result
 SNAPSHOT_BYTES_MAX: Final = 1 << 40
 ATTEMPTS: Final = 5
-SYNCED_BYTES: Final = 8 << 20  # bytes between syncs; one large final sync would stall other disk writers
+SYNC_INTERVAL_BYTES: Final = (
+    8 << 20
+)  # bytes between syncs; one large final sync would stall other disk writers
 RETRY_S: Final = 0.1  # doubled with each attempt
 PARTIAL_KEPT_S: Final = 60.0
 _UNWRITTEN_BYTES_MAX: Final = 4 << 20  # above this backlog, the receiver stops reading the socket
@@ -52,7 +54,7 @@ class SnapshotFailed(Exception):
 
 
 @dataclass(slots=True)
-class _File:
+class _IncomingFile:
     """The state of a snapshot file that is being received."""
 
     message: InstallSnapshot
@@ -92,7 +94,7 @@ class SnapshotTransfers:
         self.bytes_per_s = bytes_per_s
         self.meter = meter
         self._sending: set[int] = set()
-        self._partial_files: dict[int, tuple[_File, asyncio.TimerHandle]] = {}
+        self._partial_files: dict[int, tuple[_IncomingFile, asyncio.TimerHandle]] = {}
         """The partial files of interrupted transfers and their expiry timers, by sender."""
         self._next_number = SystemRandom().getrandbits(62)
         self.receiving: dict[int, _Receiver] = {}
@@ -125,12 +127,12 @@ class SnapshotTransfers:
         self._sending.add(hello.to_id)
         meter, loop = self.meter(hello.to_id).snapshots_sent, asyncio.get_running_loop()
         meter.in_flight += 1
-        started, arrived = loop.time(), False
+        started, has_arrived = loop.time(), False
         try:
             await self._send(connect, hello, message, path)
-            arrived = True
+            has_arrived = True
         finally:
-            meter.ended(arrived, loop.time() - started)
+            meter.ended(has_arrived, loop.time() - started)
             self._sending.discard(hello.to_id)
 
     async def _send(self, connect: Connect, hello: PeerHello, message: InstallSnapshot, path: str) -> None:
@@ -148,7 +150,7 @@ class SnapshotTransfers:
                     raise SnapshotFailed(text) from error
             await asyncio.sleep(RETRY_S * 2**attempt)
 
-    def begin(self, from_id: int, message: InstallSnapshot, size: int, number: int) -> _File:
+    def begin(self, from_id: int, message: InstallSnapshot, size: int, number: int) -> _IncomingFile:
         """Returns the kept partial file if it matches `number` and `size`. Otherwise discards that file and returns a
         new one."""
         if from_id in self._partial_files:
@@ -160,9 +162,9 @@ class SnapshotTransfers:
             self._drop(from_id)
         self.count += 1
         name = f"{message.meta.index:016x}-{message.meta.term:016x}-{self.count}.snapshot.tmp"
-        return _File(message, size, number, os.path.join(self.directory, name))
+        return _IncomingFile(message, size, number, os.path.join(self.directory, name))
 
-    def keep(self, from_id: int, file: _File) -> None:
+    def keep(self, from_id: int, file: _IncomingFile) -> None:
         """Keeps a partial file for PARTIAL_KEPT_S, so that a retry can resume it."""
         self._drop(from_id)
         timer = asyncio.get_running_loop().call_later(PARTIAL_KEPT_S, self._drop, from_id)
@@ -174,7 +176,7 @@ class SnapshotTransfers:
             timer.cancel()
             self.discard(file)
 
-    def discard(self, file: _File) -> asyncio.Future[None]:
+    def discard(self, file: _IncomingFile) -> asyncio.Future[None]:
         """Closes and deletes a partial file on an executor thread."""
 
         def close_and_delete() -> None:
@@ -253,18 +255,20 @@ class _Sender:
                 raise PeerProtocolError(
                     f"the receiver asks for byte {resume_at} of a snapshot of {size} bytes"
                 )
-            sent, started = resume_at, loop.time()
+            sent_bytes, started = resume_at, loop.time()
             crc = await loop.run_in_executor(None, _crc_of, file, resume_at)
-            while sent < size and not self._result.done():
+            while sent_bytes < size and not self._result.done():
                 if self._bytes_per_s:
-                    ahead_s = (sent - resume_at) / self._bytes_per_s - (loop.time() - started)
+                    ahead_s = (sent_bytes - resume_at) / self._bytes_per_s - (loop.time() - started)
                     if ahead_s > 0:
                         await asyncio.sleep(ahead_s)
-                chunk = await loop.run_in_executor(None, os.pread, file, min(CHUNK_BYTES, size - sent), sent)
+                chunk = await loop.run_in_executor(
+                    None, os.pread, file, min(CHUNK_BYTES, size - sent_bytes), sent_bytes
+                )
                 if not chunk:
-                    raise OSError(f"{self._path} ends at byte {sent} of {size}")
+                    raise OSError(f"{self._path} ends at byte {sent_bytes} of {size}")
                 crc = zlib.crc32(chunk, crc)
-                sent += len(chunk)
+                sent_bytes += len(chunk)
                 transport.write(protocol.encode_frame(protocol.SNAPSHOT_CHUNK, chunk))
                 async with asyncio.timeout(self._timeout_s):
                     await self._connection.drain()
@@ -293,8 +297,8 @@ class _Receiver:
         self._transfers = transfers
         self._from_id = from_id
         self._transport = transport
-        self._file: _File | None = None  # None until the first frame arrives
-        self._received = 0  # bytes
+        self._file: _IncomingFile | None = None  # None until the first frame arrives
+        self._received_bytes = 0
         self._chunks: list[bytes] = []  # received but not yet written
         self._expected_crc: int | None = None
         self._failure = ""
@@ -323,15 +327,15 @@ class _Receiver:
                 self._begin(frame)
             elif self._file is not None and frame.kind == protocol.SNAPSHOT_CHUNK:
                 self._chunks.append(frame.body)
-                self._received += frame.end - frame.start
+                self._received_bytes += frame.end - frame.start
             elif self._file is not None and frame.kind == protocol.SNAPSHOT_END:
                 self._expected_crc = protocol.decode_number(frame, 4)
             else:
                 raise PeerProtocolError(f"unexpected frame kind {frame.kind} in a snapshot")
         if self._file is not None:
-            if self._received > self._file.size:
+            if self._received_bytes > self._file.size:
                 raise PeerProtocolError(f"received more than the snapshot's {self._file.size} bytes")
-            if self._received - self._file.written > _UNWRITTEN_BYTES_MAX and not self._paused:
+            if self._received_bytes - self._file.written > _UNWRITTEN_BYTES_MAX and not self._paused:
                 self._paused = True
                 self._transport.pause_reading()
         self._timeout.cancel()
@@ -345,7 +349,7 @@ class _Receiver:
         if size > SNAPSHOT_BYTES_MAX:
             raise PeerProtocolError(f"a snapshot of {size} bytes is too large")
         self._file = transfers.begin(from_id, message, size, number)
-        self._received = resume_at = self._file.written
+        self._received_bytes = resume_at = self._file.written
         self._transport.write(protocol.encode_snapshot_resume(resume_at))
         index = message.meta.index
         log.info(
@@ -382,7 +386,7 @@ class _Receiver:
         self._finish("")
         self._transfers.on_snapshot(self._from_id, file.message, path)
 
-    async def _store_all(self) -> tuple[_File, str]:
+    async def _store_all(self) -> tuple[_IncomingFile, str]:
         """Writes chunks until the snapshot is complete and verified. Returns the file and its final path."""
         loop, disk = asyncio.get_running_loop(), self._transfers.disk
         while True:
@@ -408,15 +412,15 @@ class _Receiver:
             )
         return file, await loop.run_in_executor(None, self._complete, file)
 
-    def _write(self, file: _File, chunks: list[bytes]) -> None:
+    def _write(self, file: _IncomingFile, chunks: list[bytes]) -> None:
         data = b"".join(chunks)
         self._transfers.disk.write(file.handle, [data], offset=file.written)
         file.crc = zlib.crc32(data, file.crc)
-        before, file.written = file.written, file.written + len(data)
-        if before // SYNCED_BYTES != file.written // SYNCED_BYTES:
+        written_before, file.written = file.written, file.written + len(data)
+        if written_before // SYNC_INTERVAL_BYTES != file.written // SYNC_INTERVAL_BYTES:
             self._transfers.disk.fdatasync(file.handle)
 
-    def _complete(self, file: _File) -> str:
+    def _complete(self, file: _IncomingFile) -> str:
         """Gives the file its final name, durably, and returns its path."""
         disk, meta = self._transfers.disk, file.message.meta
         disk.fsync(file.handle)

@@ -81,11 +81,12 @@ class PeerCallbacks:
     on_refused: Callable[[int, PeerWelcome], None]  # the peer rejects this member; called on every attempt
     check_hello: Callable[[PeerHello], PeerWelcome]  # checks the sender against the member list
     data_id: Callable[[int], int]
-    """Returns the data ID that the cluster has recorded for a member, or 0 if none is recorded yet."""
+    """Returns the data ID (the random ID of a data directory) that the cluster has recorded for a member, or 0 if none
+    is recorded yet."""
     members: Callable[[], Sequence[Member]]  # for a new member that wants to join
     feature_version: Callable[[], int]
     """Returns the feature version in use. A peer that supports only older feature versions would misread this member's
-    state, so the peer stops when it sees this value."""
+    state, so such a peer stops when it sees this value."""
     snapshot_channel: Callable[[PeerHello, asyncio.Transport], Channel] | None = None
     on_copy: Callable[[int, asyncio.Future[Connection]], None] | None = None
     """Called when a member with a corrupt database requests a snapshot on the given connection."""
@@ -242,15 +243,15 @@ class InvitedChannel:
 
     frame_bytes_max = protocol.FRAME_BYTES_MAX
 
-    def __init__(self, connection: Connection, arrived: asyncio.Future[Connection]) -> None:
+    def __init__(self, connection: Connection, connection_future: asyncio.Future[Connection]) -> None:
         self._connection = connection
-        self._arrived = arrived
+        self._connection_future = connection_future
 
     def opened(self) -> None:
-        if self._arrived.done():
+        if self._connection_future.done():
             self._connection.abort()  # connect() has timed out
         else:
-            self._arrived.set_result(self._connection)
+            self._connection_future.set_result(self._connection)
 
     def received(self, frames: list[Frame]) -> None:
         raise PeerProtocolError(f"unexpected frame kind {frames[0].kind}")
@@ -294,13 +295,13 @@ class PeerTransport:
         self._servers: list[asyncio.Server] = []
         self._meters: dict[int, PeerMeter] = {}
         self.accepted: set[Acceptor] = set()
-        self._incoming: dict[int, Connection] = {}
+        self._incoming_connections: dict[int, Connection] = {}
         """The raft connection that each member has dialed, by member id."""
-        self._two_way: set[int] = set()
+        self._two_way_peers: set[int] = set()
         """The members that also accept messages on the connection that they have dialed."""
         self._invitations: dict[int, tuple[PeerHello, asyncio.Future[Connection]]] = {}  # by ticket
         self._tasks: set[asyncio.Task[None]] = set()
-        self._unreachable: set[int] = set()  # to be reported at the end of this event-loop iteration
+        self._unreachable_ids: set[int] = set()  # to be reported at the end of this event-loop iteration
         self._next_request = 1
         self._closed = False
 
@@ -326,8 +327,10 @@ class PeerTransport:
 
     def _link(self, node_id: int, urls: Sequence[str]) -> None:
         link = self._links[node_id] = PeerLink(self, node_id, urls)
-        if node_id in self._two_way and self._is_proven(node_id, self._incoming[node_id]):
-            link.accepted(self._incoming[node_id])  # the peer connected before this member knew about it
+        if node_id in self._two_way_peers and self._is_proven(node_id, self._incoming_connections[node_id]):
+            link.accepted(
+                self._incoming_connections[node_id]
+            )  # the peer connected before this member knew about it
 
     @property
     def ports(self) -> list[int]:
@@ -349,32 +352,32 @@ class PeerTransport:
         """Closes the link to a removed member, after sending the queued messages."""
         self._peers.pop(node_id, None)
         self._meters.pop(node_id, None)
-        incoming = self._incoming.pop(node_id, None)
-        self._two_way.discard(node_id)
-        if incoming is not None:
-            incoming.close()
+        incoming_connection = self._incoming_connections.pop(node_id, None)
+        self._two_way_peers.discard(node_id)
+        if incoming_connection is not None:
+            incoming_connection.close()
         link = self._links.pop(node_id, None)
         if link is not None:
             await link.close()
-        if incoming is not None:
-            incoming.abort()
+        if incoming_connection is not None:
+            incoming_connection.abort()
 
     def disconnect(self, node_id: int) -> None:
         """Aborts the connections on which a member sends messages, so that it must pass the handshake again."""
-        incoming, link = self._incoming.get(node_id), self._links.get(node_id)
-        if incoming is not None:
-            incoming.abort()
+        incoming_connection, link = self._incoming_connections.get(node_id), self._links.get(node_id)
+        if incoming_connection is not None:
+            incoming_connection.abort()
         if link is not None:
             link.disconnect()
 
     def send(self, messages: list[Message]) -> None:
         """Sends raft messages to their receivers. A message that cannot be sent now is dropped, and its receiver is
         reported as unreachable."""
-        outgoing: dict[int, tuple[list[bytes], list[int]]] = {}
+        frames_by_peer: dict[int, tuple[list[bytes], list[int]]] = {}
         for message in messages:
-            parts, sizes = outgoing.setdefault(message.to, ([], []))
+            parts, sizes = frames_by_peer.setdefault(message.to, ([], []))
             sizes.append(protocol.add_message(message, parts))
-        for node_id, (parts, sizes) in outgoing.items():
+        for node_id, (parts, sizes) in frames_by_peer.items():
             link = self._links.get(node_id)
             if link is None or not link.write(parts, sum(sizes)):
                 self.report_unreachable(node_id)
@@ -423,23 +426,23 @@ class PeerTransport:
     def report_unreachable(self, node_id: int) -> None:
         """Reports the member at the end of this event-loop iteration, once for all messages that were dropped."""
         self.meter(node_id).sent_failures += 1
-        if not self._unreachable:
+        if not self._unreachable_ids:
             asyncio.get_running_loop().call_soon(self._flush_unreachable)
-        self._unreachable.add(node_id)
+        self._unreachable_ids.add(node_id)
 
     def report_refusal(self, node_id: int, welcome: PeerWelcome) -> None:
         """Reports that a peer has rejected this member's hello."""
         self.callbacks.on_refused(node_id, welcome)
 
     def port_refused(self, node_id: int) -> None:
-        """Handles a refused attempt to dial a peer. If the peer has no open connection to this member either, its
-        process has exited. Otherwise a firewall may be the cause."""
-        incoming = self._incoming.get(node_id)
-        if not self._closed and (incoming is None or incoming.lost.done()):
+        """Handles a refused attempt to dial a peer. If the peer also has no open connection to this member, its process
+        has exited. If it has one, a firewall may be the cause."""
+        incoming_connection = self._incoming_connections.get(node_id)
+        if not self._closed and (incoming_connection is None or incoming_connection.lost.done()):
             self.callbacks.on_process_ended(node_id)
 
     def _flush_unreachable(self) -> None:
-        unreachable, self._unreachable = sorted(self._unreachable), set()
+        unreachable, self._unreachable_ids = sorted(self._unreachable_ids), set()
         if not self._closed:
             for node_id in unreachable:
                 self.callbacks.on_unreachable(node_id)
@@ -452,18 +455,18 @@ class PeerTransport:
             link.responded(frame)
 
     def lost(self, node_id: int, connection: Connection) -> None:
-        if self._incoming.get(node_id) is connection:
-            del self._incoming[node_id]
-            self._two_way.discard(node_id)
+        if self._incoming_connections.get(node_id) is connection:
+            del self._incoming_connections[node_id]
+            self._two_way_peers.discard(node_id)
         link = self._links.get(node_id)
         if link is not None:
             link.lost(connection)
 
     def dialer_accepted(self, node_id: int, connection: Connection) -> None:
         """Records that the member that dialed `connection` also accepts messages on it."""
-        if self._incoming.get(node_id) is not connection:
+        if self._incoming_connections.get(node_id) is not connection:
             return
-        self._two_way.add(node_id)
+        self._two_way_peers.add(node_id)
         if node_id in self._links and self._is_proven(node_id, connection):
             self._links[node_id].accepted(connection)
 
@@ -512,21 +515,21 @@ class PeerTransport:
         if hello.channel == protocol.COPY and self.callbacks.on_copy is not None:
             if hello.from_id not in self._peers or not self._is_proven(hello.from_id, connection):
                 return PeerWelcome(refusal=NOT_PROVEN_TEXT, code="not-proven"), None
-            arrived: asyncio.Future[Connection] = asyncio.get_running_loop().create_future()
-            self.callbacks.on_copy(hello.from_id, arrived)
+            connection_future: asyncio.Future[Connection] = asyncio.get_running_loop().create_future()
+            self.callbacks.on_copy(hello.from_id, connection_future)
             welcome = PeerWelcome(hello=self.hello(hello.from_id, "snapshot"))
-            return welcome, InvitedChannel(connection, arrived)
+            return welcome, InvitedChannel(connection, connection_future)
         if hello.channel == protocol.BAD_COPY_CHANNEL and hello.from_id in self._peers:
             self.callbacks.on_bad_copy(hello.from_id)
         if hello.channel != "raft":
             return welcome, None
         keep_alive(transport.get_extra_info("socket"))
         connection.meter = self.meter(hello.from_id)
-        previous = self._incoming.get(hello.from_id)
-        self._incoming[hello.from_id] = connection
-        self._two_way.discard(hello.from_id)
-        if previous is not None:
-            previous.abort()  # a member dials again only when its old connection is broken
+        previous_connection = self._incoming_connections.get(hello.from_id)
+        self._incoming_connections[hello.from_id] = connection
+        self._two_way_peers.discard(hello.from_id)
+        if previous_connection is not None:
+            previous_connection.abort()  # a member dials again only when its old connection is broken
         link = self._links.get(hello.from_id)
         if link is not None:
             link.redial()
@@ -568,8 +571,8 @@ class PeerTransport:
     # Connections for snapshots
 
     async def connect(self, hello: PeerHello) -> Connection:
-        """Returns a new connection for sending a snapshot to the member `hello.to_id`. If only that member can dial, it
-        is invited to do so. Raises OSError, TimeoutError or PeerProtocolError."""
+        """Returns a new connection for sending a snapshot to the member `hello.to_id`. If this member cannot dial the
+        receiver, the receiver is invited to dial instead. Raises OSError, TimeoutError or PeerProtocolError."""
         link = self._links.get(hello.to_id)
         if link is not None and link.connected and not link.reached_at:
             return await self._invite(hello)
@@ -593,20 +596,20 @@ class PeerTransport:
     async def _invite(self, hello: PeerHello) -> Connection:
         """Asks the member `hello.to_id` to dial this member, and returns that connection."""
         ticket = 1 + int(self.entropy.random() * (1 << 53))  # never 0; random() has 53 bits
-        arrived: asyncio.Future[Connection] = asyncio.get_running_loop().create_future()
-        self._invitations[ticket] = hello, arrived
+        connection_future: asyncio.Future[Connection] = asyncio.get_running_loop().create_future()
+        self._invitations[ticket] = hello, connection_future
         try:
             self.notify(hello.to_id, PeerMessage.INVITE, ticket.to_bytes(8, "big"))
             async with asyncio.timeout(INVITATION_S):
-                return await arrived
+                return await connection_future
         finally:
             del self._invitations[ticket]
 
     def _admit_invited(self, hello: PeerHello, connection: Acceptor) -> tuple[PeerWelcome, Channel | None]:
-        snapshot_hello, arrived = self._invitations.get(hello.ticket, (None, None))
-        if snapshot_hello is None or arrived is None or snapshot_hello.to_id != hello.from_id:
+        snapshot_hello, connection_future = self._invitations.get(hello.ticket, (None, None))
+        if snapshot_hello is None or connection_future is None or snapshot_hello.to_id != hello.from_id:
             return PeerWelcome(refusal="there is no invitation, or it has expired", code="not-invited"), None
-        return PeerWelcome(hello=snapshot_hello), InvitedChannel(connection, arrived)
+        return PeerWelcome(hello=snapshot_hello), InvitedChannel(connection, connection_future)
 
     def invited(self, from_id: int, ticket: int) -> None:
         """Dials the member `from_id`, which has a snapshot for this member but cannot dial this member."""

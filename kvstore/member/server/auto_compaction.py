@@ -48,7 +48,8 @@ class AutoCompaction:
         return target if target > 0 else None
 
     def _sample(self, now: float, revision: int) -> None:
-        """Takes SAMPLES_PER_INTERVAL samples per interval, and keeps only one that is older than the retention."""
+        """Takes SAMPLES_PER_INTERVAL samples per interval, and drops all but the newest of the samples that are older
+        than the retention period."""
         samples = self._samples
         if not samples or now - samples[-1][0] >= self._interval_s / SAMPLES_PER_INTERVAL:
             samples.append((now, revision))

@@ -1,5 +1,5 @@
 """Keeps the expiry dates of a member's certificates current. Handshakes also reload changed files, but connections last
-for weeks, so a renewal could otherwise go unnoticed."""
+for weeks, so without this check a renewed certificate could go unnoticed."""
 
 from __future__ import annotations
 
@@ -23,16 +23,16 @@ class CertificateCheck:
 
     def __init__(self, acceptors: Sequence[TlsAcceptor]) -> None:
         self._acceptors = acceptors
-        self._running: list[Future[None]] = []
+        self._running_checks: list[Future[None]] = []
         self._due = 0.0
 
     def expiries(self) -> list[Expiry]:
         return [expiry for acceptor in self._acceptors for expiry in acceptor.reloader.expiries]
 
     def tick(self, now: float) -> None:
-        if now >= self._due and all(check.done() for check in self._running):
+        if now >= self._due and all(check.done() for check in self._running_checks):
             self._due = now + INTERVAL_S
-            self._running = [
+            self._running_checks = [
                 acceptor.pool.submit(log.contained, acceptor.reloader.check_expiry)
                 for acceptor in self._acceptors
             ]

@@ -17,7 +17,8 @@ if TYPE_CHECKING:  # a member without TLS does not import these modules
 
 
 class CertificateService:
-    """Passes the revocations from the replicated roles to the TLS acceptors, and reports what they enforce."""
+    """Passes certificate revocations, which are stored as replicated roles, to the TLS acceptors. Reports the
+    certificates and revocations in force."""
 
     def __init__(self, context: Context, acceptors: Sequence[TlsAcceptor]) -> None:
         self._context = context
@@ -32,21 +33,21 @@ class CertificateService:
         return {"/kvstore.v1.Certificates/Status": status}
 
     def _enforce(self) -> None:
-        current = revocations(self._context.auth.roles)
-        if current != self._revocations:
-            self._revocations = current
+        current_revocations = revocations(self._context.auth.roles)
+        if current_revocations != self._revocations:
+            self._revocations = current_revocations
             for acceptor in self._acceptors:
-                acceptor.revoke(current)
+                acceptor.revoke(current_revocations)
 
     def _status(self, call: UnaryCall, request: pb.CertificatesStatusRequest) -> None:
-        def respond(reading: asyncio.Future[list[pb.TlsSide]]) -> None:
-            if call.cancelled or reading.cancelled():
+        def respond(read_future: asyncio.Future[list[pb.TlsSide]]) -> None:
+            if call.cancelled or read_future.cancelled():
                 return
-            if isinstance(error := reading.exception(), Exception):
+            if isinstance(error := read_future.exception(), Exception):
                 log.unexpected(error)
                 errors.fail(call, errors.Internal())
                 return
-            response = pb.CertificatesStatusResponse(sides=reading.result())
+            response = pb.CertificatesStatusResponse(sides=read_future.result())
             for holder, until_s in sorted(self._revocations.items()):
                 response.revocations.add(holder=holder, issued_until_s=until_s)
             self._context.reply(call, response)
@@ -58,7 +59,7 @@ class CertificateService:
             self._context.reply(call)
 
     def _read_sides(self) -> list[pb.TlsSide]:
-        """Reloads changed files. This blocks."""
+        """Returns the certificates of each TLS side (client and peer). Blocks while it reloads changed files."""
         sides = []
         for acceptor in self._acceptors:
             material = acceptor.reloader.current()

@@ -1,10 +1,10 @@
-"""Compares the data of all members. The leader does so periodically; a starting member can do it before it serves.
+"""Compares the data of all members. The leader does so periodically; a starting member can also compare before it
+serves clients.
 
 Each member computes the checksum of the same revisions (kvstore/member/state/mvcc/kv_hash.py). Members that lag
-behind, or have another compaction revision, are left out of that round. A member that differs from a quorum of voters
-gets the CORRUPT alarm, and the whole cluster rejects writes until an operator disarms it. If no quorum agrees, the
-alarm names member 0, as in etcd.
-"""
+behind, or have a different compaction revision, are left out of that round. A member that differs from a quorum of
+voters gets the CORRUPT alarm, and the whole cluster rejects writes until an operator disarms it. If no quorum agrees,
+the alarm names member 0, as in etcd."""
 
 from __future__ import annotations
 
@@ -106,25 +106,25 @@ def collect_hashes(
     by member ID when every peer has responded or failed. The result is empty if the local hash cannot be computed."""
     revision = machine.revision
     hashes: dict[int, KvHash] = {}
-    pending = set(peers.peer_ids)
+    pending_peers = set(peers.peer_ids)
 
     def on_local_hash(result: KvHash | None) -> None:
         if result is None:
             done({})
             return
         hashes[own_id] = result
-        if not pending:
+        if not pending_peers:
             done(hashes)
-        for peer in sorted(pending):
-            ask(peer)
+        for peer in sorted(pending_peers):
+            request_hash(peer)
 
-    def ask(peer: int) -> None:
+    def request_hash(peer: int) -> None:
         def on_response(payload: bytes | None, error: Exception | None) -> None:
-            pending.discard(peer)
+            pending_peers.discard(peer)
             if payload and len(payload) == _RESPONSE.size:
                 value, compact_revision = _RESPONSE.unpack(payload)
                 hashes[peer] = KvHash(value, compact_revision, revision)
-            if not pending:
+            if not pending_peers:
                 done(hashes)
 
         peers.request(peer, PeerMessage.HASH_KV, _REQUEST.pack(revision), HASH_TIMEOUT_S, on_response)

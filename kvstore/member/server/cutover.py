@@ -1,8 +1,8 @@
-"""A member's part in `kvctl migrate --cutover`: once the CUTOVER alarm is raised, it forwards its clients permanently.
+"""A member's part in `kvctl migrate --cutover`: once the CUTOVER alarm is raised, the member forwards all clients.
 
-Connections are forwarded to the addresses in the `successor` file (successor.py): TLS connections to the https
-addresses, and the others to the http addresses. docs/how-to/from-etcd.md lists the states of a cutover.
-"""
+A cutover moves the clients to another cluster, the successor. Connections are forwarded to the addresses in the
+`successor` file (successor.py): TLS connections to the https addresses, and the others to the http addresses.
+docs/how-to/from-etcd.md lists the states of a cutover."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Cutover:
     def __init__(self, data_dir: str, context: Context) -> None:
         self._file = SuccessorFile(data_dir)
         self._context = context
-        self._switching: asyncio.Future[list[None]] | None = None
+        self._switch_future: asyncio.Future[list[None]] | None = None
 
     def methods(self) -> Methods:
         return {
@@ -38,10 +38,10 @@ class Cutover:
         }
 
     def _handle_cutover(self, call: UnaryCall, request: pb.AlarmRequest) -> None:
-        """Raises or clears READONLY, or raises CUTOVER. Maintenance/Alarm is not used for that, because a retried
-        request may be forwarded to etcd, which crashes on an alarm that it does not know.
+        """Raises or clears READONLY, or raises CUTOVER. This is a separate RPC from Maintenance/Alarm, because a
+        request that is retried after the cutover may be forwarded to etcd, which crashes on an unknown alarm type.
 
-        GET reports whether the successor accepts connections. Only older versions of kvctl rely on it."""
+        GET reports whether the successor accepts connections. Only older versions of kvctl send GET."""
         context = self._context
         if request.action == pb.AlarmRequest.GET:
             if self._file.exists():
@@ -56,7 +56,9 @@ class Cutover:
             call.fail(Status.INVALID_ARGUMENT, "kvstore: a cutover only changes READONLY or raises CUTOVER")
 
     def _cut_over(self, call: UnaryCall, request: pb.AlarmRequest) -> None:
-        if not any(raised.alarm == pb.AlarmType.READONLY for raised in self._context.machine.alarms):
+        if not any(
+            active_alarm.alarm == pb.AlarmType.READONLY for active_alarm in self._context.machine.alarms
+        ):
             text = "the alarm READONLY is not raised, so the successor may lack writes"
             call.fail(Status.FAILED_PRECONDITION, f"kvstore: {text}")
         elif not self._file.exists():
@@ -66,9 +68,9 @@ class Cutover:
 
     async def _probe_successor(self, call: UnaryCall) -> None:
         try:
-            if (connected := await gateway_to(self._file.endpoints()).connect()) is None:
+            if (connection := await gateway_to(self._file.endpoints()).connect()) is None:
                 raise OSError("does not accept connections")
-            _, writer = connected
+            _, writer = connection
             writer.close()
             self._context.reply(call, pb.AlarmResponse(alarms=[pb.AlarmMember(alarm="CUTOVER")]))
         except (OSError, ValueError) as error:
@@ -78,11 +80,11 @@ class Cutover:
         """Starts to watch for the alarm. Call it once the member serves clients."""
 
         def check_alarm() -> None:
-            if self._context.machine.is_cut_over and self._switching is None:
+            if self._context.machine.is_cut_over and self._switch_future is None:
                 log.warn(
                     "another cluster has taken over: forwarding all clients to it", successor=self._file.path
                 )
-                self._switching = asyncio.gather(
+                self._switch_future = asyncio.gather(
                     *(
                         server.switch_protocol(partial(self._forwarding_protocol, server.is_secure), GRACE_S)
                         for server in servers
@@ -100,8 +102,8 @@ class Cutover:
     ) -> None:
         try:
             endpoints = self._file.endpoints()
-            matching = [endpoint for endpoint in endpoints if endpoint.secure in (None, is_secure)]
-            await gateway_to(matching or endpoints).serve(reader, writer)
+            matching_endpoints = [endpoint for endpoint in endpoints if endpoint.secure in (None, is_secure)]
+            await gateway_to(matching_endpoints or endpoints).serve(reader, writer)
         except (OSError, ValueError) as error:
             log.error("cannot forward a client", error=str(error))
             writer.close()

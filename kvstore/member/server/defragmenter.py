@@ -36,15 +36,16 @@ class Defragmenter:
         replacing: asyncio.Lock,
         on_failure: Callable[[Exception], None],
     ) -> None:
-        """`directory` holds the copy, and is emptied at each start. `replacing` is held by whoever replaces the
-        database file. `on_failure` is called if the replacement fails halfway; the member must then stop."""
+        """`directory` holds the copy, and is emptied at each start. `replacing` is the lock that any task must hold to
+        replace the database file. `on_failure` is called if the replacement fails halfway; the member must then
+        stop."""
         self._machine = machine
         self._directory = directory
-        self._replacing = replacing
+        self._replacement_lock = replacing
         self._on_failure = on_failure
         self._waiting: list[Done] = []
         self._task: asyncio.Task[None] | None = None
-        self._copying: asyncio.Task[None] | None = None
+        self._copy_task: asyncio.Task[None] | None = None
         self._is_closed = False
 
     def request(self, done: Done) -> None:
@@ -57,8 +58,8 @@ class Defragmenter:
     async def close(self) -> None:
         """Cancels a copy in progress, but waits for a replacement that has begun."""
         self._is_closed = True
-        if self._copying is not None:
-            self._copying.cancel()
+        if self._copy_task is not None:
+            self._copy_task.cancel()
         if self._task is not None:
             await self._task
 
@@ -78,20 +79,21 @@ class Defragmenter:
                 done(failure)
 
     async def _defragment(self) -> None:
-        """Raises StoreError if the database is unchanged. Any other exception leaves it in an unknown state."""
+        """Raises StoreError if the database is unchanged. Any other exception leaves the database in an unknown
+        state."""
         loop, machine = asyncio.get_running_loop(), self._machine
         # The process ID keeps this file apart from that of a killed member's child, which may still be running.
         path = os.path.join(self._directory, f"defrag-{os.getpid()}.db")
-        async with self._replacing:
+        async with self._replacement_lock:
             if self._is_closed:
                 raise errors.Stopped
-            began, bytes_before = loop.time(), os.path.getsize(machine.database.path)
+            started_at, bytes_before = loop.time(), os.path.getsize(machine.database.path)
             log.info("defragmenting the database", database=machine.database.path, bytes=bytes_before)
             machine.storage.is_suspended = True
             try:
-                self._copying = loop.create_task(self._copy(path))
+                self._copy_task = loop.create_task(self._copy(path))
                 try:
-                    await self._copying
+                    await self._copy_task
                 except (errors.StoreError, asyncio.CancelledError) as error:
                     await loop.run_in_executor(None, snapshot.discard, path)
                     raise error if isinstance(error, errors.StoreError) else errors.Stopped from None
@@ -104,7 +106,7 @@ class Defragmenter:
                 machine.storage.is_suspended = False
                 machine.wake()
         await loop.run_in_executor(None, close_old_database)
-        took_s = loop.time() - began
+        took_s = loop.time() - started_at
         machine.meter.defragment_seconds.observe(took_s)
         log.info("defragmented the database", bytes=bytes_after, took=f"{took_s:.3f}s")
 
@@ -115,11 +117,11 @@ class Defragmenter:
             await asyncio.sleep(COMMIT_POLL_S)
         try:
             disk = os.statvfs(self._directory)
-            needed, free = machine.space.stored_bytes + SPARE_BYTES, disk.f_bavail * disk.f_frsize
-            if needed > free:
+            needed_bytes, free_bytes = machine.space.stored_bytes + SPARE_BYTES, disk.f_bavail * disk.f_frsize
+            if needed_bytes > free_bytes:
                 raise errors.DefragmentationFailed(
-                    f"it needs {needed >> 20} MiB of disk space for a copy, but only {free >> 20} MiB are free. "
-                    "The member still reuses the free space inside the file"
+                    f"it needs {needed_bytes >> 20} MiB of disk space for a copy, but only "
+                    f"{free_bytes >> 20} MiB are free. The member still reuses the free space inside the file"
                 )
             await run_child("kvstore.member.state.storage.repack_process", machine.database.path, path)
         except (ChildFailed, OSError) as error:

@@ -88,14 +88,15 @@ def watch_database(loop: asyncio.AbstractEventLoop, path: str) -> None:
 
 
 def without_one_time_actions(config: Config, environment: Mapping[str, str]) -> Config:
-    """Returns the configuration to run with. The operator requested a forced new cluster for one start only, and
-    repeating it after a repair would evict every member that has joined since."""
+    """Returns the configuration to run with. After the member has restarted itself for a repair, --force-new-cluster is
+    ignored. The operator meant that flag for one start only, and repeating it would evict every member that has joined
+    since."""
     return replace(config, force_new_cluster=False) if RESTARTED in environment else config
 
 
 def with_advice(reason: str) -> str:
     """Appends advice for the operator to the message of a known disk or file error."""
-    # The advice about files does not apply to an error from services.bind().
+    # An error from services.bind() may have the same errno as a file error, but the advice does not apply to it.
     if reason.startswith("listen "):
         return reason
     return next((f"{reason}; {advice}" for part, advice in _ADVICE.items() if part in reason), reason)
@@ -115,8 +116,8 @@ class DryRunFinished(Exception):
 
 
 class RestartRequested(Exception):
-    """Asks the process to replace itself with a new run of the same program. This frees the memory that a takeover of
-    etcd's data needed, which Python would otherwise keep."""
+    """Asks the process to replace itself with a new run of the same program. This returns the memory used for
+    converting etcd's data to the operating system, which Python would otherwise not do."""
 
 
 def bootstrapped_text(member_id: int, data_dir: str) -> str:

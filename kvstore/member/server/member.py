@@ -127,22 +127,22 @@ async def _run(config: Config, take_over: TakeOver) -> int:
 def freeze_gc_survivors(now: Callable[[], float]) -> None:
     """Freezes the objects that survive a full garbage collection, so that the collector visits only new objects.
 
-    Visiting all leases, watches and connections takes 100 ms. They have no reference cycles, so they are freed without
-    the collector. All objects are unfrozen once per day, to collect any cycles that do exist."""
-    thaw_at = now() + THAW_EVERY_S
+    Visiting all leases, watches and connections takes 100 ms. Those objects have no reference cycles, so they are freed
+    without the collector. All objects are unfrozen once per day, to collect any cycles that do exist."""
+    unfreeze_at = now() + THAW_EVERY_S
 
-    def collected(phase: str, info: dict[str, int]) -> None:
-        nonlocal thaw_at
+    def on_collection(phase: str, info: dict[str, int]) -> None:
+        nonlocal unfreeze_at
         if phase == "stop" and info["generation"] == 2:
-            if now() < thaw_at:
+            if now() < unfreeze_at:
                 gc.freeze()
             else:
-                thaw_at = now() + THAW_EVERY_S
+                unfreeze_at = now() + THAW_EVERY_S
                 gc.unfreeze()
 
     gc.freeze()
     gc.set_threshold(*GARBAGE_THRESHOLDS)
-    gc.callbacks.append(collected)
+    gc.callbacks.append(on_collection)
 
 
 class MemberServer:
@@ -176,14 +176,15 @@ class MemberServer:
         self._token_options = token_options(config.auth_token)
         # The etcd member that this member replaces may still be running and hold the ports.
         self._sockets = None if has_etcd(config.data_dir) else self._bind()
-        given_data_dir = config.data_dir  # in an etcd's directory, the member uses a subdirectory
+        given_data_dir = config.data_dir  # in an etcd data directory, the member uses a subdirectory
+        # `predecessor` stands for the etcd member that this member replaces, and is None otherwise.
         directory, predecessor = open_directory(config, self._take_over)
         config = self.config = replace(config, data_dir=directory.path)
         self._open_tls(directory.path)
         disk = RealDisk()
         new_log: tuple[WalMetadata, ConfState] | None = None
         if Wal.exists(directory.wal, disk):
-            pass  # the log knows the cluster and the member's id; the --initial-* flags have no effect
+            pass  # the log records the cluster and member IDs, so the --initial-* flags have no effect
         elif stored_conf(directory.db):
             raise MemberFailed(fatal.lost_log_text(directory))
         else:
@@ -211,7 +212,7 @@ class MemberServer:
         self.machine, wal, start, bad_sources = await repair.open_state(
             host, directory.db, directory.wal, disk
         )
-        if start.founders:
+        if start.founders:  # the first log entry, which lists the founding members, has yet to be written
             config = await self._find_members()
             start = recovery.write_first_entry(
                 wal, start, bootstrap.founding_members(config, directory, start)
@@ -246,15 +247,15 @@ class MemberServer:
             self._start_ticking()
 
     def _close_sockets(self) -> None:
-        """Refuses connections during a repair, so that clients and health checks fail fast and go elsewhere."""
+        """Refuses connections during a repair, so that health checks fail fast and clients try another member."""
         for sockets in self._sockets or ():
             for sock in sockets:
                 sock.close()
         self._sockets = None
 
     async def _bind_after_etcd(self) -> Sockets:
-        """Binds the ports. Retries, because a stopping etcd may release its ports later than its database. Raises
-        OSError."""
+        """Binds the ports. Retries, because a stopping etcd may still hold its ports after it has unlocked its
+        database. Raises OSError."""
         deadline = self._loop.time() + PORTS_TIMEOUT_S
         while True:
             try:
@@ -314,8 +315,8 @@ class MemberServer:
         """Handles a missing member/snap, which operators delete to purge a corrupt etcd member.
 
         If the log is complete from its first entry, the state is set aside and rebuilt from the log. Otherwise the
-        state is kept, because the directory may have been deleted by accident. In that case, a state that is known to
-        be corrupt is replaced with another member's copy."""
+        state is kept, because the directory may have been deleted by accident. If the kept state is known to be
+        corrupt, it is replaced with another member's copy."""
         try:
             wal, start = recovery.recover(directory.wal, disk, None)
         except StateBehindLog:
@@ -470,7 +471,8 @@ class MemberServer:
         write_scheduler = WriteScheduler(loop)
         replica.driver.on_turn.append(write_scheduler.run)
         if predecessor is not None:
-            # Other members may still be running etcd and serving. Clients that are refused here fail over to them.
+            # Other members may still be running etcd and serving. Clients are refused here until there is a leader, and
+            # fail over to those members.
             self._start_ticking()
             await wait_for_leader(replica.driver, replica.transport)
             predecessor.settle()
@@ -502,15 +504,16 @@ class MemberServer:
 
     def _schedule_tick(self, previous_due: float) -> None:
         interval = self.config.heartbeat_interval_ms / 1000
-        due = max(previous_due + interval, self._loop.time() + interval / 2)
-        self._tick_timer = self._loop.call_at(due, fatal.call_or_fail, lambda: self._tick(due))
+        due_at = max(previous_due + interval, self._loop.time() + interval / 2)
+        self._tick_timer = self._loop.call_at(due_at, fatal.call_or_fail, lambda: self._tick(due_at))
 
-    def _tick(self, due: float) -> None:
-        self._schedule_tick(due)
+    def _tick(self, due_at: float) -> None:
+        self._schedule_tick(due_at)
         replica, driver = self._replica, self._replica.driver
-        replica.member.tick(self._loop.time() - due)
-        # The collector counts allocations minus deallocations, and counts a long list as one object. Without an
-        # explicit collection, a later collection could have to visit very many objects in a single pause.
+        replica.member.tick(self._loop.time() - due_at)
+        # The garbage collector runs when allocations exceed deallocations by a threshold, and counts a long list as one
+        # allocation. Many young objects can therefore accumulate without a collection, and cause one long pause later.
+        # Collecting explicitly prevents that.
         builds_long_lists = self.machine.storage.write_buffer.is_partial or not self.machine.deletions.is_idle
         if builds_long_lists or len(gc.get_objects(0)) > 2 * GARBAGE_THRESHOLDS[0]:
             gc.collect()

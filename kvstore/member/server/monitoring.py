@@ -1,4 +1,4 @@
-"""Background checks of a member, and its metrics. member.py creates the object and calls its tick().
+"""Background checks of a member, and its metrics. member.py creates a Monitoring object and calls its tick().
 
 Nothing here takes part in consensus. The checks only read state, propose commands and call other members, as clients
 could.
@@ -41,7 +41,8 @@ def open_call_metrics(config: Config) -> CallMetrics:
 
 
 class Monitoring:
-    """Runs the space alarm, the corruption and certificate checks and the console's sampling, and serves metrics."""
+    """Serves metrics, and runs the periodic checks of space, corruption and certificates. Also lets the console take
+    its samples."""
 
     def __init__(
         self,

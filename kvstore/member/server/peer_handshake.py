@@ -1,4 +1,7 @@
-"""Decides whether another member may connect, from its hello and the cluster's list of members."""
+"""Decides whether another member may connect, based on its hello (the first message) and the cluster's member list.
+
+An incarnation is a number that increases each time a member starts. A data ID identifies a member's data directory.
+"""
 
 from __future__ import annotations
 
@@ -29,14 +32,14 @@ class PeerHandshake:
         if record is not None and record.data_id and record.data_id != hello.data_id:
             text = f"member {hello.from_id:x} has already been bootstrapped"
             return PeerWelcome(refusal=text, code="already-bootstrapped")
-        if hello.level > FEATURE_VERSION:
+        if hello.level > FEATURE_VERSION:  # `level` is a feature version
             fatal.fail(str(UnknownState("the cluster", hello.level)))
         if hello.channel != "raft":
             return PeerWelcome()
         self._data_ids[hello.from_id] = hello.data_id
         if self._incarnations.get(hello.from_id) != hello.incarnation:
             # The peer may have been upgraded from a version that does not store the feature versions of other members.
-            # This member then has to publish its record again.
+            # The peer then lacks this member's feature version, so this member has to publish its record again.
             self._incarnations[hello.from_id] = hello.incarnation
             self._on_restart()
         return PeerWelcome()

@@ -30,18 +30,18 @@ class MemberPublisher:
     config: Config
     machine: StateMachine
     own: WalMetadata  # this member's IDs
-    _published: bool = False  # also true while the proposal is pending
+    _is_published: bool = False  # also true while the proposal is pending
     is_ready: bool = False
 
     def publish_again(self) -> None:
         """Makes the next publish() propose the record again."""
-        self._published = False
+        self._is_published = False
 
     def publish(self, driver: Driver) -> None:
-        """Proposes the record if that is due and there is a leader. Called at every tick."""
-        if self._published or not driver.leader_id:
+        """Proposes the record if it has not been published and there is a leader. Called at every tick."""
+        if self._is_published or not driver.leader_id:
             return
-        self._published = True
+        self._is_published = True
         config = self.config
         record = MemberRecord(
             member=Member(
@@ -57,7 +57,7 @@ class MemberPublisher:
 
     def _on_outcome(self, outcome: Outcome) -> None:
         if isinstance(outcome, Exception):
-            self._published = False
+            self._is_published = False
             return
         if self.is_ready:
             return
@@ -73,8 +73,8 @@ class MemberPublisher:
         )
         log.routine(READY_TEXT)
         for url in config.listen_client_urls:
-            how = "securely" if url.is_secure else "insecurely; this is strongly discouraged!"
-            log.routine(f"serving client traffic {how}", address=str(url))
+            security_text = "securely" if url.is_secure else "insecurely; this is strongly discouraged!"
+            log.routine(f"serving client traffic {security_text}", address=str(url))
         log.for_terminals(greeting(config, len(self.machine.cluster.members)))
         notify(READY)
 

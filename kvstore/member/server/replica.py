@@ -53,9 +53,9 @@ if TYPE_CHECKING:
 
 LEADERSHIP_TRANSFER_TIMEOUT_S = 0.5
 UNARCHIVED_BYTES_MAX = 256 << 20
-"""The maximum log bytes that are retained while the archive is unavailable. A starting member can read a log of this
-size within seconds."""
-LAST_MESSAGES_S = 0.01
+"""The maximum size of the log, in bytes, that is retained while the archive is unavailable. A starting member can read
+a log of this size within seconds."""
+RESTART_DELAY_S = 0.01
 """The delay before a restart for repair, in which a leader's last messages can reach the other members."""
 REMOVED_GRACE_S = 2.0  # to notify a removed member before its connection is closed
 
@@ -84,8 +84,8 @@ class Replica:
         tls_acceptor: TlsAcceptor | None,
         tls_dialing: Dialing | None,
     ) -> None:
-        """`seeds` is passed to peer_urls(). `on_removed` is called, possibly more than once, when the cluster has
-        removed this member."""
+        """`seeds` lists the other members for a joining member that has no member list yet. `on_removed` is called,
+        possibly more than once, when the cluster has removed this member."""
         self._config = config
         self._machine = machine
         self._loop = loop = asyncio.get_running_loop()
@@ -93,9 +93,9 @@ class Replica:
         self._publisher = publisher
         self._members_file = directory.members_file
         self._saved_members: list[Member] = []
-        self._saving: asyncio.Future[None] | None = None
+        self._save_future: asyncio.Future[None] | None = None
         self._bad_sources = bad_sources
-        """The members that sent a corrupt copy during this member's repair, and have not been told yet."""
+        """The members that sent a corrupt copy during this member's repair, and have not been notified of that yet."""
         self._handshake = PeerHandshake(machine, on_restart=publisher.publish_again)
         self._flag_peer_urls = flag_peer_urls(config)
         self._on_removed = on_removed
@@ -202,7 +202,7 @@ class Replica:
     def _restart_to_copy_database(self, quorum: list[int]) -> None:
         """Restarts this member, so that it replaces its database with a copy from one of the voters in `quorum`."""
         self._loop.call_later(
-            LAST_MESSAGES_S, fatal.restart_to_copy_database, self._machine.database.path, quorum
+            RESTART_DELAY_S, fatal.restart_to_copy_database, self._machine.database.path, quorum
         )
 
     # Messages from other members
@@ -237,8 +237,8 @@ class Replica:
     # Membership
 
     def _config_changed(self, conf: ConfState, added: Sequence[MemberRecord], applied: bool) -> None:
-        """Connects to new members as soon as the change is in the log, before it is applied: committing it may need
-        their votes."""
+        """Connects to new members as soon as the configuration change is in the log, because committing the change may
+        need their votes. Once the change is applied, notifies removed members."""
         for record in added:
             if record.member.ID not in self._machine.cluster.removed:
                 self.transport.set_peer(record.member.ID, record.member.peerURLs)
@@ -257,7 +257,8 @@ class Replica:
 
     def _urls(self, member: Member) -> list[str]:
         """Returns the peer URLs of a member from the member list. Until this member is ready, the URLs from
-        --initial-cluster are included too, because the list is useless if all members have moved to new addresses."""
+        --initial-cluster are included too, because the member list is useless if all members have moved to new
+        addresses."""
         urls = list(member.peerURLs)
         if not self._publisher.is_ready:
             urls += [url for url in self._flag_peer_urls.get(member.name, ()) if url not in urls]
@@ -270,10 +271,10 @@ class Replica:
         if self.member_id in machine.cluster.removed:
             self._on_removed()
             return
-        is_saving = self._saving is not None and not self._saving.done()
+        is_saving = self._save_future is not None and not self._save_future.done()
         if not is_saving and (members := self._members()) != self._saved_members:
             self._saved_members = members
-            self._saving = self._loop.run_in_executor(None, save_members, self._members_file, members)
+            self._save_future = self._loop.run_in_executor(None, save_members, self._members_file, members)
         if self._bad_sources and self._publisher.is_ready:
             self._bad_sources = {
                 source_id
@@ -322,19 +323,22 @@ class Replica:
         peers = self.transport.peer_ids
         while loop.time() < deadline and not all(map(self.transport.connected, peers)):  # noqa: ASYNC110
             await asyncio.sleep(0.05)  # members that stay down are left out
-        collected: asyncio.Future[dict[int, KvHash]] = loop.create_future()
-        collect_hashes(self._machine, self.transport, self.member_id, collected.set_result)
-        hashes = await collected
-        own = hashes.pop(self.member_id, None)
+        hashes_future: asyncio.Future[dict[int, KvHash]] = loop.create_future()
+        collect_hashes(self._machine, self.transport, self.member_id, hashes_future.set_result)
+        hashes = await hashes_future
+        own_hash = hashes.pop(self.member_id, None)
         voters = voters_of(self.driver.node.conf)
         hashes = {member_id: kv_hash for member_id, kv_hash in hashes.items() if member_id in voters}
-        others = [
-            other for other in hashes.values() if own and other.compact_revision == own.compact_revision
+        other_hashes = [
+            other
+            for other in hashes.values()
+            if own_hash and other.compact_revision == own_hash.compact_revision
         ]
-        if own is not None and any(other.value != own.value for other in others):
+        if own_hash is not None and any(other.value != own_hash.value for other in other_hashes):
             fatal.fail(
-                f"{self.member_id:x} found data inconsistency with peers: at revision {own.revision} it holds"
-                f" {own.value:08x}, others hold {', '.join(sorted(f'{other.value:08x}' for other in others))};"
+                f"{self.member_id:x} found data inconsistency with peers: at revision {own_hash.revision} it holds"
+                f" {own_hash.value:08x}, others hold"
+                f" {', '.join(sorted(f'{other.value:08x}' for other in other_hashes))};"
                 f" remove the member and its data directory {self._config.data_dir}, and add it again"
             )
-        log.info("initial corruption checking passed; no corruption", compared_with=len(others))
+        log.info("initial corruption checking passed; no corruption", compared_with=len(other_hashes))

@@ -56,7 +56,7 @@ async def listen(
     read_queue: ReadQueue,
 ) -> list[Server]:
     """Starts a server on each socket. `sockets` has one socket per address of --listen-client-urls, followed by one per
-    address of --listen-client-http-urls. If the second flag is set, only its addresses serve HTTP/1.1."""
+    address of --listen-client-http-urls. If --listen-client-http-urls is set, only its addresses serve HTTP/1.1."""
     limits = Limits(
         max_message_bytes=config.max_request_bytes + GRPC_OVERHEAD_BYTES,
         partial_bytes_of_all=budget.incoming_requests,
@@ -68,10 +68,10 @@ async def listen(
     )
     grpc_urls, http_urls = config.listen_client_urls, config.listen_client_http_urls
     # For each socket: its URLs, its gRPC methods, and its HTTP/1.1 protocol factory or None.
-    served = [(urls, methods, None if http_urls else http.protocol) for urls in by_address(grpc_urls)]
-    served += [(urls, {}, http.protocol) for urls in by_address(http_urls)]
+    listeners = [(urls, methods, None if http_urls else http.protocol) for urls in by_address(grpc_urls)]
+    listeners += [(urls, {}, http.protocol) for urls in by_address(http_urls)]
     servers = []
-    for (urls, url_methods, http1_factory), sock in zip(served, sockets, strict=True):
+    for (urls, url_methods, http1_factory), sock in zip(listeners, sockets, strict=True):
         add_tls = None
         if tls_acceptor and any(url.is_secure for url in urls):
             add_tls = partial(tls_acceptor.add_tls, optional=not all(url.is_secure for url in urls))

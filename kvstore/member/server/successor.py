@@ -1,13 +1,12 @@
 """The file `successor` in a member's data directory, and the RPC with which `kvctl migrate` verifies it.
 
-The file contains the address to which the member forwards its clients after a cutover, such as 10.0.0.1:12379, or
-several addresses separated by commas. A file is used so that only a user with access to the host can decide where
-clients are sent.
+The file contains the address to which the member forwards its clients after a cutover to another cluster (cutover.py),
+such as 10.0.0.1:12379, or several addresses separated by commas. A file is used so that only a user with access to the
+host can decide where clients are sent.
 
 An address may be meaningful on this host only, and the member has no credentials for the cluster at that address. The
-member therefore does not verify the address itself. Instead it relays a connection from kvctl, in the same way as it
-will later relay client connections.
-"""
+member therefore does not verify the address itself. Instead, kvctl verifies it through a connection that the member
+relays, in the same way as the member will later relay client connections."""
 
 from __future__ import annotations
 
@@ -69,7 +68,7 @@ class SuccessorStream:
     def __init__(self, file: SuccessorFile, call: StreamCall) -> None:
         self._file = file
         self._call = call
-        self._relaying: asyncio.Task[None] | None = None
+        self._relay_task: asyncio.Task[None] | None = None
         self._writer: asyncio.StreamWriter | None = None
         self._relayed_bytes = 0
         self._has_ended = False
@@ -79,7 +78,7 @@ class SuccessorStream:
             return
         try:
             value = BytesValue.FromString(data).value
-            if self._relaying is None:
+            if self._relay_task is None:
                 self._begin(value.decode())
             elif self._writer is None:
                 self._finish(Status.INVALID_ARGUMENT, "kvstore: the successor is not connected yet")
@@ -93,21 +92,21 @@ class SuccessorStream:
             self._finish(Status.FAILED_PRECONDITION, f"{self._file.path}: {error}")
 
     def _begin(self, address: str) -> None:
-        listed = {endpoint.name: endpoint for endpoint in self._file.endpoints()}
+        endpoints_by_name = {endpoint.name: endpoint for endpoint in self._file.endpoints()}
         if not address:
-            self._send(",".join(listed).encode())
+            self._send(",".join(endpoints_by_name).encode())
             self._finish()
-        elif address in listed:
-            self._relaying = asyncio.get_running_loop().create_task(self._relay(listed[address]))
+        elif address in endpoints_by_name:
+            self._relay_task = asyncio.get_running_loop().create_task(self._relay(endpoints_by_name[address]))
         else:
             raise ValueError(f"{address!r} is not listed")
 
     async def _relay(self, endpoint: Endpoint) -> None:
-        connected = await gateway_to([endpoint]).connect()
-        if connected is None:
+        connection = await gateway_to([endpoint]).connect()
+        if connection is None:
             self._finish(Status.ABORTED, f"{endpoint.name} does not accept connections")
             return
-        reader, self._writer = connected
+        reader, self._writer = connection
         try:
             self._send(b"")
             while (data := await reader.read(1 << 16)) and self._may_relay(data):
@@ -137,8 +136,8 @@ class SuccessorStream:
 
     def cancelled(self) -> None:
         self._has_ended = True
-        if self._relaying is not None:
-            self._relaying.cancel()
+        if self._relay_task is not None:
+            self._relay_task.cancel()
 
     def drained(self) -> None:
         """Nothing waits for buffer space, because RELAYED_BYTES_MAX bounds the buffer."""

@@ -2,9 +2,9 @@
 
     KVSTORE_TRACE=FILE kvstore …        if FILE is a directory, the member NAME writes to FILE/NAME.trace
 
-install() wraps methods of the member's parts before it serves. Without the variable this module is not even imported.
-Tracing slows a member down by tens of percent, so the relative cost of each step is more meaningful than the absolute
-times. Do not use it in production, because the file grows with every put.
+install() wraps methods of the member's components before the member serves clients. Without the variable this module is
+not even imported. Tracing slows a member down by tens of percent, so the relative cost of each step is more meaningful
+than the absolute times. Do not use it in production, because the file grows with every put.
 
 Each line has one or more timestamps of CLOCK_MONOTONIC in ns, which all processes of a machine share. A log entry is
 identified by its index, which is the same on every member, and a put by the index of its entry and its revision.
@@ -45,9 +45,9 @@ from kvstore.transport.wire.sender import Sender
 from raft import AppendEntries, AppendResponse, Entry, EntryID, EntryKind, Message, Ready
 
 
-def path_of(given: str, name: str) -> str:
+def path_of(trace_setting: str, name: str) -> str:
     """Returns the path of the trace file for the member `name`, given the value of KVSTORE_TRACE."""
-    return os.path.join(given, f"{name}.trace") if os.path.isdir(given) else given
+    return os.path.join(trace_setting, f"{name}.trace") if os.path.isdir(trace_setting) else trace_setting
 
 
 def _open(path: str) -> TextIO:
@@ -88,10 +88,12 @@ class Tracer:
         self.received_at = 0  # when the data that is being handled was read
         self.answering: Put | None = None  # the put whose reply is being written
         self._last_sent_index = 0
-        self._answered: dict[int, list[Put]] = {}  # replies on a connection's output, by id(connection)
+        self._unflushed_replies: dict[
+            int, list[Put]
+        ] = {}  # replies on a connection's output, by id(connection)
         self._watched: dict[int, list[int]] = {}  # revisions on a connection's output, by id(connection)
-        self._submitted: deque[tuple[int, int, int]] = deque()
-        """The number, first index and last index of each Ready that is not durable yet."""
+        self._unsynced_readys: deque[tuple[int, int, int]] = deque()
+        """The number, first index and last index of each Ready (a batch of Raft output) that is not durable yet."""
 
     def write(self, *words: object) -> None:
         self._lines.append(" ".join(map(str, words)))
@@ -139,7 +141,7 @@ class Tracer:
 
     def before_submit(self, ready: Ready) -> None:
         if ready.entries:
-            self._submitted.append((ready.number, ready.entries[0].index, ready.entries[-1].index))
+            self._unsynced_readys.append((ready.number, ready.entries[0].index, ready.entries[-1].index))
 
     def after_submit(self, is_durable: bool, ready: Ready) -> None:
         if is_durable:
@@ -148,8 +150,8 @@ class Tracer:
     def synced(self, _: object, number: object) -> None:
         """Records that all Readys up to `number` are durable. The log's thread also calls this, right after a sync."""
         now = monotonic_ns()
-        while isinstance(number, int) and self._submitted and self._submitted[0][0] <= number:
-            _, first, last = self._submitted.popleft()
+        while isinstance(number, int) and self._unsynced_readys and self._unsynced_readys[0][0] <= number:
+            _, first, last = self._unsynced_readys.popleft()
             self.write("sync", first, last, now)
 
     def after_ready(self, ready: Ready) -> None:
@@ -169,7 +171,7 @@ class Tracer:
 
     def before_reply(self, sender: Sender, stream: Any, message: bytes) -> None:
         if self.answering is not None:
-            self._answered.setdefault(id(stream.connection), []).append(self.answering)
+            self._unflushed_replies.setdefault(id(stream.connection), []).append(self.answering)
 
     def after_events(
         self, _: None, watch: Watch, watcher: Any, revision: int, encoded: bytes, count: int
@@ -181,7 +183,7 @@ class Tracer:
 
     def after_flush(self, _: None, protocol: WireProtocol) -> None:
         now, key = monotonic_ns(), id(protocol._connection)
-        for put in self._answered.pop(key, ()):
+        for put in self._unflushed_replies.pop(key, ()):
             self.write("put", put.index, put.revision, put.received, put.proposed, put.applied, now)
         for revision in self._watched.pop(key, ()):
             self.write("watch", revision, now)

@@ -15,10 +15,10 @@ from kvstore import log
 from kvstore.member.replication.database_check import find_corruption
 
 FIRST_AFTER_S: Final = 600.0
-"""The first check runs soon, because a start after a clean shutdown reads no records (file_checksum.py), and a member
-may restart more often than weekly."""
+"""The first check runs soon, because a member does not verify its records when it starts after a clean shutdown
+(file_checksum.py), and a member may restart more often than weekly."""
 EVERY_S: Final = 7 * 86_400.0
-AGAIN_AFTER_S: Final = 60.0
+INTERVAL_MIN_S: Final = 60.0
 """The minimum time between two checks, so that repeated suspicion cannot keep the disk busy."""
 
 
@@ -30,7 +30,7 @@ class WeeklyCheck:
         self._database = database
         self._due = now + FIRST_AFTER_S
         self._on_damage = on_damage
-        self._checked_at = now - AGAIN_AFTER_S
+        self._checked_at = now - INTERVAL_MIN_S
         self._task: asyncio.Task[None] | None = None
 
     def tick(self, now: float) -> None:
@@ -40,7 +40,7 @@ class WeeklyCheck:
 
     def advance(self) -> None:
         """Requests a check as soon as possible."""
-        self._due = min(self._due, self._checked_at + AGAIN_AFTER_S)
+        self._due = min(self._due, self._checked_at + INTERVAL_MIN_S)
 
     async def _check(self) -> None:
         try:
@@ -55,8 +55,8 @@ class WeeklyCheck:
 
 
 def main() -> None:
-    """Runs the check for a member that was started before an upgrade, and so still uses this entry point. argv[1] is
-    the database's path."""
+    """Runs the check as a child process. A member that is still running an older version after an upgrade starts this
+    entry point. argv[1] is the database's path."""
     from kvstore.member.state.storage import check_process
 
     sys.argv.append("1")  # tells check_process that a member is using the database

@@ -32,16 +32,16 @@ def expand(values: dict[str, Any], given: Mapping[str, Given]) -> list[Notice]:
     if not directory:
         return []
     where = given["certs-dir"].where
-    explicit = {name: setting.where for name, setting in given.items() if not setting.is_default}
+    explicit_sources = {name: setting.where for name, setting in given.items() if not setting.is_default}
     conflicts = [name for name in _REPLACED_FLAGS if values[name]] + [
         name for name in _REQUIRED_FLAGS if not values[name]
     ]
-    if conflict := next((name for name in conflicts if name in explicit), None):
+    if conflict := next((name for name in conflicts if name in explicit_sources), None):
         raise ConfigError(
-            f"{explicit[conflict]} conflicts with {where}, which sets the certificates and requires mutual TLS "
+            f"{explicit_sources[conflict]} conflicts with {where}, which sets the certificates and requires mutual TLS "
             "for clients and peers: remove one of the two"
         )
-    _use_https(values, explicit, where)
+    _use_https(values, explicit_sources, where)
     certificate = _check_files(directory, where)
     for prefix in ("", "peer-"):
         values.update({prefix + name: os.path.join(directory, file) for name, file in _FILES.items()})
@@ -58,8 +58,9 @@ def expand(values: dict[str, Any], given: Mapping[str, Given]) -> list[Notice]:
 
 
 def refuse_unused_certificate(environment: Mapping[str, str]) -> None:
-    """Raises ConfigError if kvstore.service has started this member and its host has a member certificate. It is called
-    for a new member without TLS, which would otherwise form a separate cluster that anybody can use."""
+    """Raises ConfigError if kvstore.service has started this member and its host has a member certificate. This is
+    called only for a new member without TLS. Such a member was meant to use the certificate, and would otherwise form a
+    separate, unprotected cluster."""
     configuration = environment.get("CONFIGURATION_DIRECTORY", "")  # set by systemd
     directory = os.path.join(configuration, "certs")
     if os.path.basename(configuration) == "kvstore" and (
@@ -73,14 +74,14 @@ def refuse_unused_certificate(environment: Mapping[str, str]) -> None:
         )
 
 
-def _use_https(values: dict[str, Any], explicit: Mapping[str, str], where: str) -> None:
+def _use_https(values: dict[str, Any], explicit_sources: Mapping[str, str], where: str) -> None:
     """Changes the default URLs to https, and rejects http URLs that were set explicitly."""
     for name in (*_URL_FLAGS, "initial-cluster"):
         urls = [values[name]] if name == "initial-cluster" else values[name]
         http_url = re.search(r"\bhttp://[^,]*", ",".join(map(str, urls)))
-        if http_url and name in explicit:
+        if http_url and name in explicit_sources:
             raise ConfigError(
-                f"{explicit[name]} has the URL {http_url[0]}, but {where} requires TLS: use https:// instead"
+                f"{explicit_sources[name]} has the URL {http_url[0]}, but {where} requires TLS: use https:// instead"
             )
     for name in _URL_FLAGS:
         values[name] = tuple(
@@ -112,8 +113,8 @@ def _check_files(directory: str, where: str) -> bytes:
 
 
 def _has_marker(pem: bytes) -> bool:
-    """Returns whether the first certificate names MEMBER_MARKER. Searching the DER encoding saves every member the
-    memory of an X.509 library."""
+    """Returns whether the first certificate has the DNS name MEMBER_MARKER, which `kvctl certs` gives only to members.
+    The DER encoding is searched directly, to avoid the memory cost of an X.509 library."""
     body = pem.partition(b"-----BEGIN CERTIFICATE-----")[2].partition(b"-----")[0]
     # In DER, a DNS name among the subject alternative names is the tag 0x82, the length and the name.
     dns_name = bytes([0x82, len(MEMBER_MARKER)]) + MEMBER_MARKER.encode()

@@ -62,7 +62,7 @@ class Config:
     max_learners: int
     snapshot_send_bytes_per_s: int
     force_new_cluster: bool
-    dry_run: bool  # exit after checking that the etcd in data_dir could be replaced
+    dry_run: bool  # only check whether the etcd member in data_dir could be replaced, then exit
     log_level: str
     log_format: str  # "json", "console", or "": console on a terminal, else json
     log_outputs: tuple[str, ...]
@@ -95,7 +95,7 @@ class Config:
     console: bool = True
     socket_reuse_port: bool = False
     advertises_peer_urls: bool = False  # --initial-advertise-peer-urls was set explicitly
-    notices: tuple[Notice, ...] = ()  # to be logged when the log is open
+    notices: tuple[Notice, ...] = ()  # warnings to log once logging is set up
 
     @property
     def initial_cluster(self) -> Mapping[str, tuple[str, ...]]:
@@ -128,9 +128,9 @@ def load(arguments: Sequence[str], environment: Mapping[str, str]) -> Config:
         raise
     except ValueError as error:
         raise ConfigError(str(error)) from None
-    for name, refused in REFUSED.items():
-        if name in given and given[name].text not in ("", *refused.accepted_values):
-            raise ConfigError(f"{given[name].where}: {refused.reason}")
+    for name, refused_flag in REFUSED.items():
+        if name in given and given[name].text not in ("", *refused_flag.accepted_values):
+            raise ConfigError(f"{given[name].where}: {refused_flag.reason}")
     notices += [
         Notice("setting has no effect here", given[name].where, etcd_flag.reason)
         for name, etcd_flag in WITHOUT_EFFECT.items()
@@ -149,7 +149,8 @@ def _normalized_text(name: str, text: str) -> str:
 
 
 def _value(name: str, given: Given | None) -> Any:
-    """Parses a value, or the default. Raises FlagError or ConfigError, which say where the value was given."""
+    """Parses a flag's given value, or its default if none was given. Raises FlagError or ConfigError, which say where
+    the value was given."""
     flag = FLAGS[name]
     text = flag.default if given is None else given.text
     if not text and name in _MAY_BE_EMPTY:
@@ -159,10 +160,10 @@ def _value(name: str, given: Given | None) -> Any:
     except ValueError as error:
         where = given.where if given is not None else name
         text = redacted(text) if name == "archive-url" else text
-        shown = json.dumps(text, ensure_ascii=False)  # makes control characters visible
+        quoted_text = json.dumps(text, ensure_ascii=False)  # makes control characters visible
         if where.startswith("--"):
-            raise FlagError(f"invalid value {shown} for flag {where[1:]}: {error}") from None
-        raise ConfigError(f"invalid value {shown} for {where}: {error}") from None
+            raise FlagError(f"invalid value {quoted_text} for flag {where[1:]}: {error}") from None
+        raise ConfigError(f"invalid value {quoted_text} for {where}: {error}") from None
 
 
 def _retention(mode: str, text: str) -> tuple[str, float]:
@@ -176,12 +177,12 @@ def _retention(mode: str, text: str) -> tuple[str, float]:
 def _correct_invalid_values(values: dict[str, Any], given: Mapping[str, Given]) -> list[Notice]:
     """Replaces invalid values by the default in the cases where etcd does so too."""
     notices = []
-    for name, is_wrong in (
+    for name, is_invalid in (
         ("snapshot-count", values["snapshot-count"] == 0),
         ("auth-token-ttl", values["auth-token-ttl"] == 0),
         ("bcrypt-cost", not 4 <= values["bcrypt-cost"] <= 31),
     ):
-        if is_wrong:
+        if is_invalid:
             notices.append(Notice("default in force", given[name].where, f"{FLAGS[name].default} is used"))
             values[name] = FLAGS[name].parse(FLAGS[name].default)
     if values["auth-token"].startswith("simple,"):
@@ -195,13 +196,13 @@ def _advertised(values: dict[str, Any], given: Mapping[str, Given]) -> tuple[Url
     """Returns --advertise-client-urls or, if it is not set, the addresses that this member listens on."""
     listen_urls: tuple[Url, ...] = values["listen-client-urls"]
     flag = given.get("advertise-client-urls")
-    advertised: tuple[Url, ...] = values["advertise-client-urls"]
+    advertised_urls: tuple[Url, ...] = values["advertise-client-urls"]
     if flag is not None and not flag.is_default and flag.text:
-        return advertised
+        return advertised_urls
     is_wildcard = [url.scheme not in SOCKET_FILES and url.host in _ANY_HOST for url in listen_urls]
-    if any(is_wildcard) and advertised:
+    if any(is_wildcard) and advertised_urls:
         return tuple(
-            replace(advertised[0], scheme=url.scheme, port=url.port) for url in listen_urls if url.port
+            replace(advertised_urls[0], scheme=url.scheme, port=url.port) for url in listen_urls if url.port
         )
     if any(is_wildcard):
         raise ConfigError(
@@ -219,8 +220,8 @@ def _cluster_text(values: Mapping[str, Any]) -> str:
         if values["initial-cluster"]:
             raise ConfigError("--initial-cluster and --discovery-srv both specify the members: choose one")
         return ""
-    peers = values["initial-advertise-peer-urls"]
-    return values["initial-cluster"] or ",".join(f"{values['name']}={url}" for url in peers)
+    peer_urls = values["initial-advertise-peer-urls"]
+    return values["initial-cluster"] or ",".join(f"{values['name']}={url}" for url in peer_urls)
 
 
 def _rotation(values: Mapping[str, Any]) -> Rotation | None:
@@ -252,15 +253,15 @@ def _build_config(values: dict[str, Any], given: Mapping[str, Given], notices: l
         for gate, is_on in gates.items()
         if is_on and FEATURE_GATES[gate]
     ]
-    heartbeat, election = values["heartbeat-interval"], values["election-timeout"]
-    if 5 * heartbeat > election:
+    heartbeat_ms, election_ms = values["heartbeat-interval"], values["election-timeout"]
+    if 5 * heartbeat_ms > election_ms:
         raise ConfigError(
-            f"--election-timeout[{election}ms] should be at least as 5 times as "
-            f"--heartbeat-interval[{heartbeat}ms]"
+            f"--election-timeout[{election_ms}ms] should be at least as 5 times as "
+            f"--heartbeat-interval[{heartbeat_ms}ms]"
         )
-    if election > 50_000:
+    if election_ms > 50_000:
         raise ConfigError(
-            f"--election-timeout[{election}ms] is too long, and should be set less than 50000ms"
+            f"--election-timeout[{election_ms}ms] is too long, and should be set less than 50000ms"
         )
     try:
         compaction = _retention(values["auto-compaction-mode"], values["auto-compaction-retention"])
@@ -275,8 +276,10 @@ def _build_config(values: dict[str, Any], given: Mapping[str, Given], notices: l
         raise ConfigError(str(error)) from None
     discovery_service = discovery.from_flags(values)
     # Most fields come directly from the flag of the same name. The derived values override them.
-    direct = {field.name: values[flag] for field in fields(Config) if (flag := _flag_of(field.name)) in FLAGS}
-    derived: dict[str, Any] = {
+    direct_fields = {
+        field.name: values[flag] for field in fields(Config) if (flag := _flag_of(field.name)) in FLAGS
+    }
+    derived_fields: dict[str, Any] = {
         "data_dir": values["data-dir"] or f"{name}.etcd",
         "advertise_client_urls": _advertised(values, given),
         "initial_cluster_text": _cluster_text(values),
@@ -301,4 +304,4 @@ def _build_config(values: dict[str, Any], given: Mapping[str, Given], notices: l
         "advertises_peer_urls": "initial-advertise-peer-urls" in given,
         "notices": tuple(notices),
     }
-    return Config(**direct | derived)
+    return Config(**direct_fields | derived_fields)

@@ -4,7 +4,7 @@
     DATA_DIR/member/wal/       the write-ahead log
     DATA_DIR/member/db/        LMDB
     DATA_DIR/member/peer-urls  --initial-advertise-peer-urls of the last start (kvstore/member/server/peer_address.py)
-    DATA_DIR/member/archive-url  --archive-url of the last start, if a directory (kvstore/member/archive/stores.py)
+    DATA_DIR/member/archive-url  --archive-url of the last start, if a file URL (kvstore/member/archive/stores.py)
     DATA_DIR/member/restored-from  the ID of the archive history from which the directory was restored, if any
     DATA_DIR/member/members    the last known members, for a repair without a database
                                (server/startup/repair_host.py)
@@ -44,7 +44,7 @@ class DataDir:
 
     path: str
     lock_fd: int
-    etcd_lock_fd: int = -1  # keeps etcd from starting on its own files next to this directory
+    etcd_lock_fd: int = -1  # after a migration, this lock keeps etcd from starting on its old data files
 
     @property
     def wal(self) -> str:
@@ -86,10 +86,10 @@ class DataDir:
 
     def set_state_aside(self) -> str:
         """Renames the database, and returns its new path."""
-        aside = f"{self.db}-{time.strftime('%Y%m%d-%H%M%S', time.gmtime())}"
-        os.rename(self.db, aside)
+        new_path = f"{self.db}-{time.strftime('%Y%m%d-%H%M%S', time.gmtime())}"
+        os.rename(self.db, new_path)
         sync_directory(os.path.dirname(self.db))
-        return aside
+        return new_path
 
     def create(self) -> None:
         """Creates missing subdirectories durably, and deletes leftovers of transferred snapshots."""
@@ -126,8 +126,8 @@ def acquire(path: str) -> DataDir:
 
 def refuse_misplaced_data(path: str) -> None:
     """Raises DataDirError if the parent or a subdirectory of a new data directory is the data directory of kvstore or
-    etcd. The usual causes are a restore into the wrong directory, and a volume that is mounted one level too high. An
-    empty store would look healthy, and would have authentication off."""
+    etcd. The usual causes are a restore into the wrong directory, and a volume that is mounted one level too high.
+    Starting anyway would create an empty store that looks healthy and has authentication off."""
     path = os.path.abspath(path)
     for other in (os.path.dirname(path), *(os.path.join(path, name) for name in sorted(os.listdir(path)))):
         try:
@@ -154,11 +154,11 @@ def owner_of(path: str) -> str:
 
 def create_directory(path: str) -> None:
     """Creates the missing directories of a path, and syncs them so that they survive a power failure."""
-    missing = []
+    missing_directories = []
     while not os.path.isdir(path):
-        missing.append(path)
+        missing_directories.append(path)
         path = os.path.dirname(path)
-    for directory in reversed(missing):
+    for directory in reversed(missing_directories):
         os.mkdir(directory, mode=0o700)
         sync_directory(os.path.dirname(directory))
 

@@ -47,10 +47,14 @@ def from_flags(values: Mapping[str, Any]) -> DiscoverySettings | None:
         if values[flag]:
             raise ConfigError(f"--{flag} and a discovery service both specify the members: choose one")
     user, _, password = values["discovery-user"].partition(":")
-    derived = {"url": url.rstrip("/"), "user": user, "password": values["discovery-password"] or password}
-    direct = {
+    derived_fields = {
+        "url": url.rstrip("/"),
+        "user": user,
+        "password": values["discovery-password"] or password,
+    }
+    direct_fields = {
         field.name: values[f"discovery-{field.name.removesuffix('_s').replace('_', '-')}"]
         for field in fields(DiscoverySettings)
-        if field.name not in derived
+        if field.name not in derived_fields
     }
-    return DiscoverySettings(**direct, **derived)
+    return DiscoverySettings(**direct_fields, **derived_fields)

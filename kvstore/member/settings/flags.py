@@ -1,5 +1,5 @@
-"""Defines every server flag with its help text, or the reason why it has no effect. Names, syntax and defaults are
-those of etcd 3.4 to 3.7.
+"""Defines every server flag. A supported flag has a help text, and any other flag has the reason why it has no effect.
+Names, syntax and defaults are those of etcd 3.4 to 3.7.
 
 sources.py reads the values from the command line, the environment or a file. config.py validates and combines them.
 """
@@ -45,7 +45,9 @@ class EtcdFlag:
     """A flag of etcd, or of an earlier release, that is rejected or has no effect."""
 
     reason: str  # also says what to use instead
-    accepted_values: tuple[str, ...] = ()  # values that match what kvstore does anyway
+    accepted_values: tuple[
+        str, ...
+    ] = ()  # values that cause no warning, because they match kvstore's behavior
     is_switch: bool = False
 
 
@@ -382,7 +384,7 @@ SECTIONS: dict[str, dict[str, Flag]] = {
 }
 FLAGS: dict[str, Flag] = {name: flag for section in SECTIONS.values() for name, flag in section.items()}
 
-# Reasons that several flags without effect share.
+# Reasons that are shared by several entries of WITHOUT_EFFECT.
 _LOG = "the log is trimmed by --snapshot-count"
 _BBOLT = "data is stored in LMDB, not in bbolt"
 _V2 = "the v2 API is not served; clients must use v3"
@@ -501,7 +503,8 @@ ALIASES: dict[str, str] = {
 
 
 def default_of(name: str) -> str:
-    """Returns the flag's default as shown to users, or "" if there is none or it is a boolean flag that is off."""
+    """Returns the flag's default as shown to users, or "" if the flag has no default or is a boolean that defaults to
+    false."""
     flag = FLAGS[name]
     return flag.default_means or ("" if is_switch(name) and flag.default == "false" else flag.default)
 

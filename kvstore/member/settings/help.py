@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 
 from kvstore.member.settings.flags import FLAGS, SECTIONS, default_of
 
-WIDTH, COLUMN = 100, 36
+WIDTH, COLUMN = 100, 36  # the line width, and the column at which the help texts start
 INTRODUCTION = """\
 kvstore: a replicated key-value store that speaks etcd's v3 protocol.
 

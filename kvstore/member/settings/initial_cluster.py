@@ -13,9 +13,9 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from kvstore.member.settings.values import ConfigError, Url, parse_url
 
-FOUNDERS_MAX = 7  # all of them vote
+FOUNDERS_MAX = 7  # the most members that a new cluster can start with; all of them are voters
 Resolve = Callable[[str], frozenset[str]]
-try:  # An idle member does not otherwise import hashlib.
+try:  # _sha1 avoids the memory cost of hashlib, which an idle member does not otherwise import.
     from _sha1 import sha1  # type: ignore[import-not-found]
 except ImportError:
     from hashlib import sha1
@@ -30,10 +30,10 @@ def parse(text: str) -> dict[str, tuple[str, ...]]:
         if not equals:
             raise ConfigError(f"error setting up initial cluster: expected NAME=URL, got '{part}'")
         try:
-            parsed = parse_url(url)
+            parsed_url = parse_url(url)
         except ValueError as error:
             raise ConfigError(f"error setting up initial cluster: {error}") from None
-        cluster.setdefault(name, []).append(str(parsed))
+        cluster.setdefault(name, []).append(str(parsed_url))
     all_urls = [url for urls in cluster.values() for url in urls]
     if len(set(all_urls)) != len(all_urls):
         raise ConfigError("error setting up initial cluster: duplicate urls in the initial cluster")
@@ -78,12 +78,12 @@ def same_addresses(some: Iterable[str], others: Iterable[str], resolve: Resolve 
     left, right = left - right, right - left
     if len(left) != len(right):
         return False
-    unmatched = [parse_url(url) for url in right]
+    unmatched_urls = [parse_url(url) for url in right]
     for one in map(parse_url, left):
-        for other in unmatched:
+        for other in unmatched_urls:
             has_same_scheme_and_port = (one.scheme, one.port) == (other.scheme, other.port)
             if has_same_scheme_and_port and resolve(one.host) & resolve(other.host):
-                unmatched.remove(other)
+                unmatched_urls.remove(other)
                 break
         else:
             return False
@@ -96,8 +96,8 @@ def member_id(peer_urls: Sequence[str], token: str) -> int:
 
 
 def cluster_id(member_ids: Iterable[int]) -> int:
-    packed = b"".join(struct.pack(">Q", node_id) for node_id in sorted(member_ids))
-    return int.from_bytes(sha1(packed).digest()[:8], "big")
+    packed_ids = b"".join(struct.pack(">Q", node_id) for node_id in sorted(member_ids))
+    return int.from_bytes(sha1(packed_ids).digest()[:8], "big")
 
 
 def initial_members(cluster: Mapping[str, Sequence[str]], token: str) -> dict[str, int]:

@@ -23,8 +23,9 @@ def available_bytes(groups: str = GROUPS, own: str = _OWN) -> int:
 
 
 def group_files(controller: str, name: str, groups: str = GROUPS, own: str = _OWN) -> Iterator[str]:
-    """Yields the paths of a file in this process's cgroup and in its ancestors. A container may see its own cgroup as
-    the root. `controller` is "" for cgroup v2, which has no per-controller hierarchies."""
+    """Yields the paths of the file `name` in this process's cgroup and in all ancestor cgroups. The root is included,
+    because a container may see its own cgroup as the root. `controller` is "" for cgroup v2, which has no
+    per-controller hierarchies."""
     for line in read_text(own).splitlines():
         _, controllers, path = line.split(":", 2)
         while controller in controllers.split(","):

@@ -2,8 +2,8 @@
 
 A flag is written `--flag=v`, `--flag v` or `-flag …`. If it is not given, the variable `KVSTORE_FLAG` is used, then
 `ETCD_FLAG`, then `KVSTORE_DEFAULT_FLAG`, which is for container images. With --config-file only the file is used, as in
-etcd. The file is YAML. Its keys are the flag names, except for the TLS settings, which are nested in two BLOCKS.
-"""
+etcd. The file is YAML. Its keys are the flag names, except for the TLS settings, which are nested in two sections (see
+BLOCKS)."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _VARIABLES = {name.upper().replace("-", "_"): ALIASES.get(name, name) for name i
 _OTHER_VARIABLES = re.compile(
     r"KVSTORE_(TRACE|COMPILE|HEALTH_URL)|ETCD_VERSION|[A-Z]+_(SERVICE_(HOST|PORT)(_\w+)?|PORT(_\d+_(TCP|UDP)(_\w+)?)?)"
 )
-# For each block: its keys, and the flags that they stand for.
+# BLOCKS maps each nested section of the file to its keys, and each key to the flag that it stands for.
 _SHARED_TLS_KEYS = (
     "cert-file",
     "key-file",
@@ -62,7 +62,7 @@ class Given:
 
 @dataclass(frozen=True)
 class Notice:
-    """A warning about a setting, to be logged when the log is open."""
+    """A warning about a setting, to be logged once logging is set up."""
 
     message: str
     setting: str
@@ -76,18 +76,18 @@ def read(arguments: Sequence[str], environment: Mapping[str, str]) -> tuple[dict
     file = flags.get("config-file") or variables.get("config-file")
     if file is None or not file.text:
         return {**variables, **flags}, notices
-    settings, unknown = read_file(file.text)
-    ignored = [
+    settings, unknown_keys = read_file(file.text)
+    ignored_settings = [
         setting
         for setting in (*flags.values(), *variables.values())
         if setting != file and not setting.is_default
     ]
     notices = [
         Notice("ignored because a configuration file is used", setting.where, file.text)
-        for setting in ignored
+        for setting in ignored_settings
     ]
     notices += [
-        Notice("unknown setting", name, f"in {file.text}{_suggestion(name, _NAMES)}") for name in unknown
+        Notice("unknown setting", name, f"in {file.text}{_suggestion(name, _NAMES)}") for name in unknown_keys
     ]
     return {name: Given(text, f"{name} in {file.text}") for name, text in settings.items()}, notices
 
@@ -95,11 +95,11 @@ def read(arguments: Sequence[str], environment: Mapping[str, str]) -> tuple[dict
 def read_arguments(arguments: Sequence[str]) -> dict[str, Given]:
     """Parses the command line as Go's flag package does, with the same errors. Raises FlagError."""
     given: dict[str, Given] = {}
-    rest = list(arguments)
-    while rest:
-        argument = rest.pop(0)
+    remaining_arguments = list(arguments)
+    while remaining_arguments:
+        argument = remaining_arguments.pop(0)
         if argument == "--" or not argument.startswith("-") or argument == "-":
-            text = argument if argument != "--" else " ".join(rest)
+            text = argument if argument != "--" else " ".join(remaining_arguments)
             if text:
                 raise FlagError(f"'{redacted_argument(text)}' is not a valid flag")
             break
@@ -114,8 +114,8 @@ def read_arguments(arguments: Sequence[str]) -> dict[str, Given]:
         if not equals:
             if is_switch(name):
                 value = "true"
-            elif rest:
-                value = rest.pop(0)
+            elif remaining_arguments:
+                value = remaining_arguments.pop(0)
             else:
                 raise FlagError(f"flag needs an argument: -{given_name}")
         given[name] = Given(value, f"--{given_name}")
@@ -192,7 +192,7 @@ def read_file(path: str) -> tuple[dict[str, str], list[str]]:
     if not isinstance(content, dict | None):
         raise ValueError(f"{path} has no settings, such as `name: n1`")
     settings: dict[str, str] = {}
-    unknown = []
+    unknown_keys = []
     for key, value in (content or {}).items():
         if key in BLOCKS:
             if not isinstance(value, dict | None):
@@ -203,14 +203,14 @@ def read_file(path: str) -> tuple[dict[str, str], list[str]]:
                         f"{key}.{block_key}", BLOCKS[key][block_key], text, path
                     )
                 else:
-                    unknown.append(f"{key}.{block_key}")
+                    unknown_keys.append(f"{key}.{block_key}")
             continue
         name = ALIASES.get(key, key)
         if name != "config-file" and (name in FLAGS or name in WITHOUT_EFFECT or name in REFUSED):
             settings[name] = _text(key, name, value, path)
         else:
-            unknown.append(str(key))
-    return {name: text for name, text in settings.items() if text}, unknown
+            unknown_keys.append(str(key))
+    return {name: text for name, text in settings.items() if text}, unknown_keys
 
 
 def _text(key: str, name: str, value: Any, path: str) -> str:
@@ -225,7 +225,9 @@ def _text(key: str, name: str, value: Any, path: str) -> str:
         raise ValueError(f"{key} in {path} must be a single value, not a mapping")
     text = str(value)
     if name == "archive-retention":
-        return text  # a bare 30 must be rejected: as nanoseconds, it would expire the whole archive
+        return (
+            text  # let the parser reject a bare number, which as nanoseconds would expire the whole archive
+        )
     if name in FLAGS and FLAGS[name].parse is parse_duration and text.isdigit() and text != "0":
-        return f"{text}ns"  # etcd writes durations as nanoseconds here
+        return f"{text}ns"  # in etcd's configuration file, a bare number is a duration in nanoseconds
     return text

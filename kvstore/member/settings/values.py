@@ -89,7 +89,9 @@ def archive_url(text: str) -> str:
     """Validates the URL of an archive, which may be empty. Errors never quote the URL, which may contain secrets."""
     try:
         parts = urlsplit(text)
-        _ = parts.port  # fails for s3://KEY:SEC/RET@BUCKET, whose secret would become the prefix
+        _ = (
+            parts.port
+        )  # rejects s3://KEY:SEC/RET@BUCKET, in which part of the secret would be taken for the prefix
     except ValueError:
         raise ValueError(f"an archive URL must be {ARCHIVE_FORMS}") from None
     is_directory = (
@@ -115,8 +117,8 @@ def redacted(url: str) -> str:
     for index in range(1, len(options), 2):
         name, equals, value = options[index].partition("=")
         if _PUBLIC_OPTION.fullmatch(name):
-            shown = redacted(unquote(value))
-            options[index] = name + equals + (value if shown == unquote(value) else shown)
+            redacted_value = redacted(unquote(value))
+            options[index] = name + equals + (value if redacted_value == unquote(value) else redacted_value)
         elif options[index]:
             options[index] = f"{name}=xxxxx" if value.strip("=") and options[index - 1] != "#" else "xxxxx"
     return start + "".join(options)
