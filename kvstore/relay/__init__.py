@@ -1,5 +1,5 @@
-"""The gRPC proxy, `kvstore grpc-proxy`. Like etcd's, it reduces the load on the members by serving many clients while
-acting as a single client of the cluster.
+"""The gRPC proxy, `kvstore grpc-proxy`. Like etcd's proxy, it reduces the load on the members by serving many clients
+while acting as a single client of the cluster. The code calls the gRPC proxy the *relay*.
 
 client ─► wire ─► watch_streams.py ─► watch_source.py ─► one upstream watch for each range
               ├─► range_reads.py   ─► cache of a watched range, for serializable reads

@@ -20,7 +20,7 @@ class EventLog:
 
     changing:          always false, because revisions are added atomically
     revision:          all events of the range up to this revision have been added
-    compact_revision:  all events from this revision on are still in the log
+    compact_revision:  all events from this revision onward are still in the log
     """
 
     changing: Final = False
@@ -54,7 +54,7 @@ class EventLog:
             self.compact_revision = revision + 1
 
     def history(self, revision: int, sub: int = 0) -> Iterator[bytes]:
-        """Returns the records, starting at `revision` and `sub`."""
+        """Returns the records, starting at position `sub` within `revision`."""
         start = REVISION.pack(revision, sub)
         return dropwhile(lambda record: record < start, list(self._records))
 

@@ -63,6 +63,7 @@ class Encoded(bytes):
 
 
 def method_of(path: str) -> Method[Any, Any]:
+    """Returns a Method for this gRPC path whose requests and responses stay encoded."""
     return Method(path, cast(Any, Encoded), cast(Any, Encoded))
 
 
@@ -121,7 +122,8 @@ class Forwarder:
             client_error = as_client_error(error)
             code = client_error.code
             if not (client_error.definite or (call.deadline is not None and clock() >= call.deadline)):
-                # etcd's Go client would retry the write after these codes if its deadline has not passed.
+                # The write may have been applied. Before its own deadline, etcd's Go client would retry after CANCELLED
+                # or DEADLINE_EXCEEDED and could write twice, so those codes are replaced.
                 code = Status.UNAVAILABLE if code in (Status.CANCELLED, Status.DEADLINE_EXCEEDED) else code
             call.fail(code, client_error.message)
         else:

@@ -1,7 +1,8 @@
 """kvstore.v1.Readiness/Hints for the gRPC proxy's clients. Requests for the same keys share one upstream stream.
 
-Hints are useful only if they arrive immediately (kvstore/member/api/services/hints.py), so none are buffered. Clients
-miss hints while the proxy is not connected to a member.
+A hint tells routers about a change to an instance before the change is committed. Hints are useful only if they arrive
+immediately (kvstore/member/api/services/hints.py), so none are buffered. Clients miss hints while the proxy is not
+connected to a member.
 """
 
 from __future__ import annotations
@@ -28,17 +29,17 @@ class HintRelay:
     def __init__(self, upstream: Upstream, namespace: Namespace) -> None:
         self._upstream = upstream
         self.namespace = namespace
-        self._shared: dict[tuple[str, bytes], SharedHints] = {}  # by token and request
-        self._closing: set[asyncio.Task[None]] = set()
+        self._shared_hints: dict[tuple[str, bytes], SharedHints] = {}  # by token and request
+        self._close_tasks: set[asyncio.Task[None]] = set()
 
     def methods(self) -> Methods:
         return {HINTS.path: StreamMethod(lambda call: HintListener(self, call))}
 
     def join(self, listener: HintListener, token: str, request: bytes) -> SharedHints:
-        shared = self._shared.get((token, request))
+        shared = self._shared_hints.get((token, request))
         if shared is None or shared.has_failed:
             shared = SharedHints(self._upstream.acquire(token), token, request, self.namespace)
-            self._shared[token, request] = shared
+            self._shared_hints[token, request] = shared
         shared.listeners.add(listener)
         return shared
 
@@ -47,18 +48,18 @@ class HintRelay:
         if shared.listeners or shared.is_closed:
             return
         shared.is_closed = True
-        if self._shared.get((shared.token, shared.request)) is shared:
-            del self._shared[shared.token, shared.request]
+        if self._shared_hints.get((shared.token, shared.request)) is shared:
+            del self._shared_hints[shared.token, shared.request]
         task = asyncio.get_running_loop().create_task(self._close(shared))
-        self._closing.add(task)
-        task.add_done_callback(self._closing.discard)
+        self._close_tasks.add(task)
+        task.add_done_callback(self._close_tasks.discard)
 
     async def _close(self, shared: SharedHints) -> None:
         await shared.close()
         await self._upstream.release(shared.token)
 
     async def close(self) -> None:
-        for shared in self._shared.values():
+        for shared in self._shared_hints.values():
             await shared.close()
 
 
@@ -92,7 +93,7 @@ class SharedHints:
                     stream.cancel()
             except Exception as error:
                 client_error = as_client_error(error)
-                if not client_error.elsewhere:  # Another member would also reject it.
+                if not client_error.elsewhere:  # Retrying on another member would not help.
                     self.has_failed = True
                     for listener in list(self.listeners):
                         listener.fail(client_error)
@@ -110,17 +111,17 @@ class HintListener:
     def __init__(self, relay: HintRelay, call: StreamCall) -> None:
         self._relay = relay
         self._call = call
-        self._shared: SharedHints | None = None
+        self._shared_hints: SharedHints | None = None
 
     def message(self, data: bytes) -> None:
-        if self._shared is not None:  # the stream has only one request
+        if self._shared_hints is not None:  # the stream has only one request
             return
         try:
             request = self._relay.namespace.request(HINTS.path, data)
         except DecodeError as error:
             self._call.finish(Status.INTERNAL, f"grpc: error unmarshalling request: {error}")
         else:
-            self._shared = self._relay.join(self, token_of(self._call.metadata), request)
+            self._shared_hints = self._relay.join(self, token_of(self._call.metadata), request)
 
     def hint(self, encoded: bytes) -> None:
         if self._call.buffered_bytes < UNREAD_MAX_BYTES:
@@ -134,7 +135,7 @@ class HintListener:
         """Does nothing, because the client continues to receive hints."""
 
     def cancelled(self) -> None:
-        shared, self._shared = self._shared, None
+        shared, self._shared_hints = self._shared_hints, None
         if shared is not None:
             self._relay.leave(self, shared)
 

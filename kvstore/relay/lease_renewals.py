@@ -55,16 +55,16 @@ class SharedStream:
                 for lease_id in self._waiting_clients:
                     self._send(self._stream, lease_id)
                 while True:
-                    self._answer(await self._stream.read(None))
+                    self._deliver_response(await self._stream.read(None))
                     backoff.reset()
             except Exception as error:
                 client_error = as_client_error(error)
-                if not client_error.elsewhere:  # Another member would also reject it.
+                if not client_error.elsewhere:  # Retrying on another member would not help.
                     self._fail(client_error)
             self._stream = None
             await asyncio.sleep(backoff.next_s())
 
-    def _answer(self, response: LeaseKeepAliveResponse) -> None:
+    def _deliver_response(self, response: LeaseKeepAliveResponse) -> None:
         encoded = response.SerializeToString()
         for client in self._waiting_clients.pop(response.ID, ()):
             client.answer(encoded)

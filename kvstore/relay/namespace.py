@@ -37,7 +37,9 @@ class Namespace:
         self.prefix = prefix
 
     def range(self, key: bytes, range_end: bytes) -> tuple[bytes, bytes]:
-        """Translates a client's (key, range_end) to the cluster's. An open-ended range stops at the namespace's end."""
+        """Translates a client's (key, range_end) to the range in the cluster. An open-ended range stops at the
+        namespace's end.
+        """
         if not self.prefix:
             return key, range_end
         if range_end == b"\0":

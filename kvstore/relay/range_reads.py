@@ -23,7 +23,7 @@ from kvstore.relay.watch_source import WatchSource, encode
 from kvstore.relay.watch_streams import WatchRelay
 from kvstore.rpc import Methods, Status, UnaryCall, UnaryMethod
 
-CACHED_AFTER: Final = 2  # serializable reads of a range within COUNT_WINDOW_S
+CACHED_AFTER: Final = 2  # a range is cached after this many serializable reads within COUNT_WINDOW_S
 COUNT_WINDOW_S: Final = 60.0
 COUNTED_RANGES_MAX: Final = 1000  # all counts are reset when this many ranges are tracked
 CACHE_BYTES_MAX: Final = 64 << 20  # larger ranges are not cached
@@ -140,7 +140,7 @@ class RangeReads:
         self._watches = watches
         self._read_counts: dict[Range, tuple[int, float]] = {}  # (count, start of the window)
         self._retry_at: dict[Range, float] = {}  # for ranges that were too large to cache
-        self._loading: set[asyncio.Task[None]] = set()
+        self._load_tasks: set[asyncio.Task[None]] = set()
         self.hits = 0  # reads answered from a cache
 
     def methods(self) -> Methods:
@@ -183,20 +183,20 @@ class RangeReads:
     def _is_frequent(self, range_: Range) -> bool:
         """Counts a read. Returns whether the range is read often."""
         now = asyncio.get_running_loop().time()
-        count, since = self._read_counts.get(range_, (0, now))
-        if now - since > COUNT_WINDOW_S:
-            count, since = 0, now
+        count, window_start = self._read_counts.get(range_, (0, now))
+        if now - window_start > COUNT_WINDOW_S:
+            count, window_start = 0, now
         if len(self._read_counts) >= COUNTED_RANGES_MAX:
             self._read_counts.clear()
-        self._read_counts[range_] = count + 1, since
+        self._read_counts[range_] = count + 1, window_start
         return count + 1 >= CACHED_AFTER
 
     def _start_caching(self, token: str, request: RangeRequest) -> None:
         source = self._watches.open(token, request.key, request.range_end, 0)
         source.cache = cache = RangeCache(source)
         task = asyncio.get_running_loop().create_task(self._load(source, cache))
-        self._loading.add(task)
-        task.add_done_callback(self._loading.discard)
+        self._load_tasks.add(task)
+        task.add_done_callback(self._load_tasks.discard)
 
     async def _load(self, source: WatchSource, cache: RangeCache) -> None:
         source.users += 1  # keeps the source open

@@ -99,9 +99,9 @@ async def run(
         endpoints=relay.upstream.default.endpoints,
     )
     notify(READY)
-    running = loop.create_task(relay.run())
+    relay_task = loop.create_task(relay.run())
     await stop_requested.wait()
-    running.cancel()
+    relay_task.cancel()
     for server in servers:
         await server.close()
     await http.close()

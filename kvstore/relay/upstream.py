@@ -63,7 +63,7 @@ async def open_stream(
             await caller.connect(endpoint, caller.settings.dial_timeout_s)
             return caller.open_stream(endpoint, method, metadata, require_leader=require_leader)
         except ClientError as error:
-            caller.note(endpoint, error)
+            caller.note(endpoint, error)  # records the failure, so that later attempts prefer other members
             if not untried:
                 raise
 
@@ -80,16 +80,21 @@ async def repeat(interval_s: float, work: Callable[[float], Awaitable[None]]) ->
 
 
 class Upstream:
-    """The proxy's clients of the cluster.
+    """The proxy's connections to the cluster, each of which is a kvstore.client.Client.
 
-    Watches and lease renewals are shared only among clients with the same token, so that the cluster checks each user's
-    permissions. Other RPCs use the client `default`, with the caller's token in the metadata. The proxy's own requests
-    use the client `own`."""
+    Watches and lease renewals are shared only among applications that send the same token, so that the cluster checks
+    each user's permissions. Other RPCs use the connection `default`, with the application's token in the metadata. The
+    proxy's own requests use the connection `own`.
+    """
 
     def __init__(self, make_client: Callable[[str | None], Client]) -> None:
-        """`make_client(token)` creates a client that forwards requests with this token, or without a token if `token`
-        is "". For the proxy's own requests, `token` is None. Members take the user name from the proxy's certificate
-        only for those requests."""
+        """`make_client(token)` creates a connection for one of three cases:
+
+        - A token: the connection forwards requests with that token.
+        - "": the connection forwards requests without adding a token.
+        - None: the connection sends the proxy's own requests. Only in this case do members take the user name from the
+          proxy's certificate.
+        """
         self._make_client = make_client
         self.own = make_client(None)
         self.default = make_client("")
@@ -128,7 +133,9 @@ class IdleTimer:
         self._unused_since = None
 
     def has_expired(self, now: float, *, is_used: bool) -> bool:
-        """Records whether the resource is in use at event-loop time `now`, and returns whether it is idle too long."""
+        """Records whether the resource is in use at event-loop time `now`, and returns whether the resource has been
+        unused for longer than IDLE_S.
+        """
         if is_used:
             self._unused_since = None
         elif self._unused_since is None:

@@ -5,7 +5,7 @@
                                                   └─► cache of the range, if there is one (range_reads.py)
 
 The Watch reconnects automatically and delivers each event once, so clients do not notice when a member fails. The
-WatchHub is the same class that members use (kvstore/member/state/watch/hub.py).
+WatchHub, which matches events to watches, is the same class that members use (kvstore/member/state/watch/hub.py).
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ class WatchSource:
         self._watch: Watch | None = None
         self._is_delivery_scheduled = False
         self._observer = observer
-        self._progress: asyncio.Task[None] | None = None  # the latest progress request
+        self._progress_task: asyncio.Task[None] | None = None  # the latest progress request
         self._progress_answered: asyncio.Event | None = None
         self._encoded_header: tuple[int, bytes] = (-1, b"")  # (revision, encoded field)
         loop = asyncio.get_running_loop()
@@ -120,13 +120,13 @@ class WatchSource:
         """Requests the progress of this watch from the cluster. The result is at least the revision of every write that
         completed before this call, or the last known revision if no member responds. Concurrent calls share a
         request."""
-        earlier_request = self._progress
+        earlier_request = self._progress_task
         if earlier_request is not None:  # A request in flight may predate the caller's write.
             await asyncio.wait((earlier_request,))
-        if self._progress is earlier_request:
-            self._progress = asyncio.get_running_loop().create_task(self._request_progress())
-        assert self._progress is not None
-        await asyncio.wait((self._progress,))
+        if self._progress_task is earlier_request:
+            self._progress_task = asyncio.get_running_loop().create_task(self._request_progress())
+        assert self._progress_task is not None
+        await asyncio.wait((self._progress_task,))
         return self.revision
 
     async def _request_progress(self) -> None:
@@ -148,8 +148,9 @@ class WatchSource:
     @property
     def store_revision(self) -> int:
         """The store's revision, for the headers of responses with events. This revision may be ahead of the received
-        events, so a client that resumed from it would miss events. It must therefore not be used for ranges or progress
-        notifications."""
+        events, so a client that resumed from it would miss events. It must therefore not be used in range responses or
+        progress notifications.
+        """
         return self.header.revision
 
     def encoded_header(self, revision: int) -> bytes:
@@ -187,7 +188,7 @@ class WatchSource:
             first = self._namespace.prefix + kvs[-1].key + b"\0"
 
     async def close(self) -> None:
-        tasks = [task for task in (self._task, self._progress) if task is not None]
+        tasks = [task for task in (self._task, self._progress_task) if task is not None]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)

@@ -1,6 +1,7 @@
 """etcdserverpb.Watch for the gRPC proxy's clients. Watches of the same keys share one upstream watch (WatchSource).
 
-A watch that needs older events than its shared source has kept gets a private source, until it has caught up.
+A shared source keeps only recent events. A watch that needs older events gets a private source until the watch has
+caught up.
 """
 
 from __future__ import annotations
@@ -35,10 +36,10 @@ class WatchRelay:
     def __init__(self, upstream: Upstream, namespace: Namespace) -> None:
         self._upstream = upstream
         self.namespace = namespace
-        self._sources: dict[str, list[WatchSource]] = {}  # the shared ones, by token
+        self._sources: dict[str, list[WatchSource]] = {}  # the shared sources, by token
         self.streams: set[RelayedStream] = set()
         self._disconnected_at: dict[WatchSource, float] = {}  # when each source lost its member
-        self._is_lost = False  # whether a source has been disconnected for NO_LEADER_AFTER_S
+        self._is_cluster_unreachable = False  # whether a source has been disconnected for NO_LEADER_AFTER_S
 
     def methods(self) -> Methods:
         return {"/etcdserverpb.Watch/Watch": StreamMethod(lambda call: RelayedStream(self, call))}
@@ -96,25 +97,28 @@ class WatchRelay:
         await repeat(CHECK_INTERVAL_S, self._check)
 
     async def _check(self, now: float) -> None:
-        self._note_disconnected(now)
+        self._record_disconnections(now)
         self._end_leaderless_streams(now)
         await self.close_idle(now)
 
-    def _note_disconnected(self, now: float) -> None:
+    def _record_disconnections(self, now: float) -> None:
         self._disconnected_at = {
             source: self._disconnected_at.get(source, now)
             for source in self.sources
             if not source.is_connected
         }
-        was_lost, self._is_lost = self._is_lost, self.disconnected_s > NO_LEADER_AFTER_S
-        if self._is_lost and not was_lost:
+        was_unreachable, self._is_cluster_unreachable = (
+            self._is_cluster_unreachable,
+            self.disconnected_s > NO_LEADER_AFTER_S,
+        )
+        if self._is_cluster_unreachable and not was_unreachable:
             log.warn("no member can be reached: serving cached data, and watches receive no new events")
-        elif was_lost and not self._is_lost:
+        elif was_unreachable and not self._is_cluster_unreachable:
             log.info("a member can be reached again: watches have resumed")
 
     def _end_leaderless_streams(self, now: float) -> None:
         """Ends each stream that requires a leader if one of its sources has been disconnected for NO_LEADER_AFTER_S."""
-        if not self._is_lost:
+        if not self._is_cluster_unreachable:
             return
         for stream in list(self.streams):
             if stream.requires_leader and any(
@@ -139,8 +143,9 @@ class WatchRelay:
 
 
 class RelayedWatch:
-    """One watch of a client, attached to a shared source or, while it catches up, to a private one. The source's hub
-    gives it the events."""
+    """One watch of a client, attached to a shared source or, while it catches up, to a private one. The source's
+    WatchHub delivers the events to the watch.
+    """
 
     def __init__(self, stream: RelayedStream, request: WatchCreateRequest, watch_id: int) -> None:
         self._stream = stream
@@ -196,7 +201,9 @@ class RelayedWatch:
             self._call.send_in_parts([header, self._encoded_id, *parts])
 
     def compacted(self, watcher: Watcher, compact_revision: int) -> None:
-        """The source's log does not have the events that this watcher needs, but the cluster may."""
+        """Moves the watch to a private source. The current source's log lacks the events that the watch needs, but the
+        cluster may still have them.
+        """
         if watcher is self.watcher:
             catching_up = self._stream.catch_up(self, watcher.next_revision)
             self.catching_up = asyncio.get_running_loop().create_task(catching_up)
@@ -217,7 +224,7 @@ class RelayedStream:
         self.watches: dict[int, RelayedWatch] = {}
         self._next_id = 0
         self._requests: asyncio.Queue[WatchRequest] = asyncio.Queue()
-        self._serving = asyncio.get_running_loop().create_task(self._serve())
+        self._serve_task = asyncio.get_running_loop().create_task(self._serve())
         relay.streams.add(self)
 
     def sources(self) -> set[WatchSource]:
@@ -260,10 +267,10 @@ class RelayedStream:
     async def _create(self, request: WatchCreateRequest) -> None:
         key, range_end, start = request.key or b"\0", request.range_end, request.start_revision
         if range_end and range_end != b"\0" and key >= range_end:
-            self._refuse("mvcc: watcher range is empty")
+            self._reject_create("mvcc: watcher range is empty")
             return
         if request.watch_id and request.watch_id in self.watches:
-            self._refuse("mvcc: duplicate watch ID provided on the WatchStream")
+            self._reject_create("mvcc: duplicate watch ID provided on the WatchStream")
             return
         source = self._relay.open(self._token, key, range_end, start)
         source.users += 1  # keeps the source open until the watch is attached
@@ -271,7 +278,7 @@ class RelayedStream:
             await source.ready()
             revision = await source.current_revision() if not start else source.revision
         except WatchCanceled as error:
-            self._refuse(error.reason)
+            self._reject_create(error.reason)
             return
         except Compacted as error:
             watch = self._add(request)
@@ -279,7 +286,7 @@ class RelayedStream:
             self._end_watch(watch, compact_revision=error.compact_revision)
             return
         except ClientError as error:
-            self._refuse(error.message)
+            self._reject_create(error.message)
             return
         finally:
             source.users -= 1
@@ -333,7 +340,7 @@ class RelayedStream:
         if revisions and all(watch.is_synced for watch in self.watches.values()):
             self._send(header=ResponseHeader(revision=min(revisions)), watch_id=NO_WATCH_ID)
 
-    def _refuse(self, reason: str) -> None:
+    def _reject_create(self, reason: str) -> None:
         self._send(watch_id=NO_WATCH_ID, created=True, canceled=True, cancel_reason=reason)
 
     def _send(self, *, header: ResponseHeader | None = None, **fields: Any) -> None:
@@ -343,18 +350,18 @@ class RelayedStream:
         """Attaches the watch to a private source, and moves it back to the shared source as soon as the shared source
         holds every event that the watch still needs."""
         watch.detach()
-        private = self._relay.open_private(self._token, watch.key, watch.range_end, start_revision)
+        private_source = self._relay.open_private(self._token, watch.key, watch.range_end, start_revision)
         try:
-            await private.ready()
-            watch.attach(private, start_revision)
-            while watch.watcher is not None and watch.source is private:
-                await private.current_revision()
-                shared = self._relay.open(self._token, watch.key, watch.range_end, 0)
-                next_revision = private.hub.next_revision(watch.watcher)
-                has_events = shared.is_ready and next_revision >= shared.log.compact_revision
+            await private_source.ready()
+            watch.attach(private_source, start_revision)
+            while watch.watcher is not None and watch.source is private_source:
+                await private_source.current_revision()
+                shared_source = self._relay.open(self._token, watch.key, watch.range_end, 0)
+                next_revision = private_source.hub.next_revision(watch.watcher)
+                has_events = shared_source.is_ready and next_revision >= shared_source.log.compact_revision
                 if has_events and watch.is_synced:
                     watch.detach()
-                    watch.attach(shared, next_revision)
+                    watch.attach(shared_source, next_revision)
                     break
                 await asyncio.sleep(REJOIN_INTERVAL_S)
         except Compacted as problem:
@@ -363,7 +370,7 @@ class RelayedStream:
             self._end_watch(watch, reason=as_client_error(error).message)
         finally:
             watch.catching_up = None
-            await self._relay.close_source(private)
+            await self._relay.close_source(private_source)
 
     # From the proxy
 
@@ -380,7 +387,7 @@ class RelayedStream:
 
     def _close(self) -> None:
         self._relay.streams.discard(self)
-        self._serving.cancel()
+        self._serve_task.cancel()
         for watch in list(self.watches.values()):
             if watch.catching_up is not None:
                 watch.catching_up.cancel()
