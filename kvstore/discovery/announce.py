@@ -27,7 +27,7 @@ from kvstore.shared.instance import Instance, State, at_host, check, check_route
 PROPAGATION_S = 0.25
 """Seconds between the withdrawal and the delivery of SIGTERM, in which routers and callers learn of the withdrawal."""
 HANDOVER_MAX_S = 2.0
-"""The longest time in seconds for which an exiting worker waits until another one has taken over."""
+"""The longest time in seconds for which an exiting worker waits until another worker has taken over."""
 HANDOVER_CHECK_S = 0.02
 NOT_LISTENING_WARNING_S = 30.0
 
@@ -57,8 +57,9 @@ class announce(Background):
     `signal.signal()` is delayed until 0.25 s after the withdrawal, so that no caller reaches a closed port. A handler
     that was installed with `loop.add_signal_handler()` is not delayed.
 
-    Several processes of one server, such as the workers of gunicorn or uvicorn, form one instance. One of them
-    announces it, and hands it over to another when it exits. A forked process leaves its parent's announcement alone.
+    Several processes of one server, such as the workers of gunicorn or uvicorn, form one instance. One process holds
+    the announcement, and hands it over to another process before exiting. A forked process leaves its parent's
+    announcement alone.
 
     Entering the block waits for the announcement, but no longer than `wait_s`. If the store does not respond in time,
     the instance is announced later. Raises `InvalidInstance` if an argument is invalid.
@@ -106,8 +107,8 @@ class announce(Background):
             response_timeout_s=response_timeout_s,
             sticky=sticky,
         )
-        self._configured = with_sticky_salt(instance)
-        self.instance = check(at_host(self._configured))
+        self._configured_instance = with_sticky_salt(instance)
+        self.instance = check(at_host(self._configured_instance))
         self._when_listening = when_listening and sys.platform == "linux"
         self._registration: Registration | None = None
         self._ttl_ms = round(ttl_s * 1000)
@@ -144,19 +145,22 @@ class announce(Background):
     def drain(self) -> None:
         """Tells routers to send no new requests to this instance. Requests in progress can finish. This method is not a
         coroutine, even with asyncio. It has no effect in a forked process."""
-        drained = replace(self._configured, state=State.DRAINING, since_ms=time.time_ns() // 1_000_000)
+        draining_instance = replace(
+            self._configured_instance, state=State.DRAINING, since_ms=time.time_ns() // 1_000_000
+        )
 
         def want_drained() -> None:
-            self._published = drained
+            self._published_instance = draining_instance
             if self._registration is not None:
-                self._registration.want(drained)
+                self._registration.want(draining_instance)
 
         if self._pid == os.getpid():
             self._task.get_loop().call_soon_threadsafe(want_drained)
 
     def _work(self, client: Client) -> Coroutine[Any, Any, None]:
         self._is_ending = asyncio.Event()
-        self._published = self._configured  # drain() replaces this with a draining instance.
+        # drain() replaces this with a draining instance.
+        self._published_instance = self._configured_instance
         return self._follow_server(client)
 
     async def _end_work(self) -> None:
@@ -199,22 +203,25 @@ class announce(Background):
 
     async def _announce_while_open(self, client: Client, listener: Listener) -> None:
         """Announces the instance until this process stops serving, and then withdraws it or hands it over."""
-        siblings = Siblings(repr((sorted(client.endpoints), self._configured.key, self._configured.address)))
+        siblings = Siblings(
+            repr((sorted(client.endpoints), self._configured_instance.key, self._configured_instance.address))
+        )
         registration = self._registration = Registration(
             client, self._ttl_ms, on_lease=self._on_lease, on_shared=self._started.set
         )
-        registration.want(self._published)
+        registration.want(self._published_instance)
         siblings.join()
-        registering = spawn(registration.run(), "registration")
+        registration_task = spawn(registration.run(), "registration")
         try:
             await race(self._until_ending(), listener.until_closed())
             siblings.leave()
             if siblings.remain() or self._awaits_successor(listener):
+                # Leave the instance in the store ("lingering"), so that another worker can take it over.
                 registration.linger(self._ttl_ms)
-            registration.withdraw_now()  # has no effect on an instance that lingers
+            registration.withdraw_now()  # has no effect after linger()
         finally:
             siblings.leave()
-            await stop(registering)
+            await stop(registration_task)
         if registration.is_lingering:
             with contextlib.suppress(ClientError, TimeoutError):
                 async with asyncio.timeout(HANDOVER_MAX_S):
@@ -223,13 +230,16 @@ class announce(Background):
     def _awaits_successor(self, listener: Listener) -> bool:
         """Returns whether a supervisor keeps accepting connections for a worker that has yet to start.
 
-        uvicorn's supervisor keeps the port open even while it shuts down, so SIGTERM normally means the end. gunicorn
-        closes the port first, and also sends SIGTERM to the workers that it replaces on a reload."""
+        uvicorn's supervisor keeps the port open even while it shuts down, so SIGTERM normally means that no worker will
+        follow. gunicorn closes the port first, and also sends SIGTERM to the workers that it replaces on a reload.
+        """
         is_gunicorn = os.environ.get("SERVER_SOFTWARE", "").startswith("gunicorn")
         return (is_gunicorn or not self._termination.is_received) and listener.is_kept_by_parent()
 
     async def _hand_over(self, client: Client, siblings: Siblings, listener: Listener) -> None:
-        """Waits until another worker has taken over the lingering instance. If all of them exit instead, deletes it."""
+        """Waits until another worker has taken over the lingering instance. If all workers exit instead, deletes the
+        instance.
+        """
         key = self.instance.key
         while kvs := (await client.get(key)).kvs:
             if not is_left_for(self.instance, holder(self.instance, kvs[0].value)):

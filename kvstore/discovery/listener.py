@@ -1,4 +1,6 @@
-"""Observes the listening sockets of this process and its parent, through Linux's /proc. Elsewhere, none is found."""
+"""Observes the listening sockets of this process and its parent, through Linux's /proc. On other operating systems,
+this module finds no sockets.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,9 @@ from kvstore.shared.backoff import Backoff
 CHECK_S = 0.05
 """Seconds between checks that a listening socket is still open. Each check is one system call."""
 SEARCH_MAX_S = 2.0
-"""The longest pause in seconds between searches for the socket. Behind a port mapping, it is never found."""
+"""The longest pause in seconds between searches for the socket. Behind a port mapping, the process listens on a
+different port than the announced one, so the search never ends.
+"""
 _LISTEN = "0A"  # the state TCP_LISTEN in /proc/net/tcp
 _LOCAL_ADDRESS_COLUMN, _STATE_COLUMN, _INODE_COLUMN = 1, 3, 9
 
@@ -22,7 +26,7 @@ class Listener:
 
     def __init__(self, port: int) -> None:
         self._port = port
-        self._inodes: set[int] = set()  # of all sockets on the port, as of the last search
+        self._inodes: set[int] = set()  # the inodes of all sockets on the port, as of the last search
         self._descriptors: dict[int, int] = {}  # the inode of each descriptor of this process
         self._was_found = False
 
@@ -63,7 +67,9 @@ def _inode(descriptor: int) -> int | None:
 
 
 def _listening_inodes(port: int) -> set[int]:
-    """Returns the inodes of the sockets that listen on the port. The kernel lists them before all connections."""
+    """Returns the inodes of the sockets that listen on the port. The kernel lists listening sockets first, so the
+    search stops at the first socket in another state.
+    """
     inodes = set()
     for table in ("/proc/net/tcp", "/proc/net/tcp6"):
         with contextlib.suppress(OSError), open(table) as lines:

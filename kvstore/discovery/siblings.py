@@ -14,7 +14,7 @@ import sys
 
 from kvstore.client.threads import forks
 
-_bound: set[socket.socket] = set()
+_bound_sockets: set[socket.socket] = set()
 
 
 class Siblings:
@@ -29,12 +29,12 @@ class Siblings:
         if sys.platform == "linux":
             with contextlib.suppress(OSError):  # A sandbox may forbid Unix sockets.
                 self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-                _bound.add(self._socket)
+                _bound_sockets.add(self._socket)
                 self._socket.bind(f"\0{self._prefix}{secrets.token_hex(8)}")
 
     def leave(self) -> None:
         if self._socket is not None:
-            _bound.discard(self._socket)
+            _bound_sockets.discard(self._socket)
             self._socket.close()
 
     def remain(self) -> bool:
@@ -46,8 +46,8 @@ class Siblings:
 
 def _close_inherited() -> None:
     """Keeps a worker's own child processes from being mistaken for workers."""
-    while _bound:
-        _bound.pop().close()
+    while _bound_sockets:
+        _bound_sockets.pop().close()
 
 
 forks.in_child(_close_inherited)

@@ -21,7 +21,8 @@ class Termination:
 
     def intercept(self) -> None:
         """Installs the handler, if this is the main thread and the application has a handler that can be delayed. An
-        event loop's handler cannot, because the loop learns of the signal through a file descriptor."""
+        event loop's handler cannot be delayed, because the loop learns of the signal through a file descriptor.
+        """
         previous = signal.getsignal(signal.SIGTERM)
         if (
             self._pid == os.getpid()

@@ -8,7 +8,7 @@ from typing import Final
 
 from kvstore.pb.internal_pb2 import Author, Authors
 
-NAMED_MAX: Final = 5  # the number of lease IDs that the author of an expiry lists
+NAMED_MAX: Final = 5  # the most lease IDs that expired() lists in an author record
 _UINT64_MASK: Final = (1 << 64) - 1
 
 
@@ -34,9 +34,9 @@ def by_itself(reason: str) -> bytes:
 
 def expired(lease_ids: Sequence[int]) -> bytes:
     """Returns the encoded author of the deletions that the expiry of these leases causes."""
-    named = ", ".join(f"{lease_id & _UINT64_MASK:x}" for lease_id in lease_ids[:NAMED_MAX])
+    listed_ids = ", ".join(f"{lease_id & _UINT64_MASK:x}" for lease_id in lease_ids[:NAMED_MAX])
     more = f" and {len(lease_ids) - NAMED_MAX} more" if len(lease_ids) > NAMED_MAX else ""
-    return by_itself(f"lease {named}{more} expired")
+    return by_itself(f"lease {listed_ids}{more} expired")
 
 
 NOBODY: Final = by_itself("")

@@ -1,4 +1,4 @@
-"""The names that `kvctl certs` and members agree on."""
+"""The file names, certificate marker and role names that `kvctl certs` and members share."""
 
 from collections.abc import Iterable
 
@@ -11,7 +11,7 @@ without this name any user could connect to the peer port as a member. The domai
 
 REVOCATION_ROLE = "kvstore-revoked:"
 """The prefix of the roles that record revocations. The role kvstore-revoked:clients/web:1700000000 revokes every
-certificate of that holder whose validity begins at or before that Unix time.
+certificate of the client `web` whose validity begins at or before that Unix time.
 
 Roles are replicated and backed up like keys, but only root can change them, and no deletion of keys affects them. The
 roles have no permissions, and members of earlier releases store them without interpreting them."""
@@ -23,7 +23,9 @@ def revocation_role(label: str, issued_until_s: int) -> str:
 
 
 def revocations(roles: Iterable[str]) -> dict[str, int]:
-    """Returns the time up to which certificates are revoked, by label. Other roles are ignored."""
+    """Returns a Unix time for each label. The label's certificates that were issued up to that time are revoked. Other
+    roles are ignored.
+    """
     revoked_until: dict[str, int] = {}
     for role in roles:
         if role.startswith(REVOCATION_ROLE):

@@ -1,7 +1,8 @@
 """Locates the client configuration file, and reads its simplest form without a YAML parser.
 
-kvctl's fast path uses this module, because importing PyYAML would double the run time of a short command.
-client/contexts.py reads every other form, and reports all errors.
+A context is a named set of connection settings. kvctl's fast path, which runs simple commands with few imports, uses
+this module, because importing PyYAML would double the run time of a short command. client/contexts.py reads every other
+form, and reports all errors.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Syncs and preallocates files on Linux and macOS. The storage process imports this module, so it imports little.
 
 On macOS, fsync() hands the data to the drive, which may keep it in a volatile cache and reorder it. Only F_FULLFSYNC
-survives a power failure. Elsewhere, the sync functions are those of the os module, so they add no cost.
+survives a power failure. On other systems, the sync functions are those of the os module, so they add no cost.
 """
 
 import os

@@ -7,8 +7,9 @@ Value:  one JSON object, version 1:
      "zone":"","tags":[],"state":"ready","since":"2026-01-31T12:00:00.000Z","host":"machine-7"}
 
 Further fields are informational and optional. `host` is the name of the host on which the announcer runs, and `name` is
-the name of the instance's container. `check` and `answer` are the health check that caused the current state and its
-result. `held_until` is the time at which a flapping instance is checked again.
+the name of the instance's container. `check` and `answer` are the health check that caused the current state, and the
+result of that check. `held_until` is the time at which a flapping instance (one that keeps changing between ready and
+failed) is checked again.
 
 The optional field `routes` lists the routes that the instance's announcer claims for the service. Routers read the
 claims themselves (routes.py), and not this field.
@@ -25,7 +26,8 @@ Key:    /kvstore/services/SERVICE/INSTANCE/drain
 Value:  {"version":1,"since":"2026-01-31T12:00:00.000Z"}
 
 While this key exists the instance gets no new requests, whatever its state is. Routers ignore the value. For a
-container it also has "aliases", the container's name and address, so that the drain can be undone while it is stopped.
+container, the value also has "aliases", the container's name and address, so that the drain can be undone while the
+container is stopped.
 
 One more key per service holds its traffic split: see shares.py.
 """
@@ -109,7 +111,7 @@ class Instance:
     redirect_to: str = ""  # the host to which proxies redirect requests for the service's other hosts
     response_timeout_ms: int = 0  # 0: the proxy's default
     sticky: bool = False  # whether a cookie keeps a client on this instance
-    sticky_salt: str = ""  # unknown to clients, so that they cannot derive the ID from the cookie
+    sticky_salt: str = ""  # a salt for the cookie's hash, so that clients cannot derive the instance's ID
 
     @property
     def has_route_options(self) -> bool:

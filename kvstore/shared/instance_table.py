@@ -1,8 +1,8 @@
 """A table of the stored instances by key, with drains applied, and the traffic splits of their services. Pure.
 
-Each instance has its own key (instance.py). `kvctl drain` writes a separate key under it, so that announcing the
-instance again does not undo the drain. The drain lasts until `kvctl drain --undo`, even if the instance is
-deregistered.
+Each instance has its own key (instance.py). `kvctl drain` writes a separate key under the instance's key, so that
+announcing the instance again does not undo the drain. The drain lasts until `kvctl drain --undo`, even if the instance
+is deregistered.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class InstanceTable:
     invalid: dict[bytes, str] = field(default_factory=dict)
     # Keys of the instances that `kvctl drain` was called for.
     drained: set[bytes] = field(default_factory=set)
-    shares: dict[str, Share] = field(default_factory=dict)  # by service
+    shares: dict[str, Share] = field(default_factory=dict)  # the traffic splits, by service
     _instances: dict[bytes, Instance] = field(default_factory=dict)
 
     def apply(self, items: Iterable[Item]) -> None:
@@ -90,5 +90,5 @@ class InstanceTable:
 
     @property
     def absent(self) -> list[bytes]:
-        """Drained keys without an instance, sorted."""
+        """The sorted keys of the instances that are drained but not currently announced."""
         return sorted(self.drained - self._instances.keys() - self.invalid.keys())

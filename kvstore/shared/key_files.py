@@ -1,7 +1,8 @@
 """The JSON and YAML files of `kvctl export` and `kvctl import`. Pure.
 
-A file maps keys to values. A value that is not printable text is written as {"base64": "..."}, and such a key as
-"base64:...". Every scalar is read as the text that was typed, so `no` and `010` are not converted.
+A file maps keys to values. A value that is not printable text is written as {"base64": "..."}, and a key that is not
+printable text is written as "base64:...". Every scalar is read as the text that was typed, so `no` and `010` are not
+converted.
 
 A file whose top level is a list is an export from Consul: objects with `key`, a base64 `value` and
 optionally `flags`.
@@ -54,7 +55,7 @@ class Writer:
     def __init__(self, is_yaml: bool) -> None:
         self.count = 0
         self._is_yaml = is_yaml
-        self._withheld = ""
+        self._withheld_suffix = ""
 
     def entry(self, key: bytes, value: bytes) -> str:
         name, text = _printable(key), _printable(value)
@@ -74,13 +75,13 @@ class Writer:
             else f"? {key_json}\n: {value_json}\n"
         )
         # YAML has no closing bracket, so the value's closing quote or brace waits for the next entry or for end().
-        previous, self._withheld = self._withheld, line[-2:]
+        previous, self._withheld_suffix = self._withheld_suffix, line[-2:]
         return previous + line[:-2]
 
     def end(self) -> str:
         if not self.count:
             return "{}\n"
-        return self._withheld if self._is_yaml else "\n}\n"
+        return self._withheld_suffix if self._is_yaml else "\n}\n"
 
 
 def _printable(data: bytes) -> str | None:
@@ -161,8 +162,8 @@ def _mapping_entries(pairs: _Pairs) -> Iterator[tuple[bytes, bytes]]:
 
 
 def _consul_entries(entries: list[Any], result: KeyFile, is_json: bool) -> Iterator[tuple[bytes, bytes]]:
-    # Consul reads only JSON with quoted values. Any other list without `flags` is handwritten, and decoding a value
-    # such as 5432 as base64 would corrupt it.
+    # Only JSON may omit `flags`, and no value may be an unquoted number, because Consul itself reads nothing else. Any
+    # other list is handwritten, and decoding a value such as 5432 as base64 would corrupt it.
     defaults = {"flags": None} if is_json else {}
     for number, entry in enumerate(entries, 1):
         match defaults | {str(name): value for name, value in entry} if isinstance(entry, _Pairs) else None:

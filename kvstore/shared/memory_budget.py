@@ -33,7 +33,7 @@ class MemoryBudget:
 
     @property
     def pending_writes(self) -> int:
-        """Writes of this member's clients that are not applied yet, and on the leader all uncommitted entries."""
+        """Writes of this member's clients that are not applied yet. The leader also counts all uncommitted entries."""
         return min(256 * MIB, self.total // 8)
 
     @property
@@ -65,7 +65,7 @@ class MemoryBudget:
 
     @property
     def write_buffer(self) -> int:
-        """Applied changes that are not in the database yet. Above this size, applying pauses."""
+        """Applied changes that are not in the database yet. Above this size, the member stops applying entries."""
         return min(512 * MIB, self.total // 16)
 
     @property

@@ -36,13 +36,13 @@ class Histogram:
         return sum(self.counts)
 
 
-DISK_SECONDS: Final = doubling(0.001, 14)  # etcd's, 1 ms to 8.2 s
-REQUEST_SECONDS: Final = doubling(0.0001, 20)  # etcd's, 0.1 ms to 52 s
+DISK_SECONDS: Final = doubling(0.001, 14)  # etcd's buckets, 1 ms to 8.2 s
+REQUEST_SECONDS: Final = doubling(0.0001, 20)  # etcd's buckets, 0.1 ms to 52 s
 ROUND_TRIP_SECONDS: Final = doubling(0.0001, 16)
 ROUTED_SECONDS: Final = doubling(0.0005, 16)  # 0.5 ms to 16 s
 SEND_SECONDS: Final = doubling(0.001, 13)
 USAGES_MAX: Final = 1_000
-SNAPSHOT_SECONDS: Final = doubling(0.1, 10)  # etcd's, 0.1 to 51 s
+SNAPSHOT_SECONDS: Final = doubling(0.1, 10)  # etcd's buckets, 0.1 to 51 s
 
 
 class SnapshotMeter:
@@ -132,7 +132,7 @@ NOBODY: Final = Usages().of("")
 
 
 class HealthMeter:
-    """Results of /health, and of the checks of the other probes."""
+    """Counts the results of /health, and of the individual checks of probes such as /livez and /readyz."""
 
     def __init__(self) -> None:
         self.successes = 0

@@ -6,7 +6,9 @@ import contextlib
 import resource
 
 MACOS_OPEN_MAX = 10240
-"""The number of open files that macOS always allows. It may reject its own hard limit, and its default is 256."""
+"""The number of open files that macOS always allows. macOS may reject a soft limit that equals the hard limit, and its
+default soft limit is 256.
+"""
 
 
 def raise_limit() -> None:

@@ -1,7 +1,8 @@
 """Builds the message classes of kvstore.pb in a private descriptor pool.
 
-protoc's own modules register etcd's message names in protobuf's default pool. So do aetcd and python-etcd3, and a
-process could then import only one of these libraries. This module needs protobuf 4.25 or later.
+protoc's own modules register etcd's message names in protobuf's default pool. So do aetcd and python-etcd3. A name can
+be registered only once, so with the default pool a process could not import kvstore together with either library. This
+module needs protobuf 4.25 or later.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ Key:    /kvstore/routes/SERVICE/HOST/PATH/
 Value:  {"version":1}
 
 This key is the service's claim to the route. If several services claim a route, the key with the lowest create revision
-wins. The store assigns that revision, so every router picks the same owner and no client can forge it.
+wins. The store assigns that revision, so every router picks the same owner and no client can forge an earlier claim.
 
 Any client may have written a key, so readers validate it with the same rules as announcers. A valid route contains only
 letters, digits and `*._~-/`, and therefore cannot break out of a quoted string in a proxy's configuration.
@@ -122,8 +122,9 @@ def _is_punycode(encoded: str) -> bool:
     """Returns whether the text is the canonical Punycode (RFC 3492) of a label. Caddy rejects its entire configuration
     if it cannot decode one host name.
 
-    The label itself is hardly checked. Python's `idna` codec implements IDNA 2003, which rejects valid names such as
-    straße.example, and routers with different Unicode versions must agree on which routes are valid.
+    The decoded label is checked only for control characters and surrogates. A stricter check is not possible: Python's
+    `idna` codec implements IDNA 2003, which rejects valid names such as straße.example, and routers with different
+    Unicode versions must agree on which routes are valid.
     """
     try:
         label = encoded.encode().decode("punycode")

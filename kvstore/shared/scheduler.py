@@ -26,8 +26,9 @@ STEP_BYTES: Final = 512 << 10
 SLICE_S: Final = 0.002
 """Seconds that one kind of work may take in an iteration. The step that uses up the slice still runs to its end."""
 PAUSE_ITERATIONS: Final = 3
-"""Event-loop iterations between two time slices for jobs. A put needs several iterations, and without the pause it
-would wait for a slice in each of them."""
+"""Event-loop iterations between two time slices for jobs. A put request needs several iterations, and without the pause
+the request would wait for the jobs' time slice in each iteration.
+"""
 _RENEWED_BELOW: Final = 0.8
 """A time slice is renewed in the next iteration once less than this fraction of it is left."""
 
@@ -86,22 +87,22 @@ class Budget:
 class TimeSlice:
     """The time that one kind of work has left in this iteration. Call start(), then spend() after each step."""
 
-    __slots__ = ("_call_soon", "_clock", "_is_renewing", "_seconds", "_since", "left")
+    __slots__ = ("_call_soon", "_clock", "_is_renewing", "_seconds", "_step_started_at", "left")
 
     def __init__(self, seconds: float, clock: Callable[[], float], call_soon: CallSoon) -> None:
         self._seconds = self.left = seconds
         self._clock = clock
         self._call_soon = call_soon
         self._is_renewing = False
-        self._since = 0.0
+        self._step_started_at = 0.0
 
     def start(self) -> None:
-        self._since = self._clock()
+        self._step_started_at = self._clock()
 
     def spend(self) -> float:
         """Charges and returns the seconds since start() or the last spend()."""
         now = self._clock()
-        spent, self._since = now - self._since, now
+        spent, self._step_started_at = now - self._step_started_at, now
         self.charge(spent)
         return spent
 
@@ -174,7 +175,7 @@ class Scheduler:
         self.budget = budget or Budget()
         self.clock = clock
         self._call_soon = call_soon
-        self._time = self.time_slice()
+        self._job_slice = self.time_slice()
         self._queues: OrderedDict[Hashable, deque[_Task]] = OrderedDict()
         self._is_scheduled = False
 
@@ -198,7 +199,7 @@ class Scheduler:
         The job is closed before the first step at which `is_cancelled` returns True. `on_error` receives a StoreError
         that the job raises; any other exception is logged and passed on as errors.Internal. `on_end` is called
         exactly once, however the job ends."""
-        task, has_time = _Task(job, is_cancelled, on_error, on_end), self._time.left > 0
+        task, has_time = _Task(job, is_cancelled, on_error, on_end), self._job_slice.left > 0
         if has_time and not defer and self._advance(task):
             return
         if client not in self._queues:
@@ -210,7 +211,7 @@ class Scheduler:
             self._call_soon(self._run_slice)
 
     async def run(self, job: Job[T]) -> T:
-        """Runs a job for a coroutine, which receives its result or exception."""
+        """Runs a job, and returns the job's result or raises its exception."""
         future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         self.start(_resolve(future, job), is_cancelled=future.cancelled)
         return await future
@@ -228,17 +229,17 @@ class Scheduler:
 
     def _advance(self, task: _Task) -> bool:
         """Runs steps until the slice is used up, and returns whether the job has ended."""
-        self._time.start()
+        self._job_slice.start()
         while True:
             self.budget.renew()
             has_ended = task.step()
-            self._time.spend()
-            if has_ended or self._time.left <= 0:
+            self._job_slice.spend()
+            if has_ended or self._job_slice.left <= 0:
                 return has_ended
 
     def _run_slice(self) -> None:
-        has_time = self._time.left > 0
-        while self._queues and self._time.left > 0:
+        has_time = self._job_slice.left > 0
+        while self._queues and self._job_slice.left > 0:
             client, queue = next(iter(self._queues.items()))
             task = queue.popleft()
             if not self._advance(task):

@@ -3,9 +3,9 @@
 Key:    /kvstore/services/SERVICE/.share
 Value:  {"version":1,"tag":"v2","percent":10.0,"since":"2026-01-31T12:00:00.000Z"}
 
-`kvctl services shift` writes the key. Instances without the tag get the remaining requests. While only one side of the
-split has a ready instance, that side gets all requests. Every router derives the same weights from the key, so changing
-the split takes a single write.
+`kvctl services shift` writes the key. Instances without the tag get the remaining requests. The tagged and the untagged
+instances are the two *sides* of the split. While only one side has a ready instance, that side gets all requests. Every
+router derives the same weights from the key, so changing the split takes a single write.
 """
 
 from __future__ import annotations
@@ -47,15 +47,15 @@ def sharing_service(key: bytes) -> str | None:
 
 
 def encode_share(share: Share, now_ms: int) -> bytes:
-    stored = {"version": VERSION, "tag": share.tag, "percent": share.percent, "since": format_time(now_ms)}
-    return json.dumps(stored, separators=(",", ":"), ensure_ascii=False).encode()
+    record = {"version": VERSION, "tag": share.tag, "percent": share.percent, "since": format_time(now_ms)}
+    return json.dumps(record, separators=(",", ":"), ensure_ascii=False).encode()
 
 
 def decode_share(value: bytes) -> Share:
     """Parses a stored traffic split. Raises ValueError if the value is invalid."""
     try:
-        stored = json.loads(value)
-        share = Share(str(stored["tag"]), float(stored["percent"]))
+        record = json.loads(value)
+        share = Share(str(record["tag"]), float(record["percent"]))
     except (ValueError, TypeError, LookupError, RecursionError):
         raise ValueError("not a traffic split: expected a tag and a percentage") from None
     if not 0 <= share.percent <= 100:

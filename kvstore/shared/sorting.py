@@ -1,4 +1,7 @@
-"""Sorts more items than fit into one step: each batch is sorted into a run, and the runs are merged lazily. Pure."""
+"""Sorts more items than fit into one step of a job (scheduler.py). Pure.
+
+Each batch of items is added to a sorted list, called a run, and the runs are merged lazily.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,9 @@ from operator import itemgetter
 from typing import Any, Final, cast
 
 INSERTED_MAX: Final = 32
-"""Batches up to this size use binary insertion. Sort keys may be large, and a sort would compare the whole run."""
+"""Batches up to this size use binary insertion. Sort keys may be large and slow to compare, and list.sort() would
+compare every key in the run.
+"""
 _SORT_KEY: Final = itemgetter(0)
 _ITEM: Final = itemgetter(1)
 
@@ -55,7 +60,7 @@ class Sorted:
     def items(self) -> Iterator[Any]:
         """Returns an iterator over the items in order. It consumes the runs, so it can be used only once."""
         runs = [_consume(run) for run in self.runs]
-        # The type of merge() has no argument for items that can only be compared by a key.
+        # The cast is needed because the type stub of merge() rejects items that can only be compared by a key.
         merged = (
             runs[0]
             if len(runs) == 1

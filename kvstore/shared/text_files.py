@@ -14,7 +14,8 @@ DATA_BYTES_MAX = 256 << 20
 SETTINGS_BYTES_MAX = 4 << 20
 """The largest configuration file or interactive command, in bytes. Anything larger is the wrong file."""
 
-# UTF-32 comes first, because its little-endian mark begins with that of UTF-16. Windows PowerShell's `>` writes UTF-16.
+# UTF-32 comes first, because its little-endian byte order mark begins with UTF-16's mark. Windows PowerShell's `>`
+# writes UTF-16.
 _ENCODINGS = (
     ((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE), "UTF-32"),
     ((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE), "UTF-16"),

@@ -12,7 +12,7 @@ _INDENTATION_OR_ESCAPE = re.compile(r"(^[ \t]+(?=[^ \t#\n])|\\\t(?=[^\n]*\"))|\t
 
 
 class TextLoader(yaml.SafeLoader):  # type: ignore[misc]
-    """A safe loader for a string that accepts tabs between tokens, as YAML 1.2 (section 6.2) and etcd do.
+    """A safe loader that reads a string and accepts tabs between tokens, as YAML 1.2 (section 6.2) and etcd do.
 
     PyYAML's scanner accepts only spaces there. Its libyaml binding accepts tabs, but is optional and crashes on deeply
     nested input. The scanner finds tokens with peek() and copies their text with prefix(), so presenting tabs as spaces
@@ -21,10 +21,10 @@ class TextLoader(yaml.SafeLoader):  # type: ignore[misc]
 
     def __init__(self, text: str) -> None:
         super().__init__(text)
-        self._spaced = _INDENTATION_OR_ESCAPE.sub(lambda match: match[1] or " ", text) + "\0"
+        self._text_with_spaces = _INDENTATION_OR_ESCAPE.sub(lambda match: match[1] or " ", text) + "\0"
 
     def peek(self, index: int = 0) -> str:
-        character: str = self._spaced[self.pointer + index]
+        character: str = self._text_with_spaces[self.pointer + index]
         return " " if character == "\t" and self.flow_level else character
 
     def scan_to_next_token(self) -> None:

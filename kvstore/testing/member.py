@@ -36,8 +36,10 @@ threading.Thread(target=stop_when_orphaned, args=(int(sys.argv.pop(1)),), daemon
 from kvstore.__main__ import main
 sys.exit(main())
 """
-"""A program that runs a member until its parent exits. It polls, because a pipe would stay open in the parent's forked
-children, and Linux's parent death signal is sent as soon as the thread that started the member ends."""
+"""A program that runs a member until its parent exits. It polls the parent's PID, because the alternatives are
+unreliable: a pipe would stay open in the parent's forked children, and Linux's parent death signal is sent as soon as
+the thread that started the member ends.
+"""
 
 
 class MemberFailed(Exception):
