@@ -11,5 +11,6 @@
     secret.py     the secret that encrypts private keys
     keys.py       creates and encrypts private keys, and reads certificates
 
-Only the worker imports `acme`, and it exits when it is idle. See docs/explanation/decisions/0011-certificates.md.
+The worker is a child process. Only the worker imports `acme`, and the worker exits when idle. See
+docs/explanation/decisions/0011-certificates.md.
 """

@@ -1,4 +1,5 @@
-"""Sends ACME requests (RFC 8555 and RFC 9773) with certbot's `acme` library. This module runs only in the worker.
+"""Sends ACME requests (RFC 8555 and RFC 9773) with certbot's `acme` library. This module runs only in the worker
+process.
 
 Each method is one short step that returns JSON values and never waits for the CA to finish. The issuer stores the
 progress between steps, so that another proxy can continue an order.
@@ -31,7 +32,7 @@ _TEMPORARY_CODES = ("accountDoesNotExist", "badNonce", "rateLimited", "serverInt
 
 
 class _Renewal(messages.NewOrder):
-    """An order that names the certificate that it replaces, which exempts it from Let's Encrypt's rate limits."""
+    """An order that names the certificate to be replaced. Such an order is exempt from Let's Encrypt's rate limits."""
 
     replaces: str = json_util.field("replaces", omitempty=True)
 
@@ -50,7 +51,7 @@ class Authority:
         )
         self._network.session.hooks["response"].append(self._record_response)
         self._directory: messages.Directory | None = None
-        self._account = ""  # the account that is logged in
+        self._logged_in_account = ""  # the account that is logged in
         self._status = 0  # the HTTP status of the last response
         self._retry_after_ms = 0  # the Retry-After header of the last response
 
@@ -66,7 +67,7 @@ class Authority:
                 renewal = _Renewal(identifiers=identifiers, replaces=replaces)
                 return self._post(account, url, renewal).headers["Location"]
             except (errors.ConflictError, messages.Error):
-                # An earlier order has replaced the certificate, or it belongs to another account.
+                # An earlier order has replaced the certificate, or the certificate belongs to another account.
                 if self._status not in (400, 403, 404, 409):
                     raise
         return self._post(account, url, messages.NewOrder(identifiers=identifiers)).headers["Location"]
@@ -116,8 +117,9 @@ class Authority:
             raise AuthorityError(f"the CA's certificate is unusable: {error}", is_final=True) from None
 
     def renewal_window(self, renewal_id: str) -> tuple[list[int], int]:
-        """Returns the start and end of the suggested renewal window, or [] if the CA has no renewal information, and
-        the milliseconds until the next request."""
+        """Returns the suggested renewal window, and the milliseconds to wait before asking again. The window is [start,
+        end] in milliseconds of Unix time, or [] if the CA has no renewal information.
+        """
         if not (url := self._url("renewalInfo")):
             return [], 0
         window = self._network.get(f"{url.rstrip('/')}/{renewal_id}").json()["suggestedWindow"]
@@ -134,7 +136,7 @@ class Authority:
         except AuthorityError:
             raise
         except messages.Error as error:
-            self._account = ""
+            self._logged_in_account = ""
             is_final = error.code not in _TEMPORARY_CODES and self._status < 500 and self._status != 429
             raise AuthorityError(_describe(error), is_final, self._retry_after_ms) from None
         except Exception as error:
@@ -160,7 +162,7 @@ class Authority:
         return messages.Order.from_json(self._post(account, url).json())
 
     def _post(self, account: str, url: str, payload: Any = None) -> requests.Response:
-        if account != self._account:
+        if account != self._logged_in_account:
             self._log_in(account)
         return self._network.post(url, payload, new_nonce_url=self._url("newNonce"))
 
@@ -172,7 +174,7 @@ class Authority:
         response = network.post(self._url("newAccount"), request, new_nonce_url=self._url("newNonce"))
         uri = response.headers["Location"]
         network.account = messages.RegistrationResource(body=messages.Registration(), uri=uri)
-        self._account = account
+        self._logged_in_account = account
 
     def _record_response(self, response: requests.Response, **_: object) -> None:
         """Records the status and the Retry-After header, which the library's exceptions omit."""

@@ -36,8 +36,9 @@ class Mirror:
             listener()
 
     def accepts(self, secret_id: str) -> bool:
-        """Returns whether a proxy with this secret may add keys. It must not if only other secrets are in use, because
-        the other proxies could not serve its certificates."""
+        """Returns whether a proxy with this secret may store private keys. It may not if all stored keys are encrypted
+        with other secrets, because the other proxies would be unable to decrypt the new keys.
+        """
         secret_ids = {stored.record.secret_id for stored in self.records.accounts.values()}
         secret_ids |= {stored.record.secret_id for stored in self.records.supplied.values()}
         return secret_id in secret_ids or secret_ids <= {""}

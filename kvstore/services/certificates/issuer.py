@@ -1,8 +1,9 @@
 """Obtains and renews a certificate for every routed host.
 
-Every proxy that has an ACME contact runs an Issuer. When a site's next step is due (schedule.py), the proxies race for
-the site's lock. The winner stores its progress after each step, and only while it holds the lock. If it dies, the lock
-expires and another proxy resumes the same order, so the CA issues one certificate however often that happens.
+Every proxy that has an ACME contact runs an Issuer. A *site* is a host name together with a CA. When a site's next step
+is due (schedule.py), the proxies race for the site's lock. The winner stores its progress after each step, and only
+while it holds the lock. If the winner dies, the lock expires and another proxy resumes the same order, so the CA issues
+one certificate however often that happens.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ from kvstore.shared.instance import format_time
 LOCK_TTL_S = 5
 """A proxy that dies during an order delays it by about this many seconds."""
 PAUSE_S = 1.0
-"""The time between two attempts of one proxy on one site. It also lets another proxy go first after a failure."""
+"""Seconds between two attempts of one proxy on one site. The pause also lets another proxy go first after a failure."""
 FIRST_POLL_S, MAX_POLL_S = 0.1, 3.0
 ORDER_TIMEOUT_S = 120.0
 """An order that the CA has not finished after this many seconds is postponed."""
@@ -78,7 +79,7 @@ class Issuer:
         self._is_supplied = is_supplied
         self._clock_ms = clock_ms
         self._sites: set[Site] | None = None  # None until the routes are known
-        self._active: set[Site] = set()  # sites that a task of this proxy is working on
+        self._active_sites: set[Site] = set()  # sites that a task of this proxy is working on
         self._failed_sites: set[Site] = set()  # sites whose last order by this proxy failed
         self._wake = asyncio.Event()
         mirror.listeners.append(self._wake.set)
@@ -94,45 +95,47 @@ class Issuer:
         async with asyncio.TaskGroup() as group:
             while True:
                 self._wake.clear()
-                due, sleep_s = self._due_steps()
-                for site, action in due:
-                    self._active.add(site)
+                due_steps, sleep_s = self._due_steps()
+                for site, action in due_steps:
+                    self._active_sites.add(site)
                     group.create_task(self._work_on(client, site, action), name=f"certificate {site.name}")
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(sleep_s):
                         await self._wake.wait()
 
     def _due_steps(self) -> tuple[list[tuple[Site, Action | None]], float]:
-        """Returns the steps that are due, and the seconds until the next one. None stands for deleting a site."""
+        """Returns the steps that are due, and the seconds until the next one. An action of None means that the site's
+        records are to be deleted.
+        """
         records, now_ms, sleep_s = self._mirror.records, self._clock_ms(), MAX_SLEEP_S
-        due: list[tuple[Site, Action | None]] = []
+        due_steps: list[tuple[Site, Action | None]] = []
         if self._sites is None or not self._mirror.accepts(self._secret_id):
-            return due, sleep_s
-        stored = {
+            return due_steps, sleep_s
+        stored_sites = {
             Site(name, authority)
             for by_name in (records.issued, records.orders)
             for name, by_authority in by_name.items()
             for authority in by_authority
         }
-        for site in (self._sites | stored) - self._active - records.locks:
+        for site in (self._sites | stored_sites) - self._active_sites - records.locks:
             certificate, order = records.certificate(site).record, records.order(site).record
             if site not in self._sites or self._is_supplied(site.name):
-                if site in stored and schedule.is_obsolete(certificate, order, now_ms):
-                    due.append((site, None))
+                if site in stored_sites and schedule.is_obsolete(certificate, order, now_ms):
+                    due_steps.append((site, None))
                 continue
             action, at_ms = schedule.next_step(certificate, order, now_ms)
             left_s = (at_ms - now_ms) / 1000 + (PAUSE_S if site in self._failed_sites else 0)
             if left_s <= 0:
-                due.append((site, action))
+                due_steps.append((site, action))
             else:
                 sleep_s = min(sleep_s, left_s)
-        return due, sleep_s
+        return due_steps, sleep_s
 
     async def _work_on(self, client: Client, site: Site, action: Action | None) -> None:
         """Performs one step, unless another proxy holds the site's lock or the site's records have changed."""
         records = self._mirror.records
         certificate, order = records.certificate(site), records.order(site)
-        unchanged = [
+        conditions = [
             Compare.version(site.key("locks")) == 0,
             Compare.mod_revision(site.key("issued")) == certificate.revision,
             Compare.mod_revision(site.key("orders")) == order.revision,
@@ -140,11 +143,11 @@ class Issuer:
         self._failed_sites.discard(site)
         try:
             if action is None:
-                await client.txn(unchanged, [Op.delete(site.key("issued")), Op.delete(site.key("orders"))])
+                await client.txn(conditions, [Op.delete(site.key("issued")), Op.delete(site.key("orders"))])
             else:
                 async with client.lease(LOCK_TTL_S) as lease:
-                    lock = Op.put(site.key("locks"), b"", lease=lease.id)
-                    if (await client.txn(unchanged, [lock])).succeeded:
+                    lock_put = Op.put(site.key("locks"), b"", lease=lease.id)
+                    if (await client.txn(conditions, [lock_put])).succeeded:
                         attempt = Attempt(client, self._worker, site, lease.id, order.record, self._clock_ms)
                         if action is Action.CHECK:
                             await attempt.check(certificate.record)
@@ -156,7 +159,7 @@ class Issuer:
             log.exception("%s: internal error while obtaining a certificate", site.name)
             await asyncio.sleep(MAX_SLEEP_S)
         await asyncio.sleep(PAUSE_S)
-        self._active.discard(site)
+        self._active_sites.discard(site)
         self._wake.set()
 
 
@@ -192,7 +195,7 @@ class Attempt:
         )
 
     async def order(self, current: Certificate, secret_id: str) -> bool:
-        """Starts or resumes an order, and stores the certificate or the error. Returns whether it has succeeded."""
+        """Starts or resumes an order, and stores the certificate or the error. Returns whether the order succeeded."""
         name = self._site.name
         try:
             account = await self._account(secret_id)
@@ -210,23 +213,25 @@ class Attempt:
             retry_time = format_time(self._order.retry_ms)
             log.warning("%s: cannot obtain a certificate: %s; next attempt at %s", name, error, retry_time)
             return False
-        issued = Op.put(self._site.key("issued"), encode(certificate))
-        await self._store(schedule.succeeded(self._order, certificate, self._clock_ms()), issued)
+        certificate_put = Op.put(self._site.key("issued"), encode(certificate))
+        await self._store(schedule.succeeded(self._order, certificate, self._clock_ms()), certificate_put)
         log.info("%s: obtained a certificate that expires at %s", name, format_time(certificate.not_after_ms))
         return True
 
     async def _account(self, secret_id: str) -> str:
-        """Returns the encrypted key of the CA's account, after creating it if no proxy has. Raises AuthorityError."""
+        """Returns the encrypted key of the CA's account, after creating the key if no proxy has done so. Raises
+        AuthorityError.
+        """
         key = account_key(self._site.authority)
-        if not (stored := await self._client.get(key)).kvs:
+        if not (get_result := await self._client.get(key)).kvs:
             value = encode(Account(await self._worker.call("new_key"), secret_id))
             result = await self._client.txn(
                 [Compare.version(key) == 0], [Op.put(key, value), Op.get(key)], [Op.get(key)]
             )
             assert isinstance(result.responses[-1], RangeResult)
-            stored = result.responses[-1]
+            get_result = result.responses[-1]
         try:
-            account = decode(Account, stored.kvs[0].value)
+            account = decode(Account, get_result.kvs[0].value)
         except ValueError as error:
             raise AuthorityError(f"{key.decode()} is invalid: {error}; delete it") from None
         if account.secret_id != secret_id:
@@ -238,8 +243,9 @@ class Attempt:
         call, url, key = self._worker.call, self._order.url, self._order.key
         loop = asyncio.get_running_loop()
         deadline, poll_s = loop.time() + ORDER_TIMEOUT_S, FIRST_POLL_S
-        # The outcome of the request that was sent in each state. A rejection may only mean that the previous holder of
-        # the lock has sent the same request, so it counts only if the state does not advance.
+        # For each order status, the outcome of the request that this proxy sent in that status. A rejection may only
+        # mean that the previous holder of the lock already sent the same request, so the rejection is raised only if
+        # the status does not advance.
         outcomes: dict[str, AuthorityError | None] = {}
         while True:
             progress = Progress(*await call("progress", account, url))
@@ -256,7 +262,9 @@ class Attempt:
             await asyncio.sleep(poll_s)
 
     async def _advance(self, account: str, progress: Progress) -> AuthorityError | None:
-        """Answers the challenge or finalizes the order. Returns a final error, and raises a temporary one."""
+        """Answers the challenge or finalizes the order. Returns the AuthorityError if retrying would not help, and
+        raises the error if it is temporary.
+        """
         order = self._order
         try:
             if progress.status == "challenged":

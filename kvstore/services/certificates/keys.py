@@ -1,7 +1,7 @@
 """Creates, encrypts and decrypts private keys, and reads certificates.
 
 This module imports `cryptography`, which a proxy loads only if it has supplied certificates. OpenSSL reads the
-encrypted keys itself, so serving them does not need it (selection.py).
+encrypted keys itself, so serving certificates does not need `cryptography` (selection.py).
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ def describe(
 ) -> tuple[list[str], Certificate]:
     """Returns the host names of a certificate chain, and its record. Raises ValueError.
 
-    The record contains only the certificates in `chain_pem`, which may also contain the unencrypted key."""
+    `chain_pem` may also contain the unencrypted key, so only its certificates are copied to the record."""
     chain = x509.load_pem_x509_certificates(chain_pem)
     leaf = chain[0]
     if leaf.public_key() != key.public_key():

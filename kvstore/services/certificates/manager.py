@@ -1,4 +1,4 @@
-"""Combines the parts that give one proxy its certificates."""
+"""Combines the components that give one proxy its certificates."""
 
 from __future__ import annotations
 
@@ -70,8 +70,8 @@ class CertificateManager:
 
     def refresh(self) -> None:
         """Updates the served certificates from the store's records and the supplied files."""
-        stored = self.mirror.records if self.mirror.listed.is_set() else None
-        if self.served.update(stored, self._supplied.by_name):
+        store_records = self.mirror.records if self.mirror.listed.is_set() else None
+        if self.served.update(store_records, self._supplied.by_name):
             self.on_change()
         had_wrong_secret = self.has_wrong_secret
         self.has_wrong_secret = not self.mirror.accepts(self._secret.id)
@@ -80,8 +80,8 @@ class CertificateManager:
 
     def statuses(self, routes: RouteTable) -> dict[str, Status]:
         """Returns the status of the certificate that this proxy serves for each routed host."""
-        served, now_ms = self.served.records, wall_clock_ms()
-        records = Records(served.supplied, served.issued, self.mirror.records.orders)
+        served_records, now_ms = self.served.records, wall_clock_ms()
+        records = Records(served_records.supplied, served_records.issued, self.mirror.records.orders)
         return {host: records.status(host, now_ms) for host in routes.hosts if is_certifiable(host)}
 
     def _is_supplied(self, host: str) -> bool:

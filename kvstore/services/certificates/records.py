@@ -3,14 +3,14 @@
     /kvstore/certificates/issued/NAME/CA    Certificate, obtained from a CA
     /kvstore/certificates/supplied/NAME     Certificate, from a user's files; NAME may be a wildcard
     /kvstore/certificates/orders/NAME/CA    Order: the attempt in progress, the backoff and the last error
-    /kvstore/certificates/locks/NAME/CA     empty; it has the lease of the proxy that is working on the order
+    /kvstore/certificates/locks/NAME/CA     empty; attached to the lease of the proxy that works on the order
     /kvstore/certificates/accounts/CA       Account
 
 CA is derived from the URL of the ACME directory, so proxies that use different CAs never overwrite each other's keys.
 
 A value is a JSON object with "version": 1 and the fields of its class. A field named X_ms is stored as X, in RFC 3339.
 Fields with their default value are omitted, and readers ignore unknown fields. A private key is stored as encrypted
-PKCS #8 in base64. Its password is the proxies' secret, which `secret_id` identifies.
+PKCS #8 in base64. The key's password is the proxies' secret, which `secret_id` identifies.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class Certificate:
     secret_id: str = ""
     not_before_ms: int = 0
     not_after_ms: int = 0
-    obtained_ms: int = 0  # when it was downloaded, or when its file was modified
+    obtained_ms: int = 0  # when the certificate was downloaded, or when its file was modified
     renewal_id: str = ""  # its identifier for renewal information (RFC 9773, 4.1)
 
     @property
@@ -53,14 +53,14 @@ class Order:
     url: str = ""  # the URL of the ACME order in progress, which any proxy can resume
     key: str = ""  # the private key for that order
     secret_id: str = ""
-    challenge: str = ""  # the response to its HTTP challenge: TOKEN.THUMBPRINT
+    challenge: str = ""  # the response to the order's HTTP challenge: TOKEN.THUMBPRINT
     rejections: int = 0  # consecutive orders that the CA has rejected
     rejected_ms: tuple[int, ...] = ()  # the times of the latest rejections, even if a success has followed
     outages: int = 0  # consecutive attempts on which the CA was unavailable
     retry_ms: int = 0  # no attempt starts before this time
     error: str = ""  # why the last attempt failed; "" after a success
     renew_ms: int = 0  # the renewal time that the CA suggests; 0 if it suggests none
-    check_ms: int = 0  # when to ask the CA for its suggestion again
+    check_ms: int = 0  # when to ask the CA for a renewal time again
     updated_ms: int = 0
 
 
@@ -116,28 +116,28 @@ def covering_names(host: str) -> tuple[str, ...]:
 
 def encode(record: Record) -> bytes:
     """Returns a record's value in the store."""
-    stored: dict[str, Any] = {"version": VERSION}
+    document: dict[str, Any] = {"version": VERSION}
     for attribute in fields(record):
         value: Any = getattr(record, attribute.name)
         if value != attribute.default:
             if attribute.name.endswith("_ms"):
                 value = [*map(format_time, value)] if isinstance(value, tuple) else format_time(value)
-            stored[attribute.name.removesuffix("_ms")] = value
-    return json.dumps(stored, separators=(",", ":")).encode()
+            document[attribute.name.removesuffix("_ms")] = value
+    return json.dumps(document, separators=(",", ":")).encode()
 
 
 def decode(kind: type[Record], value: bytes) -> Record:
     """Returns the record with this value. Raises ValueError."""
     try:
-        stored = json.loads(value)
+        document = json.loads(value)
     except (ValueError, RecursionError):
         raise ValueError("the value is not JSON") from None
-    if not isinstance(stored, dict) or "version" not in stored:
+    if not isinstance(document, dict) or "version" not in document:
         raise ValueError("the value is not a JSON object with a version")
     arguments: dict[str, Any] = {}
     for attribute in fields(kind):
-        if (name := attribute.name.removesuffix("_ms")) in stored:
-            item = stored[name]
+        if (name := attribute.name.removesuffix("_ms")) in document:
+            item = document[name]
             if name != attribute.name:
                 item = tuple(map(_parse_time, item)) if isinstance(item, list) else _parse_time(item)
             if type(item) is not type(attribute.default) or (isinstance(item, int) and item < 0):
@@ -196,8 +196,9 @@ class Records:
     locks: set[Site] = field(default_factory=set)
 
     def put(self, key: bytes, value: bytes, revision: int) -> None:
-        """Applies a write. Unknown keys are ignored. Raises ValueError for an invalid value, after recording it as an
-        empty one, so that a proxy can overwrite it."""
+        """Applies a write. Unknown keys are ignored. For an invalid value, stores an empty record with the key's
+        revision, so that a proxy can overwrite the key, and then raises ValueError.
+        """
         try:
             self._put(key, value, revision)
         except ValueError:

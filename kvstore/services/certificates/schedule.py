@@ -2,7 +2,8 @@
 
 Invariant: at most REJECTIONS_PER_HOUR validations of one name fail in any hour, however many proxies run or restart.
 The CA validates an order once. An order is stored before its challenge is answered, and is replaced only by
-succeeded() or rejected(). The latter records the time, so the stored Order accounts for every failed validation.
+succeeded() or rejected(). rejected() records the time of the failure, so the stored Order accounts for every failed
+validation.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ REJECTIONS_PER_HOUR = 4
 """Let's Encrypt allows five failed validations per name and hour."""
 REJECTION_DELAYS = (5 * SECOND, MINUTE, 10 * MINUTE, HOUR, 3 * HOUR, 6 * HOUR, 12 * HOUR, DAY)
 """The delays after consecutive rejections. The first is short, because the challenge may have reached a proxy that was
-stopping. The last one repeats: Let's Encrypt pauses a name that keeps failing more than once a day."""
+stopping. The last delay repeats. It is a day, because Let's Encrypt suspends a name that keeps failing more often."""
 OUTAGE_DELAYS = (2 * SECOND, 5 * SECOND, 15 * SECOND, MINUTE, 5 * MINUTE, 10 * MINUTE)
 """The delays after consecutive attempts on which the CA was unavailable. The last one repeats."""
 MAX_RETRY_AFTER = 7 * DAY

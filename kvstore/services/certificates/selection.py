@@ -42,17 +42,21 @@ class ServedCertificates:
         self._contexts: dict[Certificate, ssl.SSLContext | None] = {}  # None if it cannot be loaded
 
     def update(self, stored: Records | None, files: Mapping[str, Certificate]) -> bool:
-        """Applies the store's records, or None while they are unknown, and the certificates in this proxy's files by
-        host name. Returns whether anything has changed."""
+        """Updates the served certificates, and returns whether they have changed.
+
+        `stored` is the store's records, or None while they are unknown. `files` maps host names to the certificates in
+        this proxy's files.
+        """
         before, now_ms, secret_id = self.records, time.time_ns() // 10**6, self._secret.id
         after, stored = Records(), stored or before
-        # Certificates that were served so far are kept until they expire. Stored ones count even if they have expired.
+        # Certificates that were served so far are kept until they expire. Certificates in the store are kept even after
+        # they expire.
         for records, min_not_after_ms in ((before, now_ms), (stored, 1)):
             for name, by_authority in records.issued.items():
                 for authority, (certificate, _) in by_authority.items():
                     if certificate.secret_id == secret_id and certificate.not_after_ms >= min_not_after_ms:
-                        kept = after.certificate(Site(name, authority)).record
-                        if certificate.recency >= kept.recency:
+                        best_so_far = after.certificate(Site(name, authority)).record
+                        if certificate.recency >= best_so_far.recency:
                             after.issued.setdefault(name, {})[authority] = Stored(certificate, 0)
         supplied = [*((name, entry.record) for name, entry in stored.supplied.items()), *files.items()]
         for name, certificate in sorted(supplied, key=lambda entry: entry[1].recency):
@@ -61,9 +65,11 @@ class ServedCertificates:
         if after == before:
             return False
         self.records = after
-        used = {certificate for _, certificate in self._by_key()}
+        certificates_in_use = {certificate for _, certificate in self._by_key()}
         self._contexts = {
-            certificate: context for certificate, context in self._contexts.items() if certificate in used
+            certificate: context
+            for certificate, context in self._contexts.items()
+            if certificate in certificates_in_use
         }
         return True
 

@@ -24,7 +24,7 @@ log = logging.getLogger(__name__)
 
 
 class SuppliedCertificates:
-    """The certificates in a proxy's files. If proxies have different ones for a name, the most recent one wins."""
+    """The certificates in a proxy's files. If proxies supply different certificates for a name, the newest wins."""
 
     def __init__(self, pairs: Sequence[tuple[str, str]], secret: Secret) -> None:
         """Reads each pair of a certificate file and a key file. Raises TlsError."""
@@ -35,18 +35,18 @@ class SuppliedCertificates:
 
     async def run(self, client: Client, mirror: Mirror, on_change: Callable[[], None]) -> None:
         """Reloads changed files and writes their certificates to the store, until it is canceled."""
-        reported = ""
+        last_error = ""
         while self._files:
             if (current := self._current()) != self.by_name:
                 self.by_name = current
                 on_change()
             try:
                 await self._publish(client, mirror)
-                reported = ""
+                last_error = ""
             except ClientError as error:
-                if str(error) != reported:
+                if str(error) != last_error:
                     log.warning("cannot share the supplied certificates with other proxies: %s", error)
-                reported = str(error)
+                last_error = str(error)
             await asyncio.sleep(POLL_S)
 
     def _current(self) -> dict[str, Certificate]:
@@ -55,8 +55,11 @@ class SuppliedCertificates:
 
     async def _publish(self, client: Client, mirror: Mirror) -> None:
         for name, certificate in self.by_name.items():
-            stored, revision = mirror.records.supplied.get(name) or Stored(Certificate(), 0)
-            is_newer = certificate.chain != stored.chain and certificate.recency > stored.recency
+            stored_certificate, revision = mirror.records.supplied.get(name) or Stored(Certificate(), 0)
+            is_newer = (
+                certificate.chain != stored_certificate.chain
+                and certificate.recency > stored_certificate.recency
+            )
             if is_newer and mirror.listed.is_set() and mirror.accepts(certificate.secret_id):
                 key = supplied_key(name)
                 await client.txn([Compare.mod_revision(key) == revision], [Op.put(key, encode(certificate))])
@@ -68,7 +71,7 @@ def _read(cert_file: str, key_file: str, secret: Secret) -> tuple[list[str], Cer
 
     from kvstore.services.certificates import keys
 
-    load_pair(server_context(), cert_file, key_file)  # Its errors name the file and the cause.
+    load_pair(server_context(), cert_file, key_file)  # only validates; its errors name the file and the cause
     try:
         with open(cert_file, "rb") as chain, open(key_file, "rb") as key:
             modified_ms = os.fstat(chain.fileno()).st_mtime_ns // 10**6

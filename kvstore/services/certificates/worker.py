@@ -39,7 +39,7 @@ def main() -> None:
     pool = ThreadPoolExecutor(THREADS)
     for line in sys.stdin:
         pool.submit(run, *json.loads(line))
-    os._exit(0)  # Nobody is waiting for the requests in progress.
+    os._exit(0)  # The proxy has closed the pipe, so it no longer needs the requests in progress.
 
 
 if __name__ == "__main__":

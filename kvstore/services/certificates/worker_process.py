@@ -89,10 +89,10 @@ class WorkerProcess:
         assert process.stdin is not None and process.stdout is not None
         try:
             async with asyncio.TaskGroup() as group:
-                receiving = group.create_task(self._receive(process.stdout))
+                receive_task = group.create_task(self._receive(process.stdout))
                 self._unsent.put_nowait(first_call)
                 await self._send(process.stdin)
-                receiving.cancel()
+                receive_task.cancel()
         finally:
             with contextlib.suppress(ProcessLookupError):
                 process.kill()

@@ -60,7 +60,8 @@ class Plan:
     take_over: bool = False  # take the name from another announcer
     command: Sequence[str] = ()
     traefik: Route | None = None  # None: write no keys for Traefik
-    # This host's address, as far as it can be determined without the store. It completes an address of the form :PORT.
+    # This host's address, as far as it can be determined without the store. It is prepended to an instance address of
+    # the form :PORT.
     host: str = field(default=LOOPBACK, compare=False)
 
 
@@ -124,8 +125,8 @@ class Announcer:
         # The registration, the task group and the checking task are set only while _announce() runs.
         self._registration: Registration | None = None
         self._group: asyncio.TaskGroup | None = None
-        self._checking: asyncio.Task[None] | None = None
-        self._published: Instance | None = None  # the value last passed to the registration
+        self._check_task: asyncio.Task[None] | None = None
+        self._published_instance: Instance | None = None  # the value last passed to the registration
         self._state = State.STARTING
 
     async def run(
@@ -143,14 +144,14 @@ class Announcer:
                 self._shutdown.watch(child)
                 on_child(child)
                 log.info("started %s, pid %d", plan.command[0], child.pid)
-            keeping_alive = None
+            watchdog_task = None
             if plan.check != "notify":  # with "notify" the command's own messages are forwarded
-                keeping_alive = asyncio.create_task(manager.keep_alive(), name="systemd's watchdog")
+                watchdog_task = asyncio.create_task(manager.keep_alive(), name="systemd's watchdog")
             try:
                 return await self._announce_and_stop(child, probe)
             finally:
-                if keeping_alive is not None:
-                    keeping_alive.cancel()
+                if watchdog_task is not None:
+                    watchdog_task.cancel()
 
     async def _announce_and_stop(self, child: Child | None, probe: Probe) -> int:
         """Returns the exit status. Announces the instance again if the command survives a signal that stops only some
@@ -188,43 +189,43 @@ class Announcer:
             )
             registration.on_host = self._on_host_changed
             self._shutdown.on_reason = registration.withdraw_now
-            self._published, self._state = None, State.STARTING
+            self._published_instance, self._state = None, State.STARTING
             try:
                 async with asyncio.TaskGroup() as self._group:
                     self._start_checking(probe)
-                    registering = self._group.create_task(registration.run(), name="registration")
+                    registration_task = self._group.create_task(registration.run(), name="registration")
                     reason = await self._shutdown.reason
                     if not registration.is_lingering:
                         log.info("%s: withdrawing", reason)
                     self._stop_checking()
-                    registering.cancel()
+                    registration_task.cancel()
             finally:
                 self._registration = self._group = None
 
     def update(self, plan: Plan) -> bool:
         """Applies new attributes and check settings without withdrawing the instance. Returns False if that is
         impossible, in which case the caller must stop this announcer and start a new one."""
-        before = self._plan
-        if plan == before:
+        old_plan = self._plan
+        if plan == old_plan:
             return True
         updated_in_place = replace(
-            before,
+            old_plan,
             instance=plan.instance,
             check=plan.check,
             check_timeout_s=plan.check_timeout_s,
             verify_check=plan.verify_check,
             policy=plan.policy,
         )
-        if updated_in_place != plan or plan.traefik is not None or "notify" in (before.check, plan.check):
+        if updated_in_place != plan or plan.traefik is not None or "notify" in (old_plan.check, plan.check):
             return False
-        if plan.instance.key != before.instance.key:
+        if plan.instance.key != old_plan.instance.key:
             return False
         self._plan = plan
-        self._restart_checks(has_moved=plan.instance.address != before.instance.address)
+        self._restart_checks(has_moved=plan.instance.address != old_plan.instance.address)
         return True
 
     def linger(self, linger_ms: int) -> None:
-        """See Registration.linger()."""
+        """Keeps a serving instance registered for `linger_ms` after shutdown. See Registration.linger()."""
         if self._registration is not None:
             self._registration.linger(linger_ms)
 
@@ -236,15 +237,17 @@ class Announcer:
             self._restart_checks(has_moved=True)
 
     def _restart_checks(self, *, has_moved: bool) -> None:
-        """Restarts checking. If `has_moved` is true, the current state applied to the old address and is discarded."""
+        """Restarts checking. If `has_moved` is true, the address has changed, so the state that was determined for the
+        old address is discarded.
+        """
         if self._registration is None or self._shutdown.reason.done():
             return
         if has_moved:
             self._state = State.STARTING
             self._registration.want(None)
-            self._published = None
-        elif self._published is not None and self._plan.check and self._plan.instance.is_ready:
-            self._publish(self._state, self._published.answer)
+            self._published_instance = None
+        elif self._published_instance is not None and self._plan.check and self._plan.instance.is_ready:
+            self._publish(self._state, self._published_instance.answer)
         self._start_checking(_make_probe(self._plan, self._host, self._children))
 
     def _start_checking(self, probe: Probe) -> None:
@@ -253,16 +256,16 @@ class Announcer:
         if not plan.check or not plan.instance.is_ready:
             self._on_state_changed(plan.instance.state, plan.instance.answer)
             return
-        if self._published is None and plan.show_unready:
+        if self._published_instance is None and plan.show_unready:
             self._publish(State.STARTING)
         assert self._group is not None, "the announcer is not announcing"
-        checking = keep_checking(probe, plan.policy, self._on_state_changed, self._state)
-        self._checking = self._group.create_task(checking, name="check")
+        check_loop = keep_checking(probe, plan.policy, self._on_state_changed, self._state)
+        self._check_task = self._group.create_task(check_loop, name="check")
 
     def _stop_checking(self) -> None:
-        if self._checking is not None:
-            self._checking.cancel()
-            self._checking = None
+        if self._check_task is not None:
+            self._check_task.cancel()
+            self._check_task = None
 
     def _on_state_changed(self, state: State, answer: str = "", held_s: float = 0.0) -> None:
         """Called when the state or the reason for not being ready changes. See keep_checking()."""
@@ -272,7 +275,7 @@ class Announcer:
         if state is State.READY or self._plan.show_unready:
             self._publish(state, answer, held_s)
         else:
-            self._published = None
+            self._published_instance = None
             self._registration.want(None)
         if state is State.READY and self._plan.check != "notify":  # "notify" forwards the command's READY=1
             self._manager.notify(b"READY=1")
@@ -280,9 +283,9 @@ class Announcer:
     def _publish(self, state: State, answer: str = "", held_s: float = 0.0) -> None:
         """Registers the instance in this state."""
         since_ms = time.time_ns() // 1_000_000
-        if self._published is not None and self._published.state is state:
-            since_ms = self._published.since_ms  # only the reason has changed
-        self._published = replace(
+        if self._published_instance is not None and self._published_instance.state is state:
+            since_ms = self._published_instance.since_ms  # only the reason has changed
+        self._published_instance = replace(
             with_sticky_salt(self._plan.instance),
             state=state,
             since_ms=since_ms,
@@ -291,7 +294,7 @@ class Announcer:
             held_until_ms=since_ms + round(1000 * held_s) if held_s else 0,
         )
         assert self._registration is not None, "the announcer is not announcing"
-        self._registration.want(self._published)
+        self._registration.want(self._published_instance)
 
     async def _stop(self, child: Child) -> int | None:
         """Waits for `drain_s`, then stops the command. Returns the command's exit status, or None if the command
@@ -299,16 +302,16 @@ class Announcer:
         plan, shutdown = self._plan, self._shutdown
         if not child.exited.done() and plan.drain_s > 0:
             await asyncio.wait([child.exited], timeout=plan.drain_s)
-        received = shutdown.signal or signal.SIGTERM
-        child.signal(plan.stop_signal or received)
+        stop_signal = shutdown.signal or signal.SIGTERM
+        child.signal(plan.stop_signal or stop_signal)
         while not child.exited.done():
             await asyncio.wait([child.exited], timeout=plan.stop_timeout_s)
             if child.exited.done():
                 break
             # After a second, different signal, the command gets the full `stop_timeout_s` again.
-            if shutdown.signal not in (None, received):
-                received = shutdown.signal
-            elif plan.stop_signal is None and received not in (signal.SIGTERM, signal.SIGINT):
+            if shutdown.signal not in (None, stop_signal):
+                stop_signal = shutdown.signal
+            elif plan.stop_signal is None and stop_signal not in (signal.SIGTERM, signal.SIGINT):
                 return None
             else:
                 log.warning("the command did not stop within %g s: killed", plan.stop_timeout_s)

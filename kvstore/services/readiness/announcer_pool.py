@@ -37,13 +37,13 @@ async def announcing_many(make_client: Callable[[], Client]) -> AsyncIterator[tu
         with shutdown.signals():
             async with AnnouncerPool(client, children) as pool:
                 manager.notify(b"READY=1")
-                keeping_alive = asyncio.create_task(manager.keep_alive(), name="systemd's watchdog")
+                watchdog_task = asyncio.create_task(manager.keep_alive(), name="systemd's watchdog")
                 try:
                     yield pool, shutdown
                     if not pool.is_lingering:
                         log.info("%s: withdrawing", shutdown.reason.result())
                 finally:
-                    keeping_alive.cancel()
+                    watchdog_task.cancel()
 
 
 class AnnouncerPool:
@@ -54,7 +54,7 @@ class AnnouncerPool:
         self._make_client: MakeClient = lambda: contextlib.nullcontext(client)
         self._children = children
         self._services: dict[bytes, tuple[_Service, asyncio.Task[None]]] = {}  # by key
-        self._withdrawing: dict[bytes, asyncio.Task[None]] = {}  # tasks of removed services, by key
+        self._withdrawal_tasks: dict[bytes, asyncio.Task[None]] = {}  # tasks of removed services, by key
         self.is_lingering = False
 
     async def __aenter__(self) -> AnnouncerPool:
@@ -62,8 +62,8 @@ class AnnouncerPool:
 
     async def __aexit__(self, *_: object) -> None:
         self.announce({})
-        if self._withdrawing:
-            await asyncio.wait(self._withdrawing.values())
+        if self._withdrawal_tasks:
+            await asyncio.wait(self._withdrawal_tasks.values())
 
     def announce(self, plans: Mapping[bytes, Plan]) -> None:
         """Replaces the set of announced instances, given by key. The plans must have passed validate()."""
@@ -71,12 +71,12 @@ class AnnouncerPool:
             self._remove(key)
         for key, plan in sorted(plans.items(), key=lambda item: item[0]):
             if key in self._services:
-                running, _ = self._services[key]
-                if running.update(plan):
+                running_service, _ = self._services[key]
+                if running_service.update(plan):
                     continue
                 self._remove(key)
             service = _Service(plan, self._make_client, self._children)
-            task = asyncio.create_task(service.run(self._withdrawing.get(key)), name=key.decode())
+            task = asyncio.create_task(service.run(self._withdrawal_tasks.get(key)), name=key.decode())
             task.add_done_callback(lambda done, key=key: self._on_task_done(key, done))  # type: ignore[misc]
             self._services[key] = service, task
 
@@ -89,11 +89,11 @@ class AnnouncerPool:
     def _remove(self, key: bytes) -> None:
         _, task = self._services.pop(key)
         task.cancel()
-        self._withdrawing[key] = task
+        self._withdrawal_tasks[key] = task
 
     def _on_task_done(self, key: bytes, task: asyncio.Task[None]) -> None:
-        if self._withdrawing.get(key) is task:
-            del self._withdrawing[key]
+        if self._withdrawal_tasks.get(key) is task:
+            del self._withdrawal_tasks[key]
         if not task.cancelled() and (error := task.exception()) is not None:
             log.error("%s: %r", key.decode(), error)
 
@@ -130,8 +130,8 @@ class _Service:
     async def run(self, predecessor: asyncio.Task[None] | None = None) -> None:
         """Runs until canceled, and then withdraws the instance.
 
-        `predecessor` is a task that is still withdrawing the same key and would compete for the name. It is awaited
-        even if this task is canceled, because a successor waits only for this task.
+        `predecessor` is a task that is still withdrawing the same key and would compete for the name. The predecessor
+        is awaited even if this task is canceled, because the next task for the key waits only for this task.
         """
         if predecessor is not None:
             try:
@@ -140,13 +140,13 @@ class _Service:
                 await asyncio.wait((predecessor,))
                 raise
         console.subject.set(f"{self._plan.instance.service}/{self._plan.instance.id}")
-        running = asyncio.create_task(self._keep_running())
+        service_task = asyncio.create_task(self._keep_running())
         try:
-            await asyncio.shield(running)
+            await asyncio.shield(service_task)
         except asyncio.CancelledError:
             self._is_stopped.set()
             self._shutdown.end("no longer wanted")
-            await running
+            await service_task
             raise
 
     async def _keep_running(self) -> None:

@@ -2,7 +2,8 @@
 
     2026-01-31T12:00:00.123456Z announced demo/web-1 at 127.0.0.1:8081 (ready), revision 12
 
-The time is that of the event, not of the output, so that the logs of several processes can be compared.
+The time is when the event happened, not when the line was written, so that the logs of several processes can be
+compared.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ The lease is granted while the instance is still starting, so that an announceme
 that puts the key if it does not exist. Another announcer's key is replaced only if `take_over` is set, or if the key
 comes from an earlier run of the same instance (same host and address). etcd cannot notify the other announcer of the
 replacement. A withdrawal takes one round trip as well: it revokes the lease. If another announcer has replaced the key
-in the meantime, that key is not deleted.
+in the meantime, the key is attached to another lease and is therefore not deleted.
 
 Failed requests are retried for as long as the instance should be registered. That is safe even if a put may have
 succeeded, because the retry writes the same value under the same lease. If the lease is lost, because the store was
@@ -39,12 +39,12 @@ class LeaseRegistration:
         self._client = client
         self._caller = client.caller
         self._terms = terms
-        self._wanted: Instance | None = None
-        self.announced: Instance | None = None  # as the store holds it; None: it is not announced
+        self._wanted_instance: Instance | None = None
+        self.announced: Instance | None = None  # the stored instance, or None if it is not announced
         self._may_be_stored = False  # whether a key may exist under the current lease
         self._stored_key = b""
         self._changed = asyncio.Event()
-        self._watching: asyncio.Task[None] | None = None
+        self._deletion_watch: asyncio.Task[None] | None = None
         self._take_over = terms.take_over
         self.linger_ms = 0  # how long the instance stays in the store after run() is cancelled
         # False once the store has denied reading the key: a user may only have write permission.
@@ -53,7 +53,7 @@ class LeaseRegistration:
 
     def hold(self, instance: Instance | None) -> None:
         """Sets the instance to register, or None to withdraw it."""
-        self._wanted = instance
+        self._wanted_instance = instance
         self._changed.set()
 
     async def run(self) -> None:
@@ -77,7 +77,7 @@ class LeaseRegistration:
         withdrawn."""
         while not lease.lost.is_set():
             self._changed.clear()
-            wanted = self._wanted
+            wanted = self._wanted_instance
             if self._may_be_stored and (wanted is None or wanted.key != self._stored_key):
                 return
             if wanted is not None and wanted != self.announced:
@@ -107,7 +107,7 @@ class LeaseRegistration:
             self._may_be_stored = False
             raise
         self.announced, self._take_over = instance, False
-        self._watching = asyncio.create_task(self._watch_deletion(instance), name="deletion")
+        self._deletion_watch = asyncio.create_task(self._watch_deletion(instance), name="deletion")
         self._backoff.succeeded()
         log_announced(instance, revision)
         self._terms.on_lease(lease.id, instance)
@@ -121,14 +121,15 @@ class LeaseRegistration:
             self._changed.set()
 
     def _stop_watching(self) -> None:
-        if self._watching is not None:
-            self._watching.cancel()
+        if self._deletion_watch is not None:
+            self._deletion_watch.cancel()
 
     async def _put_if_free(self, instance: Instance, lease: LeaseSession) -> int:
         """Returns the revision of the put. Raises InstanceTaken."""
         key, value = instance.key, encode(instance)
         put = Op.put(key, value, lease=lease.id)
-        # Expecting the key that this lease already holds saves a second transaction when the state changes.
+        # After the first announcement, the condition expects the key to exist under this lease. A change of state then
+        # takes one transaction instead of two.
         condition = Compare.version(key) == 0 if self.announced is None else Compare.lease(key) == lease.id
         while self._may_read:
             try:

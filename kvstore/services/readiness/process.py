@@ -39,7 +39,7 @@ class Child:
 
     def signal(self, number: int) -> None:
         """Sends a signal to the command, but not to its children."""
-        if not self.exited.done():  # not reaped yet, so no other process has its pid
+        if not self.exited.done():  # not reaped yet, so the PID cannot have been reused
             os.kill(self.pid, number)
 
     def signal_group(self, number: int) -> None:

@@ -68,8 +68,8 @@ class Registration:
         self._host = ""
         self._has_warned = False
         self._backend: StreamRegistration | LeaseRegistration = StreamRegistration(client, self._terms)
-        self._wanted: Instance | None = None
-        self._submitted: Instance | None = None  # the value last passed to the backend
+        self._wanted_instance: Instance | None = None
+        self._submitted_instance: Instance | None = None  # the value last passed to the backend
         self._submitted_at = 0.0
         self._submit_timer: asyncio.TimerHandle | None = None  # timer for a delayed update of the backend
 
@@ -86,32 +86,38 @@ class Registration:
         """Sets the instance to register, or None to withdraw it. Changes that do not affect traffic are delayed."""
         if self.is_lingering:
             return
-        self._wanted = instance
-        submitted = self._submitted
-        if instance is None or instance.is_serving or (submitted is not None and submitted.is_serving):
+        self._wanted_instance = instance
+        previous_instance = self._submitted_instance
+        if (
+            instance is None
+            or instance.is_serving
+            or (previous_instance is not None and previous_instance.is_serving)
+        ):
             self._submit()
         elif self._submit_timer is None:
             loop = asyncio.get_running_loop()
-            pause_s = UNREADY_SHOWN_AFTER_S if submitted is None else UNREADY_SHOWN_EVERY_S
-            started_at = loop.time() if submitted is None else self._submitted_at
+            pause_s = UNREADY_SHOWN_AFTER_S if previous_instance is None else UNREADY_SHOWN_EVERY_S
+            started_at = loop.time() if previous_instance is None else self._submitted_at
             self._submit_timer = loop.call_at(started_at + pause_s, self._submit)
 
     def _submit(self) -> None:
         if self._submit_timer is not None:
             self._submit_timer.cancel()
             self._submit_timer = None
-        instance = self._wanted
+        instance = self._wanted_instance
         if instance is not None:
             self._submitted_at = asyncio.get_running_loop().time()
             instance = at_host(instance, self._host or LOOPBACK)
-        self._submitted = instance
+        self._submitted_instance = instance
         self._backend.hold(instance)
         if instance is not None:  # warn last, so as not to delay the announcement
             self._warn_of_loopback(instance)
 
     def linger(self, linger_ms: int) -> None:
-        """Makes cancelling run() leave a serving instance in the store for this long, for a successor to take over."""
-        if self._submitted is not None and self._submitted.is_serving:
+        """Keeps a serving instance in the store for `linger_ms` after run() is canceled, so that a successor can take
+        the instance over.
+        """
+        if self._submitted_instance is not None and self._submitted_instance.is_serving:
             self._backend.linger_ms = linger_ms
 
     def withdraw_now(self) -> None:
@@ -121,15 +127,16 @@ class Registration:
 
     async def run(self) -> None:
         backoff = RetryBackoff("announcing it again")
-        claiming = asyncio.create_task(self._claims.run(), name="routes")
+        claims_task = asyncio.create_task(self._claims.run(), name="routes")
         try:
             while True:
                 try:
                     await self._run()
-                except Exception as error:  # a healthy service keeps its traffic
+                # Retry after any error, so that a healthy service keeps its traffic.
+                except Exception as error:
                     await backoff.failed(error)
         finally:
-            claiming.cancel()
+            claims_task.cancel()
             if self._submit_timer is not None:
                 self._submit_timer.cancel()
 
@@ -140,7 +147,7 @@ class Registration:
             await self._backend.run()
         except Unimplemented:
             self._backend = LeaseRegistration(self._client, self._terms)
-            self._backend.hold(self._submitted)
+            self._backend.hold(self._submitted_instance)
             await self._backend.run()
 
     def _on_stored(self, lease_id: int, instance: Instance | None) -> None:
@@ -153,7 +160,7 @@ class Registration:
         if host != self._host:
             self._host = host
             self.on_host(host)
-            if self._submitted is not None:
+            if self._submitted_instance is not None:
                 self._submit()
 
     def _warn_of_loopback(self, instance: Instance) -> None:

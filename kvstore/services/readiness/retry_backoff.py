@@ -27,7 +27,7 @@ def store_backoff(ttl_s: float = 0.0) -> Backoff:
 
 
 class RetryBackoff:
-    """Call failed() after each failure and succeeded() after a success."""
+    """Paces and logs retries. Call failed() after each failure and succeeded() after a success."""
 
     def __init__(self, meanwhile: str) -> None:
         """`meanwhile` is appended to each failure's log line, and says what happens until the store responds."""

@@ -1,9 +1,10 @@
 """Claims an instance's routes for its service, and keeps the claims alive (kvstore/shared/routes.py).
 
-A claim is created only while the instance is ready, so that a service that is still starting takes no requests from a
-working one. From then on, the route must outlive any one instance. Otherwise a restart would turn 503 responses into
-404, reload proxies, and let a competing service take the route. Each claim therefore has its own long lease, which
-every announcer that lists the route renews. A claim ends in one of three ways:
+A claim is a key that reserves a route for a service. It is created only while the instance is ready, so that a service
+that is still starting takes no requests from a working service. From then on, the route must outlive any one instance.
+Otherwise a restart would turn 503 responses into 404, reload proxies, and let a competing service take the route. Each
+claim therefore has its own long lease, which every announcer that lists the route renews. A claim ends in one of three
+ways:
 
 - Its lease expires, CLAIM_TTL_S after the last renewal.
 - An announcer of the same service deletes it, because no instance of the service lists the route any more.
@@ -34,10 +35,12 @@ CLAIM_TTL_S = 600
 """How long a service keeps its routes without an instance. It covers a redeployment or a reboot."""
 RENEW_S = 30.0
 UNLISTED_S = 3.0
-"""The pause before unlisted claims are deleted. It lets the other instances return after a failure of the store."""
+"""Seconds before claims that no instance lists are deleted. The pause lets other instances register again after a
+failure of the store.
+"""
 YIELD_S = 5.0
 """The pause before a service creates a new claim to a route that another service owned. If the store has lost all
-claims, the owner's announcer thus comes first."""
+claims, the pause lets the previous owner claim the route first."""
 
 log = logging.getLogger(__name__)
 
@@ -53,7 +56,7 @@ class RouteClaims:
         self._changed = asyncio.Event()
         self._foreign_routes: set[Route] = set()  # the instance's routes that another service owns
         self._checked_routes: list[Route] = []  # the instance's routes when _foreign_routes was determined
-        self._reported: set[str] = set()  # warnings that are not repeated
+        self._logged_warnings: set[str] = set()  # warnings that are not repeated
 
     def set_instance(self, instance: Instance | None) -> None:
         """Takes the instance as the store now holds it, or None after its withdrawal."""
@@ -73,16 +76,17 @@ class RouteClaims:
     async def _maintain(self) -> None:
         backoff = RetryBackoff("retrying to claim the routes")
         while self._service:
-            if not self._routes:  # Only cleaning up remains, which should not compete with the announcement.
+            # Only old claims need deleting, which must not delay the announcement.
+            if not self._routes:
                 await asyncio.sleep(UNLISTED_S)
             try:
                 await self._sync(backoff)
             except PermissionDenied:
                 if not self._routes:
                     break
-                needed = claims_prefix(self._service).decode()
+                key_prefix = claims_prefix(self._service).decode()
                 self._warn(
-                    f"cannot claim routes: this user needs read and write permission on {needed}; {self._remedy()}"
+                    f"cannot claim routes: this user needs read and write permission on {key_prefix}; {self._remedy()}"
                 )
                 await asyncio.sleep(RENEW_S)
             except Exception as error:
@@ -94,25 +98,25 @@ class RouteClaims:
         """Renews or creates the instance's claims, and returns when that must be repeated."""
         own_prefix = claims_prefix(self._service)
         result = await self._client.get(own_prefix, prefix=True)
-        stored = {kv.key: kv for kv in result.kvs}
-        missing = [
+        stored_claims = {kv.key: kv for kv in result.kvs}
+        missing_routes = [
             route
             for route in self._routes
-            if not await self._renew(stored.pop(claim_key(self._service, route), None))
+            if not await self._renew(stored_claims.pop(claim_key(self._service, route), None))
         ]
-        if missing and self._is_ready:
-            await self._claim([route for route in missing if route not in self._foreign_routes])
-            if contested := [route for route in missing if route in self._foreign_routes]:
+        if missing_routes and self._is_ready:
+            await self._claim([route for route in missing_routes if route not in self._foreign_routes])
+            if contested := [route for route in missing_routes if route in self._foreign_routes]:
                 await asyncio.sleep(YIELD_S)
                 await self._claim(contested)
         backoff.succeeded()
         # Reporting conflicts and cleaning up need more permissions than claiming, and are optional.
         with contextlib.suppress(PermissionDenied):
-            if missing or self._foreign_routes or self._routes != self._checked_routes:
+            if missing_routes or self._foreign_routes or self._routes != self._checked_routes:
                 await self._find_conflicts()
         await race(
             wait_event(self._client, "ANY", own_prefix, result.revision + 1, prefix=True),
-            self._clean_up([kv.key for kv in stored.values() if kv.lease]),
+            self._clean_up([kv.key for kv in stored_claims.values() if kv.lease]),
             asyncio.sleep(RENEW_S * random.uniform(0.75, 1) if self._routes else CLAIM_TTL_S),
         )
 
@@ -147,7 +151,8 @@ class RouteClaims:
             while claims:
                 await asyncio.sleep(UNLISTED_S)
                 table, revision = await load(self._client, prefix(service))
-                # One instance per claim is watched. It is chosen at random, so that its exit wakes few announcers.
+                # One instance per claim is watched. Each announcer chooses at random, so that the exit of one instance
+                # wakes only a few announcers.
                 instances = sorted(table, key=lambda _: random.random())
                 listed_by = {
                     claims_prefix(service) + f"{route}/".encode(): key
@@ -164,8 +169,8 @@ class RouteClaims:
                         )
                         return
                 else:
-                    watched = {listed_by[key] for key in claims}
-                    await race(*(wait_event(self._client, "ANY", key, revision + 1) for key in watched))
+                    watched_keys = {listed_by[key] for key in claims}
+                    await race(*(wait_event(self._client, "ANY", key, revision + 1) for key in watched_keys))
         await self._changed.wait()
 
     async def _find_conflicts(self) -> None:
@@ -182,6 +187,6 @@ class RouteClaims:
         return f"grant it with `kvctl user add USER --no-password --preset announcer={self._service}`"
 
     def _warn(self, text: str) -> None:
-        if text not in self._reported:
-            self._reported.add(text)
+        if text not in self._logged_warnings:
+            self._logged_warnings.add(text)
             log.warning("%s", text)

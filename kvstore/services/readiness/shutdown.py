@@ -27,7 +27,7 @@ def means_stop(
     """Returns whether the signal requests a shutdown. `stop_signal` is the value of --stop-signal, if given."""
     if number in (signal.SIGTERM, signal.SIGINT, stop_signal):
         return True
-    if number == signal.SIGHUP:  # the terminal was closed, but many commands treat SIGHUP as "reload"
+    if number == signal.SIGHUP:  # means a closed terminal, but many commands treat it as "reload"
         return not has_command
     if stop_signal is not None and has_command:
         return False

@@ -1,4 +1,4 @@
-"""Reads and watches the stored instances of one service or all services, with their drains, splits and routes."""
+"""Reads and watches the stored instances of one service or all services, with drains, traffic splits and routes."""
 
 from __future__ import annotations
 

@@ -25,7 +25,7 @@ MAX_PATIENCE: Final = 8
 
 class State(Enum):
     DISCONNECTED = auto()
-    PROBING = auto()  # an empty withdrawal tests whether the store has the service
+    PROBING = auto()  # a withdrawal of nothing tests whether the store implements kvstore.v1.Readiness
     # The lease is being revoked, because a stream cannot withdraw what an earlier stream announced.
     REVOKING = auto()
     EMPTY = auto()  # nothing is stored or wanted
@@ -41,10 +41,10 @@ class Conflict(Enum):
     """The ways to handle an instance name that another announcer holds."""
 
     TAKE_OVER = auto()  # announce again immediately
-    STAND_BY = auto()  # another announcer has this container
-    SHARE = auto()  # another process of the same server has announced it
+    STAND_BY = auto()  # another announcer has announced this container
+    SHARE = auto()  # another process of the same server has announced the instance
     WAIT = auto()  # the instance is not serving, so it does not need the name yet
-    REPORT = auto()
+    REPORT = auto()  # log the conflict and retry
 
 
 class StreamMachine:
@@ -59,7 +59,7 @@ class StreamMachine:
         self.announcing: Instance | None = None  # sent on this stream, and not yet confirmed
         self.announced: Instance | None = None  # confirmed on the latest stream
         self.stored_key: bytes | None = None  # the key that may exist under the lease
-        self.granted_ttl_ms = ttl_ms  # longer if the store has very many instances to renew
+        self.granted_ttl_ms = ttl_ms  # the store grants a longer TTL if it has very many instances
         self.patience = 1  # multiplier for response timeouts
         self._ttl_ms = ttl_ms
         self._grace_ms = grace_ms
@@ -114,7 +114,8 @@ class StreamMachine:
                 self.state, self.stored_key, self.announced = State.DISCONNECTED, None, None
                 return None
             case State.LINGERING, AnnounceResponse.ANNOUNCED:
-                if self.announcing is None:  # otherwise this confirms the announcement before the last one
+                # If `announcing` is set, this response is for an announcement from before stop().
+                if self.announcing is None:
                     self.state = State.DISCONNECTED
                 self.announcing = None
                 return None

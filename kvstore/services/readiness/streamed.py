@@ -33,7 +33,8 @@ from kvstore.shared.instance import Instance
 
 STANDBY_RETRY_S = 1.0
 """Seconds between a standby announcer's attempts to announce a container that another announcer has registered. The
-store sends no event when that other announcer crashes, until its grace period ends."""
+standby has to poll, because after the other announcer crashes, the store sends no event until the grace period ends.
+"""
 # All instances of a process are renewed at the same time, so that the store reads and writes once for all of them.
 # The phase is random, which spreads the renewals of different processes.
 RENEWAL_PHASE = random.random()
@@ -44,7 +45,8 @@ AnnounceStream = Stream[AnnounceRequest, AnnounceResponse]
 
 class StreamRegistration:
     """Holds the instance on a stream. run() raises Unimplemented, before it announces anything, if the store does not
-    have the service."""
+    implement kvstore.v1.Readiness.
+    """
 
     def __init__(self, client: Client, terms: Terms) -> None:
         self._client = client
@@ -173,12 +175,12 @@ class StreamRegistration:
 
     async def _resolve_conflict(self, error: InstanceTaken) -> None:
         """Returns when it is time to announce the instance again."""
-        if (rejected := self._machine.announcing) is not None:
-            error = name_taken_error(rejected, await self._stored_value(rejected))
-        previous, self._conflict = self._conflict, self._machine.name_taken(error)
+        if (rejected_instance := self._machine.announcing) is not None:
+            error = name_taken_error(rejected_instance, await self._stored_value(rejected_instance))
+        previous_conflict, self._conflict = self._conflict, self._machine.name_taken(error)
         match self._conflict:
             case Conflict.STAND_BY:
-                if previous is not Conflict.STAND_BY:
+                if previous_conflict is not Conflict.STAND_BY:
                     log.info("another announcer has this container; standing by")
                 await self._wait_for_name(STANDBY_RETRY_S)
             case Conflict.SHARE:

@@ -4,7 +4,7 @@ A ready instance takes the name from an instance that is not ready. An instance 
 
 If the other announcer runs on the same host and announces the same address, both are processes of one server, such as
 the workers of gunicorn or uvicorn. The service is already announced, so the second process waits until the first one
-exits or leaves the instance for it.
+exits or hands the instance over.
 """
 
 from __future__ import annotations
@@ -63,8 +63,11 @@ def holder(instance: Instance, value: bytes | None) -> Instance | None:
 
 
 async def until_free(client: Client, instance: Instance) -> None:
-    """Waits until the instance's name is unused, was left for it or, if the instance is ready, is held by an instance
-    that is not serving. Raises ClientError."""
+    """Waits until `instance` may take its name. Raises ClientError.
+
+    That is the case if the key does not exist, if the previous announcer has left the key for a successor, or if
+    `instance` is ready and the stored instance is not serving.
+    """
     result = await client.get(instance.key)
     value = result.kvs[0].value if result.kvs else None
     async with client.watch(instance.key, start_revision=result.revision + 1) as watch:

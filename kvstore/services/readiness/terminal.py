@@ -31,7 +31,7 @@ class Terminal:
         self._has_warned = False
 
     def serve(self, child: Child) -> None:
-        """Watches the child, and gives it the terminal when it needs it."""
+        """Watches the child, and brings it to the foreground when it uses the terminal."""
         if self.exists:
             child.on_stopped = lambda number: self._stopped(child, number)
             child.exited.add_done_callback(lambda _: self._take_back(child))
@@ -52,7 +52,9 @@ class Terminal:
             os.killpg(0, signal.SIGTSTP)
 
     def _give_to(self, child: Child) -> None:
-        """Brings the child to the foreground. If this process is in the background, retries until it no longer is."""
+        """Brings the child to the foreground. If this process is in the background, retries until this process is in
+        the foreground.
+        """
         if self._foreground_group() == os.getpgrp():
             self._resume(child)
         elif not child.exited.done():
@@ -82,10 +84,10 @@ class Terminal:
 
     def _set_foreground_group(self, group: int) -> None:
         """Blocks SIGTTOU, with which the kernel would stop a background process for this call (tcsetpgrp(3))."""
-        before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTTOU})
+        previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTTOU})
         try:
             os.tcsetpgrp(self._descriptor, group)
         except OSError as error:
             log.debug("cannot change the foreground process group: %s", error)
         finally:
-            signal.pthread_sigmask(signal.SIG_SETMASK, before)
+            signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)

@@ -48,13 +48,13 @@ class TraefikKeys:
         self._instance = instance
         self._route = route
         self._lease_id = 0
-        self._stored = InstanceTable()  # all instances of the service
+        self._instance_table = InstanceTable()  # all instances of the service
         # The stored instance with its effective weight, or None if it is not known yet.
-        self._routed: Instance | None = None
+        self._weighted_instance: Instance | None = None
         self._changed = asyncio.Event()
 
     def set_lease(self, lease_id: int, instance: Instance | None) -> None:
-        """Called after each announcement, and with a `lease_id` of 0 after the withdrawal, which has deleted the keys.
+        """Called after each announcement. After a withdrawal, which deletes the keys, it is called with `lease_id` 0.
         The keys are written again even if `lease_id` is unchanged, because they may have been deleted."""
         self._lease_id = lease_id
         self._instance = instance or self._instance
@@ -66,10 +66,12 @@ class TraefikKeys:
         while True:
             self._changed.clear()
             try:
-                if self._lease_id and self._routed is not None:
-                    is_unrouted = not (self._routed.is_ready and self._instance.is_ready)
+                if self._lease_id and self._weighted_instance is not None:
+                    is_unrouted = not (self._weighted_instance.is_ready and self._instance.is_ready)
                     await (
-                        self._remove() if is_unrouted else self._write(self._lease_id, self._routed.weight)
+                        self._remove()
+                        if is_unrouted
+                        else self._write(self._lease_id, self._weighted_instance.weight)
                     )
                     backoff.succeeded()
             except LeaseNotFound:
@@ -87,25 +89,30 @@ class TraefikKeys:
             shared_keys(service, self._route),
         )
         entrypoints = f"{ROOT}/routers/{traefik_name(service)}/entrypoints/"
-        stale = ranges_between(entrypoints, [key for key in shared if key.startswith(entrypoints)])
-        unchanged = [Compare.value(key) == value for key, value in (server | shared).items()]
-        unchanged += [Compare.lease(key) == lease_id for key in server]
-        unchanged += [Compare.create_revision(first, range_end=end) == 0 for first, end in stale]
+        stale_ranges = ranges_between(entrypoints, [key for key in shared if key.startswith(entrypoints)])
+        up_to_date_conditions = [Compare.value(key) == value for key, value in (server | shared).items()]
+        up_to_date_conditions += [Compare.lease(key) == lease_id for key in server]
+        up_to_date_conditions += [
+            Compare.create_revision(first, range_end=end) == 0 for first, end in stale_ranges
+        ]
         changes = _puts(server, lease_id) + _puts(shared, 0)
-        changes += [Op.delete(first, range_end=end) for first, end in stale]
-        result = await self._client.txn(unchanged, [], changes)
+        changes += [Op.delete(first, range_end=end) for first, end in stale_ranges]
+        result = await self._client.txn(up_to_date_conditions, [], changes)
         if not result.succeeded:
             log.info("Traefik: added to service %s with the rule %s", service, self._route.rule)
 
     def _update(self) -> None:
         """Schedules a write of the keys if the instance's routing has changed."""
-        share = self._stored.shares.get(self._instance.service)
+        share = self._instance_table.shares.get(self._instance.service)
         instances = weighted(
-            sorted((instance for _, instance in self._stored), key=lambda instance: instance.id), share
+            sorted((instance for _, instance in self._instance_table), key=lambda instance: instance.id),
+            share,
         )
-        routed = next((instance for instance in instances if instance.key == self._instance.key), None)
-        if routed != self._routed:
-            self._routed = routed
+        weighted_instance = next(
+            (instance for instance in instances if instance.key == self._instance.key), None
+        )
+        if weighted_instance != self._weighted_instance:
+            self._weighted_instance = weighted_instance
             self._changed.set()
 
     async def _remove(self) -> None:
@@ -115,7 +122,7 @@ class TraefikKeys:
     async def follow_service(self) -> None:
         def on_change(stored: InstanceTable) -> None:
             backoff.succeeded()
-            self._stored = stored
+            self._instance_table = stored
             self._update()
 
         backoff = RetryBackoff("drains and traffic splits will reach Traefik once the store is available")

@@ -3,7 +3,7 @@
     traefik/http/services/SERVICE/loadbalancer/servers/ID/{url,weight}    of one instance
     traefik/http/services/SERVICE/loadbalancer/passhostheader             shared by all instances
     traefik/http/routers/SERVICE/{rule,service,entrypoints/N}             shared
-    traefik/http/routers/SERVICE/middlewares/99                           shared: names the one below
+    traefik/http/routers/SERVICE/middlewares/99                           shared: refers to the middleware below
     traefik/http/middlewares/SERVICE-retry/retry/attempts                 shared
 
 The last two keys are a retry middleware: if an instance has just died, requests that got no connection are sent to
@@ -19,7 +19,7 @@ from dataclasses import dataclass
 
 from kvstore.shared.instance import Instance
 
-WRITER_KEY = "/kvstore/traefik/writer"  # held by the copy of `kvctl route traefik` that writes
+WRITER_KEY = "/kvstore/traefik/writer"  # held by the one `kvctl route traefik` process that may write
 ROOT = "traefik/http"
 SCHEMES = ("http", "https", "h2c")
 ATTEMPTS = 4

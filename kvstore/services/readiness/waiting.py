@@ -44,7 +44,7 @@ class Waiter:
 
     async def wait(self, client: Client, count: int) -> None:
         """Returns when `count` instances are stable. Raises ClientError for permanent errors."""
-        pauses = store_backoff()
+        backoff = store_backoff()
         while True:
             try:
                 return await self._observe(client, count)
@@ -60,7 +60,7 @@ class Waiter:
             if not self.outage:
                 self._on_outage(cause)
             self.outage = cause
-            await asyncio.sleep(pauses.next_s())
+            await asyncio.sleep(backoff.next_s())
 
     async def _observe(self, client: Client, count: int) -> None:
         """Lists and watches the instances until `count` of them are stable. Raises TimeoutError when contact with the
@@ -104,7 +104,9 @@ class _Observation(Follower):
         self._has_advanced.set()
 
     def resumed(self) -> None:
-        """Keeps the watch, because a new list would restart every period. Each confirmation checks the store."""
+        """Does nothing after a reconnection. Listing the keys again would restart every instance's stability period,
+        and _confirm() already checks the store regularly.
+        """
 
     async def supervise(self, watch: Watch) -> None:
         while self._stability.stable_count < self._count:

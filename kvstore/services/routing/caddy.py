@@ -44,14 +44,14 @@ log = logging.getLogger(__name__)
 def updated_upstreams(current: Sequence[Any], instances: Sequence[Instance]) -> list[Any]:
     """Returns the desired "upstreams" list. Remaining upstreams keep their position and their other settings. Caddy has
     no weights, but instances with weight 0 are left out."""
-    dials = {instance.address for instance in instances if instance.is_ready and instance.weight}
-    kept = []
+    addresses = {instance.address for instance in instances if instance.is_ready and instance.weight}
+    kept_upstreams = []
     for upstream in current:
         dial = upstream.get("dial") if isinstance(upstream, dict) else None
-        if dial in dials:
-            kept.append(upstream)
-            dials.discard(dial)
-    return kept + [{"dial": dial} for dial in sorted(dials)]
+        if dial in addresses:
+            kept_upstreams.append(upstream)
+            addresses.discard(dial)
+    return kept_upstreams + [{"dial": dial} for dial in sorted(addresses)]
 
 
 class CaddyUpdater(ProxyUpdater):
@@ -117,11 +117,14 @@ class CaddyUpdater(ProxyUpdater):
             raise ProxyError(str(error)) from None
 
     async def _update_list(self, current: list[Any] | None, instances: Sequence[Instance]) -> None:
-        target = updated_upstreams(current or [], instances)
-        if current is None or target != current:
+        desired_upstreams = updated_upstreams(current or [], instances)
+        if current is None or desired_upstreams != current:
             method = "POST" if current is None else "PATCH"
-            await self._request(method, f"{self._url}/upstreams", target)
-            log.info("Caddy: %s", " ".join(str(upstream["dial"]) for upstream in target) or "no upstreams")
+            await self._request(method, f"{self._url}/upstreams", desired_upstreams)
+            log.info(
+                "Caddy: %s",
+                " ".join(str(upstream["dial"]) for upstream in desired_upstreams) or "no upstreams",
+            )
 
     async def _request(self, method: str, url: str, body: Any = None) -> Any:
         """Returns the parsed response to a GET, and None for other methods. Raises ProxyError."""

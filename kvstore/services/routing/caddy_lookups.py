@@ -39,7 +39,7 @@ class CaddyLookups:
         self._source: Mapping[str, Any] = {}  # the "dynamic_upstreams" that are served
 
     async def listen(self, source: Mapping[str, Any]) -> None:
-        """Starts to serve the lookups of these "dynamic_upstreams", unless it does already. Raises
+        """Starts to serve the lookups of these "dynamic_upstreams", unless they are already being served. Raises
         UnsupportedLookup."""
         if source == self._source:
             return
@@ -76,15 +76,15 @@ class CaddyLookups:
         name = str(source.get("name", ""))
         if source.get("service") or source.get("proto"):
             name = f"_{source.get('service')}._{source.get('proto')}.{name}"
-        expected = f"_{self._service}._tcp."
-        if source.get("source") != "srv" or not name.lower().startswith(expected.lower()):
+        expected_prefix = f"_{self._service}._tcp."
+        if source.get("source") != "srv" or not name.lower().startswith(expected_prefix.lower()):
             kind = source.get("source")
             raise UnsupportedLookup(
-                f'"dynamic_upstreams" must look up srv {expected}ZONE, not {kind} {name!r}'
+                f'"dynamic_upstreams" must look up srv {expected_prefix}ZONE, not {kind} {name!r}'
             )
         try:
             self._zone = Zone(
-                name[len(expected) :],
+                name[len(expected_prefix) :],
                 [self._service],
                 ttl_s=0,
                 random=SystemRandom(),

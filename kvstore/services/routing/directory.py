@@ -27,7 +27,7 @@ class Directory:
     """Services and routes. The watcher changes this object in place."""
 
     services: dict[str, Sequence[Instance]] = field(default_factory=dict)
-    """The ready and draining instances of each service that has any, as described for Update."""
+    """The ready and draining instances of each service that has any, as described for service_feed.Update."""
     routes: RouteTable = field(default_factory=RouteTable)
     """The routes. The table is replaced only when an owner changes, so `is` detects changes. Its `conflicts` may be
     outdated. A route's owner need not be in `services`."""
@@ -64,40 +64,41 @@ class DirectoryWatcher:
         self._directory = Directory(is_restricted=bool(only))
         self._pass_on = pass_on
         self._only = only
-        self._filtered = filtered
-        self._delayed: set[str] = set()  # services whose filter has not delivered their latest instances
-        self._unlisted = {prefix(service) for service in only} or {ROOT.encode()}
-        self._services = [
+        self._filter = filtered
+        # Services whose filter has not delivered their latest instances.
+        self._delayed_services: set[str] = set()
+        self._unread_prefixes = {prefix(service) for service in only} or {ROOT.encode()}
+        self._followers = [
             ServicesFollower(
                 client, key_prefix, keep_s, self._update_for, partial(self._set_listed, key_prefix)
             )
-            for key_prefix in self._unlisted
+            for key_prefix in self._unread_prefixes
         ]
         self._routes = None if only else RouteFeed(client, keep_s, self._is_listed_by, self._set_routes)
         self._latest_routes = self._directory.routes if only else None
 
     async def run(self) -> None:
         async with asyncio.TaskGroup() as group:
-            for follower in self._services:
+            for follower in self._followers:
                 group.create_task(follower.run(), name="instances")
             if self._routes is not None:
                 group.create_task(self._routes.run(), name="routes")
 
     def _update_for(self, service: str) -> Update:
-        filtered = self._filtered(partial(self._set_instances, service))
+        filtered_update = self._filter(partial(self._set_instances, service))
 
         def update(instances: Sequence[Instance]) -> None:
-            self._delayed.add(service)
-            filtered(instances)
+            self._delayed_services.add(service)
+            filtered_update(instances)
 
         return update
 
     def _set_listed(self, listed_prefix: bytes) -> None:
-        self._unlisted.discard(listed_prefix)
+        self._unread_prefixes.discard(listed_prefix)
         self._report(set())
 
     def _set_instances(self, service: str, instances: Sequence[Instance]) -> None:
-        self._delayed.discard(service)
+        self._delayed_services.discard(service)
         if instances:
             self._directory.services[service] = instances
         else:
@@ -115,16 +116,16 @@ class DirectoryWatcher:
 
     def _report(self, changed: Set[str]) -> None:
         """Passes the directory on, unless it is incomplete: a proxy would then drop services that are still there. New
-        routes wait for the instances of their owners, so that they do not lead to an empty service."""
+        routes wait for the instances of their owners, so that no new route leads to a service that appears empty."""
         directory, routes = self._directory, self._latest_routes
-        if routes is None or self._unlisted:
+        if routes is None or self._unread_prefixes:
             return
         if not self.listed.is_set():
-            if not self._delayed:
+            if not self._delayed_services:
                 directory.routes = routes
                 self._pass_on(directory, {*directory.services, *self._only})
                 self.listed.set()
-        elif routes is not directory.routes and self._delayed.isdisjoint(routes.owners.values()):
+        elif routes is not directory.routes and self._delayed_services.isdisjoint(routes.owners.values()):
             directory.routes = routes
             self._pass_on(directory, changed)
         elif changed:

@@ -4,8 +4,8 @@
     ns._id.zone              A, AAAA         this server, because a service may be named ns
 
 Not every service name is valid in DNS or accepted by every resolver, and two names may differ only in case. The name
-under _id has none of these problems, and no other service can take it. Its SRV targets are always in this zone, so a
-client needs no other name server.
+under _id has none of these problems, and no other service can take it. That name's SRV targets are always in this zone,
+so a client needs no other name server.
 """
 
 from __future__ import annotations
@@ -73,8 +73,8 @@ class DirectoryZone(Zone):
             except ValueError as error:
                 problem = str(error)
         if problem:
-            unique = f"{identifier(service)}{ID_SUFFIX}.{self.origin}"
-            log.warning("%s: %s; the service is available as %s", service, problem, unique)
+            unique_name = f"{identifier(service)}{ID_SUFFIX}.{self.origin}"
+            log.warning("%s: %s; the service is available as %s", service, problem, unique_name)
 
     def _remove_service(self, service: str) -> None:
         self._updates.pop(service)(())  # stops the lookups of its host names

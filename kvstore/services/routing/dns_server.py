@@ -97,8 +97,9 @@ class DnsServer:
 
 
 class _UdpSocket:
-    """Replies come from the address that the query was sent to (RFC 2181, 4.1), even if the socket is bound to all
-    addresses of the machine."""
+    """A UDP socket whose replies come from the address that the query was sent to (RFC 2181, 4.1), even if the socket
+    is bound to all addresses of the machine.
+    """
 
     def __init__(self, answer: Answer, bound: socket.socket) -> None:
         self._answer = answer
@@ -121,7 +122,7 @@ class _UdpSocket:
             local_ip = canonical_ip(socket.inet_ntop(self._socket.family, address))
             reply = self._answer(packet, local_ip, False)
             if reply is not None:
-                # The interface stays 0, so that the routing table decides.
+                # The interface index stays 0, so that the routing table chooses the outgoing interface.
                 source = bytearray(len(packet_info))
                 source[self._ip_slice] = address
                 with contextlib.suppress(OSError):  # the client will retry the query

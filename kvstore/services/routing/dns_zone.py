@@ -41,7 +41,7 @@ UDP_PAYLOAD_BYTES = 1232  # the usual limit that avoids IP fragmentation (DNS fl
 NO_EDNS_BYTES = 512  # maximum size of a UDP reply to a client without EDNS
 UDP_MAX_BYTES = 65_507
 TCP_MAX_BYTES = 65_535
-REFRESH_S, RETRY_S, EXPIRE_S = 60, 10, 3600  # of the SOA record
+REFRESH_S, RETRY_S, EXPIRE_S = 60, 10, 3600  # the timers in the SOA record
 
 RRset = dns.rrset.RRset  # always with one record here, so that a reply can be filled up to its size limit
 Answer = tuple[Sequence[RRset], Sequence[RRset]]  # answer section, additional section
@@ -98,13 +98,15 @@ class ServiceRecords:
         """Returns the answer to an SRV query for _SERVICE._tcp.zone."""
         if kind not in (SRV, ANY):
             return NO_DATA
-        chosen = self._zone.chosen({records: weight for (_, weight, _), records in self._records.items()})
+        chosen_records = self._zone.chosen(
+            {records: weight for (_, weight, _), records in self._records.items()}
+        )
         addresses = [
             records.addresses.of_target
-            for records in chosen
+            for records in chosen_records
             if records.addresses and not records.has_host_name
         ]
-        return self._zone.shuffled([records.srv for records in chosen]), addresses
+        return self._zone.shuffled([records.srv for records in chosen_records]), addresses
 
     def target_answer(self, label: bytes, kind: dns.rdatatype.RdataType) -> Answer | None:
         """Returns the answer for ADDRESS.SERVICE.zone, an SRV target, or None if there is no such instance."""
@@ -250,8 +252,10 @@ class Zone:
             return answer
         if name in self._by_name and kind == SRV:
             srv_records, addresses = self._by_name[name].srv_answer(kind)
-            renamed = [dns.rrset.from_rdata_list(name, record.ttl, [*record]) for record in srv_records]
-            return renamed, addresses
+            renamed_records = [
+                dns.rrset.from_rdata_list(name, record.ttl, [*record]) for record in srv_records
+            ]
+            return renamed_records, addresses
         if name in self._by_name:
             return self._by_name[name].address_answer(kind)
         if name in self._by_srv_name:

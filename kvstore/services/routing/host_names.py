@@ -86,7 +86,8 @@ class HostNames:
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._first_lookups: set[str] = set()  # addresses whose first lookup is in progress
         self._lookups: dict[str, asyncio.Future[list[str] | Exception]] = {}
-        self._logged: dict[str, set[str]] = {}  # by host: the problems logged since it was last resolved
+        # For each host, the problems that were logged since the host was last resolved.
+        self._logged_problems: dict[str, set[str]] = {}
         self._is_report_scheduled = False
 
     @property
@@ -100,15 +101,15 @@ class HostNames:
 
     def update(self, instances: Sequence[Instance]) -> None:
         """Resolves the host names of these instances, and stops resolving all others."""
-        self._instances, wanted = (
+        self._instances, named_addresses = (
             instances,
             {instance.address for instance in instances if not numeric(instance.address)},
         )
-        for address in self._tasks.keys() - wanted:
+        for address in self._tasks.keys() - named_addresses:
             self._tasks.pop(address).cancel()
             self.ip_by_address.pop(address, None)
             self._first_lookups.discard(address)
-        for address in sorted(wanted - self._tasks.keys()):
+        for address in sorted(named_addresses - self._tasks.keys()):
             self._first_lookups.add(address)
             self._tasks[address] = asyncio.ensure_future(self._follow(address))
         self._changed(instances, self)
@@ -117,7 +118,8 @@ class HostNames:
         while True:
             try:
                 await self._resolve(address)
-            except Exception as error:  # the proxy is waiting for the first result
+            # Any error must be recorded, because the proxy waits for the first result.
+            except Exception as error:
                 self._failed(address, getattr(error, "strerror", None) or str(error) or repr(error))
                 await asyncio.sleep(RETRY_S)
             else:
@@ -134,7 +136,7 @@ class HostNames:
         result = lookup.result()
         if isinstance(result, Exception):
             raise result
-        self._logged.pop(host, None)
+        self._logged_problems.pop(host, None)
         ip_address = await _reachable(result, port, self.ip_by_address.get(address, ""))
         if self.ip_by_address.get(address) != ip_address or address in self._first_lookups:
             self.ip_by_address[address] = ip_address
@@ -160,8 +162,8 @@ class HostNames:
 
     def _failed(self, address: str, problem: str) -> None:
         host = split_address(address)[0]
-        if problem not in self._logged.setdefault(host, set()):
-            self._logged[host].add(problem)
+        if problem not in self._logged_problems.setdefault(host, set()):
+            self._logged_problems[host].add(problem)
             last = self.ip_by_address.get(address)
             consequence = f"still routing to {last}" if last else "not routing to it until it resolves"
             log.warning("%s cannot be resolved: %s; %s", host, problem, consequence)
@@ -177,7 +179,7 @@ class HostNames:
 
     def _report_change(self) -> None:
         self._is_report_scheduled = False
-        if self._tasks:  # otherwise the names were removed meanwhile, and the owner may have been replaced
+        if self._tasks:  # otherwise the names were removed, and a new HostNames may have replaced this one
             self._changed(self._instances, self)
 
 

@@ -1,7 +1,8 @@
 """Follows all keys with a prefix for as long as a router runs. During an outage, the proxy keeps its last state.
 
-Lists are large, and thousands of routers may need one at the same time. A list may therefore be served from a gRPC
-proxy's cache, and routers that have reconnected spread their lists over time.
+A *list* is a read of all keys with the prefix. Lists are large, and thousands of routers may need one at the same time.
+A list may therefore be served from a gRPC proxy's cache, and routers that have reconnected spread their lists over
+time.
 """
 
 from __future__ import annotations
@@ -18,7 +19,9 @@ from kvstore.client.watch import Watch
 from kvstore.services.readiness.retry_backoff import RetryBackoff
 
 RESYNC_S = 60.0
-"""Seconds between checks for a replaced store, and the longest delay of the list that follows a reconnection."""
+"""Seconds between checks whether the store was replaced or restored. It is also the longest delay between a
+reconnection and the next list.
+"""
 RELIST_S = 3600.0
 """The longest time between two lists, in seconds."""
 
@@ -57,7 +60,7 @@ class PrefixFollower(Follower):
                     self._backoff.succeeded()
                     await self.follow()
                 except StoreReplaced:
-                    pass  # The next list logs it.
+                    pass  # The next call of list_keys() logs the replacement.
                 except Compacted:
                     log.info("revision %d has been compacted; listing again", self.revision + 1)
                 except Exception as error:
@@ -69,11 +72,11 @@ class PrefixFollower(Follower):
         self._has_resumed.set()
 
     async def supervise(self, watch: Watch) -> None:
-        companion = asyncio.create_task(self.while_watching(), name="hints")
+        companion_task = asyncio.create_task(self.while_watching(), name="hints")
         try:
             await race(super().supervise(watch), self._until_list_is_due())
         finally:
-            companion.cancel()
+            companion_task.cancel()
 
     async def checked(self, error: ClientError | None) -> None:
         if error is None:

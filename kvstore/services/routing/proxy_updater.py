@@ -54,7 +54,7 @@ class ProxyUpdater:
         self.on_settled: Callable[[float | None], None] = lambda at: None  # see settled()
         self.warnings = SettingWarnings(NO_ROUTE_OPTIONS)
         self.failures = 0  # consecutive failures
-        self._warned: set[str] = set()  # warnings that are suppressed until reset_warnings()
+        self._logged_warnings: set[str] = set()  # warnings that are suppressed until reset_warnings()
 
     def update(self, directory: Directory, changed: Set[str]) -> None:
         self.directory = directory
@@ -111,9 +111,9 @@ class ProxyUpdater:
 
     def warn_once(self, text: str) -> None:
         """Logs a warning, and suppresses repetitions of it until reset_warnings()."""
-        if text not in self._warned:
-            self._warned.add(text)
+        if text not in self._logged_warnings:
+            self._logged_warnings.add(text)
             log.warning("%s", text)
 
     def reset_warnings(self) -> None:
-        self._warned.clear()
+        self._logged_warnings.clear()

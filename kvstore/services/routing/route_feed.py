@@ -1,8 +1,12 @@
 """Follows the claims to routes, and passes on a new table whenever an owner changes.
 
-Lost claims. If the last claim to a route vanishes while an instance of its owner still lists the route, nobody has
-removed the route: the store was emptied or restored, and the instance's announcer is about to claim it again. The route
-is then kept for as long as such an instance is routed to (view.py), and for keep_s seconds at most.
+A *claim* is a key that reserves a route for a service, and the service with the oldest claim is the route's *owner*
+(kvstore/shared/routes.py). An instance *lists* a route if the route is in the instance's `routes` field.
+
+An announcer deletes a claim only when no instance lists the route. So if a route's last claim vanishes while an
+instance of the owner still lists the route, the store was probably emptied or restored, and the instance's announcer is
+about to claim the route again. Such a claim is *lost*. Its route is kept while the router still has an instance that
+lists the route, but for at most keep_s seconds. view.py decides how long the router keeps a vanished instance.
 """
 
 from __future__ import annotations
@@ -35,7 +39,8 @@ class RouteFeed(PrefixFollower):
         self._is_listed_by = is_listed_by
         self._pass_on = pass_on
         self._claims: dict[bytes, Claim] = {}
-        self._kept: dict[Claim, asyncio.TimerHandle] = {}  # lost claims, with the timers that drop them
+        # Lost claims, with the timers that drop them.
+        self._kept_claims: dict[Claim, asyncio.TimerHandle] = {}
         self._table: RouteTable | None = None
 
     def load(self, kvs: Sequence[KeyValue], revision: int) -> None:
@@ -56,35 +61,39 @@ class RouteFeed(PrefixFollower):
 
     def service_changed(self, service: str) -> None:
         """Drops the service's lost claims to routes that it no longer lists."""
-        if any(claim.service == service for claim in self._kept):
+        if any(claim.service == service for claim in self._kept_claims):
             self._rebuild()
 
     def close(self) -> None:
-        for timer in self._kept.values():
+        for timer in self._kept_claims.values():
             timer.cancel()
 
     def _rebuild(self, expired: Claim | None = None) -> None:
-        before = self._table or RouteTable()
-        claimed = {claim.route for claim in self._claims.values()}
-        lost = {Claim(owner, route, 0) for route, owner in before.owners.items() if route not in claimed}
-        kept = {
+        old_table = self._table or RouteTable()
+        claimed_routes = {claim.route for claim in self._claims.values()}
+        lost_claims = {
+            Claim(owner, route, 0) for route, owner in old_table.owners.items() if route not in claimed_routes
+        }
+        claims_to_keep = {
             claim
-            for claim in lost - {expired}
+            for claim in lost_claims - {expired}
             if self._keep_s and self._is_listed_by(claim.route, claim.service)
         }
-        for claim in self._kept.keys() - kept:
-            self._kept.pop(claim).cancel()
-        for claim in kept - self._kept.keys():
-            self._kept[claim] = asyncio.get_running_loop().call_later(self._keep_s, self._rebuild, claim)
+        for claim in self._kept_claims.keys() - claims_to_keep:
+            self._kept_claims.pop(claim).cancel()
+        for claim in claims_to_keep - self._kept_claims.keys():
+            self._kept_claims[claim] = asyncio.get_running_loop().call_later(
+                self._keep_s, self._rebuild, claim
+            )
             log.warning("the claim to %s disappeared; keeping the route for %g s", claim.route, self._keep_s)
-        table = RouteTable([*self._claims.values(), *kept])
-        if self._table is None or table.owners != before.owners:
+        table = RouteTable([*self._claims.values(), *claims_to_keep])
+        if self._table is None or table.owners != old_table.owners:
             self._pass_on(table)
             if self._table is not None:
-                _log_changes(before, table)
+                _log_changes(old_table, table)
         self._table = table
         for route, losers in table.conflicts.items():
-            if losers != before.conflicts.get(route):
+            if losers != old_table.conflicts.get(route):
                 owner = table.owners[route]
                 log.warning("the route %s stays with %s; also claimed by %s", route, owner, ", ".join(losers))
 

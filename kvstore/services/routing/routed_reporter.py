@@ -42,18 +42,18 @@ class RoutedReporter:
         self._added = asyncio.Event()
 
     def update(self, directory: Directory, changed: Set[str]) -> None:
-        """Notes a change that the caller has just passed to the proxy."""
+        """Records a change that the caller has just passed to the proxy."""
         is_first = self._since_ms is None  # these instances were ready before this router started
-        known = self._since_ms = self._since_ms or {}
+        since_by_service = self._since_ms = self._since_ms or {}
         for service in changed:
-            before, instances = known.pop(service, {}), directory.services.get(service, ())
+            previous_since, instances = since_by_service.pop(service, {}), directory.services.get(service, ())
             if instances:
-                known[service] = {instance.key: instance.since_ms for instance in instances}
+                since_by_service[service] = {instance.key: instance.since_ms for instance in instances}
             if not is_first:
                 self._pending.extend(
                     instance
                     for instance in instances
-                    if instance.is_ready and before.get(instance.key) != instance.since_ms
+                    if instance.is_ready and previous_since.get(instance.key) != instance.since_ms
                 )
 
     def settled(self, at: float | None = None) -> None:
@@ -81,5 +81,5 @@ class RoutedReporter:
             except (Unimplemented, PermissionDenied) as error:
                 log.debug("times from ready to routed are not reported: %s", error)
                 return
-            except Exception as error:  # nothing depends on a report
+            except Exception as error:  # reports are only informational
                 log.debug("times from ready to routed are not reported: %r", error)

@@ -23,7 +23,7 @@ from kvstore.shared.routes import Claim, RouteTable, parse_route
 
 VERSION = 1
 DELAY_S = 0.25
-"""Changes are written this many seconds later, which keeps the work off the path from ready to routed."""
+"""Changes are written this many seconds later, so that writing does not delay routing to a new instance."""
 RETRY_S = 10.0
 
 log = logging.getLogger(__name__)
@@ -58,7 +58,7 @@ class SavedFile:
             while await self._changed.wait():
                 await asyncio.sleep(DELAY_S)
                 self._changed.clear()
-                started = loop.time()
+                started_at = loop.time()
                 try:
                     await asyncio.to_thread(self._write, self._content())
                     is_failing = False
@@ -67,15 +67,15 @@ class SavedFile:
                         log.warning("cannot write %s: %s; trying again", self._path, error.strerror)
                     is_failing = True
                     self._changed.set()
-                # A large directory that changes constantly gets at most a twentieth of the time.
-                await asyncio.sleep(RETRY_S if is_failing else min(19 * (loop.time() - started), RETRY_S))
+                # Pause for 19 times as long as the write took, so that constant changes use at most 5% of the time.
+                await asyncio.sleep(RETRY_S if is_failing else min(19 * (loop.time() - started_at), RETRY_S))
         finally:
             if self._changed.is_set():
                 with contextlib.suppress(OSError):
                     self._write(self._content())
 
     def _write(self, content: object) -> None:
-        # The name is unique because two proxies share the directory during a --take-over.
+        # The name is unique because two proxies write to the same location during a --take-over.
         temporary = self._path.with_suffix(f".{os.urandom(4).hex()}.part")
         try:
             with open(temporary, "x") as file:
@@ -88,17 +88,19 @@ class SavedFile:
 
 
 class SavedDirectory:
-    """Passes the store's directory to a proxy and saves it. restore() passes the saved one instead."""
+    """Passes each Directory (the services and routes) from the store to a proxy, and saves it to a file. restore()
+    passes the saved Directory instead.
+    """
 
     def __init__(self, path: Path, pass_on: DirectoryUpdate) -> None:
         self.file = SavedFile(path, self._dump)
         self._pass_on = pass_on
         self._current: Directory | None = None
-        self._restored: Set[str] = frozenset()  # the services that came from the file
+        self._restored_services: Set[str] = frozenset()  # the services that came from the file
 
     def update(self, directory: Directory, changed: Set[str]) -> None:
-        self._pass_on(directory, changed | self._restored if self._restored else changed)
-        self._current, self._restored = directory, frozenset()
+        self._pass_on(directory, changed | self._restored_services if self._restored_services else changed)
+        self._current, self._restored_services = directory, frozenset()
         self.file.changed()
 
     def restore(self) -> None:
@@ -124,8 +126,8 @@ class SavedDirectory:
             if (decoded := instance.decode(key.encode(), value.encode())).host != stale_host:
                 services.setdefault(decoded.service, []).append(decoded)
         routes = RouteTable(Claim(owner, parse_route(route), 0) for route, owner in saved["routes"].items())
-        self._restored = frozenset(services)
-        self._pass_on(Directory({**services}, routes), self._restored)
+        self._restored_services = frozenset(services)
+        self._pass_on(Directory({**services}, routes), self._restored_services)
         log.warning(
             "the store has not responded; using the %d saved routes until it does", len(routes.owners)
         )

@@ -1,4 +1,4 @@
-"""Watches the instances of services in the store, and passes on every new set.
+"""Watches the instances of services in the store, and passes on each new set of instances.
 
 A batch of watch events is passed on in the same iteration of the event loop. If a service has very many instances and
 changes arrive faster than the set can be built, several batches are combined. Hints (hints.py) report changes even
@@ -99,7 +99,7 @@ class ServiceFeed:
         self._log_prefix = log_prefix
         self._last_set: Sequence[Instance] | None = None  # the set that was last passed on
         self._last_share: Share | None = None
-        self._reported: dict[bytes, str] = {}  # the view's invalid keys that were logged
+        self._logged_invalid_keys: dict[bytes, str] = {}  # the view's invalid keys that were logged
         self._expiry_timer: asyncio.TimerHandle | None = None  # calls _expire
         self._update_timer: asyncio.TimerHandle | None = None  # calls _update_now
         self._update_not_before = 0.0
@@ -141,23 +141,23 @@ class ServiceFeed:
         if self._update_timer is not None:
             self._update_timer.cancel()
             self._update_timer = None
-        started = time.perf_counter()
+        started_at = time.perf_counter()
         self._pass_on_changes()
-        took_s = time.perf_counter() - started
+        took_s = time.perf_counter() - started_at
         if took_s > CHEAP_UPDATE_S:  # the event loop's clock does not advance during the update
             self._update_not_before = self._now() + 5 * took_s
 
     def _pass_on_changes(self) -> None:
         """Passes the set on if it has changed, and schedules the view's next expiry."""
-        serving = self._view.serving()
-        if serving != self._last_set:
-            self._pass_on(serving)
-            before, self._last_set = self._last_set or [], serving
-            self._log_change(before, serving)  # after the update, which must not wait for the log
+        serving_instances = self._view.serving()
+        if serving_instances != self._last_set:
+            self._pass_on(serving_instances)
+            before, self._last_set = self._last_set or [], serving_instances
+            self._log_change(before, serving_instances)  # after the update, which must not wait for the log
         for key, reason in self._view.invalid.items():
-            if self._reported.get(key) != reason:
+            if self._logged_invalid_keys.get(key) != reason:
                 log.warning("%s is not routed to: %s", key.decode(errors="replace"), reason)
-        self._reported = dict(self._view.invalid)
+        self._logged_invalid_keys = dict(self._view.invalid)
         if self._expiry_timer is not None:
             self._expiry_timer.cancel()
             self._expiry_timer = None

@@ -48,7 +48,7 @@ class SettingWarnings:
         self._warned: set[tuple[str, Setting]] = set()
 
     def update(self, directory: Directory, changed: Set[str] = frozenset()) -> None:
-        """Checks the services that have changed, or all of them if the routes or the limitations have."""
+        """Checks the services that have changed, or all of them if the routes or limitations have changed."""
         if self._checked != (directory.routes, self.limitations):
             self._checked = directory.routes, self.limitations
             self._owners, changed = set(directory.routes.owners.values()), directory.services.keys()
@@ -63,15 +63,15 @@ class SettingWarnings:
 
 
 def _settings(instances: Sequence[Instance]) -> Iterator[Setting]:
-    routed = [instance for instance in instances if instance.is_ready and instance.weight]
+    routed_instances = [instance for instance in instances if instance.is_ready and instance.weight]
     for setting, name in ROUTE_OPTIONS.items():
-        if any(getattr(instance, name) for instance in routed):
+        if any(getattr(instance, name) for instance in routed_instances):
             yield setting
-    if len({instance.weight for instance in routed}) > 1:
+    if len({instance.weight for instance in routed_instances}) > 1:
         yield Setting.WEIGHTS
-    if any(instance.protocol.lower() == "https" for instance in routed):
+    if any(instance.protocol.lower() == "https" for instance in routed_instances):
         yield Setting.TLS
-    if any(instance.is_http2 for instance in routed):
+    if any(instance.is_http2 for instance in routed_instances):
         yield Setting.HTTP2
-        if not all(instance.is_http2 for instance in routed):
+        if not all(instance.is_http2 for instance in routed_instances):
             yield Setting.MIXED_PROTOCOLS

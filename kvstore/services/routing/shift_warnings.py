@@ -1,7 +1,7 @@
 """Describes the effects of a new traffic split that its tag and percentage do not reveal. Pure.
 
-Invariant: if a change of the split lets an instance receive requests that the previous split withheld from it, the
-instance either has the tag that the user named, or a warning names its tags.
+Invariant: suppose that the previous split gave an instance no requests and the new split gives it some. Then either the
+instance has the new split's tag, or a warning lists the instance's tags.
 """
 
 from __future__ import annotations
@@ -36,8 +36,8 @@ def shift_warnings(instances: Sequence[Instance], before: Share | None, after: S
 def _without_effect(instances: Sequence[Instance], share: Share) -> list[str]:
     """Returns a warning if the split cannot take effect with these instances."""
     if not any(share.tag in instance.tags for instance in instances):
-        known = ", ".join(sorted({tag for instance in instances for tag in instance.tags})) or "none"
-        return [f"no instance has the tag {share.tag} (tags in use: {known})"]
+        tags_in_use = ", ".join(sorted({tag for instance in instances for tag in instance.tags})) or "none"
+        return [f"no instance has the tag {share.tag} (tags in use: {tags_in_use})"]
     has_tag = {share.tag in instance.tags for instance in instances if instance.is_ready and instance.weight}
     if has_tag == {True} and share.percent < 100:
         return [f"{share.tag} still receives all requests, because no other instance is ready"]
@@ -48,13 +48,13 @@ def _released(
     instances: Sequence[Instance], before: Share | None, after: Share | None
 ) -> dict[str, list[Instance]]:
     """Returns the instances that are no longer excluded from traffic, grouped by a description of their tags."""
-    released: dict[str, list[Instance]] = {}
+    instances_by_tags: dict[str, list[Instance]] = {}
     # A version that was rolled back is often crashing, and receives requests again as soon as it recovers.
-    recovered = [replace(instance, state=State.READY) for instance in instances]
-    outcomes = [(parts(group, before), parts(group, after)) for group in (instances, recovered)]
+    recovered_instances = [replace(instance, state=State.READY) for instance in instances]
+    outcomes = [(parts(group, before), parts(group, after)) for group in (instances, recovered_instances)]
     for instance in instances:
         is_named = after is not None and after.tag in instance.tags
         if not is_named and any(old.get(instance.key) == 0 and new[instance.key] for old, new in outcomes):
             description = f"tagged {' '.join(instance.tags)}" if instance.tags else "without tags"
-            released.setdefault(description, []).append(instance)
-    return released
+            instances_by_tags.setdefault(description, []).append(instance)
+    return instances_by_tags

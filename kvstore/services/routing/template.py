@@ -12,7 +12,7 @@ meantime.
 
 The proxy is also reloaded once at the start, because this process may have been stopped between a write and its reload.
 
-An edited template is reloaded within a second. While it is invalid, the previous version stays in use.
+An edited template is read again within a second. While the template is invalid, the previous version stays in use.
 """
 
 from __future__ import annotations
@@ -69,8 +69,8 @@ class TemplateUpdater(ProxyUpdater):
         """Loads the template. Raises TemplateFailed.
 
         `template` and `output` are paths. `only` restricts the services, and `prefixes` select the keys that the
-        template receives. Without `has_services`, it receives only keys, and update() is not called. `check` and
-        `reload` are optional shell commands. `debounce` is the minimum time between two writes, in seconds.
+        template receives. Without `has_services`, the template receives only keys, and update() is not called. `check`
+        and `reload` are optional shell commands. `debounce` is the minimum time between two writes, in seconds.
         """
         super().__init__(math.inf)  # the file needs no periodic rewrite
         self._path = template
@@ -84,9 +84,9 @@ class TemplateUpdater(ProxyUpdater):
         self._next_write_at = 0.0
         self._keys: dict[str, Mapping[str, str]] = {}  # the keys received so far, by prefix
         self._needs_reload = True
-        self._empty = Directory(is_restricted=bool(only) or not has_services)
-        self._routes = self._empty.routes  # at the last update that caused a write
-        self.directory = None if has_services else self._empty
+        self._empty_directory = Directory(is_restricted=bool(only) or not has_services)
+        self._routes = self._empty_directory.routes  # the routes at the last update that caused a write
+        self.directory = None if has_services else self._empty_directory
         self._load()
 
     def _load(self) -> None:
@@ -111,7 +111,9 @@ class TemplateUpdater(ProxyUpdater):
         """Renders the template, without instances if they are not known yet. Raises TemplateFailed."""
         keys = {key: value for by_key in self._keys.values() for key, value in by_key.items()}
         try:
-            return self._template.render(variables(self.directory or self._empty, self._only), keys=keys)
+            return self._template.render(
+                variables(self.directory or self._empty_directory, self._only), keys=keys
+            )
         except Exception as error:  # a template can call methods, which may raise anything
             raise TemplateFailed(f"{self._template.name}: {error}") from None
 
@@ -129,7 +131,7 @@ class TemplateUpdater(ProxyUpdater):
             log.warning(
                 "%s does not exist; writing it without instances until they are known", self._output_name
             )
-            self.directory = self._empty  # many proxies do not start without the file
+            self.directory = self._empty_directory  # many proxies do not start without the file
         await super().run()
 
     async def converge(self, directory: Directory) -> float:
@@ -214,7 +216,7 @@ class TemplateUpdater(ProxyUpdater):
         )
         try:
             async with asyncio.timeout(COMMAND_S):
-                captured, _ = await process.communicate()
+                captured_output, _ = await process.communicate()
         except TimeoutError:
             raise ProxyError(f"{label} {command!r} did not exit within {COMMAND_S:g} s") from None
         finally:
@@ -222,7 +224,7 @@ class TemplateUpdater(ProxyUpdater):
                 with contextlib.suppress(ProcessLookupError):
                     os.killpg(process.pid, signal.SIGKILL)
         if process.returncode != 0:
-            text = " / ".join((captured or b"").decode(errors="replace").split("\n")).strip(" /")
+            text = " / ".join((captured_output or b"").decode(errors="replace").split("\n")).strip(" /")
             reason = f": {text[-MAX_LOGGED_CHARACTERS:]}" if text else ""
             raise ProxyError(f"{label} {command!r} failed with status {process.returncode}{reason}")
 

@@ -106,8 +106,9 @@ def unused_names(template: jinja2.Template, names: set[str]) -> set[str]:
 
 
 class _Services(dict[str, list[Instance]]):
-    """The ready instances by service. An unknown service has none. If it were an error, the file would keep the
-    instances of a service that has disappeared."""
+    """The ready instances by service. An unknown service has no instances. If looking it up were an error, rendering
+    would fail and the file would keep the instances of a service that has disappeared.
+    """
 
     def __missing__(self, service: str) -> list[Instance]:
         return []
@@ -117,23 +118,32 @@ def variables(directory: Directory, only: Sequence[str]) -> dict[str, Any]:
     """Returns the variables other than `keys`. `only` lists the services of a restricted directory."""
     owners = directory.routes.owners
     names = only or sorted({*directory.services, *owners.values()})
-    serving = {name: directory.services.get(name, ()) for name in names}
-    ready = {
-        name: [instance for instance in members if instance.is_ready] for name, members in serving.items()
+    serving_by_service = {name: directory.services.get(name, ()) for name in names}
+    ready_by_service = {
+        name: [instance for instance in members if instance.is_ready]
+        for name, members in serving_by_service.items()
     }
-    common = {
-        "instances": [instance for members in ready.values() for instance in members],
+    common_variables = {
+        "instances": [instance for members in ready_by_service.values() for instance in members],
         "draining": [
-            instance for members in serving.values() for instance in members if not instance.is_ready
+            instance
+            for members in serving_by_service.values()
+            for instance in members
+            if not instance.is_ready
         ],
     }
     if directory.is_restricted:
         hint = "is defined only for all services: omit --service, and add --all-services to --keys"
         undefined = {name: jinja2.StrictUndefined(f"{name!r} {hint}") for name in ("routes", "hosts")}
-        return {**common, **undefined, "services": ready, "service": next(iter(only), "")}
+        return {
+            **common_variables,
+            **undefined,
+            "services": ready_by_service,
+            "service": next(iter(only), ""),
+        }
     return {
-        **common,
-        "services": _Services(ready),
+        **common_variables,
+        "services": _Services(ready_by_service),
         "service": jinja2.StrictUndefined("'service' is defined only with --service"),
         "routes": [TemplateRoute(route.host, route.path, owner) for route, owner in owners.items()],
         "hosts": directory.routes.hosts,

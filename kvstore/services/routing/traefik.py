@@ -1,8 +1,8 @@
 """Keeps Traefik's keys (traefik_plan.py) in sync with all services and routes.
 
-Several copies may run, but only the copy whose lease holds WRITER_KEY writes. Otherwise a copy with an outdated
-directory would undo the changes of the others. Every transaction checks that key. Traefik's keys have no lease, so
-Traefik keeps its configuration while no copy runs.
+Several `kvctl route traefik` processes may run, but only the one whose lease is attached to WRITER_KEY writes.
+Otherwise a process with outdated services would undo the changes of the others. Every transaction checks WRITER_KEY.
+Traefik's keys have no lease, so Traefik keeps its configuration while no such process runs.
 """
 
 from __future__ import annotations
@@ -58,10 +58,10 @@ class TraefikUpdater(ProxyUpdater):
         self._routes: RouteTable | None = None
         self._owners: set[str] = set()
         self._compare_all_at = 0.0
-        self._written: dict[str, Objects] = {}  # by service
+        self._written_objects: dict[str, Objects] = {}  # by service
 
     async def use_client(self, client: Client) -> None:
-        """Provides the client until it is canceled, and then lets another copy take over."""
+        """Provides the client until it is canceled, and then lets another process take over."""
         self._client = client
         try:
             await asyncio.Event().wait()
@@ -90,9 +90,9 @@ class TraefikUpdater(ProxyUpdater):
             self._max_ops //= 2
             return 0.0
         except PermissionDenied as error:
-            needed = f"readwrite on the prefix {ROOT}/ and on the key {WRITER_KEY}"
+            required_permissions = f"readwrite on the prefix {ROOT}/ and on the key {WRITER_KEY}"
             raise ProxyError(
-                f"cannot write Traefik's keys: {error.message}; the user needs {needed}; "
+                f"cannot write Traefik's keys: {error.message}; the user needs {required_permissions}; "
                 "grant it with `kvctl user add USER --no-password --preset traefik`"
             ) from None
         except ClientError as error:
@@ -114,7 +114,7 @@ class TraefikUpdater(ProxyUpdater):
             self._lease_id = 0
         self._lease_id = self._lease_id or (await client.lease_grant(WRITER_TTL_S)).id
         while not (holders := (await client.get(WRITER_KEY)).kvs):
-            self._compare_all_at = 0.0  # another copy may have written in the meantime
+            self._compare_all_at = 0.0  # another process may have written in the meantime
             claim = Op.put(WRITER_KEY, socket.gethostname(), lease=self._lease_id)
             await client.txn([Compare.create_revision(WRITER_KEY) == 0], [claim])
         is_writer = holders[0].lease == self._lease_id
@@ -128,10 +128,10 @@ class TraefikUpdater(ProxyUpdater):
     def _service_changes(self, directory: Directory, services: set[str]) -> list[Change]:
         changes = []
         for service in services:
-            before = self._written.pop(service, {})
+            before = self._written_objects.pop(service, {})
             if service in directory.services or service in self._owners:
-                self._written[service] = service_objects(service, directory.services.get(service, ()))
-            changes += plan(before, self._written.get(service, {}))
+                self._written_objects[service] = service_objects(service, directory.services.get(service, ()))
+            changes += plan(before, self._written_objects.get(service, {}))
         return changes
 
     async def _compare_all(self, client: Client, directory: Directory) -> RouteTable:
@@ -143,10 +143,10 @@ class TraefikUpdater(ProxyUpdater):
         )
         routes, services = directory.routes, directory.services
         self._owners = set(routes.owners.values())
-        self._written = {
+        self._written_objects = {
             name: service_objects(name, services.get(name, ())) for name in {*services, *self._owners}
         }
-        await self._write(client, plan(stored, all_objects(self._written, routes, self._entrypoints)))
+        await self._write(client, plan(stored, all_objects(self._written_objects, routes, self._entrypoints)))
         return routes
 
     async def _write(self, client: Client, changes: Sequence[Change]) -> None:
@@ -159,5 +159,5 @@ class TraefikUpdater(ProxyUpdater):
             if not (await client.txn([is_writer], operations)).succeeded:
                 self._renew_at = 0.0
                 raise ProxyError(f"this process no longer holds {WRITER_KEY}")
-            deleted = sum(value is None for value in batch.values())
-            log.info("Traefik: wrote %d keys and deleted %d", len(batch) - deleted, deleted)
+            deleted_count = sum(value is None for value in batch.values())
+            log.info("Traefik: wrote %d keys and deleted %d", len(batch) - deleted_count, deleted_count)

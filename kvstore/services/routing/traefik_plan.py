@@ -35,7 +35,8 @@ _MIDDLEWARES, _SERVICES, _ROUTERS = PREFIXES
 # Traefik's default priority is the length of the rule. The length of a route's path, at most 255, is added to these.
 WILDCARD_PRIORITY, EXACT_PRIORITY = 1000, 2000
 _SCHEMES = {"https": "https", "h2c": "h2c", "h2": "h2c", "http2": "h2c", "grpc": "h2c"}  # otherwise http
-# The headers that Traefik accepts from any client. It checks the others against the entry point's trusted addresses.
+# The headers that Traefik accepts from any client. It accepts other forwarding headers only from the entry point's
+# trusted addresses.
 _UNCHECKED_HEADERS = ("Forwarded", "X-Forwarded-Protocol", "X-Forwarded-Scheme", "X-Forwarded-Ssl")
 # Matches the keys that this module writes. The group that matches is the key prefix of the object.
 _MANAGED_KEY = re.compile(
@@ -123,8 +124,8 @@ def plan(stored: Objects, desired: Objects) -> list[Change]:
         for name, keys in desired.items()
         if stored.get(name) != keys
     ]
-    stale = sorted(stored.keys() - desired.keys(), key=deletion_order)
-    return changes + [dict.fromkeys(stored[name]) for name in stale]
+    stale_names = sorted(stored.keys() - desired.keys(), key=deletion_order)
+    return changes + [dict.fromkeys(stored[name]) for name in stale_names]
 
 
 def batches(changes: Iterable[Change], max_keys: int) -> Iterator[Change]:

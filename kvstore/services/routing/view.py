@@ -1,16 +1,18 @@
 """The instances of one service, built from a list of its keys and the watch events after it. Pure: `now` is passed in.
 
-Mass loss. When the last instances, two or more, vanish in the same step, they are rarely all dead: the store may have
-been restored from an old backup, its leases may have been lost, or a user deleted the prefix. They are then kept for
-keep_s seconds, as Eureka does in its self-preservation mode. Each one that is announced again replaces its kept entry.
-A step is one batch of watch events, or a list taken because the watch could not be resumed.
+Mass loss. When all ready instances vanish in the same step, and there were at least two, they are rarely all dead: the
+store may have been restored from an old backup, its leases may have been lost, or a user deleted the prefix. The
+instances are then *kept* for keep_s seconds, as Eureka does in its self-preservation mode. An instance that is
+announced again replaces its kept entry. A step is one batch of watch events, or a list taken because the watch could
+not be resumed.
 
-Instances that vanish in separate steps are dropped immediately, and so is a single last one. An instance that was set
-to draining or failed has not vanished, and neither has one that asked to be withdrawn. If the store is known to have
-been replaced or restored, an instance's absence says nothing about its health, so every vanished instance is kept.
+Instances that vanish in separate steps are dropped immediately, and so is a service's only instance. An instance that
+was set to draining or failed has not vanished, and neither has one that asked to be withdrawn. If the store is known to
+have been replaced or restored, an instance's absence says nothing about its health, so every vanished instance is kept.
 
-Hints. An announcement or withdrawal counts as soon as a member has received it (kvstore/member/api/services/hints.py),
-until a later event for its key confirms or replaces it, and for HINT_TTL_S at most.
+Hints. A member sends a hint as soon as it receives an announcement or withdrawal, before the change is committed
+(kvstore/member/api/services/hints.py). The hint applies until a later event for its key confirms or replaces it, and
+for HINT_TTL_S at most.
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ MASS_LOSS_MIN = 2
 HINT_TTL_S = 1.0
 
 
-class Hinted(NamedTuple):
+class PendingHint(NamedTuple):
     instance: Instance | None  # the announced instance, or None for a withdrawal
     revision: int  # the store's revision when it sent the hint
     expires_at: float
@@ -46,7 +48,7 @@ class View:
     _stored: InstanceTable = field(default_factory=InstanceTable)
     _kept: dict[bytes, Instance] = field(default_factory=dict)  # vanished in a mass loss
     _kept_until: float = 0.0
-    _hinted: dict[bytes, Hinted] = field(default_factory=dict)
+    _hints: dict[bytes, PendingHint] = field(default_factory=dict)
 
     def serving(self) -> Sequence[Instance]:
         """Returns the instances that are ready or draining, ordered by id, so that all routers have the same order."""
@@ -59,15 +61,15 @@ class View:
         return next(iter(self._stored.shares.values()), None)
 
     def _instances(self) -> Iterator[Instance]:
-        hinted, drained = self._hinted, self._stored.drained
-        for known in (self._stored, self._kept.items()):
-            for key, instance in known:
-                if key not in hinted:
+        hints, drained = self._hints, self._stored.drained
+        for entries in (self._stored, self._kept.items()):
+            for key, instance in entries:
+                if key not in hints:
                     yield instance
-        for key, hint in hinted.items():
-            if (announced := hint.instance) is not None:
-                is_draining = announced.is_ready and key in drained
-                yield replace(announced, state=State.DRAINING) if is_draining else announced
+        for key, hint in hints.items():
+            if (hinted_instance := hint.instance) is not None:
+                is_draining = hinted_instance.is_ready and key in drained
+                yield replace(hinted_instance, state=State.DRAINING) if is_draining else hinted_instance
 
     @property
     def invalid(self) -> dict[bytes, str]:
@@ -77,7 +79,7 @@ class View:
     @property
     def is_empty(self) -> bool:
         """Whether the view holds no key, kept instance or hint."""
-        return self._stored.is_empty and not self._kept and not self._hinted
+        return self._stored.is_empty and not self._kept and not self._hints
 
     @property
     def kept_count(self) -> int:
@@ -87,17 +89,17 @@ class View:
     @property
     def next_deadline(self) -> float | None:
         """When to call expire(); None if nothing will expire."""
-        deadlines = [hint.expires_at for hint in self._hinted.values()]
+        deadlines = [hint.expires_at for hint in self._hints.values()]
         return min([self._kept_until, *deadlines] if self._kept else deadlines, default=None)
 
     def load(self, items: Iterable[Item], revision: int, now: float, *, is_replaced: bool = False) -> None:
         """Replaces the stored instances by a list of all keys at this revision. `is_replaced` means that the list comes
         from a store with another history."""
-        before = {key: instance for key, instance in self._stored if instance.is_ready}
-        listed = list(items)
-        self._hinted = {key: hint for key, hint in self._hinted.items() if hint.revision >= revision}
-        self._stored.replace(listed)
-        self._keep_after_mass_loss(before, listed, now, is_replaced=is_replaced)
+        ready_before = {key: instance for key, instance in self._stored if instance.is_ready}
+        all_items = list(items)
+        self._hints = {key: hint for key, hint in self._hints.items() if hint.revision >= revision}
+        self._stored.replace(all_items)
+        self._keep_after_mass_loss(ready_before, all_items, now, is_replaced=is_replaced)
         self.revision = revision
 
     def apply(self, items: Iterable[Item], revision: int, now: float) -> None:
@@ -105,18 +107,18 @@ class View:
         if revision <= self.revision:
             return
         changes = list(items)
-        previous = {item.key: self._stored.get(item.key) for item in changes}  # no others can vanish
-        before = {
+        previous = {item.key: self._stored.get(item.key) for item in changes}  # only these can vanish
+        ready_before = {
             key: instance for key, instance in previous.items() if instance is not None and instance.is_ready
         }
         for item in changes:
-            hint = self._hinted.get(item.key)
+            hint = self._hints.get(item.key)
             if hint is not None and hint.revision < revision:
-                del self._hinted[item.key]
+                del self._hints[item.key]
                 if hint.instance is None:
-                    before.pop(item.key, None)  # it asked to be withdrawn, so it has not vanished
+                    ready_before.pop(item.key, None)  # it asked to be withdrawn, so it has not vanished
         self._stored.apply(changes)
-        self._keep_after_mass_loss(before, changes, now)
+        self._keep_after_mass_loss(ready_before, changes, now)
         self.revision = revision
 
     def add_hint(self, item: Item, revision: int, now: float) -> None:
@@ -130,18 +132,18 @@ class View:
                 instance = decode(item.key, item.value)
             except InvalidInstance:
                 return  # reported when the event comes
-        self._hinted[item.key] = Hinted(instance, revision, now + HINT_TTL_S)
+        self._hints[item.key] = PendingHint(instance, revision, now + HINT_TTL_S)
 
     def remove_hint(self, key: bytes) -> None:
         """Removes a hint because the store has rejected the hinted change."""
-        self._hinted.pop(key, None)
+        self._hints.pop(key, None)
 
     def expire(self, now: float) -> None:
         """Drops kept instances and hints whose time is over."""
         if self._kept and now >= self._kept_until:
             self._kept.clear()
-        if self._hinted:
-            self._hinted = {key: hint for key, hint in self._hinted.items() if now < hint.expires_at}
+        if self._hints:
+            self._hints = {key: hint for key, hint in self._hints.items() if now < hint.expires_at}
 
     def _keep_after_mass_loss(
         self, before: dict[bytes, Instance], step: Iterable[Item], now: float, *, is_replaced: bool = False

@@ -15,7 +15,8 @@ from kvstore.shared.instance import State
 
 _NUMBERS = re.compile(r"\d+")
 ANSWER_CHARACTERS_MAX = 200
-# (state, human-readable result of the last check, seconds for which flap damping suspends checks)
+# The arguments are the state, the human-readable result of the last check, and the seconds for which flap damping
+# (health.py) suspends checks.
 OnChange = Callable[[State, str, float], None]
 
 log = logging.getLogger(__name__)
@@ -25,7 +26,8 @@ async def keep_checking(probe: Probe, policy: CheckPolicy, on_change: OnChange, 
     """Checks the instance, starting in `state`, until canceled.
 
     `on_change` is called for each transition to READY or FAILED. The call comes before logging, so that logging does
-    not delay it. `on_change` is also called with an unchanged state when the reason for not being ready changes.
+    not delay the announcement. `on_change` is also called with an unchanged state when the reason for not being ready
+    changes.
     """
     health = Health(probe.policy(policy), time.monotonic(), random.Random(), state)
     last_logged, probed_at, last_recorded = "", 0.0, None

@@ -2,6 +2,8 @@
 
     STARTING --rise successes--> READY --fall failures--> FAILED --rise successes--> READY
 
+`rise` and `fall` are numbers of consecutive check results (CheckPolicy).
+
 While an instance is starting, the pause between checks grows from 5 ms to 100 ms, so that the instance gets requests
 soon after it is ready. Afterwards the pause is interval_s, varied by the jitter, so that announcers that were started
 together do not check at the same moments.
@@ -76,15 +78,15 @@ class Health:
         """Applies the result of a check. Returns whether the instance has become ready, or has failed."""
         self._successes = self._successes + 1 if ok else 0
         self._failures = 0 if ok else self._failures + 1
-        before, self.held_s = self.state, 0.0
-        if before is State.READY:
+        previous_state, self.held_s = self.state, 0.0
+        if previous_state is State.READY:
             if self._failures >= self._policy.fall:
                 self.held_s = self._record_flip(now)
                 self.state, self._state_since, self._successes = State.FAILED, now, 0
         elif self._successes >= self._policy.rise:
             self.state, self.took_s, self._state_since = State.READY, now - self._state_since, now
         self.next_probe_at = now + (self.held_s or self._pause_s(ok))
-        return self.state is not before
+        return self.state is not previous_state
 
     def _record_flip(self, now: float) -> float:
         """Records a flip. Returns the seconds to hold the instance in FAILED, or 0 if it is not flapping."""

@@ -1,6 +1,6 @@
 """Checks an instance by the status code of an HTTP GET request.
 
-This module does not use aiohttp, because importing it takes a quarter of a second, and many instances are ready sooner.
+This module does not use aiohttp, because that import takes 0.25 s, which is longer than many instances need to start.
 """
 
 from __future__ import annotations
@@ -52,7 +52,8 @@ class HttpProbe(NetworkProbe):
             if status < 300:
                 return Answer(True)
             return self._answer(status, await _read_rest(reader))
-        except ssl.SSLError as error:  # with TLS 1.3 a server rejects a missing client certificate only now
+        # With TLS 1.3, a missing client certificate is reported only after the handshake.
+        except ssl.SSLError as error:
             raise NotReady(tls_reason(error, self._host)) from None
         except (OSError, ValueError) as error:
             raise NotReady(f"the connection broke: {error}") from None

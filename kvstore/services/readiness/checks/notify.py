@@ -46,10 +46,10 @@ class NotifyState:
     """The readiness of a command, according to its messages. Pure: `now` is passed in, in seconds."""
 
     watchdog_s: float = 0.0  # 0: no watchdog
-    is_ready: bool = False  # without regard to the watchdog
+    is_ready: bool = False  # according to READY=1 and STOPPING=1 alone, ignoring the watchdog
     unready_reason: str = "the command has not sent READY=1 to NOTIFY_SOCKET yet (sd_notify)"
     _alive_at: float = 0.0  # time of the last WATCHDOG=1
-    _is_triggered: bool = False  # by WATCHDOG=trigger
+    _is_triggered: bool = False  # whether the command has sent WATCHDOG=trigger
 
     def apply(self, message: bytes, now: float) -> list[str]:
         """Applies one datagram. Returns its STATUS texts."""
@@ -89,8 +89,9 @@ class NotifyState:
 
 
 class NotifyProbe(Probe):
-    """ask() returns when the command's readiness changes, so nothing is polled. Without a change it returns after
-    REPORT_INTERVAL_S, so that the log shows what the command has not sent yet."""
+    """The probe for the check `notify`. ask() returns when the command's readiness changes, so nothing is polled.
+    Without a change, ask() returns after REPORT_INTERVAL_S, so that the log shows which message is still missing.
+    """
 
     def __init__(self, watchdog_s: float, forward: Callable[[bytes], None] | None = None) -> None:
         """`forward` is called with each message from the command."""
@@ -126,10 +127,10 @@ class NotifyProbe(Probe):
         report_at = self._loop.time() + self._timeout_s
         while (answer := self._answer_if_changed(is_due=self._loop.time() >= report_at)) is None:
             # Only a command that is ready can become unready without a message.
-            watched_until = self._state.deadline if self._was_ready else None
+            watchdog_deadline = self._state.deadline if self._was_ready else None
             self._pending_answer = self._loop.create_future()
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout_at(min(report_at, watched_until or report_at)):
+                async with asyncio.timeout_at(min(report_at, watchdog_deadline or report_at)):
                     if (answer := await self._pending_answer) is not None:
                         break
         return answer

@@ -10,7 +10,7 @@
     cmd:COMMAND                 the command exits with status 0
     notify                      its command has sent READY=1 (notify.py)
     none                        its command has been started
-    CHECK && CHECK              both succeed; network checks need an explicit address, and a command must come last
+    CHECK && CHECK              both succeed; network checks need an explicit address, and cmd: must come last
 
 A probe does not raise if its check fails. It returns the reason in its Answer.
 """

@@ -3,8 +3,8 @@
 Invariant: an instance counts as stable only if the store held it as ready, with the same address and start of
 readiness, at every revision of the period, and the observer was in contact with the store throughout the period.
 
-A watch that delivers nothing proves nothing, because its connection may be dead. Time therefore counts only up to the
-latest confirmation that the observer has seen every change.
+A silent watch does not prove that nothing has changed, because its connection may be dead. Time therefore counts only
+up to the latest confirmation that the observer has seen every change.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class Stability:
         self._ready: dict[bytes, tuple[tuple[str, int], float]] = {}
         self._observed_until = -math.inf
         self._last_contact = -math.inf
-        self._round_trip_s = math.inf  # the fastest so far
+        self._round_trip_s = math.inf  # the shortest round trip so far
 
     @property
     def contact_deadline(self) -> float:
@@ -50,7 +50,7 @@ class Stability:
         self._ready.clear()
         for key, _ in self.instances:
             self._observe(key, now)
-        self._note_contact(sent_at, now)
+        self._record_contact(sent_at, now)
 
     def apply(self, items: Iterable[Item], now: float) -> None:
         """Applies changes one by one, so that a failure is noticed even if the same batch contains the recovery."""
@@ -62,9 +62,9 @@ class Stability:
         """Records that all changes made before sent_at have been applied. A late confirmation restarts every period."""
         if now > self.contact_deadline:
             self._ready = {key: (incarnation, now) for key, (incarnation, _) in self._ready.items()}
-        self._note_contact(sent_at, now)
+        self._record_contact(sent_at, now)
 
-    def _note_contact(self, sent_at: float, now: float) -> None:
+    def _record_contact(self, sent_at: float, now: float) -> None:
         self._observed_until, self._last_contact = sent_at, now
         self._round_trip_s = min(self._round_trip_s, now - sent_at)
 

@@ -31,7 +31,7 @@ class Site:
     host: str = ""
     name: str = ""  # the engine's host name
     remote_host: str = ""  # the host in the engine's URL, if that is another machine
-    is_announcer_in_container: bool = False  # the announcer's own address is not the host's
+    is_announcer_in_container: bool = False  # if so, the announcer's address is not the host's address
     allows_local_addresses: bool = False  # the user has stated that all proxies run on this host
     store_addresses: tuple[str, ...] = ()  # the IP addresses of the store's members
     _routed_networks: set[str] = field(default_factory=set)
@@ -60,9 +60,14 @@ class Site:
     def address_of(self, container: Container, labels: Labels) -> str:
         """Returns the address at which proxies reach the container; :PORT stands for this machine.
 
-        The first of these that applies is used: the container's IP address in the network named by kvstore.network; the
-        host's address, with host networking; the published port; the container's IP address in its only network. If no
-        address can be chosen, raises InvalidLabel with the remedy.
+        The first address that applies is used:
+
+        1. the container's IP address in the network named by kvstore.network;
+        2. the host's address, if the container uses host networking;
+        3. the published port;
+        4. the container's IP address in its only network.
+
+        If no address can be chosen, raises InvalidLabel with the remedy.
         """
         port = labels.port or _only_port(container, labels.prefix)
         if container.has_lost_network:
@@ -72,10 +77,10 @@ class Site:
         if labels.network:
             ip = container.networks.get(labels.network)
             if ip is None:
-                known = ", ".join(sorted(container.networks)) or "none"
+                network_names = ", ".join(sorted(container.networks)) or "none"
                 raise InvalidLabel(
                     f"{label_name(container.labels, labels.prefix, 'network')}: the container is not in the network "
-                    f"{labels.network!r}, but in: {known}"
+                    f"{labels.network!r}, but in: {network_names}"
                 )
             return f"{ip}:{port}"
         if container.shares_host:

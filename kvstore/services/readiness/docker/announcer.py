@@ -42,14 +42,14 @@ async def run(
     takes an instance and its check.
     """
     async with announcing_many(make_client) as (pool, shutdown):
-        following = asyncio.create_task(_follow(engine, containers, make_plan, pool))
+        follow_task = asyncio.create_task(_follow(engine, containers, make_plan, pool))
         try:
-            await asyncio.wait((shutdown.reason, following), return_when=asyncio.FIRST_COMPLETED)
-            if following.done():
-                following.result()  # raises the unexpected error that ended it
+            await asyncio.wait((shutdown.reason, follow_task), return_when=asyncio.FIRST_COMPLETED)
+            if follow_task.done():
+                follow_task.result()  # raises the unexpected error that ended the task
         finally:
-            following.cancel()
-            await asyncio.wait((following,))
+            follow_task.cancel()
+            await asyncio.wait((follow_task,))
         if linger_ms and shutdown.signal == signal.SIGTERM:
             log.info("SIGTERM received: ready instances stay registered for %g s", linger_ms / 1000)
             pool.linger(linger_ms)
@@ -104,7 +104,7 @@ class ContainerPlans:
     def __init__(self, containers: Containers, make_plan: Callable[..., Plan]) -> None:
         self._containers = containers
         self._make_plan = make_plan
-        self._logged: set[str] = set()
+        self._logged_lines: set[str] = set()
 
     def __call__(self) -> dict[bytes, Plan]:
         desired, problems = self._containers.desired()
@@ -121,7 +121,7 @@ class ContainerPlans:
         for name, remarks in sorted(self._containers.unknown_labels().items()):
             lines += [f"container {name}: {line}" for line in remarks]
         for line in lines:
-            if line not in self._logged:
+            if line not in self._logged_lines:
                 log.warning("%s", line)
-        self._logged = set(lines)
+        self._logged_lines = set(lines)
         return plans

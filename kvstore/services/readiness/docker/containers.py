@@ -6,9 +6,10 @@ the same default ID.
 
 The input is the engine's JSON: events (GET /events) and descriptions of containers (GET /containers/ID/json).
 
-An event that stops a container takes effect immediately. Otherwise apply_event() returns the container to inspect. An
-event may arrive while a description is being requested, and make that description stale. Each container therefore has
-a version(), which its events increase, and a description for an earlier version is ignored.
+An event that stops a container takes effect immediately. For other events, apply_event() returns the ID of the
+container to inspect. An event may arrive while a description is being requested, and make that description stale. Each
+container therefore has a version(), which is the number of its events, and a description for an earlier version is
+ignored.
 
     container                                  instance
     running, healthy or without health check   ready
@@ -43,8 +44,8 @@ from kvstore.services.readiness.docker.labels import (
 )
 from kvstore.shared.instance import InvalidInstance, State, at_host, check, default_id
 
-# SIGINT, SIGKILL and SIGTERM. Other signals count only if they are the container's StopSignal: SIGQUIT does not stop
-# Java.
+# SIGINT, SIGKILL and SIGTERM. Other signals count only if they are the container's StopSignal, because
+# their effect depends on the program: SIGQUIT, for example, does not stop Java.
 STOP_SIGNALS = {"2", "9", "15"}
 REALTIME_SIGNALS = {"MIN": 34, "MAX": 64}  # SIGRTMIN and SIGRTMAX, as Docker numbers them
 END_EVENTS = {"die", "stop", "pause", "destroy"}
@@ -66,17 +67,18 @@ class Container:
     name: str
     created: str
     labels: Mapping[str, str]
-    state: State | None  # None: it has no instance
+    state: State | None  # None if the container has no instance
     stop_signal: str  # number, as text
-    shares_host: bool  # it uses the host's network
+    shares_host: bool  # whether the container uses the host's network
     exposed: tuple[int, ...]  # TCP ports, sorted
     published: Mapping[int, list[tuple[str, int]]]  # port in the container -> (IP, port) on the host
-    networks: Mapping[str, str]  # name -> IP of the container in it
+    networks: Mapping[str, str]  # network name -> the container's IP address in that network
     network_of: str  # ID of the container whose network this one uses; "" if it has its own network
-    has_lost_network: bool  # that container restarted, leaving this one in the old network
+    has_lost_network: bool  # whether `network_of` restarted, leaving this container in the old network
     started_at: datetime
-    exclusion: str  # why it is never announced, or "" if it may be a server
-    # The label prefixes of the services that it inherits from an image whose command it overrides.
+    exclusion: str  # why the container is never announced, or "" if it may be a server
+    # The label prefixes of the services that the container inherits from its image, if the container overrides the
+    # image's command. Such a container may not be running the service.
     doubtful_services: frozenset[str]
 
 
@@ -147,10 +149,10 @@ def _by_tcp_port(ports: Mapping[str, Any] | None) -> dict[int, Any]:
 
 def _signal_number(name: str) -> str:
     """Returns the signal's number as events report it: "15" for "SIGTERM", "term" and "15"; "37" for "SIGRTMIN+3"."""
-    full = "SIG" + name.upper().removeprefix("SIG")
-    if realtime := re.fullmatch(r"SIGRT(MIN|MAX)([+-][0-9]+)?", full):
+    full_name = "SIG" + name.upper().removeprefix("SIG")
+    if realtime := re.fullmatch(r"SIGRT(MIN|MAX)([+-][0-9]+)?", full_name):
         return str(REALTIME_SIGNALS[realtime[1]] + int(realtime[2] or 0))
-    return str(int(signal.Signals[full])) if full in signal.Signals.__members__ else name
+    return str(int(signal.Signals[full_name])) if full_name in signal.Signals.__members__ else name
 
 
 def _state(state: Mapping[str, Any]) -> State | None:
@@ -164,7 +166,7 @@ class Containers:
     """All labelled containers of an engine, by id."""
 
     site: Site
-    # The names and addresses of containers that keep the instance ID that an earlier release of kvctl gave them.
+    # The (name, address) pairs of containers that keep an address-based instance ID from an earlier release of kvctl.
     named_by_address: set[tuple[str, str]] = field(default_factory=set)
     _containers: dict[str, Container] = field(default_factory=dict)
     _versions: dict[str, int] = field(default_factory=dict)
@@ -191,7 +193,7 @@ class Containers:
         container_id = str(actor.get("ID", ""))
         kind, _, health = action.partition(": ")
         kind = PODMAN_EVENTS.get(kind, kind)
-        known = self._containers.get(container_id)
+        container = self._containers.get(container_id)
         # The signal's number as text. Podman does not report the signal.
         signal_number = str(attributes.get("signal", "")) if kind == "kill" else ""
         if signal_number and service_prefixes(attributes):
@@ -199,17 +201,22 @@ class Containers:
         elif kind in ("die", "start", "destroy"):
             self._signals.pop(container_id, None)
         is_stopping = signal_number in STOP_SIGNALS or (
-            known is not None and signal_number == known.stop_signal != ""
+            container is not None and signal_number == container.stop_signal != ""
         )
         if kind in END_EVENTS or is_stopping:
             self._new_version(container_id)
-            if known is not None:
-                known.state = None
+            if container is not None:
+                container.state = None
             if kind == "destroy":
                 self._forget(container_id)
-        elif kind == "health_status" and health in HEALTH and known is not None and known.state is not None:
+        elif (
+            kind == "health_status"
+            and health in HEALTH
+            and container is not None
+            and container.state is not None
+        ):
             self._new_version(container_id)
-            known.state = HEALTH[health]
+            container.state = HEALTH[health]
         elif (kind in INSPECT_EVENTS or kind == "health_status") and service_prefixes(attributes):
             return self._new_version(container_id)
         return ""
@@ -218,13 +225,13 @@ class Containers:
         """Returns the IDs of containers to inspect because the network that they share has changed or disappeared."""
         actor, action = event.get("Actor") or {}, event.get("Action")
         if event.get("Type") == "network":
-            changed = (actor.get("Attributes") or {}).get("container")
+            changed_id = (actor.get("Attributes") or {}).get("container")
         else:
-            changed = actor.get("ID") if action in ("start", "die", "died") else None
+            changed_id = actor.get("ID") if action in ("start", "die", "died") else None
         affected = [
             container.id
             for container in self._containers.values()
-            if changed and container.network_of == changed
+            if changed_id and container.network_of == changed_id
         ]
         return [self._new_version(container_id) for container_id in affected]
 
@@ -260,7 +267,7 @@ class Containers:
             and previous.started_at != container.started_at
             and container_id in self._missed_events
         ):
-            self._signals.pop(container_id, None)  # they were sent to its previous run
+            self._signals.pop(container_id, None)  # the signals were sent before the container restarted
         self._missed_events.discard(container_id)
         if self._is_stopping(container):
             container.state = None
@@ -335,7 +342,7 @@ class Containers:
         labels = read_labels(container.labels, prefix)
         address = self.site.address_of(container, labels)
         if state is State.STARTING and _check_is_conclusive(container, labels, address):
-            state = State.READY  # subject to the check, like every instance that has one
+            state = State.READY  # the announcer still waits until kvstore.check passes
         if prefix in container.doubtful_services and prefix + "check" not in container.labels:
             labels = labels._replace(check="tcp")
         if prefix == PREFIX and (container.name, address) in self.named_by_address:

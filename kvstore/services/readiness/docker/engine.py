@@ -51,7 +51,7 @@ class Engine:
         self._changed = changed
         self._silence_s = silence_s
         self._inspections = asyncio.Semaphore(MAX_INSPECTIONS)
-        self._reading_networks = asyncio.Lock()  # so that an older response never replaces a newer one
+        self._networks_lock = asyncio.Lock()  # so that an older response never replaces a newer one
         self._logged_count: int | None = None  # the number of labelled containers that was last logged
         self.listed = asyncio.Event()  # set once all containers of the first list have been inspected
 
@@ -97,9 +97,9 @@ class Engine:
         since = datetime.fromisoformat(info["SystemTime"]).timestamp()
         if not self.listed.is_set():
             await self._locate(docker, info)
-        event_stream: Any = docker.events  # aiodocker has no types for it
+        event_stream: Any = docker.events  # aiodocker has no type annotations for events
         events = event_stream.subscribe(since=f"{since:.6f}", filters=_FILTERS)
-        following: asyncio.Task[None] = event_stream.task
+        event_task: asyncio.Task[None] = event_stream.task
         try:
             async with asyncio.TaskGroup() as inspecting:
                 await self._list(docker, inspecting)
@@ -112,9 +112,9 @@ class Engine:
                     if event is None:
                         break
                     self._apply(event, docker, inspecting)
-            await following  # raises the error that ended it
+            await event_task  # raises the error that ended the event stream
         finally:
-            if following.done():
+            if event_task.done():
                 # Otherwise Docker.close() would raise the error again, and leave connections open.
                 event_stream.task = None
         return "the engine closed the connection"
@@ -144,7 +144,7 @@ class Engine:
             site.remote_host = "" if is_here else f"[{host}]" if ":" in host else host
 
     async def _read_networks(self, docker: Docker) -> None:
-        async with self._reading_networks, asyncio.timeout(REQUEST_TIMEOUT_S):
+        async with self._networks_lock, asyncio.timeout(REQUEST_TIMEOUT_S):
             self._containers.site.set_networks(await _optional(docker.networks.list()) or ())
         self._changed()
 

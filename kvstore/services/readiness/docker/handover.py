@@ -17,35 +17,40 @@ log = logging.getLogger(__name__)
 
 
 async def take_over(client: Client, containers: Containers, own_host: str) -> None:
-    """Keeps the IDs that are in use, and deletes lingering instances of containers that have stopped.
+    """Keeps the instance IDs that are in use, and deletes the instances of stopped containers that the earlier run left
+    in the store for its successor (lingering instances).
 
     Older releases named an instance after its address. A running container keeps such an ID if the container is
     announced or drained under that ID, so that an upgrade does not cancel a drain. `own_host` is the address of this
     host. Raises ClientError.
     """
-    desired = containers.desired()[0].values()
+    desired_labels = containers.desired()[0].values()
     # Those releases announced only the service whose labels have the plain prefix "kvstore.".
-    unnamed = [labels.instance for labels in desired if labels.prefix == PREFIX]
-    addresses = {instance.name: instance.address for instance in unnamed}
-    running = {instance.name: at_host(instance, own_host) for instance in unnamed}
-    stored = await _read(client, {labels.instance.service for labels in desired})
+    plain_instances = [labels.instance for labels in desired_labels if labels.prefix == PREFIX]
+    addresses = {instance.name: instance.address for instance in plain_instances}
+    running_instances = {instance.name: at_host(instance, own_host) for instance in plain_instances}
+    stored_values = await _read(client, {labels.instance.service for labels in desired_labels})
     instances = {}
-    for key, value in stored.items():
+    for key, value in stored_values.items():
         with contextlib.suppress(InvalidInstance):
             instances[key] = decode(key, value)
 
-    for name, instance in running.items():
+    for name, instance in running_instances.items():
         former_key = prefix(instance.service) + default_id(instance.address).encode()
-        former = instances.get(former_key)
-        is_announced = former is not None and former.host == instance.host and former.name in ("", name)
-        if instance.key not in stored and (is_announced or drain_key(former_key) in stored):
+        former_instance = instances.get(former_key)
+        is_announced = (
+            former_instance is not None
+            and former_instance.host == instance.host
+            and former_instance.name in ("", name)
+        )
+        if instance.key not in stored_values and (is_announced or drain_key(former_key) in stored_values):
             containers.named_by_address.add((name, addresses[name]))
 
-    wanted = {at_host(labels.instance, own_host).key for labels in containers.desired()[0].values()}
+    wanted_keys = {at_host(labels.instance, own_host).key for labels in containers.desired()[0].values()}
     for key, instance in instances.items():
-        if instance.answer == LINGERING and instance.host == containers.site.name and key not in wanted:
+        if instance.answer == LINGERING and instance.host == containers.site.name and key not in wanted_keys:
             with contextlib.suppress(PermissionDenied):
-                await client.txn([Compare.value(key) == stored[key]], [Op.delete(key)])
+                await client.txn([Compare.value(key) == stored_values[key]], [Op.delete(key)])
                 log.info("withdrew %s/%s, whose container no longer serves", instance.service, instance.id)
 
 
@@ -54,8 +59,8 @@ async def _read(client: Client, services: Iterable[str]) -> dict[bytes, bytes]:
     the user may read."""
     with contextlib.suppress(PermissionDenied):
         return {kv.key: kv.value for kv in (await client.get(ROOT, prefix=True)).kvs}
-    stored: dict[bytes, bytes] = {}
+    stored_values: dict[bytes, bytes] = {}
     for service in services:
         with contextlib.suppress(PermissionDenied):
-            stored |= {kv.key: kv.value for kv in (await client.get(prefix(service), prefix=True)).kvs}
-    return stored
+            stored_values |= {kv.key: kv.value for kv in (await client.get(prefix(service), prefix=True)).kvs}
+    return stored_values

@@ -58,12 +58,15 @@ class Labels(NamedTuple):
 
 
 def service_prefixes(labels: Mapping[str, str]) -> list[str]:
-    """Returns the label prefix of each service of a container: "kvstore." or "kvstore.NAME.". An empty value cancels a
-    label of the image, and an empty kvstore.service cancels all services."""
+    """Returns the label prefix of each service of a container: "kvstore." or "kvstore.NAME.". An empty value disables a
+    label that the container inherits from its image, and an empty kvstore.service disables all services.
+    """
     if labels.get(SERVICE) == "":
         return []
-    named = {match[1] for name, value in labels.items() if value and (match := _DECLARATION.fullmatch(name))}
-    return ([PREFIX] if labels.get(SERVICE) or labels.get(PREFIX + "route") else []) + sorted(named)
+    named_prefixes = {
+        match[1] for name, value in labels.items() if value and (match := _DECLARATION.fullmatch(name))
+    }
+    return ([PREFIX] if labels.get(SERVICE) or labels.get(PREFIX + "route") else []) + sorted(named_prefixes)
 
 
 def declarations(labels: Mapping[str, str], prefix: str) -> dict[str, str]:
@@ -85,7 +88,8 @@ def service_of_route(route: str) -> str:
     """Derives a service name from a canonical route: shop.example/api becomes shop.example:api.
 
     Different routes get different names. A route contains no colon, so replacing its slashes loses nothing. If other
-    characters have to be dropped, a hash follows two colons, which no route produces.
+    characters have to be dropped, two colons and a hash of the route are appended. Replacing slashes never produces two
+    consecutive colons, so such a name cannot collide with the name of another route.
     """
     name = route.replace("/", ":")
     if NAME.fullmatch(name):
@@ -152,11 +156,15 @@ def read_labels(labels: Mapping[str, str], prefix: str = PREFIX) -> Labels:
 def unknown_label_lines(labels: Mapping[str, str]) -> list[str]:
     """Returns a log line for each label that begins with "kvstore." and has no effect."""
     prefixes = service_prefixes(labels)
-    known = {SERVICE, *(PREFIX + field for field in INHERITED)}
-    known |= {prefix + field for prefix in prefixes for field in FIELDS}
+    known_labels = {SERVICE, *(PREFIX + field for field in INHERITED)}
+    known_labels |= {prefix + field for prefix in prefixes for field in FIELDS}
     lines = []
     for name in sorted(labels):
-        if not name.startswith(PREFIX) or name in known or (not labels[name] and name.endswith(FIELDS)):
+        if (
+            not name.startswith(PREFIX)
+            or name in known_labels
+            or (not labels[name] and name.endswith(FIELDS))
+        ):
             continue
         start, _, field = name.rpartition(".")
         fields = (*FIELDS, "service") if f"{start}." == PREFIX else FIELDS

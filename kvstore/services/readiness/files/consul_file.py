@@ -48,7 +48,7 @@ IN_CONTAINER = Refused(
 FIELDS: dict[str, dict[str, str | Refused]] = {
     "service": {
         **dict.fromkeys(("name", "address", "port", "tags", "weights", "locality", "check", "checks"), READ),
-        "id": NO_EFFECT,  # only unique per host, so instances are named after their address
+        "id": NO_EFFECT,  # Consul's IDs are unique only per host, so the address is used as the ID
         **dict.fromkeys(("meta", "tagged_addresses", "token"), NO_EFFECT),
         "enable_tag_override": Refused("tags come from this file only"),
         **dict.fromkeys(("kind", "proxy", "connect"), MESH),
@@ -68,7 +68,7 @@ FIELDS: dict[str, dict[str, str | Refused]] = {
         **dict.fromkeys(
             ("id", "check_id", "name", "notes", "service_id", "token", "output_max_size"), NO_EFFECT
         ),
-        "status": NO_EFFECT,  # the first check runs immediately
+        "status": NO_EFFECT,  # no initial status is needed, because the first check runs immediately
         "failures_before_warning": NO_EFFECT,  # a warning does not stop traffic
         "deregister_critical_service_after": NO_EFFECT,  # a failed instance is withdrawn immediately
         "disable_redirects": Refused("a redirect counts as success here; check the page that it leads to"),
@@ -144,8 +144,8 @@ def read_consul_service(node: Node) -> ServiceDefinition:
     weights = _fields("weights", fields["weights"][1], settings) if "weights" in fields else {}
     checks = [fields["check"][1]] if "check" in fields else []
     if "checks" in fields:
-        listed = fields["checks"][1]
-        checks += listed.value if isinstance(listed, SequenceNode) else [listed]
+        checks_node = fields["checks"][1]
+        checks += checks_node.value if isinstance(checks_node, SequenceNode) else [checks_node]
     if not checks:
         settings["check"] = Setting(("none",), 1)  # Consul treats a service without checks as healthy
     elif _read_checks(checks, settings) and "warning" in weights:
@@ -171,8 +171,8 @@ def _read_checks(nodes: Sequence[Node], settings: dict[str, Setting]) -> bool:
                 )
     commands = [check.removeprefix("cmd:") for check in checks if check.startswith("cmd:")]
     commands = [f"({check})" for check in commands] if len(commands) > 1 else commands
-    others = [check for check in checks if not check.startswith("cmd:")]
-    combined = [*others, *(["cmd:" + AND.join(commands)] if commands else [])]
+    other_checks = [check for check in checks if not check.startswith("cmd:")]
+    combined = [*other_checks, *(["cmd:" + AND.join(commands)] if commands else [])]
     settings |= {**per_check[0], "check": Setting((AND.join(combined),), line_of(nodes[0]))}
     return any(kind in ("args", "script") for kind in kinds)
 
@@ -215,8 +215,8 @@ def _curl_options(fields: Fields) -> list[str]:
     for name, (_, values) in mapping(fields["header"][1], "header").items() if "header" in fields else ():
         options += [f"--header={name}: {value}" for value in texts(name, values)]
     for name, option in (("method", "request"), ("body", "data-raw")):
-        if name in fields and (given := text(name, fields[name][1])) != "GET":
-            options.append(f"--{option}={given}")
+        if name in fields and (field_text := text(name, fields[name][1])) != "GET":
+            options.append(f"--{option}={field_text}")
     return options
 
 
@@ -227,12 +227,12 @@ def _fields(block: str, node: Node, settings: dict[str, Setting]) -> Fields:
         node = node.value[0]  # Consul unwraps a single-element list
     names = {_normalized(name): name for name in FIELDS[block]}
     fields: Fields = {}
-    for written, (line, value) in mapping(node, block).items():
-        name = names.get(_normalized(written))
+    for written_name, (line, value) in mapping(node, block).items():
+        name = names.get(_normalized(written_name))
         if name is None:
-            similar = difflib.get_close_matches(written.lower(), FIELDS[block], 1)
+            similar = difflib.get_close_matches(written_name.lower(), FIELDS[block], 1)
             hint = f"; did you mean {similar[0]}?" if similar else ""
-            raise InvalidServiceFile(line, f"{written}: Consul has no such field in {block!r}{hint}")
+            raise InvalidServiceFile(line, f"{written_name}: Consul has no such field in {block!r}{hint}")
         if name in fields:
             raise InvalidServiceFile(line, f"{name}: duplicate key")
         rule = FIELDS[block][name]

@@ -50,5 +50,5 @@ def _node(value: Any, line: int) -> Node:
         return SequenceNode("tag:yaml.org,2002:seq", [_node(item, line) for item in value], _Mark(line))
     if value is None:
         return ScalarNode(NULL, "", _Mark(line))
-    written = str(value).lower() if isinstance(value, bool) else str(value)
-    return ScalarNode("tag:yaml.org,2002:str", written, _Mark(line))
+    scalar_text = str(value).lower() if isinstance(value, bool) else str(value)
+    return ScalarNode("tag:yaml.org,2002:str", scalar_text, _Mark(line))

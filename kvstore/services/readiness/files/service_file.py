@@ -37,7 +37,7 @@ class InvalidServiceFile(ValueError):
 class Setting:
     """The value of one key in a service file, with its line number."""
 
-    values: tuple[str, ...]  # several for a list
+    values: tuple[str, ...]  # one value, or the items of a list
     line: int
 
 
@@ -65,14 +65,15 @@ def read_services(content: bytes, *, is_json: bool = False, is_hcl: bool = False
             return []
     if "services" in top:
         _reject_other_keys(top, "services")
-        listed = top["services"][1]
-        if not isinstance(listed, SequenceNode):
-            raise InvalidServiceFile(line_of(listed), "services: expected a list")
-        return [_definition(node, is_consul=is_json or is_hcl) for node in listed.value]
+        services_node = top["services"][1]
+        if not isinstance(services_node, SequenceNode):
+            raise InvalidServiceFile(line_of(services_node), "services: expected a list")
+        return [_definition(node, is_consul=is_json or is_hcl) for node in services_node.value]
     if "service" in top and not isinstance(top["service"][1], ScalarNode):
         _reject_other_keys(top, "service")
-        listed = top["service"][1]
-        nodes = listed.value if isinstance(listed, SequenceNode) else [listed]  # a list of HCL's blocks
+        services_node = top["service"][1]
+        # HCL represents repeated blocks as a list.
+        nodes = services_node.value if isinstance(services_node, SequenceNode) else [services_node]
         return [_definition(node, is_consul=True) for node in nodes]
     return [_definition(root)]
 

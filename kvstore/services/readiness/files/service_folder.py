@@ -60,7 +60,7 @@ class ServiceFolder:
         self.path = path
         self._read = read
         self._files: dict[str, _File] = {}
-        self._wanted: dict[bytes, Plan] = {}
+        self._plans: dict[bytes, Plan] = {}
         self.problems: list[str] = []
         """The current problems. Each is logged once."""
 
@@ -72,16 +72,16 @@ class ServiceFolder:
             names = os.listdir(self.path)
         except OSError as error:
             self._report([f"{self.path}: {_reason(error)}; nothing changes until it can be read"])
-            return self._wanted
+            return self._plans
         names = sorted(name for name in names if name.endswith(ENDINGS) and not name.startswith("."))
         self._files = {name: self._files.get(name) or _File() for name in names}
         for name, file in self._files.items():
             self._reload_if_changed(self.path / name, file, at_once=at_once)
             if file.problem:
                 problems.append(file.problem)
-        self._wanted = self._by_key(problems)
+        self._plans = self._by_key(problems)
         self._report(problems)
-        return self._wanted
+        return self._plans
 
     def _reload_if_changed(self, path: Path, file: _File, *, at_once: bool) -> None:
         """Reads the file if it has changed."""
@@ -101,7 +101,7 @@ class ServiceFolder:
             file.problem = f"{path}:{error.line}: {error.text}"
         except OSError as error:
             file.problem = f"{path}: {_reason(error)}"
-        except Exception as error:  # must not affect the other services
+        except Exception as error:  # one bad file must not affect the other services
             file.problem = f"{path}: it cannot be read: {error!r}"
 
     def _by_key(self, problems: list[str]) -> dict[bytes, Plan]:

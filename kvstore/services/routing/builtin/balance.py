@@ -82,10 +82,10 @@ class LoadBalancer(Generic[AnyCandidate]):
     def set_instances(self, instances: Sequence[Instance]) -> list[AnyCandidate]:
         """Replaces the set of instances and returns the candidates that are no longer used. A new or changed instance
         is picked next and its ejection is cleared. An instance whose address has changed gets a new candidate."""
-        before, self._candidates = self._candidates, {}
-        highest = max((candidate.current_weight for candidate in before.values()), default=0.0)
+        old_candidates, self._candidates = self._candidates, {}
+        highest_weight = max((candidate.current_weight for candidate in old_candidates.values()), default=0.0)
         for instance in instances:
-            previous = before.get(instance.id)
+            previous = old_candidates.get(instance.id)
             candidate = (
                 previous
                 if previous and previous.instance.address == instance.address
@@ -93,14 +93,14 @@ class LoadBalancer(Generic[AnyCandidate]):
             )
             if candidate is not previous or candidate.instance != instance:
                 candidate.instance = instance
-                candidate.current_weight = highest + instance.weight if before else 0.0
+                candidate.current_weight = highest_weight + instance.weight if old_candidates else 0.0
                 self._outliers.reset(instance.id)
             self._candidates[instance.id] = candidate
         self._outliers.set_instances(self._candidates)
         self._cached_until = -math.inf
         return [
             candidate
-            for instance_id, candidate in before.items()
+            for instance_id, candidate in old_candidates.items()
             if self._candidates.get(instance_id) is not candidate
         ]
 
@@ -164,7 +164,7 @@ class LoadBalancer(Generic[AnyCandidate]):
         ]
         self._healthy = [candidate for candidate, end in zip(self._ready, ejection_ends) if end <= now]
         if not self._healthy and all(candidate.is_refusing for candidate in self._ready):
-            self._healthy = self._standby  # trying the others first would exhaust the retry budget
+            self._healthy = self._standby  # trying the ready instances first would exhaust the retry budget
         self._healthy = self._healthy or self._ready
         self._preferred = _in_zone(self._healthy, self._zone)
         self._cached_until = min((end for end in ejection_ends if end > now), default=math.inf)

@@ -17,7 +17,7 @@ from kvstore.services.routing.builtin.messages import InvalidMessage, Request
 from kvstore.services.routing.builtin.proxy import BuiltinProxy
 
 KEEPALIVE_S: Final = 75.0  # closes a connection after this time without a complete request header
-LINGERING_S: Final = 5.0  # silence after which a rejected upload is closed, like nginx's lingering_timeout
+LINGERING_S: Final = 5.0  # idle time after which a rejected upload is closed (nginx: lingering_timeout)
 PROBE_S: Final = 0.5  # the time between two probes of a client that has closed its sending side
 _RESPONSE_START: Final = b"HTTP/1."
 
@@ -28,7 +28,8 @@ class ClientConnection(Connection):
     """Runs a task that serves the connection. The task is cancelled when the client disconnects.
 
     A client that closes only its sending side still expects a response, but looks like one that has disconnected until
-    the proxy writes to it. While such a client waits, it is therefore sent the first bytes of the response one by one.
+    the proxy writes to it. While such a client waits, the proxy therefore probes it by sending "HTTP/1.", the start of
+    every response, one byte at a time.
     """
 
     def __init__(self, proxy: BuiltinProxy, max_header_bytes: int) -> None:
@@ -53,7 +54,7 @@ class ClientConnection(Connection):
     def eof_received(self) -> bool:
         self.end(None)
         has_request = bool(self.buffer) or self in self._proxy.busy_connections
-        # A half-close follows the request directly, so a later one is a disconnect.
+        # A client that half-closes does so right after its request, so a later EOF means a disconnect.
         is_late = self._loop.time() > self.streaming_since + PROBE_S
         if not has_request or is_late or self.scheme == b"https":
             self._cancel()
@@ -104,7 +105,8 @@ class ClientConnection(Connection):
             except TimeoutError:
                 self.abort()
                 raise
-            if self.buffer:  # pipelined requests that the proxy answers itself would never yield
+            # Yield, because pipelined requests that the proxy answers itself would block the event loop.
+            if self.buffer:
                 await asyncio.sleep(0)
 
     async def _respond(

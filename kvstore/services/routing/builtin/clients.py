@@ -45,7 +45,7 @@ class Client:
         self.request_count = 0  # requests in progress
 
     def descriptors(self) -> int:
-        """Returns how many file descriptors the client holds, including one to an instance for each request."""
+        """Returns how many file descriptors the client holds, including one upstream connection for each request."""
         return len(self.connections) + self.request_count
 
 

@@ -1,7 +1,8 @@
 """A connection to a client or an instance: a byte stream with flow control in both directions and a read deadline.
 
-asyncio's streams with asyncio.timeout() would create and cancel a timer for each read. Here a deadline is a number, and
-the connection's only timer is restarted when it fires too early.
+asyncio's streams with asyncio.timeout() would create and cancel a timer for each read. Here a deadline is only a
+number, and each connection has one timer. If the timer fires and the deadline has since been extended, the timer is
+restarted.
 
 Small writes wait for the next iteration of the event loop. Under load, the system calls of all connections then run
 back to back, which costs much less CPU time than alternating between them and the processing of requests.
@@ -33,7 +34,7 @@ class Connection(asyncio.Protocol):
         self.on_end: Callable[[], object] | None = None  # called once, when is_ended becomes true
         self.relay: Callable[[bytes], bool] | None = None  # returns True if it consumed new data
         self.is_pooled = False  # any data, or the deadline, closes a pooled connection
-        self.sent_ahead = 0  # how many bytes of the next write() a client has been sent as probes
+        self.sent_ahead = 0  # bytes of the next write() that were already sent as probes (client.py)
         self.streaming_since = math.inf  # the event loop's time when a client's streamed response began
         self._loop = asyncio.get_running_loop()
         self._error: Exception | None = None

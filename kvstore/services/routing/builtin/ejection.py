@@ -1,6 +1,7 @@
 """Outlier detection: stops sending requests to instances that fail them. Pure: `now` is passed in, in seconds.
 
-It is passive: only the results of client requests count. Health checks are the announcer's task.
+An instance that gets no requests for this reason is *ejected*. Detection is passive: only the results of client
+requests count. Health checks are the announcer's task.
 
 - An instance that refuses a connection is ejected immediately. Requests cannot reach it anyway, so nothing limits the
   number of such instances.
@@ -10,7 +11,7 @@ It is passive: only the results of client requests count. Health checks are the 
 
 The ejection time doubles from `base_s` to `max_s` with every ejection. When an ejection ends, the instance gets
 requests again. Until one of those requests succeeds, a single failure is enough to eject it again. After an instance
-has worked for as long as its last ejection took, it has a clean record, and its next ejection takes `base_s`.
+has worked for as long as its last ejection lasted, its record is cleared, and its next ejection lasts `base_s`.
 """
 
 from __future__ import annotations
@@ -52,10 +53,12 @@ class OutlierDetector:
 
     def set_instances(self, ids: Iterable[str]) -> None:
         """Sets the instances that exist, and drops the records of all others."""
-        known = set(ids)
-        self._instance_count = len(known)
+        instance_ids = set(ids)
+        self._instance_count = len(instance_ids)
         self._records = {
-            instance_id: record for instance_id, record in self._records.items() if instance_id in known
+            instance_id: record
+            for instance_id, record in self._records.items()
+            if instance_id in instance_ids
         }
 
     def reset(self, instance_id: str) -> None:

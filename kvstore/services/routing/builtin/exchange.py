@@ -3,7 +3,7 @@
 Bodies that are longer than BUFFER_BYTES or of unknown length are streamed in both directions, and a slow reader makes
 the sender wait. Other bodies are buffered:
 
-- A buffered request body can be sent again, to another instance. A streamed one cannot, once a part has been sent.
+- A buffered request body can be sent again, to another instance. A streamed body cannot, once a part has been sent.
 - A buffered response reaches the client completely or not at all. If the instance fails during a streamed response,
   the client's connection is aborted, so that the client notices that the response is incomplete.
 
@@ -73,8 +73,8 @@ class Exchange:
         self.request = request
         self.peer = peer
         self.instance_id = ""  # the last instance that was tried
-        self.status = CLIENT_CLOSED  # until the response has ended
-        self.buffered_response = b""  # the caller sends it, after the access log has its line
+        self.status = CLIENT_CLOSED  # replaced when the response has ended
+        self.buffered_response = b""  # sent by the caller, after the access log line is written
         self.keeps_alive = False  # whether the client's connection can carry another request
         self.is_replayable = True  # False once a part of a streamed body has been sent
         self.route_path = b""  # the path of the matching route; set only if the service has route options
@@ -124,33 +124,35 @@ class Exchange:
         Raises UpstreamFailed and RequestFailed.
         """
         self.instance_id = upstream.instance.id
-        if (instance := upstream.pool.take()) is not None:
-            received_bytes = instance.received_bytes
+        if (connection := upstream.pool.take()) is not None:
+            received_bytes = connection.received_bytes
             try:
-                return await self._forward(upstream, instance, on_status)
+                return await self._forward(upstream, connection, on_status)
             except UpstreamFailed as error:
                 # An instance may close an idle connection just as it is reused. That is not a failure.
-                is_stale = error.fault is Fault.RESET and instance.received_bytes == received_bytes
+                is_stale = error.fault is Fault.RESET and connection.received_bytes == received_bytes
                 if not (is_stale and self.is_replayable and self.request.method in IDEMPOTENT_METHODS):
                     raise
         try:
-            instance = await upstream.pool.connect()
+            connection = await upstream.pool.connect()
         except (OSError, UnicodeError) as cause:  # an invalid host name causes UnicodeError
             _check_descriptors()
             text = f"cannot connect to {upstream.instance.address}: {_error_text(cause)}"
             raise UpstreamFailed(Fault.CONNECT_FAILED, text) from cause
-        await self._forward(upstream, instance, on_status)
+        await self._forward(upstream, connection, on_status)
 
     async def _forward(
         self, upstream: Upstream, instance: Connection, on_status: Callable[[int], None]
     ) -> None:
         """Performs the exchange on one connection, and then returns it to the pool or closes it."""
         request, is_reusable = self.request, False
-        announced = upstream.instance
-        strip = self.route_path if announced.strip_prefix else b""
-        timeout_ms = announced.response_timeout_ms
+        announced_instance = upstream.instance
+        strip = self.route_path if announced_instance.strip_prefix else b""
+        timeout_ms = announced_instance.response_timeout_ms
         self._instance_timeout_s = timeout_ms / 1000 if timeout_ms else self._timeout_s
-        head = request_head(request, self.peer, announced.address, is_upgrade=self._is_websocket, strip=strip)
+        head = request_head(
+            request, self.peer, announced_instance.address, is_upgrade=self._is_websocket, strip=strip
+        )
         instance.write(head + self._body)
         instance.set_timeout(self._instance_timeout_s)
         self._is_sent = not self._is_streamed
@@ -256,8 +258,10 @@ class Exchange:
         self.status, self.keeps_alive = response.status, keeps_alive
 
     def _relay(self, response: Response, is_chunked: bool, data: bytes) -> bool:
-        """Writes body data to the client as it arrives, while it is in the CPU's cache, and saves two copies. Returns
-        False for data that _stream() has to read from the buffer instead."""
+        """Writes body data to the client directly from data_received(), while the data is in the CPU's cache. Bypassing
+        the buffer avoids copying the data twice. Returns False for data that _stream() has to read from the buffer
+        instead.
+        """
         if not self._client.is_writable() or not response.skip(len(data)):
             return False
         self._client.write(chunk(data) if is_chunked else data)
@@ -266,7 +270,7 @@ class Exchange:
     async def _tunnel(self, upstream: Upstream, response: Response) -> None:
         self.status = 101
         self._client.write(response_head(self.request, response, self.cookie_header + WEBSOCKET))
-        self._client.streaming_since = -math.inf  # a websocket has no half-close
+        self._client.streaming_since = -math.inf  # so that any EOF counts as a disconnect
         tunnel = Tunnel(self._client, response.connection)
         upstream.add_websocket(tunnel)
         try:

@@ -49,15 +49,15 @@ class FrameTracker:
                 self._payload_left -= count
                 offset += count
             else:
-                buffered = len(self._header)
-                header = self._header + data[offset : offset + _MAX_HEADER_BYTES - buffered]
+                buffered_bytes = len(self._header)
+                header = self._header + data[offset : offset + _MAX_HEADER_BYTES - buffered_bytes]
                 length = _header_length(header)
                 if length is None or len(header) < length:
                     self._header = header
                     return size
                 self._payload_left = _payload_length(header)
                 self._header = b""
-                offset += length - buffered
+                offset += length - buffered_bytes
             if stop_at_boundary and self.at_boundary:
                 return offset
         return offset

@@ -1,6 +1,7 @@
 """The headers that the builtin proxy changes (RFC 9110 7.6.1). All others are passed on as they are.
 
-Hop-by-hop headers, including those listed in Connection, are removed. Each side does its own body framing.
+Hop-by-hop headers, including those listed in Connection, are removed. The body is framed separately on each of the two
+connections.
 
 X-Forwarded-For, -Proto and -Host tell an instance about the client. Clients can forge them, so all headers of this kind
 are removed unless the client is a trusted proxy. No Via header is added, because nginx and others then disable
@@ -40,10 +41,10 @@ class TrustedProxies:
 
     def __init__(self, networks: Iterable[str] = ()) -> None:
         self._networks = [ipaddress.ip_network(network, strict=False) for network in networks]
-        self._cached = functools.lru_cache(maxsize=1024)(self._contains)
+        self._cached_contains = functools.lru_cache(maxsize=1024)(self._contains)
 
     def __contains__(self, client_ip: str) -> bool:
-        return bool(self._networks) and self._cached(client_ip)
+        return bool(self._networks) and self._cached_contains(client_ip)
 
     def _contains(self, client_ip: str) -> bool:
         try:
@@ -75,19 +76,20 @@ def request_head(
     if strip:
         target = b"/" + target[len(strip) :].removeprefix(b"/")
     lines = [b"%b %b HTTP/1.1\r\nHost: %b\r\n" % (request.method.encode(), target, host)]
-    removed = _REMOVED_FOR_PROXIES if peer.is_trusted else _REMOVED_FOR_CLIENTS
-    if not peer.is_trusted and request.headers and max(request.headers) > b"x":  # most have no X- header
-        removed = removed.union(filter(_FORWARDING.match, request.headers))
+    removed_names = _REMOVED_FOR_PROXIES if peer.is_trusted else _REMOVED_FOR_CLIENTS
+    # Most requests have no X- header. max() rules one out faster than matching every name.
+    if not peer.is_trusted and request.headers and max(request.headers) > b"x":
+        removed_names = removed_names.union(filter(_FORWARDING.match, request.headers))
     trusted_names = request.headers.keys() - request.options if peer.is_trusted else ()
     if strip:
-        removed = removed | {b"x-forwarded-prefix"}
+        removed_names = removed_names | {b"x-forwarded-prefix"}
         outer_prefix = (
             request.headers[b"x-forwarded-prefix"] if b"x-forwarded-prefix" in trusted_names else b""
         )
         lines.append(b"X-Forwarded-Prefix: %b%b\r\n" % (outer_prefix.rstrip(b"/"), strip))
-    lines += _kept_lines(request, removed)
-    chain = request.headers[b"x-forwarded-for"] + b", " if b"x-forwarded-for" in trusted_names else b""
-    lines.append(b"X-Forwarded-For: %b%b\r\n" % (chain, peer.ip.encode()))
+    lines += _kept_lines(request, removed_names)
+    earlier_hops = request.headers[b"x-forwarded-for"] + b", " if b"x-forwarded-for" in trusted_names else b""
+    lines.append(b"X-Forwarded-For: %b%b\r\n" % (earlier_hops, peer.ip.encode()))
     if b"x-forwarded-proto" not in trusted_names:
         lines.append(b"X-Forwarded-Proto: %b\r\n" % peer.scheme)
     if b"x-forwarded-host" not in trusted_names:

@@ -39,7 +39,7 @@ class Listener:
     stop_timeout_s: float = 10.0
     tls: ssl.SSLContext | None = None
     max_header_bytes: int = 16 * 1024  # limit for each header and for the request line
-    takes_over: bool = False  # shares the port with a running proxy
+    takes_over: bool = False  # whether to share the port with a running proxy, in order to replace it
     idle_grace_s: float = IDLE_GRACE_S
     more_addresses: Sequence[tuple[str, int]] = ()  # further hosts and ports
     plain_addresses: Sequence[tuple[str, int]] = ()  # further hosts and ports, which do not use `tls`
@@ -66,16 +66,16 @@ class Listener:
 
     async def _listen_on(self, addresses: Sequence[tuple[str, int]], tls: ssl.SSLContext | None) -> list[str]:
         """Returns HOST:PORT of each socket that it has opened."""
-        first = len(self._servers)
+        first_index = len(self._servers)
         for host, port in addresses:
             await self._listen("0.0.0.0" if host == "*" else host, port, tls)
-        for (host, _), server in zip(addresses, self._servers[first:], strict=True):
+        for (host, _), server in zip(addresses, self._servers[first_index:], strict=True):
             if host == "*" and ("::", port := server.sockets[0].getsockname()[1]) not in addresses:
                 try:
                     await self._listen("::", port, tls)
                 except OSError as error:  # the host has no IPv6, or another proxy serves IPv6
                     log.warning("port %d serves only IPv4: %s", port, error.strerror or error)
-        sockets = [sock for server in self._servers[first:] for sock in server.sockets]
+        sockets = [sock for server in self._servers[first_index:] for sock in server.sockets]
         return [join_address(*sock.getsockname()[:2]) for sock in sockets]
 
     async def _listen(self, host: str, port: int, tls: ssl.SSLContext | None) -> None:

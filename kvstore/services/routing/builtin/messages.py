@@ -1,8 +1,8 @@
 """Reads HTTP/1.x messages from a connection, and decides where each one ends (RFC 9112 6.3).
 
-httptools parses and validates the head. It is given nothing beyond the head, because it cannot skip the body of a
-response to HEAD, and does not report the offset at which a message ends. Whatever follows a message, such as a
-pipelined request, therefore stays in the connection's buffer.
+httptools parses and validates the head, which is the start line and the headers. httptools is given nothing beyond
+the head, because it cannot skip the body of a response to HEAD, and does not report the offset at which a message ends.
+Whatever follows a message, such as a pipelined request, therefore stays in the connection's buffer.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ CHUNKS_PER_ITERATION: Final = 64  # a body of tiny chunks yields to other connec
 MAX_RESPONSE_LINE_BYTES: Final = 64 * 1024  # limit for the status line and for each response header
 MAX_CHUNK_LINE_BYTES: Final = 16 * 1024  # limit for a chunk's size with its extensions, and for each trailer
 LAST_CHUNK: Final = b"0\r\n\r\n"
-_COPIES_OF_HEAD: Final = 3  # its lines, its values, and the head that is forwarded
+_COPIES_OF_HEAD: Final = 3  # a head is in memory as `lines`, as `headers`, and in its forwarded form
 _END_OF_HEAD: Final = re.compile(rb"\n\r?\n")
 _FOLD: Final = re.compile(rb"\r?\n[ \t]+")
 _COMMON_METHODS: Final = frozenset(("GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS", "CONNECT"))
@@ -150,8 +150,9 @@ class Message:
         return True
 
     async def read(self) -> bytes | bytearray:
-        """Returns the next part of the body, without chunk framing. The result is empty at the end, and if the part
-        was skipped."""
+        """Returns the next part of the body, without chunk framing. The result is empty at the end, and also if the
+        part has bypassed the buffer (see skip()).
+        """
         connection = self.connection
         if self.is_chunked and not self._unread_bytes:
             self._chunk_count += 1
@@ -235,7 +236,7 @@ class Request(Message):
             self.authority, self.target = url[1], b"/" + url[2]  # the URL overrides Host (RFC 9112 3.2.2)
         if not self.target.startswith(b"/") and self.target != b"*" and self.method != "CONNECT":
             raise InvalidMessage("the target must be a path, a URL or *")
-        if _NOT_IN_AUTHORITY.search(self.authority):  # it is matched against wildcards, and copied into URLs
+        if _NOT_IN_AUTHORITY.search(self.authority):  # the host is matched to wildcards and copied into URLs
             raise InvalidMessage("the host contains an invalid character")
 
 
@@ -261,7 +262,7 @@ class Response(Message):
         if status < 100:
             raise InvalidMessage(f"status {status} is invalid")
         if status < 200 or status == 204:
-            if self.length or self.is_chunked:  # the instance may yet send the body that it must not have
+            if self.length or self.is_chunked:  # the instance may send a body although none is allowed
                 self.keeps_alive = False
             self.lines = [line for line in self.lines if line[0] != b"content-length"]
             self._set_length(0)

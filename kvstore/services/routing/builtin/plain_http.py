@@ -35,7 +35,8 @@ class PlainHttp:
         if exchange.peer.is_trusted and request.headers.get(b"x-forwarded-proto") == b"https":
             return False  # A load balancer has terminated TLS, so a redirect would loop.
         if self._certificates.served.for_host(host) is not None:
-            # A request to port 80 may have come through a port mapping, in which case 443 is mapped too.
+            # If the client used port 80, a port mapping may be in front of the proxy. That mapping presumably forwards
+            # port 443 too, so the redirect uses 443 instead of the proxy's own HTTPS port.
             port = self.https_port if b":" in request.authority.removesuffix(b":80") else 443
             authority = host.encode(errors="replace") + (b"" if port == 443 else b":%d" % port)
             path = request.target if request.target.startswith(b"/") else b"/"

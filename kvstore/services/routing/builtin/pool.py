@@ -10,7 +10,8 @@ from typing import Final
 from kvstore.services.routing.builtin.connection import READ_AHEAD_BYTES, Connection
 from kvstore.shared.instance import split_address
 
-# Common servers close idle connections after 5 s, which must not race with a request.
+# Common servers close idle connections after 5 s. The pool closes them earlier, so that no request is sent on a
+# connection that the server is about to close.
 KEEPALIVE_S: Final = 4.0
 
 idle_connections: Final[set[Connection]] = set()

@@ -5,13 +5,16 @@
 A request that matches no route gets 404. HTTP/2, TLS to instances, trailers and upgrades other than WebSockets are not
 supported.
 
-All services and clients share the process's file descriptors. Each may hold a multiple of those that are still free, so
-it can use most descriptors, but never all (the dynamic thresholds of Choudhury and Hahne). The multiples are ordered:
+All services and clients share the process's file descriptors. Each service or client may hold at most a fixed multiple
+of the number of free descriptors, so it can use most descriptors, but never all (the dynamic thresholds of Choudhury
+and Hahne). The multiples are ordered:
 
-1. A client that holds many descriptors reaches the limit of a service first. It may be a load balancer, whose requests
+1. A client that holds many descriptors reaches the limit of a service first. The client may be a load balancer, whose
+requests
    to other services must still succeed.
-2. It then reaches its own limit, whichever services it uses.
-3. The other clients have a higher limit for each service, so they can still use the service that it has filled.
+2. That client then reaches its own limit, whichever services it uses.
+3. The other clients have a higher limit for each service, so they can still use the service that the first client has
+saturated.
 
 The idle client connections together count as one more service.
 """
@@ -51,31 +54,32 @@ class BuiltinProxy:
         self.connections: set[Connection] = set()  # the connections of all clients
         self.clients = Clients(options.trusted)
         self.max_descriptors = 0  # for connections to clients and instances; set by the listener
-        self.busy_connections: set[Connection] = set()  # those whose client is waiting for a response
+        self.busy_connections: set[Connection] = set()  # connections with a request in progress
         self.is_stopping = False  # set by the listener; connections then close after each response
         self.options = options
         self.intercept_plain: Callable[[Exchange, bool], Awaitable[bool]] | None = None
         """PlainHttp.intercept() if the proxy serves HTTPS alongside plain HTTP."""
         self._access_log = access_log
         self._owners: set[str] = set()  # services that have a route
-        self._leaving: set[str] = set()  # services that are kept only for their requests in progress
+        # Services that are kept only for their requests in progress.
+        self._retiring_services: set[str] = set()
         if only_service:
             self._service(only_service)
 
     def update(self, directory: Directory, changed: Set[str]) -> None:
         for name in changed:
             self._service(name).update(directory.services.get(name, ()))
-        unused = self._leaving | changed
+        removal_candidates = self._retiring_services | changed
         if directory.routes is not self.routes:
-            unused |= self._owners
+            removal_candidates |= self._owners
             self.routes, self._owners = directory.routes, set(directory.routes.owners.values())
-        self._leaving = set()
-        for name in unused - self._owners - {self.only_service}:
+        self._retiring_services = set()
+        for name in removal_candidates - self._owners - {self.only_service}:
             if name in self.services and name not in directory.services:
                 if self.services[name].is_closed:
                     del self.services[name]
                 else:
-                    self._leaving.add(name)
+                    self._retiring_services.add(name)
 
     @property
     def is_ready(self) -> bool:
@@ -112,7 +116,7 @@ class BuiltinProxy:
 
     async def handle(self, exchange: Exchange, client: Client) -> None:
         """Responds to one request."""
-        request, started = exchange.request, time.monotonic()
+        request, started_at = exchange.request, time.monotonic()
         service = self.only_service or self._match(request)
         self.busy_connections.add(request.connection)
         client.request_count += 1
@@ -140,7 +144,7 @@ class BuiltinProxy:
             self.busy_connections.discard(request.connection)
             client.request_count -= 1
             if self._access_log is not None:
-                self._access_log.write(exchange, time.monotonic() - started, service)
+                self._access_log.write(exchange, time.monotonic() - started_at, service)
 
     def may_idle(self, client: Client) -> bool:
         """Returns whether a client's connection may stay open without a request in progress."""
@@ -158,9 +162,10 @@ class BuiltinProxy:
         return free * (MAX_HELD_PER_FREE if client.descriptors() > free else SERVICE_HELD_PER_FREE)
 
     def _free_descriptors(self) -> int:
-        # A request counts as having a connection to an instance even before it opens one, or a burst could take all.
-        used = len(self.connections) + len(self.busy_connections) + len(idle_connections)
-        return self.max_descriptors - used if used < self.max_descriptors else 0
+        # A request counts as having a connection to an instance even before it opens one. Otherwise a burst of requests
+        # could take all descriptors.
+        used_count = len(self.connections) + len(self.busy_connections) + len(idle_connections)
+        return self.max_descriptors - used_count if used_count < self.max_descriptors else 0
 
     def _match(self, request: Request) -> str:
         """Returns the service that owns the request's route, or "" if there is none."""

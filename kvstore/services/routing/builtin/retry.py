@@ -2,7 +2,8 @@
 
 A retry needs two things: the request cannot take effect twice (may_retry), and the retry budget is not used up. The
 budget protects the instances: when many requests fail, retrying all of them multiplies the load on those that still
-respond. As in Finagle and Envoy, it is a fraction of the recent requests, plus a minimum for low-traffic services.
+respond. As in Finagle and Envoy, the budget is a fraction of the recent requests, plus a minimum for low-traffic
+services.
 """
 
 from __future__ import annotations
@@ -58,8 +59,10 @@ class RetryBudget:
     def try_withdraw(self, now: float) -> bool:
         """Counts a retry and returns True, or returns False when the budget is used up."""
         current = self._current(now)
-        allowed = self.share * sum(bucket.requests for bucket in self._buckets) + self.min_per_s * WINDOW_S
-        if sum(bucket.retries for bucket in self._buckets) + 1 > allowed:
+        max_retries = (
+            self.share * sum(bucket.requests for bucket in self._buckets) + self.min_per_s * WINDOW_S
+        )
+        if sum(bucket.retries for bucket in self._buckets) + 1 > max_retries:
             self.refused_count += 1
             return False
         current.retries += 1

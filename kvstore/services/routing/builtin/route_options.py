@@ -27,13 +27,13 @@ class RouteOptions:
     """The route options of one set of instances. It is replaced whenever the set changes."""
 
     def __init__(self, service: str, instances: Sequence[Instance]) -> None:
-        deciding = [instance for instance in instances if instance.is_ready] or list(instances)
-        targets = {instance.redirect_to for instance in deciding}
+        relevant_instances = [instance for instance in instances if instance.is_ready] or list(instances)
+        targets = {instance.redirect_to for instance in relevant_instances}
         self.is_redirect_disputed = len(targets) > 1
         self._redirect_to = targets.pop() if len(targets) == 1 else ""
         self._service = service
         self._instances = instances
-        self._listed: RouteTable | None = None
+        self._instance_routes: RouteTable | None = None
         # Services that share a host name need different cookies.
         self._cookie_name = b"kvstore-" + _digest(service)[:8]
         self._cookies = {
@@ -47,9 +47,9 @@ class RouteOptions:
         """Returns the route that matches a request. A proxy that serves only one service has no `routes`, and uses
         those that the instances list."""
         if routes is None:
-            if self._listed is None:
-                self._listed = _listed_routes(self._service, self._instances)
-            routes = self._listed
+            if self._instance_routes is None:
+                self._instance_routes = _listed_routes(self._service, self._instances)
+            routes = self._instance_routes
         path = text(request.target).partition("?")[0]
         for route, _ in routes.for_host(request_host(text(request.authority))):
             if route.matches_path(path):
@@ -91,9 +91,9 @@ class RouteOptions:
 
 def _listed_routes(service: str, instances: Sequence[Instance]) -> RouteTable:
     claims = []
-    for listed in {route for instance in instances for route in instance.routes}:
+    for route_text in {route for instance in instances for route in instance.routes}:
         try:
-            claims.append(Claim(service, parse_route(listed), 0))
+            claims.append(Claim(service, parse_route(route_text), 0))
         except InvalidRoute:
             continue  # any client may have written the instance
     return RouteTable(claims)

@@ -57,7 +57,7 @@ class ServiceProxy:
 
     def __init__(self, service: str, options: Options) -> None:
         self.service = service
-        self._retired: set[Upstream] = set()  # removed instances with requests in progress
+        self._retired_upstreams: set[Upstream] = set()  # removed instances with requests in progress
         self.balancer = LoadBalancer(
             lambda instance: Upstream(instance, options.timeouts),
             options.ejection,
@@ -75,7 +75,9 @@ class ServiceProxy:
             upstream.updated()
         for upstream in removed:
             upstream.retire()
-        self._retired = {upstream for upstream in (*self._retired, *removed) if upstream.in_flight_count}
+        self._retired_upstreams = {
+            upstream for upstream in (*self._retired_upstreams, *removed) if upstream.in_flight_count
+        }
         was_disputed = self._route_options is not None and self._route_options.is_redirect_disputed
         self._route_options = None
         if any(instance.has_route_options for instance in instances):
@@ -88,20 +90,21 @@ class ServiceProxy:
     @property
     def upstreams(self) -> list[Upstream]:
         """The upstreams of current instances, and of removed instances that still have requests in progress."""
-        return [*self.balancer.candidates(), *self._retired]
+        return [*self.balancer.candidates(), *self._retired_upstreams]
 
     @property
     def is_closed(self) -> bool:
         """Whether the service has no instance, no request in progress and no open connection."""
         return not self.balancer.candidates() and not any(
-            upstream.in_flight_count for upstream in self._retired
+            upstream.in_flight_count for upstream in self._retired_upstreams
         )
 
     async def respond(
         self, exchange: Exchange, max_descriptors: int, routes: RouteTable | None = None
     ) -> None:
-        """Responds to one request. It is rejected if the requests in progress, with two connections each, hold more
-        than `max_descriptors`. `routes` is the table that selected this service, if any."""
+        """Responds to one request. The request is rejected if the requests in progress hold more than `max_descriptors`
+        file descriptors, at two per request. `routes` is the table that selected this service, if any.
+        """
         self.request_count += 1
         options = self._route_options
         if options is not None and (route := options.route(exchange.request, routes)) is not None:

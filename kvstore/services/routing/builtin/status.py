@@ -28,11 +28,11 @@ CertificateStatuses = Callable[[], Mapping[str, Status]]
 
 def describe(proxy: BuiltinProxy, now: float) -> dict[str, Any]:
     """Returns the content of GET /. `now` is a value of time.monotonic()."""
-    common = {"stopping": proxy.is_stopping, "in_flight": len(proxy.busy_connections)}
+    common_fields = {"stopping": proxy.is_stopping, "in_flight": len(proxy.busy_connections)}
     if proxy.only_service:
-        return _describe_service(proxy.services[proxy.only_service], now) | common
+        return _describe_service(proxy.services[proxy.only_service], now) | common_fields
     owners = proxy.routes.owners if proxy.routes else {}
-    return common | {
+    return common_fields | {
         "unrouted": proxy.unrouted_count,
         "routes": {str(route): service for route, service in owners.items()},
         "services": [_describe_service(proxy.services[name], now) for name in sorted(proxy.services)],
@@ -111,8 +111,8 @@ class ProxyMetrics(Collector):
         ejected = family(gauge, "ejected", "1 while the instance is ejected.", "instance")
         requests = family(counter, "requests", "Requests from clients.")
         retries = family(counter, "retries", "Requests that were sent to another instance.")
-        refused = "Retries that were refused because the retry budget was used up."
-        retries_refused = family(counter, "retries_refused", refused)
+        refused_help = "Retries that were refused because the retry budget was used up."
+        retries_refused = family(counter, "retries_refused", refused_help)
         for proxy in self._proxy.services.values():
             for upstream in proxy.balancer.candidates():
                 values = [proxy.service, upstream.instance.id]

@@ -1,8 +1,8 @@
 """A client's connection over TLS.
 
-The event loop's TLS transport hides a connection until its handshake is complete, so no limit would apply to it, and
-allocates 256 KiB for each. This class encrypts above a plain transport instead, and allocates nothing for TLS until the
-client sends its first bytes.
+The event loop's TLS transport hides a connection until its handshake is complete, so the proxy's limits would not apply
+during handshakes. That transport also allocates 256 KiB for each connection. This class encrypts above a plain
+transport instead, and allocates nothing for TLS until the client sends its first bytes.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class TlsConnection(ClientConnection):
     def data_received(self, data: bytes) -> None:
         session = self._session
         if session is None:
-            if self._is_established:  # the proxy is lingering, and discards the input
+            if self._is_established:  # the TLS session has ended, and _linger() discards further input
                 super().data_received(data)
                 return
             session = self._session = Session(self._context)

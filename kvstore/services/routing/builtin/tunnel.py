@@ -49,7 +49,9 @@ class _Direction:
             self._write_last(b"")
 
     def _write_last(self, data: bytes) -> None:
-        """Writes data up to the frame boundary and then the close frame; all of data if it has no boundary."""
+        """Writes `data` up to the next frame boundary, followed by the close frame. If `data` contains no boundary,
+        writes all of it and no close frame.
+        """
         end = self._frames.feed_to_boundary(data)
         self._is_close_sent = end is not None
         self._destination.write(data if end is None else data[:end] + self._close_frame)

@@ -1,8 +1,8 @@
 """The built-in proxy's connections to instances: a keep-alive pool and response counters for each instance.
 
-When an instance leaves the set, its requests in progress finish, and then its pool is closed. An instance that returns
-at another address gets a new pool. Websockets to an instance that drains or has left stay open for the drain limit, and
-are then closed.
+When an instance is removed from its service, its requests in progress finish, and then its pool is closed. An instance
+that returns at another address gets a new pool. Websockets to an instance that drains or has left stay open for
+Timeouts.drain_s, and are then closed.
 """
 
 from __future__ import annotations

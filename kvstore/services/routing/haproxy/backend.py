@@ -7,7 +7,10 @@ HAProxy's state is compared with the desired set:
 - every interval_s seconds in any case, with backoff while HAProxy is unreachable.
 
 Each comparison starts by querying HAProxy's state, with one exception that saves time when the set changes: update()
-sends the first commands before it returns, planned from the last known state (_send_early).
+plans commands from the last known state, and sends them before it returns. These are the *early* commands
+(_send_early).
+
+A *slot* is a server that the configuration has preallocated with `server-template` (plan.py).
 """
 
 from __future__ import annotations
@@ -49,9 +52,10 @@ class BackendUpdater(HaproxyUpdater):
         super().__init__(socket_path, **options)
         self._backend = backend
         self._slots = slots
-        self._unusable: set[str] = set()  # slots that did not accept an address
+        self._unusable_slots: set[str] = set()  # slots that did not accept an address
         self._settled_state: dict[str, Server] | None = None  # HAProxy's state once it has converged
-        self._early: tuple[Sequence[str], Connection] | None = None  # commands that update() has sent
+        # Commands that update() has sent.
+        self._early_commands: tuple[Sequence[str], Connection] | None = None
         self._early_at: float | None = None  # when update() sent those commands
         self._delete_retry_s = DELETE_RETRY_S
         if "h2" not in self._server_options:
@@ -75,32 +79,32 @@ class BackendUpdater(HaproxyUpdater):
 
         This is skipped for a backend with slots, because only a fresh query shows whether a slot is free.
         """
-        known = self._settled_state
-        if known is None or any(server.is_slot for server in known.values()):
+        known_state = self._settled_state
+        if known_state is None or any(server.is_slot for server in known_state.values()):
             return
-        commands = self._plan(self._backend, known, targets(directory.instances))[:COMMANDS_PER_WRITE]
+        commands = self._plan(self._backend, known_state, targets(directory.instances))[:COMMANDS_PER_WRITE]
         if commands:
             with contextlib.suppress(ProxyError):  # run() will get the same error
                 haproxy = Connection(self._socket_path)
                 haproxy.send(commands)
-                self._early, self._settled_state = (commands, haproxy), None
+                self._early_commands, self._settled_state = (commands, haproxy), None
                 self._early_at = asyncio.get_running_loop().time()
 
     async def run(self) -> None:
         try:
             await super().run()
         finally:
-            if self._early is not None:
-                _, haproxy = self._early
+            if self._early_commands is not None:
+                _, haproxy = self._early_commands
                 haproxy.close()
 
     async def converge(self, directory: Directory) -> float:
         if self._notice_restart():
-            self._unusable.clear()
+            self._unusable_slots.clear()
         self._settled_state = None
         early_at, self._early_at = self._early_at, None
-        if self._early is not None:
-            (commands, haproxy), self._early = self._early, None
+        if self._early_commands is not None:
+            (commands, haproxy), self._early_commands = self._early_commands, None
             with haproxy:
                 await self.wait(ANSWER_DELAY_S)
                 self.changed.clear()
@@ -110,7 +114,8 @@ class BackendUpdater(HaproxyUpdater):
             if await self._compare(haproxy, directory, early_at):
                 return self.interval_s
         pause_s, self._delete_retry_s = self._delete_retry_s, 2 * self._delete_retry_s
-        return min(self.interval_s, pause_s)  # the connections that prevent a deletion may last long
+        # Back off, because open connections may block a deletion for a long time.
+        return min(self.interval_s, pause_s)
 
     async def _compare(self, haproxy: Connection, directory: Directory, early_at: float | None) -> bool:
         """Repeatedly queries HAProxy's state and sends the commands planned from it. Returns whether no more are
@@ -119,7 +124,7 @@ class BackendUpdater(HaproxyUpdater):
         attempts: Counter[str] = Counter()
         for _ in range(MAX_PLANS):
             current = await self._query_state(haproxy)
-            commands = self._plan(self._backend, current, desired, self._unusable)
+            commands = self._plan(self._backend, current, desired, self._unusable_slots)
             if not commands:
                 self.reset_warnings()
                 self._settled_state = current
@@ -128,10 +133,12 @@ class BackendUpdater(HaproxyUpdater):
             early_at = None  # the early commands were not sufficient
             attempts.update(slot for command in commands if (slot := slot_given_address(command)))
             # HAProxy accepted the address, but the slot still has another one.
-            self._unusable |= {slot for slot, count in attempts.items() if count > MAX_ADDRESS_ATTEMPTS}
+            self._unusable_slots |= {slot for slot, count in attempts.items() if count > MAX_ADDRESS_ATTEMPTS}
             answers = await haproxy.ask(commands)
-            if refused := self._check_answers(commands, answers):
-                self._unusable.update(slot for command in refused if (slot := slot_given_address(command)))
+            if rejected_commands := self._check_answers(commands, answers):
+                self._unusable_slots.update(
+                    slot for command in rejected_commands if (slot := slot_given_address(command))
+                )
             else:
                 self.reset_warnings()
             is_in_use = any(IN_USE in answer for answer in answers)

@@ -3,8 +3,9 @@
 Servers. Each address needs one server in HAProxy. It is either a slot, which the configuration has preallocated with
 `server-template kv 1-20 …` ("kv1", "kv2", …), or a server that is added at run time and named after its address
 ("kv:10.0.0.5:8080"). Slots are used first. All other servers belong to the configuration and are never changed. The
-names carry everything that is needed after a restart of HAProxy or kvctl, so no state is stored. The configuration's
-PLACEHOLDER server makes requests wait after a reload; it is disabled once the desired servers exist.
+names carry everything that is needed after a restart of HAProxy or kvctl, so no state is stored. The configuration has
+one server named PLACEHOLDER, which makes requests wait after a reload. That server is disabled once the desired servers
+exist.
 
 Slots. A slot gets a new address only while it is in maintenance and HAProxy reports no connection in use. Otherwise
 such a connection returns to the slot's pool, and requests of keep-alive clients still reach the old instance. If no
@@ -176,11 +177,12 @@ def servers_by_target(current: Mapping[str, Server]) -> dict[str, Server]:
 def unwanted(current: Mapping[str, Server], desired: Mapping[str, Target]) -> list[str]:
     """Returns the sorted names of the servers to remove. These are the servers without a target that were added at run
     time, are still enabled, or have connections in use."""
-    wanted = {server.name for name, server in servers_by_target(current).items() if name in desired}
+    wanted_names = {server.name for name, server in servers_by_target(current).items() if name in desired}
     return sorted(
         server.name
         for server in current.values()
-        if server.name not in wanted and (server.is_added or server.is_enabled or server.used_connections)
+        if server.name not in wanted_names
+        and (server.is_added or server.is_enabled or server.used_connections)
     )
 
 
@@ -201,37 +203,43 @@ def plan(
     `expired` lists the servers whose drain time is over, and `unusable` the slots that did not accept an address.
     `options` are appended to `add server`.
     """
-    serving = servers_by_target(current)
-    new = [desired[name] for name in sorted(desired.keys() - serving.keys()) if not desired[name].is_draining]
-    taken = {serving[name].name for name in desired.keys() & serving.keys()}
-    free = [
+    existing_servers = servers_by_target(current)
+    new_targets = [
+        desired[name]
+        for name in sorted(desired.keys() - existing_servers.keys())
+        if not desired[name].is_draining
+    ]
+    assigned_names = {existing_servers[name].name for name in desired.keys() & existing_servers.keys()}
+    free_slots = [
         slot.name
         for slot in current.values()
         if slot.is_slot and not slot.is_enabled and not slot.used_connections
     ]
-    slots = [name for name in free if name not in taken and name not in unusable][: len(new)]
+    slots = [name for name in free_slots if name not in assigned_names and name not in unusable][
+        : len(new_targets)
+    ]
     commands: list[str] = []
-    for target, slot_name in zip(new, slots):
+    for target, slot_name in zip(new_targets, slots):
         server = f"{backend}/{slot_name}"
         host, _, port = target.address.rpartition(":")
         # Shuts down sessions first: a request may have chosen the server just before it was disabled.
         commands.append(f"shutdown sessions server {server}")
         commands.append(f"set server {server} addr {host.strip('[]')} port {port}")
-    for target in new[len(slots) :]:
+    for target in new_targets[len(slots) :]:
         server = f"{backend}/{target.name}"
         add_command = f"add server {server} {target.address} weight {target.weight}{target.options} {options}"
         commands += [add_command.strip(), f"enable server {server}"]
-    for name in sorted(desired.keys() & serving.keys()):
-        commands += _adjust(backend, serving[name], desired[name])
+    for name in sorted(desired.keys() & existing_servers.keys()):
+        commands += _adjust(backend, existing_servers[name], desired[name])
     if slots:
         return commands
-    removed = unwanted(current, desired)
-    for name in removed:
+    servers_to_remove = unwanted(current, desired)
+    for name in servers_to_remove:
         if current[name].has_agent_check:
             commands.append(f"disable agent {backend}/{name}")
         if current[name].is_enabled:
             commands.append(f"disable server {backend}/{name}")
-    for name in removed:
+    for name in servers_to_remove:
         if name in expired:
             commands.append(f"shutdown sessions server {backend}/{name}")
         if current[name].is_added:

@@ -2,15 +2,15 @@
 
 If only instances have changed, only the backends of their services are compared. Everything is compared when a route
 changes, when HAProxy has restarted, and every interval_s seconds. To save time, update() compares the backend of a
-single changed service before it returns (_send_early).
+single changed service, and sends the resulting *early* commands before it returns (_send_early).
 
 Three rules keep requests from reaching the wrong service:
 
 - A comparison uses one connection, so commands reach the process whose state they were planned from, even during a
   reload.
 - A comparison holds a lock, so two kvctl processes cannot give one backend to different services.
-- A backend is assigned only if it is not in the map, and has no enabled server and no request in progress. A request
-  that enters a backend after its release is rejected by the configuration.
+- A backend is assigned only if it is not in the map, and has no enabled server and no request in progress. HAProxy's
+  configuration rejects a request that reaches a backend after the backend has been unassigned.
 """
 
 from __future__ import annotations
@@ -72,10 +72,10 @@ class PoolUpdater(HaproxyUpdater):
         self._routes: RouteTable | None = None
         self._owners: Set[str] = frozenset()
         self._backends: Mapping[str, str] = {}  # by service
-        self._unserved: Sequence[str] = ()  # services with instances for which no backend was free
+        self._unserved_services: Sequence[str] = ()  # services with instances for which no backend was free
         self._compare_all_at = 0.0
         self._has_refusals = False
-        self._early: EarlyCommands | None = None
+        self._early_commands: EarlyCommands | None = None
 
     def update(self, directory: Directory, changed: Set[str]) -> None:
         # _routes is None during a comparison and after a failure.
@@ -101,7 +101,7 @@ class PoolUpdater(HaproxyUpdater):
             commands = self._plan(backend, parse_state(state, NO_SLOTS), desired)
             if 0 < len(commands) <= COMMANDS_PER_WRITE:
                 haproxy.send(commands)
-                self._early = EarlyCommands(
+                self._early_commands = EarlyCommands(
                     commands, asyncio.get_running_loop().time(), haproxy, stack.pop_all()
                 )
 
@@ -118,7 +118,7 @@ class PoolUpdater(HaproxyUpdater):
     async def converge(self, directory: Directory) -> float:
         loop = asyncio.get_running_loop()
         routes, self._routes = self._routes, None  # after a failure, everything is compared
-        early, self._early = self._early, None
+        early, self._early_commands = self._early_commands, None
         if early is not None:
             await self._finish_early(early, len(self.dirty) == 1 and routes is directory.routes)
         if self._notice_restart():
@@ -160,13 +160,24 @@ class PoolUpdater(HaproxyUpdater):
             raise ProxyError(f"HAProxy has no backends named kv-1, kv-2 and so on ({CONFIGURATION_HINT})")
         servers = {name: parse_state(text, NO_SLOTS) for name, text in split_states(states, pool).items()}
         routes, services = directory.routes, dict(directory.services)
-        wanted, assigned = needing_backends(routes, services, len(pool)), assignments(entries, pool)
-        backends = {service: assigned[service] for service in wanted if service in assigned}
-        if waiting := [service for service in wanted if service not in assigned]:
+        wanted_services, assigned_backends = (
+            needing_backends(routes, services, len(pool)),
+            assignments(entries, pool),
+        )
+        backends = {
+            service: assigned_backends[service] for service in wanted_services if service in assigned_backends
+        }
+        if unassigned_services := [
+            service for service in wanted_services if service not in assigned_backends
+        ]:
             # The arguments of `show stat` select all proxies, only their backends, and all servers.
-            unused = parse_idle(*await haproxy.ask(["show stat -1 2 -1"])) - set(assigned.values())
-            free = [name for name in pool if name in unused and not _has_enabled(servers[name])]
-            backends.update(zip(waiting, free))
+            idle_backends = parse_idle(*await haproxy.ask(["show stat -1 2 -1"])) - set(
+                assigned_backends.values()
+            )
+            free_backends = [
+                name for name in pool if name in idle_backends and not _has_enabled(servers[name])
+            ]
+            backends.update(zip(unassigned_services, free_backends))
         # A backend gets its servers before the map leads to it, and loses them only afterwards.
         instances = {backend: services.get(service, ()) for service, backend in backends.items()}
         await self._set_servers(haproxy, servers, instances)
@@ -176,7 +187,9 @@ class PoolUpdater(HaproxyUpdater):
         await haproxy.ask([RELEASE_WAITING])  # repeated, in case another kvctl exited just before this step
         await self._set_servers(haproxy, servers, {name: () for name in pool if name not in instances})
         self._owners, self._backends = set(routes.owners.values()), backends
-        unserved = [service for service in waiting if service not in backends and service in services]
+        unserved = [
+            service for service in unassigned_services if service not in backends and service in services
+        ]
         self._report_unserved(unserved, len(pool))
         if not self._has_refusals:
             self.reset_warnings()
@@ -203,14 +216,14 @@ class PoolUpdater(HaproxyUpdater):
         if not self._server_options:
             return
         # The checks of a server can be enabled only after it has been added.
-        grown = [
+        backends_with_new_servers = [
             name
             for name, commands in plans.items()
             if any(command.startswith("add ") for command in commands)
         ]
-        states = await haproxy.ask([f"show servers state {backend}" for backend in grown])
+        states = await haproxy.ask([f"show servers state {backend}" for backend in backends_with_new_servers])
         follow_up: list[str] = []
-        for backend, state in zip(grown, states, strict=True):
+        for backend, state in zip(backends_with_new_servers, states, strict=True):
             follow_up += self._plan(backend, parse_state(state, NO_SLOTS), desired[backend])
         await self._send(haproxy, [command for command in follow_up if command.startswith("enable ")])
 
@@ -219,15 +232,15 @@ class PoolUpdater(HaproxyUpdater):
         self._has_refusals |= bool(self._check_answers(commands, await haproxy.ask(commands)))
 
     def _report_unserved(self, services: Sequence[str], pool_size: int) -> None:
-        if services and services != self._unserved:
+        if services and services != self._unserved_services:
             log.warning(
                 "all %d backends of HAProxy's pool are in use, so requests for %s get 503; add the line "
                 "`backend kv-%d` and further ones to its configuration, and reload HAProxy",
                 *(pool_size, abridged(services, ", "), pool_size + 1),
             )
-        elif self._unserved and not services:
+        elif self._unserved_services and not services:
             log.info("every service has a backend again")
-        self._unserved = services
+        self._unserved_services = services
 
 
 def _queries(service: str, backend: str) -> list[str]:

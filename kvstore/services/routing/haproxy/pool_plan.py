@@ -79,8 +79,8 @@ def needing_backends(routes: RouteTable, running: Collection[str], pool_size: in
     """Returns the services that should have a backend, those with instances (`running`) first. A service without
     instances keeps its backend if the pool is large enough, so that its next instance is routed sooner."""
     owners = set(routes.owners.values())
-    wanted = owners if len(owners) <= pool_size else owners.intersection(running)
-    return sorted(wanted, key=lambda service: (service not in running, service))
+    wanted_services = owners if len(owners) <= pool_size else owners.intersection(running)
+    return sorted(wanted_services, key=lambda service: (service not in running, service))
 
 
 def plan_map(entries: Mapping[str, str], routes: RouteTable, backends: Mapping[str, str]) -> list[str]:
@@ -96,8 +96,8 @@ def plan_map(entries: Mapping[str, str], routes: RouteTable, backends: Mapping[s
         for key, value in desired.items()
         if entries.get(key) != value
     ]
-    stale = sorted(entries.keys() - desired.keys() - {READY_KEY}, key=_deletion_order)
-    return commands + [f"del map {MAP} {key}" for key in stale]
+    stale_keys = sorted(entries.keys() - desired.keys() - {READY_KEY}, key=_deletion_order)
+    return commands + [f"del map {MAP} {key}" for key in stale_keys]
 
 
 def _deletion_order(key: str) -> tuple[bool, bool, int, str]:

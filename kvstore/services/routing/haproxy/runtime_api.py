@@ -61,9 +61,9 @@ class Connection:
         """Like ask(), for a few short commands, but blocks the event loop for up to `timeout_s` seconds."""
         self.send(commands)
         deadline, received = time.monotonic() + timeout_s, bytearray()
-        skipped, self._preamble = len(self._preamble), ()
+        preamble_count, self._preamble = len(self._preamble), ()
         try:
-            while received.count(PROMPT) < skipped + len(commands):
+            while received.count(PROMPT) < preamble_count + len(commands):
                 self._socket.settimeout(max(0.0, deadline - time.monotonic()))
                 if not (data := self._socket.recv(READ_BYTES)):
                     raise OSError(CLOSED_EARLY)
@@ -71,7 +71,7 @@ class Connection:
             self._socket.setblocking(False)
         except OSError as error:
             raise self._failed(error) from None
-        return _split(received)[skipped:][: len(commands)]
+        return _split(received)[preamble_count:][: len(commands)]
 
     def send(self, commands: Sequence[str]) -> None:
         """Sends up to COMMANDS_PER_WRITE commands. Call receive() next."""
@@ -84,12 +84,12 @@ class Connection:
     async def receive(self, count: int) -> list[str]:
         """Returns the responses to the `count` commands that send() has sent."""
         loop, received = asyncio.get_running_loop(), bytearray()
-        skipped, self._preamble = len(self._preamble), ()
+        preamble_count, self._preamble = len(self._preamble), ()
         try:
             async with asyncio.timeout(ANSWER_TIMEOUT_S):
                 if self._unsent:
                     await loop.sock_sendall(self._socket, self._unsent)
-                while received.count(PROMPT) < skipped + count:
+                while received.count(PROMPT) < preamble_count + count:
                     if not (data := await loop.sock_recv(self._socket, READ_BYTES)):
                         raise OSError(CLOSED_EARLY)
                     received += data
@@ -97,7 +97,7 @@ class Connection:
             raise self._failed(OSError(f"no response within {ANSWER_TIMEOUT_S:g} s")) from None
         except OSError as error:
             raise self._failed(error) from None
-        return _split(received)[skipped:][:count]
+        return _split(received)[preamble_count:][:count]
 
     def _failed(self, error: OSError) -> ProxyError:
         self.close()

@@ -14,9 +14,10 @@ from kvstore.services.routing.setting_warnings import Setting
 
 MAX_LOGGED = 10  # commands or services in one log line
 ANSWER_DELAY_S = 0.01
-"""Seconds to wait before reading responses to early commands. HAProxy writes each response separately. A reader that
-woke up for each response would take CPU time from HAProxy between the commands, and so delay the first requests to a
-new server."""
+"""Seconds to wait before reading responses to the commands that update() has sent directly (early commands). HAProxy
+writes each response separately. A reader that woke up for each response would take CPU time from HAProxy between the
+commands, and so delay the first requests to a new server.
+"""
 
 log = logging.getLogger(__name__)
 
@@ -64,12 +65,14 @@ class HaproxyUpdater(ProxyUpdater):
         """Returns the commands for one backend. A server's drain time starts when this process first sees that the
         server is unwanted, so it starts over when this process restarts."""
         now, drain_s = asyncio.get_running_loop().time(), self._drain_s
-        before = self._unwanted_since.get(backend, {})
-        since = self._unwanted_since[backend] = {
-            name: before.get(name, now) for name in unwanted(current, desired)
+        previous_times = self._unwanted_since.get(backend, {})
+        unwanted_times = self._unwanted_since[backend] = {
+            name: previous_times.get(name, now) for name in unwanted(current, desired)
         }
         expired = [
-            name for name, started_at in since.items() if drain_s is not None and now - started_at >= drain_s
+            name
+            for name, started_at in unwanted_times.items()
+            if drain_s is not None and now - started_at >= drain_s
         ]
         return plan(
             backend, current, desired, expired=expired, unusable=unusable, options=self._server_options
@@ -79,17 +82,17 @@ class HaproxyUpdater(ProxyUpdater):
         self, commands: Sequence[str], answers: Sequence[str], *, warns: bool = True
     ) -> list[str]:
         """Logs the commands from _plan() that took effect, and returns those that HAProxy rejected."""
-        done, refused = [], []
+        applied_commands, rejected_commands = [], []
         for command, answer in zip(commands, answers, strict=True):
             if reason := refusal(command, answer):
-                refused.append(command)
+                rejected_commands.append(command)
                 if warns:
                     self.warn_once(f"HAProxy refused {command!r}: {reason}")
             # Deletions and shutdowns are repeated while a server is in use, and would flood the log.
             elif IN_USE not in answer and not command.startswith("shutdown "):
-                done.append(command)
-        log_commands(done)
-        return refused
+                applied_commands.append(command)
+        log_commands(applied_commands)
+        return rejected_commands
 
 
 def log_commands(commands: Sequence[str]) -> None:

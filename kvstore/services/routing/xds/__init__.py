@@ -1,7 +1,7 @@
 """An xDS control plane: tells Envoy and gRPC clients which instances are ready, over aggregated streams (ADS).
 
 Resources, pure
-  kinds.py         the four kinds of resources, and snapshots of them
+  kinds.py         the four kinds of resources (clusters, endpoints, listeners, routes), and snapshots of them
   endpoints.py     the ClusterLoadAssignment of a service
   resources.py     its cluster, route and listeners
   catalogue.py     keeps the resources of all services, makes snapshots of them, and wakes the streams

@@ -107,7 +107,7 @@ def _control_plane(client: Client) -> dict[str, Any]:
 
 def _tls(client: Client) -> dict[str, Any]:
     host = split_address(client.servers[0])[0]
-    trusted = {
+    validation_context = {
         "trusted_ca": {"filename": client.ca_file},
         "match_typed_subject_alt_names": [
             {"san_type": kind, "matcher": {"exact": split_address(server)[0]}}
@@ -115,7 +115,7 @@ def _tls(client: Client) -> dict[str, Any]:
             for kind in ("DNS", "IP_ADDRESS")
         ],
     }
-    context: dict[str, Any] = {"alpn_protocols": ["h2"], "validation_context": trusted}
+    context: dict[str, Any] = {"alpn_protocols": ["h2"], "validation_context": validation_context}
     if client.cert_file:
         context["tls_certificates"] = [
             {

@@ -30,8 +30,10 @@ its cluster, and a cluster is not deleted before the last route to it."""
 
 
 class Catalogue:
-    """Builds and caches the resources, and notifies the streams of changes. Snapshots are live views with a journal, so
-    a change to an instance costs the same however many services exist."""
+    """Builds and caches the resources, and notifies the streams of changes. A snapshot is a live view instead of a
+    copy, and a journal (kinds.py) lists the changed names, so a change to an instance costs the same however many
+    services exist.
+    """
 
     def __init__(
         self, only: Sequence[str] = (), listeners: Sequence[EnvoyListener] = (), *, prefers_zone: bool = False
@@ -39,9 +41,12 @@ class Catalogue:
         """The services in `only` have resources even if they have no instances."""
         self._prefers_zone = prefers_zone
         self._routes: RouteTable | None = None  # None until the first update
-        self._named = {*only, *(listener.service for listener in listeners if listener.service)}
-        self._referenced: set[str] = set()  # services that a route or the command line names
-        self._unused: dict[str, None] = {}  # oldest first
+        self._command_line_services = {
+            *only,
+            *(listener.service for listener in listeners if listener.service),
+        }
+        self._referenced_services: set[str] = set()  # services that a route or the command line names
+        self._unused_services: dict[str, None] = {}  # oldest first
         self._is_http2: dict[str, bool] = {}
         self._instances: dict[str, Sequence[Instance]] = {}
         self._assignments: dict[str, dict[str, Resource]] = {}  # by service, then by zone
@@ -57,13 +62,16 @@ class Catalogue:
         """Applies a change. This is a DirectoryUpdate, and the instances must have IP addresses."""
         if directory.routes is not self._routes:
             self._routes = directory.routes
-            referenced = self._named.union(directory.routes.owners.values())
-            changed, self._referenced = {*changed, *(referenced ^ self._referenced)}, referenced
+            referenced = self._command_line_services.union(directory.routes.owners.values())
+            changed, self._referenced_services = (
+                {*changed, *(referenced ^ self._referenced_services)},
+                referenced,
+            )
             self._set(Kind.ROUTE, all_routes(directory.routes))
         for service in changed:
             self._put(service, directory.services.get(service, ()))
-        while len(self._unused) > MAX_UNUSED:
-            self._remove(next(iter(self._unused)))
+        while len(self._unused_services) > MAX_UNUSED:
+            self._remove(next(iter(self._unused_services)))
         for notify in self.listeners:
             notify()
 
@@ -75,7 +83,7 @@ class Catalogue:
         return {**self._resources, Kind.ENDPOINTS: assignments}
 
     def _put(self, service: str, instances: Sequence[Instance]) -> None:
-        is_used = bool(instances) or service in self._referenced
+        is_used = bool(instances) or service in self._referenced_services
         if service not in self._instances:
             if not is_used:
                 return
@@ -88,16 +96,16 @@ class Catalogue:
             self._set(Kind.CLUSTER, cluster(service, is_http2=is_http2))
         self._instances[service], self._assignments[service] = instances, {}
         self.journals[Kind.ENDPOINTS].add(service)
-        self._unused.pop(service, None)
+        self._unused_services.pop(service, None)
         if not is_used:
-            self._unused[service] = None
+            self._unused_services[service] = None
 
     def _set(self, kind: Kind, new: Resource) -> None:
         self._resources[kind][new.name] = new
         self.journals[kind].add(new.name)
 
     def _remove(self, service: str) -> None:
-        for by_service in (self._unused, self._is_http2, self._instances, self._assignments):
+        for by_service in (self._unused_services, self._is_http2, self._instances, self._assignments):
             del by_service[service]
         for resources in self._resources.values():
             del resources[service]

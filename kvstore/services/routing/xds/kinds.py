@@ -16,7 +16,7 @@ from itertools import islice
 _TYPE = "type.googleapis.com/envoy.config."
 EVERYTHING = "*"  # the name that subscribes to all resources of a kind
 MAX_NAMES = 10_000  # names that a client may subscribe to, per kind and stream
-JOURNAL_LENGTH = 1024  # changes; a client that is further behind is compared with all resources
+JOURNAL_LENGTH = 1024  # in changes; for a client that is further behind, all resources are compared
 
 
 class Kind(StrEnum):
@@ -30,8 +30,9 @@ class Kind(StrEnum):
 
     @property
     def is_full_state(self) -> bool:
-        """Whether a state-of-the-world reply of this kind lists all resources, so that clients delete those it lacks.
-        Replies of the other kinds may contain only what has changed."""
+        """Whether a state-of-the-world reply of this kind lists all resources, so that a client deletes every resource
+        that the reply omits. Replies of the other kinds may contain only what has changed.
+        """
         return self in (Kind.CLUSTER, Kind.LISTENER)
 
     @property

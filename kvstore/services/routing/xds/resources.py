@@ -1,12 +1,12 @@
 """Makes the cluster, the route and the listeners of a service. Pure.
 
-They are all named after the service: the listener `web` refers to the route `web`, which refers to the cluster `web`
-and its endpoints `web`. A gRPC client that dials xds:///web subscribes to the listener `web`. Envoy subscribes to
-all listeners, and gets those that open a port. These listeners are named SERVICE@ADDRESS, which cannot be the name of a
-service. An Envoy with static listeners can refer to the routes and clusters by name.
+These resources are all named after the service: the listener `web` refers to the route `web`, which refers to the
+cluster `web` and its endpoints `web`. A gRPC client that dials xds:///web subscribes to the listener `web`. Envoy
+subscribes to all listeners, and gets those that open a port. These listeners are named SERVICE@ADDRESS, which cannot be
+the name of a service. An Envoy with static listeners can refer to the routes and clusters by name.
 
-The route configuration ALL_ROUTES routes by host and path. Its listeners never change, so a new site drains no
-connection.
+The route configuration ALL_ROUTES routes by host and path. The listeners that use it never change, so adding a route
+does not make Envoy drain any connection.
 """
 
 from __future__ import annotations
@@ -127,11 +127,11 @@ def all_routes(table: RouteTable) -> Resource:
             continue
         host = config.virtual_hosts.add(name=name, domains=[name, f"{name}."])
         # Envoy tries only one virtual host, so an exact host repeats the routes of its wildcard.
-        for matched, service in table.for_host(name):
+        for host_route, service in table.for_host(name):
             for rule in _add_rules(host, service):
-                if matched.path:
-                    rule.match.path_separated_prefix = matched.path
-                if is_wildcard:  # Envoy's * also matches several labels, so they are counted
+                if host_route.path:
+                    rule.match.path_separated_prefix = host_route.path
+                if is_wildcard:  # Envoy's * also matches several labels, so a regex checks their number
                     label = "[!-,/-~-]+"  # ASCII without the dot, which needs fewer instructions than [^.]
                     labels = rule.match.headers.add(name=":authority").string_match.safe_regex
                     labels.regex = f"{label}(?:[.]{label}){{{dots}}}(?:[.](?::[0-9]*)?)?"
@@ -140,9 +140,9 @@ def all_routes(table: RouteTable) -> Resource:
 
 def _add_rules(host: route_pb2.VirtualHost, service: str) -> list[Any]:
     """Adds one rule for safe methods and one for all other methods. Both match every path."""
-    safe = _add_rule(host, service, RETRY_ON_SAFE)
-    safe.match.headers.add(name=":method").string_match.safe_regex.regex = SAFE_METHODS
-    return [safe, _add_rule(host, service, RETRY_ON)]
+    safe_rule = _add_rule(host, service, RETRY_ON_SAFE)
+    safe_rule.match.headers.add(name=":method").string_match.safe_regex.regex = SAFE_METHODS
+    return [safe_rule, _add_rule(host, service, RETRY_ON)]
 
 
 def _add_rule(host: route_pb2.VirtualHost, service: str, retry_on: str) -> Any:
@@ -173,12 +173,12 @@ def envoy_listener(wanted: EnvoyListener) -> Resource:
     listener = listener_pb2.Listener(name=wanted.name)
     listener.address.socket_address.address = wanted.host
     listener.address.socket_address.port_value = wanted.port
-    chain = listener.filter_chains.add().filters.add()
+    network_filter = listener.filter_chains.add().filters.add()
     if wanted.is_tcp:
         proxy = tcp_proxy_pb2.TcpProxy(stat_prefix=wanted.service, cluster=wanted.service)
         proxy.idle_timeout.FromMilliseconds(0)  # no timeout; Envoy's default is an hour
-        chain.name = "envoy.filters.network.tcp_proxy"
-        chain.typed_config.CopyFrom(_any(proxy))
+        network_filter.name = "envoy.filters.network.tcp_proxy"
+        network_filter.typed_config.CopyFrom(_any(proxy))
     else:
         manager = _http_manager(wanted.service or ALL_ROUTES)
         _set_forwarding_headers(manager)
@@ -187,13 +187,13 @@ def envoy_listener(wanted: EnvoyListener) -> Resource:
         manager.http_protocol_options.ignore_http_11_upgrade.add().safe_regex.regex = "[^Ww].*"
         manager.http_protocol_options.allow_custom_methods = True
         # If the instance closes the connection (flag UC), other proxies respond with 502 instead of Envoy's 503.
-        closed = manager.local_reply_config.mappers.add(status_code={"value": 502})
-        closed.filter.response_flag_filter.flags.append("UC")
+        closed_mapper = manager.local_reply_config.mappers.add(status_code={"value": 502})
+        closed_mapper.filter.response_flag_filter.flags.append("UC")
         # nginx and simple health checks use HTTP/1.0 by default, which does not require a Host header.
         manager.http_protocol_options.accept_http_10 = True
         manager.http_protocol_options.default_host_for_http_10 = wanted.service or "unknown.invalid"
-        chain.name = "envoy.filters.network.http_connection_manager"
-        chain.typed_config.CopyFrom(_any(manager))
+        network_filter.name = "envoy.filters.network.http_connection_manager"
+        network_filter.typed_config.CopyFrom(_any(manager))
     return resource(wanted.name, _encoded(listener))
 
 

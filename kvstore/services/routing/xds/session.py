@@ -80,10 +80,10 @@ class Session:
         """Serves the stream until the client closes it. An invalid request aborts the stream with an error status."""
         wake = asyncio.Event()
         self._catalogue.listeners.add(wake.set)
-        reading = asyncio.ensure_future(self._read(requests, wake))
+        read_task = asyncio.ensure_future(self._read(requests, wake))
         try:
-            await self._write(reading, wake)
-            await reading
+            await self._write(read_task, wake)
+            await read_task
         except Malformed as error:
             log.warning("%s: %s", self._client, error)
             await self._context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
@@ -93,9 +93,9 @@ class Session:
             await self._context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, text)
         finally:
             self._catalogue.listeners.discard(wake.set)
-            reading.cancel()
+            read_task.cancel()
             with contextlib.suppress(asyncio.CancelledError, Exception):
-                await reading
+                await read_task
             if self._is_identified:
                 log.info("%s has disconnected", self._client)
 

@@ -19,8 +19,9 @@ from kvstore.services.routing.xds.subscriptions import Subscription
 
 MAX_ERROR_CHARACTERS = 2000
 MAX_WARMING_S = 1.0
-"""How long routes are held back until Envoy has the endpoints of a new cluster. Envoy responds with 503 to requests for
-such a cluster. The limit matters only if Envoy rejects the cluster."""
+"""How long routes are held back until Envoy has the endpoints of a new cluster. Until then the cluster is *warming*,
+and Envoy responds with 503 to requests for it. The limit matters only if Envoy rejects the cluster.
+"""
 
 
 class Stream:
@@ -33,7 +34,7 @@ class Stream:
         self.variant = variant
         self._subscriptions: dict[Kind, Subscription] = {}
         self._reply_count = 0
-        self._warming: set[str] = set()  # new clusters whose endpoints have not been sent
+        self._warming_clusters: set[str] = set()  # new clusters whose endpoints have not been sent
         self._warming_until = 0.0
 
     def receive(self, request: Any, now: float) -> Nack | None:
@@ -79,7 +80,7 @@ class Stream:
                 # After a cluster changes, Envoy waits for the cluster's endpoints, even if they are unchanged.
                 self._subscriptions[Kind.ENDPOINTS].send_again(subscription.changed)
             if kind is Kind.CLUSTER and subscription.is_wildcard and subscription.nonce:
-                self._warming.update(name for name in subscription.changed if name in snapshot[kind])
+                self._warming_clusters.update(name for name in subscription.changed if name in snapshot[kind])
                 self._warming_until = now + MAX_WARMING_S
             self._reply_count += 1
             reply.nonce = subscription.nonce = str(self._reply_count)
@@ -88,7 +89,7 @@ class Stream:
 
     def _is_warming(self, now: float) -> bool:
         if now >= self._warming_until:
-            self._warming.clear()
+            self._warming_clusters.clear()
         elif (endpoints := self._subscriptions.get(Kind.ENDPOINTS)) is not None:
-            self._warming = {name for name in self._warming if name not in endpoints.sent}
-        return bool(self._warming)
+            self._warming_clusters = {name for name in self._warming_clusters if name not in endpoints.sent}
+        return bool(self._warming_clusters)

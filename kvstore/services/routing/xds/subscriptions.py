@@ -111,9 +111,11 @@ class Subscription(ABC):
         if len(self.names) > MAX_NAMES:
             raise TooManyNames
         self.requested = {name for name in self.requested | added | removed if self.wants(name)}
-        forgotten = added | removed
+        forgotten_names = added | removed
         self.sent = {
-            name: version for name, version in self.sent.items() if self.wants(name) and name not in forgotten
+            name: version
+            for name, version in self.sent.items()
+            if self.wants(name) and name not in forgotten_names
         }
 
     def send_again(self, names: Iterable[str]) -> None:
@@ -125,9 +127,9 @@ class Subscription(ABC):
 
     def next_reply(self, resources: Mapping[str, Resource], journal: Journal | None, now: float) -> Any:
         """Returns the reply to send now, without a nonce, and records it as sent. Returns None if no reply is due."""
-        touched = self._touched(journal) if journal else None
-        if touched is not None and not (touched and self.kind.is_full_state):
-            return self._partial_reply(resources, touched & self.names)
+        candidate_names = self._possibly_changed_names(journal) if journal else None
+        if candidate_names is not None and not (candidate_names and self.kind.is_full_state):
+            return self._partial_reply(resources, candidate_names & self.names)
         wanted = dict.fromkeys(self.sent.keys() | self.requested, ABSENT)  # name -> version
         wanted |= {name: resources[name].version if name in resources else ABSENT for name in self.names}
         if self.is_wildcard:
@@ -146,13 +148,15 @@ class Subscription(ABC):
             name: version for name, version in self.sent.items() if version != ABSENT or name in self.names
         }
         self.requested, self.is_reply_due = set(), False
-        existing = [resources[name] for name in sorted(wanted) if wanted[name] != ABSENT]
-        gone = [name for name in sorted(changed) if wanted[name] == ABSENT]
+        existing_resources = [resources[name] for name in sorted(wanted) if wanted[name] != ABSENT]
+        absent_names = [name for name in sorted(changed) if wanted[name] == ABSENT]
         return self.make_reply(
-            [resource for resource in existing if resource.name in changed], gone, existing
+            [resource for resource in existing_resources if resource.name in changed],
+            absent_names,
+            existing_resources,
         )
 
-    def _touched(self, journal: Journal) -> set[str] | None:
+    def _possibly_changed_names(self, journal: Journal) -> set[str] | None:
         """Returns the only names that can differ from what was sent, or None if all names must be compared."""
         position, self.position = self.position, journal.position
         if position is None or self.requested or self.is_reply_due or self.backoff.until or self.held_until:
@@ -220,8 +224,8 @@ class DeltaSubscription(Subscription):
             self.kind.is_full_state and not request.resource_names_subscribe
         )
         self.change(request)
-        known = request.initial_resource_versions
-        self.sent = {name: version for name, version in known.items() if self.wants(name)}
+        client_versions = request.initial_resource_versions
+        self.sent = {name: version for name, version in client_versions.items() if self.wants(name)}
 
     def change(self, request: Any) -> None:
         added, removed = set(request.resource_names_subscribe), set(request.resource_names_unsubscribe)
@@ -237,6 +241,6 @@ class DeltaSubscription(Subscription):
             type_url=self.kind, system_version_info=version_of(changed, gone), removed_resources=gone
         )
         for resource in changed:
-            added = reply.resources.add(name=resource.name, version=resource.version)
-            added.resource.type_url, added.resource.value = self.kind, resource.body
+            entry = reply.resources.add(name=resource.name, version=resource.version)
+            entry.resource.type_url, entry.resource.value = self.kind, resource.body
         return reply
