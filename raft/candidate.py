@@ -67,7 +67,8 @@ def step(raft: Raft, message: Message) -> None:
         if raft.role == Role.CANDIDATE:
             record_vote(raft, message.sender, granted=message.granted)
     elif isinstance(message, PreVoteResponse):
-        # A grant carries the requested term. With any other term it answers an older request (Xraft 33).
+        # A grant carries the requested term. A grant with any other term answers an older request, and must not be
+        # counted (bug 33 of Xraft).
         expected_term = raft.term + 1 if message.granted else raft.term
         if raft.role == Role.PRE_CANDIDATE and message.term == expected_term:
             record_vote(raft, message.sender, granted=message.granted)

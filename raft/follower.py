@@ -24,8 +24,11 @@ from raft.types import EntriesLost, Role
 if TYPE_CHECKING:
     from raft.raft import Raft
 
-HEARTBEATS_MIN = 50  # heartbeat intervals to observe a leader before its silence can start an early election
-WINDOW_HEARTBEATS = 3000  # a gap between heartbeats is remembered for 1-2 windows (5-10 minutes by default)
+# A follower observes a new leader for this many heartbeat intervals before silence can start an early election.
+HEARTBEATS_MIN = 50
+# The length of a window. A gap between heartbeats is remembered for one to two windows, which is 5 to 10 minutes by
+# default.
+WINDOW_HEARTBEATS = 3000
 
 
 def step(raft: Raft, message: Message) -> None:
@@ -85,8 +88,9 @@ def append(raft: Raft, message: AppendEntries) -> None:
 
 
 def resume_appends(raft: Raft) -> None:
-    """Asks for the ignored entries as soon as the backlog is gone. The request is a heartbeat response, which makes the
-    leader check for lost appends. Its context is 0, so that it confirms no read."""
+    """Asks again for the entries that append() ignored because of a backlog, once that backlog is gone. The request is
+    a heartbeat response, which makes the leader check for lost appends. The response's context is 0, so that the leader
+    does not count it toward confirming a read."""
     if raft.log.is_backlogged(raft.config.log_backpressure_bytes):
         return
     raft.has_ignored_append = False
@@ -186,7 +190,8 @@ class LeaderSilence:
         return f"<LeaderSilence limit={self.limit}>"
 
     def follow_another(self) -> None:
-        """Starts observing a new leader. Earlier gaps are kept, because this node may have caused them."""
+        """Starts observing a new leader. The gaps observed under earlier leaders are kept, because their cause may be
+        this node's own host or network."""
         self._followed_ticks = 0
 
     def heard(self, gap: int) -> None:

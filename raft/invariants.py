@@ -1,7 +1,8 @@
 """Raft's invariants, for tests to check after every event. check_state checks one node, check_delta one step of a node,
-and ClusterHistory all nodes together. A failure names the invariant, the node and the values.
+and ClusterHistory all nodes together. A failure names the invariant, the node and the values. The indexes in I2 are
+attributes of RaftLog (log.py).
 
- I1  match < next for every follower, and match never decreases while a leader leads
+ I1  match < next in every follower's Progress, and match never decreases while a leader leads
  I2  base ≤ applied ≤ applying ≤ committed ≤ last, and base ≤ durable ≤ writing ≤ last; stored ≤ applied and durable
  I3  the term and the commit index never decrease, and the vote never changes within a term
  I4  a term has at most one leader
@@ -114,7 +115,8 @@ class ClusterHistory:
 
     leaders: dict[Term, NodeID] = field(default_factory=dict)
     committed: dict[Index, tuple[Term, bytes]] = field(default_factory=dict)  # each entry's term and data
-    committed_in: dict[Index, Term] = field(default_factory=dict)  # the term of the first commit
+    # The term in which each entry was first committed.
+    committed_in: dict[Index, Term] = field(default_factory=dict)
     highest: Index = 0  # the highest commit index of any node
     _checked: dict[NodeID, Index] = field(default_factory=dict)  # the last index checked on each node
 
@@ -129,17 +131,17 @@ class ClusterHistory:
         self._check_committed(raft)
 
     def became_leader(self, raft: Raft) -> None:
-        """Checks I6 when a node becomes leader, back to 200 entries before the highest commit index. Compacted entries
+        """Checks I6 when a node becomes leader, for the last 200 committed entries. Compacted entries
         are not checked: the state machine holds them."""
         log = raft.log
         for index in range(max(log.first_index, self.highest - 200), self.highest + 1):
             term = log.term(index)
             if self.committed_in.get(index, raft.term) >= raft.term:
                 continue
-            expected = self.committed[index][0]
-            if term != expected:
+            expected_term = self.committed[index][0]
+            if term != expected_term:
                 raise InvariantViolated(
-                    f"I6 n{raft.id}@{raft.term} leads without committed {index}@{expected} (has {term})"
+                    f"I6 n{raft.id}@{raft.term} leads without committed {index}@{expected_term} (has {term})"
                 )
 
     def restarted(self, node: NodeID) -> None:
@@ -153,11 +155,11 @@ class ClusterHistory:
         first = max(checked, log.stored) + 1
         for index in range(first, log.committed + 1):
             entry = log.entry(index)
-            known = self.committed.setdefault(index, (entry.term, entry.data))
+            first_commit = self.committed.setdefault(index, (entry.term, entry.data))
             self.committed_in.setdefault(index, raft.term)
-            if known != (entry.term, entry.data):
+            if first_commit != (entry.term, entry.data):
                 raise InvariantViolated(
-                    f"I5 n{raft.id}@{raft.term} commits {entry}, committed before as {index}@{known[0]}"
+                    f"I5 n{raft.id}@{raft.term} commits {entry}, committed before as {index}@{first_commit[0]}"
                 )
         self._checked[raft.id] = log.committed
         self.highest = max(self.highest, log.committed)

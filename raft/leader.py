@@ -1,8 +1,9 @@
 """The behavior of the leader: it replicates its log, commits what a quorum has written, serves reads, and steps down
 when it does not hear from a quorum.
 
-step() and propose() send no entries. flush(), which has_ready() calls, sends each follower the entries that it lacks.
-One pass of the driver therefore costs one message per follower, however many proposals and responses it handled.
+step() and propose() send no entries. Instead, RawNode.has_ready() calls flush(), which sends each follower the entries
+that it lacks. One pass of the driver therefore costs one message per follower, however many proposals and responses it
+handled.
 """
 
 from __future__ import annotations
@@ -40,8 +41,8 @@ def start_leading(raft: Raft) -> None:
         own.match = raft.log.durable
     first_uncommitted = raft.log.committed + 1
     if first_uncommitted <= raft.log.last_index:
-        inherited = raft.log.slice(first_uncommitted, raft.log.last_index, bytes_max=1 << 62)
-        raft.uncommitted_bytes = sum(len(entry.data) for entry in inherited)
+        inherited_entries = raft.log.slice(first_uncommitted, raft.log.last_index, bytes_max=1 << 62)
+        raft.uncommitted_bytes = sum(len(entry.data) for entry in inherited_entries)
     append(raft, [b""])
 
 
@@ -75,7 +76,7 @@ def _append_config(raft: Raft, conf: ConfState, context: bytes) -> EntryID:
             if node == raft.id:
                 progress.match = raft.log.durable
         if node not in old_voters:
-            raft.progress[node].recent_active = True  # gives it one election timeout to respond
+            raft.progress[node].recent_active = True  # the node gets one election timeout to respond
     for node in [node for node in raft.progress if node not in members]:
         del raft.progress[node]
     if raft.transfer_to not in conf.voters:
@@ -87,7 +88,8 @@ def _append_config(raft: Raft, conf: ConfState, context: bytes) -> EntryID:
 
 
 def _config_committed(raft: Raft) -> None:
-    """Leaves a joint configuration. Transfers leadership if this node is no longer a voter (thesis 4.2.2)."""
+    """Acts once the newest configuration is committed: leaves it if it is joint, and otherwise transfers leadership if
+    this node is no longer a voter (thesis 4.2.2)."""
     conf = raft.log.conf
     if raft.log.conf_index > raft.log.committed:
         return
@@ -95,7 +97,8 @@ def _config_committed(raft: Raft) -> None:
         if conf.auto_leave:
             _append_config(raft, membership.leave_joint(conf), b"")
     elif raft.id not in conf.voters:
-        # A transfer saves the others an election timeout. If it takes that long, tick() steps down.
+        # A transfer spares the other nodes from waiting for an election timeout. If the transfer itself takes that
+        # long, tick() makes this node step down.
         transfer_to_longest_log(raft)
 
 
@@ -231,8 +234,8 @@ def committed_index(conf: ConfState, match: Callable[[NodeID], Index]) -> Index:
     a node holds."""
     if not conf.voters_outgoing:
         return _committed(conf.voters, match) or 0
-    halves = [_committed(conf.voters, match), _committed(conf.voters_outgoing, match)]
-    return min((index for index in halves if index is not None), default=0)
+    index_per_voter_set = [_committed(conf.voters, match), _committed(conf.voters_outgoing, match)]
+    return min((index for index in index_per_voter_set if index is not None), default=0)
 
 
 def _handle_read_acknowledgement(raft: Raft, message: HeartbeatResponse) -> None:
@@ -351,9 +354,9 @@ def send_stored(raft: Raft, wanted: StoredEntries, entries: list[Entry]) -> None
 
 
 def _check_for_loss(raft: Raft, node: NodeID, progress: Progress) -> None:
-    """Sends an empty append that follows the last entry sent. A follower that has missed any of the sent entries
-    rejects the append, and is then probed. If the last entry sent is compacted, the leader probes immediately to find
-    out whether the follower needs a snapshot."""
+    """Checks whether earlier appends were lost, by sending an empty append that follows the last entry sent. A follower
+    that has missed any of the sent entries rejects the append, and is then probed. If the last entry sent is compacted,
+    the leader probes immediately to find out whether the follower needs a snapshot."""
     if progress.state != ProgressState.REPLICATE:
         return
     prev_index = progress.next - 1

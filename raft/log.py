@@ -3,9 +3,10 @@
     base ≤ applied ≤ applying ≤ committed ≤ last            base ≤ durable ≤ writing ≤ last
 
 Entries up to `stored` are only on disk, to save memory. They are applied and durable, so only followers still need
-them. The driver reads them on request.
+them. The driver reads them on request. `base` is the index before the first entry. `applying` and `writing` are the
+last indexes that were handed to the driver to apply and to write.
 
-committed may be ahead of durable: a quorum has the entry on disk, and this node need not be part of that quorum.
+`committed` may be ahead of `durable`: a quorum has the entry on disk, and this node need not be part of that quorum.
 Invariants: indices have no gaps, terms never decrease, and no entry up to committed is ever truncated.
 
 Classes that are instantiated for every put have a handwritten __init__. mypyc compiles a handwritten __init__, whereas
@@ -150,8 +151,8 @@ class RaftLog:
         return in_force
 
     def possible_confs(self) -> Iterator[ConfState]:
-        """Yields the configurations that may turn out to be the committed configuration. They run from the newest back
-        to the last configuration that is known to be committed."""
+        """Yields the configurations that may end up in force, depending on which uncommitted entries survive. They are
+        yielded newest first, ending with the last configuration that is known to be committed."""
         for index, conf in reversed(self.configs):
             yield conf
             if index <= self.committed:
@@ -339,7 +340,7 @@ class RaftLog:
         self.stored = index
 
     def restore(self, index: Index, term: Term, conf: ConfState) -> None:
-        """Replaces the whole log with a received snapshot. No old entry is kept (ScyllaDB 9551)."""
+        """Replaces the whole log with a received snapshot. No old entry is kept (see ScyllaDB bug 9551)."""
         assert index > self.committed, f"a snapshot at {index} is behind committed {self.committed}"
         self._entries.clear()
         self._terms, self._bytes = Terms(), 0
@@ -358,46 +359,47 @@ class Terms:
     """The terms of consecutive entries that are not in memory. Terms never decrease, so a log has few distinct
     terms."""
 
-    __slots__ = ("_lasts", "_terms")
+    __slots__ = ("_last_indexes", "_terms")
 
     def __init__(self) -> None:
-        self._lasts: list[Index] = []  # the last index of each term
+        self._last_indexes: list[Index] = []  # the last index of each term
         self._terms: list[Term] = []
 
     @property
     def last_index(self) -> Index:
         """The index of the last entry, or 0 if there are no entries."""
-        return self._lasts[-1] if self._lasts else 0
+        return self._last_indexes[-1] if self._last_indexes else 0
 
     def add(self, last: Index, term: Term) -> None:
         """Records that the entries after `last_index`, up to `last`, belong to this term."""
         if self._terms and self._terms[-1] == term:
-            self._lasts[-1] = last
+            self._last_indexes[-1] = last
         else:
-            self._lasts.append(last)
+            self._last_indexes.append(last)
             self._terms.append(term)
 
     def at(self, index: Index) -> Term:
-        return self._terms[bisect_left(self._lasts, index)]
+        return self._terms[bisect_left(self._last_indexes, index)]
 
     def last_of(self, index: Index) -> Index:
         """Returns the last index that has the same term as the entry at `index`."""
-        return self._lasts[bisect_left(self._lasts, index)]
+        return self._last_indexes[bisect_left(self._last_indexes, index)]
 
     def last_up_to(self, term: Term) -> Index:
         """Returns the last index whose term is at most `term`, or 0 if there is none."""
         return max(
-            (last for last, entry_term in zip(self._lasts, self._terms) if entry_term <= term), default=0
+            (last for last, entry_term in zip(self._last_indexes, self._terms) if entry_term <= term),
+            default=0,
         )
 
     def remove_to(self, index: Index) -> None:
         """Removes the entries up to and including index."""
-        count = bisect_left(self._lasts, index + 1)
-        del self._lasts[:count], self._terms[:count]
+        count = bisect_left(self._last_indexes, index + 1)
+        del self._last_indexes[:count], self._terms[:count]
 
     def truncate_to(self, index: Index) -> None:
         """Removes the entries after index."""
-        count = bisect_left(self._lasts, index)
-        if count < len(self._lasts):
-            self._lasts[count] = index
-            del self._lasts[count + 1 :], self._terms[count + 1 :]
+        count = bisect_left(self._last_indexes, index)
+        if count < len(self._last_indexes):
+            self._last_indexes[count] = index
+            del self._last_indexes[count + 1 :], self._terms[count + 1 :]

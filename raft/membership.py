@@ -5,7 +5,7 @@ configuration in its log as soon as the entry is appended, committed or not (the
 one if the entry is truncated; raft/log.py keeps the list. The quorums of two successive configurations always overlap:
 
     add or remove one voter           C_old ─────────────► C_new
-    change several voters             C_old ─► C_old,new ─► C_new      (joint; left as soon as it is committed)
+    change several voters             C_old ─► C_old,new ─► C_new      (C_old,new is joint, and ends once committed)
     change learners only              C_old ─────────────► C_new      (the voters are the same)
 
 A joint configuration needs a majority of each of its two sets of voters (thesis 4.3).
@@ -87,7 +87,7 @@ def apply_changes(conf: ConfState, changes: Sequence[Change]) -> ConfState:
         voters=_row(voters),
         voters_outgoing=conf.voters,
         learners=_row(learners - old),
-        # These still vote as old voters until the joint configuration is left.
+        # Demoted voters keep voting in the outgoing set, and become learners when the joint configuration is left.
         learners_next=_row(learners & old),
         auto_leave=True,
     )
@@ -99,7 +99,7 @@ def leave_joint(conf: ConfState) -> ConfState:
 
 
 def overlap(old: ConfState, new: ConfState) -> bool:
-    """Whether `new` may follow `old`: every majority of one shares a node with every majority of the other."""
+    """Whether `new` may follow `old`: every majority of `old` shares a node with every majority of `new`."""
     if not old.voters:
         return True  # old is the EMPTY_CONF of a joining node
     if old.voters_outgoing:
@@ -143,6 +143,7 @@ def decode(data: bytes) -> tuple[ConfState, bytes]:
 
 
 def _row(nodes: set[NodeID]) -> tuple[NodeID, ...]:
+    """Returns node IDs in the form that ConfState stores: a sorted tuple."""
     return tuple(sorted(nodes))
 
 

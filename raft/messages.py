@@ -54,7 +54,8 @@ class VoteResponse:
 
 @dataclass(slots=True, init=False)
 class AppendEntries:
-    """Carries the entries that directly follow prev_index@prev_term, and the leader's commit index."""
+    """Carries the entries that directly follow the entry with index `prev_index` and term `prev_term`, and the leader's
+    commit index."""
 
     sender: NodeID
     to: NodeID
@@ -120,8 +121,8 @@ class AppendResponse:
 
 @dataclass(slots=True)
 class Heartbeat:
-    """Asserts leadership. `commit` is never above what this follower has acknowledged. `context` is the number of a
-    read round, or 0."""
+    """Asserts leadership. `commit` is never above what this follower has acknowledged. `context` identifies the round
+    of linearizable reads that the response confirms (reads.py), or is 0."""
 
     sender: NodeID
     to: NodeID

@@ -1,4 +1,4 @@
-"""RawNode, the interface between a node and its driver.
+"""RawNode, the interface between a node and its driver. The driver is the code that does all I/O for the node.
 
 The driver calls tick(), step() and propose(), and then (DESIGN.md has the reasons):
   1. While has_ready() returns True, it calls ready().
@@ -218,8 +218,12 @@ class RawNode(Raft):
 
     def _hard_state_changed(self) -> bool:
         """Compares fields, because this runs several times for each put and building a HardState is slower."""
-        known = self._hard_state
-        return self.log.committed != known.commit or self.term != known.term or self.vote != known.vote
+        last_reported = self._hard_state
+        return (
+            self.log.committed != last_reported.commit
+            or self.term != last_reported.term
+            or self.vote != last_reported.vote
+        )
 
     def ready(self) -> Ready:
         """Returns the work that has_ready() found. It is not returned again."""
@@ -238,13 +242,13 @@ class RawNode(Raft):
         ready.messages_after_persist, self.messages_after_persist = self.messages_after_persist, []
         ready.committed = log.next_committed(bytes_max=self.config.max_committed_bytes_per_ready)
         if ready.committed and self.role == Role.LEADER:
-            freed = sum(len(entry.data) for entry in ready.committed)
-            self.uncommitted_bytes = max(0, self.uncommitted_bytes - freed)
+            committed_bytes = sum(len(entry.data) for entry in ready.committed)
+            self.uncommitted_bytes = max(0, self.uncommitted_bytes - committed_bytes)
         ready.read_states, self.read_states = self.read_states, []
         ready.reads_failed, self.reads_failed = self.reads_failed, []
         ready.to_read, self.to_read = self.to_read, []
-        known = self._soft_state
-        if known.leader_id != self.leader_id or known.role != self.role:
+        last_reported = self._soft_state
+        if last_reported.leader_id != self.leader_id or last_reported.role != self.role:
             self._soft_state = ready.soft_state = SoftState(self.leader_id, self.role)
         last = ready.entries[-1] if ready.entries else None
         last_id = EntryID(last.term, last.index) if last is not None else None
@@ -254,10 +258,10 @@ class RawNode(Raft):
     def persisted(self, number: int) -> None:
         """Reports that Ready `number` and all earlier ones are on disk."""
         while self._pending_writes and self._pending_writes[0].number <= number:
-            writing = self._pending_writes.popleft()
-            if writing.last is not None:
-                self.log.mark_durable(writing.last)
-            state = writing.hard_state
+            pending_write = self._pending_writes.popleft()
+            if pending_write.last is not None:
+                self.log.mark_durable(pending_write.last)
+            state = pending_write.hard_state
             if state is not None:
                 self.durable_term = max(self.durable_term, state.term)
                 if self.role == Role.CANDIDATE and state.term == self.term and state.vote == self.id:

@@ -1,9 +1,10 @@
 """What the leader knows about one follower, and whether it may send to it.
 
     PROBE      `next` is a guess. One message is sent at a time, until a response confirms the guess.
-    REPLICATE  `next` is confirmed. Entries are sent before earlier ones are acknowledged, within a window.
+    REPLICATE  `next` is confirmed. Entries are sent before earlier ones are acknowledged, up to a limit.
     SNAPSHOT   the follower needs entries that the log no longer holds. Nothing is sent until it has the snapshot.
 
+`match` is the last index known to be replicated on the follower, and `next` is the first index to send.
 Invariants: match < next. match never decreases while the leader leads, in whatever order replies arrive.
 """
 

@@ -1,9 +1,9 @@
 """The state of one node, its role changes and its votes. The modules follower, candidate and leader implement the
 roles.
 
-Every message enters through step(), which compares terms first: a higher term makes this node a follower, and a lower
-term is answered only so that its sender learns the current term. Peers' messages are untrusted: an invalid message is
-dropped. Assertions check this node's own state and stay on in production.
+Every message enters through step(), which compares terms first: a higher term makes this node a follower, and a message
+with a lower term is answered only so that its sender learns the current term. Peers' messages are untrusted: an invalid
+message is dropped. Assertions check this node's own state and stay on in production.
 """
 
 from __future__ import annotations
@@ -45,7 +45,8 @@ class Config:
     max_inflight_bytes: int = 64 << 20
     max_uncommitted_bytes: int = 256 << 20
     max_committed_bytes_per_ready: int = 8 << 20
-    # A lower limit requires a driver that reads entries from its disk (Ready.to_read).
+    # The default is unlimited. A lower limit requires a driver that reads evicted entries from its disk
+    # (Ready.to_read).
     max_log_bytes_in_memory: int = 1 << 62
     # Above this many bytes of entries in memory, a node accepts no new entries until it has applied and written the
     # committed entries.
@@ -100,7 +101,8 @@ class Raft:
         self.progress: dict[NodeID, Progress] = {}
         self.followers: list[tuple[NodeID, Progress]] = []
         self.followers_of: tuple[ConfState | None, dict[NodeID, Progress] | None] = (None, None)
-        """`followers` and `followers_of` cache the result of leader.followers()."""
+        """`followers` caches the result of leader.followers(). `followers_of` is the cache key: the configuration and
+        the progress table from which the result was computed."""
         self.reads = LeaderReads()
         self.uncommitted_bytes = 0
         self.transfer_to: NodeID = NOBODY
@@ -112,7 +114,7 @@ class Raft:
         self.messages_after_persist: list[Message] = []
         self.read_states: list[ReadState] = []
         self.reads_failed: list[int] = []
-        self.restored: SnapshotMeta | None = None
+        self.restored: SnapshotMeta | None = None  # a received snapshot that the driver must install
         self.to_read: list[StoredEntries] = []
         self.reset_election_timeout()
 
@@ -129,7 +131,8 @@ class Raft:
     # Sending
 
     def send(self, message: Message) -> None:
-        """Sends a message that depends only on the term. It goes out immediately if the term is on disk."""
+        """Sends a message that promises no durable state other than the term. The message goes out immediately if the
+        term is on disk, and otherwise after the pending write."""
         if self.durable_term == self.term:
             self.messages.append(message)
         else:
@@ -148,14 +151,14 @@ class Raft:
 
     def _set_role(self, role: Role, leader_id: NodeID) -> None:
         old, self.role = self.role, role
-        moved = leader_id != self.leader_id
-        if moved:
+        leader_changed = leader_id != self.leader_id
+        if leader_changed:
             self.silence.follow_another()
         self.leader_id = leader_id
-        if moved and self.forwarded_reads:
+        if leader_changed and self.forwarded_reads:
             self.reads_failed += sorted(self.forwarded_reads)
             self.forwarded_reads.clear()
-        if old != role or moved:
+        if old != role or leader_changed:
             self.emit(f"{old.name.lower()} => {role.name.lower()} leader={leader_id}")
 
     def _reset(self, term: Term) -> None:
@@ -245,11 +248,11 @@ class Raft:
         The leader's failure is only a guess. If the guess is wrong, followers that still hear from the leader reject
         the pre-vote, and the next heartbeat makes this node a follower again. The voters campaign one tick apart, so
         that they do not split the vote."""
-        gone = self.leader_id
+        failed_leader = self.leader_id
         if self.role != Role.FOLLOWER:
             return
         self.become_follower(self.term, NOBODY)
-        others = [voter for voter in membership.voters_of(self.conf) if voter != gone]
+        others = [voter for voter in membership.voters_of(self.conf) if voter != failed_leader]
         if self.id not in others:
             return
         turn = others.index(self.id)  # this node's position in the order in which the voters campaign
@@ -314,7 +317,7 @@ class Raft:
 
     def _answer_lower_term(self, message: Message) -> None:
         """Tells a deposed leader or a pre-candidate the current term. Without this response, a node that rejoins with a
-        higher term would be ignored forever (etcd 8525, raft-rs 42)."""
+        higher term would be ignored forever (etcd bug 8525, raft-rs bug 42)."""
         if isinstance(message, AppendEntries | Heartbeat | InstallSnapshot):
             if self.config.check_quorum or self.config.pre_vote:
                 self.send(AppendResponse(self.id, message.sender, self.term, 0))
@@ -333,7 +336,7 @@ class Raft:
 
     def _answer_pre_vote(self, request: PreVoteRequest) -> None:
         """Responds to a pre-vote request. A grant carries the requested term, and a rejection carries this node's term.
-        The candidate drops responses with any other term."""
+        The candidate does not count responses with any other term."""
         free = (
             request.term > self.term
             or self.vote == request.sender

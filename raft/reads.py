@@ -2,7 +2,7 @@
 
 The leader records its commit index, confirms with a round of heartbeats that it still leads, and then answers. Round
 numbers are never reused within a term, and a heartbeat response carries both the term and the round number, so a late
-response cannot confirm a newer round (etcd 20418).
+response cannot confirm a newer round (see etcd bug 20418).
 """
 
 from __future__ import annotations
@@ -55,14 +55,14 @@ class LeaderReads:
 
     def acknowledge(self, node: NodeID, number: int, *, leader: NodeID, conf: ConfState) -> list[ReadRound]:
         """Counts the node's answer for round `number` and all earlier ones. Returns the rounds that it confirmed."""
-        confirmed = 0
+        confirmed_count = 0
         for at, round_ in enumerate(self._rounds):
             if round_.number > number:
                 break
             round_.acknowledged.add(node)
             if membership.has_quorum(conf, {leader, *round_.acknowledged}):
-                confirmed = at + 1
-        done, self._rounds = self._rounds[:confirmed], self._rounds[confirmed:]
+                confirmed_count = at + 1
+        done, self._rounds = self._rounds[:confirmed_count], self._rounds[confirmed_count:]
         return done
 
     def close(self) -> list[tuple[NodeID, int]]:

@@ -1,14 +1,15 @@
-"""The driver of the Raft node. It writes, sends and applies what raft/ decides, in passes called turns. Pure.
+"""The driver of the Raft node. It writes, sends and applies what the raft package decides, in passes called turns.
+Pure.
 
     requests, peers' messages, completed disk writes ─► _turn():
         1. propose the turn's writes as one entry, here or through the leader, and request one read index for its reads
-        2. take a Ready, and send the messages that need not wait for the disk
+        2. take a Ready (the node's pending work), and send the messages that need not wait for the disk
         3. give its entries to the write-ahead log
         4. apply committed entries, and complete the writes and reads that waited for them
     When the log reports a Ready as durable, the messages that depend on it are sent.
 
 proposals.py does step 1 for writes and reads.py for reads.
-raft/ decides which messages wait for the disk: they are in a separate list in each Ready.
+The raft package decides which messages wait for the disk: they are in a separate list in each Ready.
 Everything runs on the event loop's thread. The clock and the timers are passed in, so that the simulator can replace
 them.
 """
@@ -59,9 +60,9 @@ from raft.membership import members_of
 
 @dataclass(frozen=True)
 class DriverOptions:
-    """The driver's timeouts and limits. Trimming keeps a tail of the log for slow followers. The log is trimmed when it
-    holds `trim_commands` (--snapshot-count) more commands than that tail, or more than twice `tail_bytes_max`
-    (log_trimming.py)."""
+    """The driver's timeouts and limits. Trimming deletes old log entries, but keeps the most recent ones, the tail, for
+    slow followers. The log is trimmed when it holds `trim_commands` (--snapshot-count) more commands than that tail, or
+    more than twice `tail_bytes_max` (log_trimming.py)."""
 
     request_timeout_s: float = 7.0
     election_timeout_s: float = 1.0
@@ -117,11 +118,11 @@ class Driver:
         """Creates the driver for a recovered node.
 
         `install_snapshot` replaces the machine's state in the background, and calls its second argument once the new
-        state is durable. `send_snapshot` sends a snapshot in the background, and tells its second argument whether the
-        snapshot arrived. See Outbox for `all_know_authors`. `report` receives exceptions that waiters' callbacks
-        raise. An exception in the driver itself must stop the member: it propagates to the caller, or goes to `fail` if
-        the caller is the event loop. `log_sizes` holds samples of (index, log bytes up to that index) for the entries
-        applied before this start."""
+        state is durable. `send_snapshot` sends a snapshot in the background, and then calls its second argument with a
+        flag that says whether the snapshot arrived. See Outbox for `all_know_authors`. `report` receives exceptions
+        that waiters' callbacks raise. An exception in the driver itself must stop the member: it propagates to the
+        caller, or goes to `fail` if the caller is the event loop. `log_sizes` holds samples of (index, log bytes up to
+        that index) for the entries applied before this start."""
         self.node = node
         self.machine = machine
         self.member_id = member_id
@@ -154,7 +155,8 @@ class Driver:
             options.request_timeout_s, max(options.election_timeout_s / 2, 0.05), first_read_context
         )
         self._held_notices: list[Message] = []
-        """Commit notices, to be sent after this turn's replies to clients, or together with any other message."""
+        """Messages that only announce a new commit index. They are sent after this turn's replies to clients, or
+        together with any other message."""
         self._scheduled = False  # a turn will run in this iteration of the event loop
         self._stopped = False
         self._after_persist: dict[int, list[Message]] = {}
@@ -162,9 +164,9 @@ class Driver:
         self._persisted_to = 0
         self._unapplied: collections.deque[Entry] = collections.deque()
         """Committed entries, oldest first."""
-        self._unwritten: list[Ready] | None = None
+        self._postponed_readies: list[Ready] | None = None
         """While a snapshot is being installed: the Ready objects to write afterwards, beginning with the snapshot's."""
-        self._time = machine.scheduler.time_slice()
+        self._time_slice = machine.scheduler.time_slice()
         """The state machine's time slice for this iteration of the event loop, which may include several turns."""
         retention = LogRetention(
             trim_commands=options.trim_commands,
@@ -291,7 +293,8 @@ class Driver:
         if messages:
             self.heard_at[messages[0].sender] = self._now()
         if self.snapshots_in_check:
-            # Rejecting an append would make the leader send the whole snapshot again.
+            # Raft does not know about the received snapshot yet, so it would reject an append. The leader would then
+            # send the whole snapshot again.
             messages = [message for message in messages if type(message) is not AppendEntries]
         step = self.node.step
         try:
@@ -405,8 +408,9 @@ class Driver:
             self._fail(error)
 
     def _turn(self) -> None:
-        """Runs one turn. A direct call leaves `_scheduled` unchanged: otherwise a second chain of scheduled turns would
-        start, and continue for as long as the state machine has work."""
+        """Runs one turn. This method does not reset `_scheduled`, because it is also called directly while a turn is
+        scheduled. After a reset, wake() would schedule a second turn, and each of the two would keep scheduling a
+        successor for as long as the state machine has work."""
         if self._stopped:
             return
         if self.outbox.filling or self.proposals.forwarded:
@@ -415,18 +419,19 @@ class Driver:
         if self.reads.joining and node.leader_id:
             node.read_index(self.reads.start(self._now()))
         if self._read_entries:
-            read, self._read_entries = self._read_entries, []
-            for requested, entries in read:
+            finished_reads, self._read_entries = self._read_entries, []
+            for requested, entries in finished_reads:
                 node.entries_read(requested, entries)
         while node.has_ready():
             self._handle_ready()
-        has_more = self._time.left <= 0  # if the time slice is used up, the work continues in another turn
+        # If the time slice is used up, the work continues in another turn.
+        has_more = self._time_slice.left <= 0
         if not has_more:
-            self._time.start()
-            if self._unapplied and self._unwritten is None:
+            self._time_slice.start()
+            if self._unapplied and self._postponed_readies is None:
                 self._apply()
             has_more = self.machine.turn()
-            self._time.spend()
+            self._time_slice.spend()
         if has_more:
             self.wake()
         for hook in self.on_turn:
@@ -448,10 +453,10 @@ class Driver:
                 self._notify_config(entry, applied=False)
         if ready.messages:  # before the local write, so that the followers' disks start earlier
             self._send(ready.messages)
-        if self._unwritten is None:
+        if self._postponed_readies is None:
             self._write(ready)
         else:
-            self._unwritten.append(ready)
+            self._postponed_readies.append(ready)
         if ready.committed:
             self._unapplied.extend(ready.committed)
         for requested in ready.to_read:
@@ -466,20 +471,22 @@ class Driver:
 
     def _write(self, ready: Ready) -> None:
         """Submits a Ready to the log, and sends the messages that depend on it once it is durable."""
-        dependent = ready.messages_after_persist
-        if ready.must_sync or (dependent and self._after_persist):
-            self._after_persist[ready.number] = dependent
+        dependent_messages = ready.messages_after_persist
+        if ready.must_sync or (dependent_messages and self._after_persist):
+            self._after_persist[ready.number] = dependent_messages
             if self._log.submit(ready):
                 self._mark_durable(ready.number)
         elif self._after_persist:
-            # No message depends on this Ready. The node counts it as persisted together with the next write.
+            # An earlier write is pending, and no message depends on this Ready. The node counts the Ready as persisted
+            # together with the next write.
             if ready.hard_state is not None:
                 self._log.defer_hard_state(ready.number, ready.hard_state)
         else:
-            # Nothing has to be written: after a restart the leader tells this node the commit index again.
+            # At most the commit index has changed, and it need not be written: after a restart the leader tells this
+            # node the commit index again.
             self.node.persisted(ready.number)
-            if dependent:
-                self._transport.send(dependent)
+            if dependent_messages:
+                self._transport.send(dependent_messages)
 
     def _send(self, messages: list[Message]) -> None:
         """Sends messages to peers. If all of them are commit notices, they are held until the responses to clients have
@@ -511,35 +518,36 @@ class Driver:
         written, but heartbeats are answered."""
         self._unapplied.clear()
         self.trimmer.retention.restart()
-        self._unwritten = []
+        self._postponed_readies = []
         self._install_snapshot(meta, self._installed)
 
     def _installed(self) -> None:
-        unwritten, self._unwritten = self._unwritten, None
-        if self._stopped or unwritten is None:
+        postponed_readies, self._postponed_readies = self._postponed_readies, None
+        if self._stopped or postponed_readies is None:
             return
         self.node.applied_to(self.machine.applied_index)
         self.proposals.snapshot_installed(*self.machine.last_batch(self.member_id))
         self._config_waiters.installed(self.machine.applied_index)
-        for ready in unwritten:
+        for ready in postponed_readies:
             self._write(ready)
         self._answer_reads()
         self.wake()
 
     def _apply(self) -> None:
         """Applies committed entries while there is time, then answers the reads that waited for them."""
-        unapplied, machine, time = self._unapplied, self.machine, self._time
+        unapplied, machine, time_slice = self._unapplied, self.machine, self._time_slice
         last_applied = 0
-        while unapplied and time.left > 0 and self._flushes.backlog_bytes < self._backlog_bytes_max:
+        while unapplied and time_slice.left > 0 and self._flushes.backlog_bytes < self._backlog_bytes_max:
             entry = unapplied[0]
             self._apply_one(entry)
             if machine.applied_index >= entry.index:  # otherwise a large entry is partly applied
                 unapplied.popleft()
                 last_applied = entry.index
-            time.spend()
+            time_slice.spend()
         if last_applied:
             self.node.applied_to(last_applied)
-            if self.node.messages:  # a follower can now request the entries that it had no room for
+            # A follower that ignored entries because of its backlog is requesting them again.
+            if self.node.messages:
                 self.wake()
         self._answer_reads()
         if unapplied and self._flushes.backlog_bytes >= self._backlog_bytes_max:
@@ -563,7 +571,7 @@ class Driver:
         outcomes = self.machine.apply(entry.index, entry.term, data)
         if self.machine.applied_index < entry.index:  # a later call applies the rest of this large entry
             return
-        # The trailing AUTHORS command does not count towards --snapshot-count.
+        # The trailing AUTHORS command has no outcome, so len(outcomes) keeps it out of --snapshot-count.
         self.trimmer.retention.commands += header.command_count if outcomes is None else len(outcomes)
         self.trimmer.retention.bytes += len(data)
         if is_own and outcomes is not None:
@@ -572,7 +580,8 @@ class Driver:
     def _apply_config(self, entry: Entry) -> None:
         conf = apply_config(self.machine, entry)
         self._notify_config(entry, applied=True)
-        # A configuration follows an unapplied one only if the leader is reverting a change.
+        # A later configuration of the same term was appended before this entry was applied. Unless this configuration
+        # is joint, that happens only when the leader reverts the change.
         log = self.node.log
         is_reverted = log.conf_index > entry.index and log.term(log.conf_index) == entry.term
         self._config_waiters.applied(entry, is_joint=bool(conf.voters_outgoing), is_reverted=is_reverted)

@@ -1,5 +1,5 @@
 """Makes all members prepare a large deletion before it is proposed (state/apply/deletions.py), so that applying it does
-not block other writes. Pure.
+not block other writes. To prepare a deletion, a member collects the affected keys in the background. Pure.
 
     prepare() ─► queue ─► all members prepare ─► all are ready, or the wait times out ─► propose()
 
@@ -58,16 +58,16 @@ class LargeDeletions:
         request = PrepareDeletions()
         for start, end, lease in selections:
             request.selections.add(start=start, end=end, lease=lease)
-        awaited = set(membership.peers(self._driver.node.conf, self._driver.member_id))
+        pending_peers = set(membership.peers(self._driver.node.conf, self._driver.member_id))
 
         def responded(peer: int, response: bytes | None, problem: Exception | None) -> None:
-            awaited.discard(peer)
+            pending_peers.discard(peer)
 
         def await_others() -> None:
             deadline = began + 2 * (self._now() - began) + ROUND_TRIP_S
-            self._poll_until(lambda: not awaited, deadline, self._propose)
+            self._poll_until(lambda: not pending_peers, deadline, self._propose)
 
-        for peer in sorted(awaited):
+        for peer in sorted(pending_peers):
             self._peers.request(
                 peer,
                 PeerMessage.PREPARE_DELETIONS,
@@ -85,9 +85,10 @@ class LargeDeletions:
 
     def serve(self, payload: bytes, reply: Callable[[bytes], None]) -> None:
         """Prepares the deletions that another member requests, then responds."""
-        requested = PrepareDeletions.FromString(payload).selections
+        requested_selections = PrepareDeletions.FromString(payload).selections
         selections = [
-            Selection(selection.start, selection.end or None, selection.lease) for selection in requested
+            Selection(selection.start, selection.end or None, selection.lease)
+            for selection in requested_selections
         ]
         self._prepare_locally(selections, partial(reply, b""))
 

@@ -15,7 +15,7 @@ WARN_AFTER_S: Final = 5.0  # an election takes one or two seconds
 
 
 def log_end(last: EntryID) -> str:
-    """Describes the end of the log, so that operators can find the member with the most recent log, which has every
+    """Describes the end of the log, so that operators can compare the members' logs. The most recent log has every
     acknowledged write."""
     return f"term {last.term}, entry {last.index}"
 

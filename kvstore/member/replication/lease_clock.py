@@ -4,10 +4,10 @@ its lease because of the cluster's own trouble. Pure.
 There are two kinds of trouble:
 
 stall    The leader makes no progress: its process does not run, it hears from no quorum, or it cannot apply committed
-         entries, as with a full write buffer. It could not remove a lease either, so the clock stops for the whole
-         stall, however long that takes.
-delay    The cluster works, but some member is slow to serve a renewal, or a login or announcement that has to precede
-         one. The member reports the delay to the leader, whose clock then stops for about as long. Clients can cause
+         entries, as with a full write buffer. A stalled leader cannot remove leases in any case, so the clock stops for
+         the whole stall, however long that takes.
+delay    The cluster works, but some member is slow to serve a renewal, or a login or announcement that must precede a
+renewal. The member reports the delay to the leader, whose clock then stops for about as long. Clients can cause
          delays, so these stops are limited by a budget. The end of a stall and a slow election count as delays too,
          because clients need time to reconnect.
 
@@ -32,14 +32,15 @@ TOLERATED_MIN_S: Final = 0.2
 """Stalls and delays of up to this many seconds, or two heartbeat intervals if that is longer, do not stop the clock.
 Clients renew early enough to absorb them."""
 RECOVERY_S: Final = 1.0
-"""The most seconds for which the clock stays stopped after a delay. This covers a client's pause between attempts."""
+"""The maximum number of seconds for which the clock stays stopped after a delay. This covers a client's pause between
+attempts."""
 STOP_MAX_S: Final = 10.0
-"""The most seconds for which a single report stops the clock."""
+"""The maximum number of seconds for which a single report stops the clock."""
 BUDGET_S: Final = 60.0
 BUDGET_PER_S: Final = 0.5
-"""Delays may stop the clock for BUDGET_S plus this fraction of the elapsed time. Continuous delays thus stop it for
-two minutes, after which it runs at half speed. Two minutes are enough to check a full queue of passwords at the default
-bcrypt cost."""
+"""Delays may stop the clock for BUDGET_S plus the fraction BUDGET_PER_S of the elapsed time. Continuous delays thus
+stop it for two minutes, after which it runs at half speed. Two minutes are enough for a member to verify the passwords
+of a full queue of logins at the default bcrypt cost."""
 LOGGED_FROM_S: Final = 2.0
 """Stops that are shorter than this many seconds are not logged."""
 
@@ -63,7 +64,8 @@ class LeaseClock:
         self._total_stopped_s = 0.0
         """The total duration of all stops, as of the last tick."""
         self._runs_until = math.inf
-        """The real time at which the clock stops unless tick() is called, as when the process is paused."""
+        """The real time at which the clock stops unless tick() is called first. The clock therefore also stops while
+        the process is paused."""
         self._delayed_until = 0.0
         self._reported_until = 0.0
         """The end of the last delay that this member has reported, including the time to recover from it."""
@@ -93,8 +95,8 @@ class LeaseClock:
         self._wait_starts[self._last_wait_id] = self._now()
         return self._last_wait_id
 
-    def end_wait(self, wait: int) -> None:
-        del self._wait_starts[wait]
+    def end_wait(self, wait_id: int) -> None:
+        del self._wait_starts[wait_id]
 
     def report_delay(self, delay_s: float, next_report_s: float = 0.0) -> None:
         """Reports that this member has delayed a request on which a renewal depends. `next_report_s` is the time until
@@ -149,11 +151,11 @@ class LeaseClock:
     def _without_quorum_s(self, now: float) -> float:
         """Returns the seconds since this member last heard from a quorum, or 0 if it never has."""
         driver = self._driver
-        conf, heard = driver.node.conf, {driver.member_id}
-        if has_quorum(conf, heard):
+        conf, responsive_members = driver.node.conf, {driver.member_id}
+        if has_quorum(conf, responsive_members):
             return 0.0
         for member_id in sorted(driver.heard_at, key=lambda peer: -driver.heard_at[peer]):
-            heard.add(member_id)
-            if has_quorum(conf, heard):
+            responsive_members.add(member_id)
+            if has_quorum(conf, responsive_members):
                 return now - driver.heard_at[member_id]
         return 0.0

@@ -22,7 +22,7 @@ from kvstore.shared.author import expired
 
 
 class LeaseExpiry:
-    """Queues expired leases and removes them in batches, announced instances first."""
+    """Queues expired leases and removes them in batches. The leases of announced service instances go first."""
 
     def __init__(
         self,
@@ -37,7 +37,7 @@ class LeaseExpiry:
 
         `end_instance` proposes the removal of a single instance, given (lease ID, command, callback), and notifies
         routers before the entry is committed. It is not used when several instances expire together, because routers
-        may keep routing to such instances (services/routing/view.py)."""
+        may treat a mass expiry as a false alarm and keep routing to those instances (services/routing/view.py)."""
         self._prepare_deletions = prepare_deletions
         self._end_instance = end_instance
         self._driver = driver
@@ -47,9 +47,10 @@ class LeaseExpiry:
         """Number of leases that were removed."""
         self._term = 0
         """The term in which the queued leases have expired."""
-        self._instances: OrderedDict[int, int] = OrderedDict()
-        """Announced instances whose lease has expired and that are not in an entry yet: lease id -> session."""
-        self._leases: OrderedDict[int, int] = OrderedDict()
+        self._expired_instances: OrderedDict[int, int] = OrderedDict()
+        """Announced instances whose lease has expired and that are not in an entry yet: lease ID -> session (the ID of
+        the announcing stream)."""
+        self._expired_leases: OrderedDict[int, int] = OrderedDict()
         """All other expired leases, with session 0."""
         self._in_flight_until = 0.0
         """The time after which the entry in flight is considered lost, or 0 if no entry is in flight."""
@@ -60,8 +61,8 @@ class LeaseExpiry:
         since then."""
         if term != self._term:
             self._term = term
-            self._instances.clear()
-            self._leases.clear()
+            self._expired_instances.clear()
+            self._expired_leases.clear()
             self._in_flight_until = 0.0
         for lease_id in lease_ids:
             lease = self._machine.lessor.get(lease_id)
@@ -70,13 +71,14 @@ class LeaseExpiry:
             if not session and self._machine.deletions.is_large(keys):
                 self._prepare_deletions([keys], partial(self._prepared, lease_id))
             else:
-                (self._instances if session else self._leases)[lease_id] = session
+                (self._expired_instances if session else self._expired_leases)[lease_id] = session
         self._propose_next()
 
     def _prepared(self, lease_id: int) -> None:
-        """Queues a prepared lease at the front, because members keep a prepared deletion only briefly."""
-        self._leases[lease_id] = 0
-        self._leases.move_to_end(lease_id, last=False)
+        """Called when the members have collected the keys of a large lease for deletion. Queues the lease at the front,
+        because members keep those keys only briefly."""
+        self._expired_leases[lease_id] = 0
+        self._expired_leases.move_to_end(lease_id, last=False)
         self._propose_next_if_leader()
 
     def _propose_next(self) -> None:
@@ -86,8 +88,8 @@ class LeaseExpiry:
         expire = LeaseExpire(leader=self._driver.member_id, term=self._term)
         # Instances go first and in larger entries, because clients are still routed to them.
         budget = self._machine.scheduler.budget
-        if not self._fill_command(self._instances, budget.bulk_items, expire):
-            self._fill_command(self._leases, budget.items, expire)
+        if not self._fill_command(self._expired_instances, budget.bulk_items, expire):
+            self._fill_command(self._expired_leases, budget.items, expire)
         count = len(expire.IDs)
         if not count:
             return

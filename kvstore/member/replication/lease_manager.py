@@ -4,8 +4,9 @@
     renewal ─► read index confirms leadership ─► new deadline, in the leader's memory only
 
 The state machine (kvstore/member/state/lessor.py) holds the leases and, on the leader, their deadlines. The remaining
-TTLs are periodically replicated as checkpoints for the next leader. Deadlines are times of the lease clock
-(lease_clock.py), whereas the timeouts of requests are in real time.
+TTLs are periodically replicated as checkpoints for the next leader. Lease deadlines are measured by the lease clock,
+which stops while the cluster cannot accept renewals (lease_clock.py), whereas the timeouts of requests are in real
+time.
 """
 
 from __future__ import annotations
@@ -39,7 +40,8 @@ from raft import Role
 
 _LEASE_ID: Final = struct.Struct(">q")
 _RESPONSE: Final = struct.Struct(">bq")
-"""The response to a forwarded request: one of the following statuses, and milliseconds if the lease was found."""
+"""The response to a forwarded request: one of the following statuses and, if the lease was found, its TTL or remaining
+time in milliseconds."""
 _FOUND: Final = 1
 _NOT_FOUND: Final = 0
 _RETRY: Final = -1
@@ -51,8 +53,8 @@ TIMER_MIN_S: Final = 1e-6
 
 GATHER_S: Final = 0.003
 GATHER_ABOVE: Final = 8
-"""While a client renews more leases than this per batch, all renewals within GATHER_S share one read index. A read
-index costs the cluster as much as renewing a hundred leases."""
+"""While a client renews more leases than this per batch, all renewals that arrive within GATHER_S seconds share one
+read index. A read index costs the cluster as much as renewing a hundred leases."""
 WAITING: Final = -1
 """The value in Renewals.ttls_ms for a renewal that is still pending."""
 
@@ -94,7 +96,7 @@ class LeaseManager:
     ) -> None:
         self._driver = driver
         self._machine = machine
-        self._requests = requests
+        self._peers = requests
         self.clock = clock
         self._now = now
         self._call_later = call_later
@@ -105,20 +107,20 @@ class LeaseManager:
         self.renewed = 0
         self._leading = False
         self._leader_id = 0
-        self._forwarded: dict[Callable[[], None], None] = {}
+        self._pending_retries: dict[Callable[[], None], None] = {}
         """The retry functions of the requests that are waiting for the leader, in order."""
         self._deadlines_term = 0
         """The term for which the lessor's deadlines are valid."""
         self._promoted_term = 0  # the last term in which _promote() was started
         self._timer_at: float | None = None
         """When the earliest timer calls tick()."""
-        self._unconfirmed: list[ReadDone] = []
+        self._awaiting_read_index: list[ReadDone] = []
         """Renewals that wait for the next read index."""
         self._gather_until = 0.0
         self._to_clear: list[tuple[Sequence[Lease], Done]] = []
         """Renewed leases whose checkpoints must be cleared, in groups of at most CHECKPOINTS_MAX, each with the
         callback for its outcome."""
-        self._clearing_entries = 0  # log entries that clear checkpoints and are not applied yet
+        self._clearing_entries = 0  # the number of unapplied log entries that clear checkpoints
         self._are_checkpoints_paused = False
 
     def _role_changed(self, role: Role, leader_id: int) -> None:
@@ -128,14 +130,15 @@ class LeaseManager:
         if leader_id != self._leader_id:
             # The old leader may never respond, and the new one has started the timers of all leases.
             self._leader_id = leader_id
-            waiting, self._forwarded = self._forwarded, {}
+            waiting, self._pending_retries = self._pending_retries, {}
             for retry in waiting:
                 self._call_later(0.0, retry)
         self._start_deadlines()
 
     @property
     def _has_valid_deadlines(self) -> bool:
-        """Whether the lessor's deadlines are valid: this member is leader in the term that promoted the lessor."""
+        """Whether the lessor's deadlines are valid: this member is the leader, and Lessor.promote() has set the
+        deadlines in the current term."""
         return self._leading and self._driver.is_leader and self._driver.term == self._deadlines_term
 
     def _begin_term(self) -> None:
@@ -158,7 +161,8 @@ class LeaseManager:
             yield
 
     def _start_deadlines(self) -> None:
-        """Begins the term if possible, and starts the timers of new leases now rather than at the next tick."""
+        """Calls _begin_term() if this member is a new leader, and starts the timers of new leases now rather than at
+        the next tick."""
         if self._leading and self._deadlines_term != self._driver.term and self._driver.is_leader:
             self._begin_term()
         lessor = self._machine.lessor
@@ -221,8 +225,8 @@ class LeaseManager:
 
     def grace_since(self, lease_id: int, session: int, since: float) -> None:
         """Counts an instance's grace period from `since`, when its stream broke, rather than from when the log entry
-        was applied. If another member is the leader, the period counts from the entry, because members share no
-        clock."""
+        was applied. If another member is the leader, the period counts from when the leader applies the entry, because
+        members share no clock."""
         if self._has_valid_deadlines:
             now = self.clock.now()
             self._machine.lessor.grace_since(lease_id, session, now - (self._now() - since), now)
@@ -268,9 +272,9 @@ class LeaseManager:
         election."""
 
         def responded(response: bytes | None, problem: Exception | None) -> None:
-            if retry not in self._forwarded:
+            if retry not in self._pending_retries:
                 return  # already retried
-            del self._forwarded[retry]
+            del self._pending_retries[retry]
             status = _RETRY
             if problem is None and response is not None and len(response) == _RESPONSE.size:
                 status, milliseconds = _RESPONSE.unpack(response)
@@ -281,8 +285,8 @@ class LeaseManager:
 
         leader = self._driver.leader_id
         if leader:
-            self._forwarded[retry] = None
-            self._requests.request(leader, kind, _LEASE_ID.pack(lease_id), self._timeout_s / 2, responded)
+            self._pending_retries[retry] = None
+            self._peers.request(leader, kind, _LEASE_ID.pack(lease_id), self._timeout_s / 2, responded)
         else:
             self._call_later(RETRY_S, retry)
 
@@ -312,8 +316,8 @@ class LeaseManager:
 
     # Renewals
 
-    def _renew(self, renewals: Renewals, places: Sequence[int], deadline: float) -> None:
-        """Renews some of the leases in `renewals`. `places` are their indexes in `renewals.lease_ids`.
+    def _renew(self, renewals: Renewals, positions: Sequence[int], deadline: float) -> None:
+        """Renews some of the leases in `renewals`. `positions` are their indexes in `renewals.lease_ids`.
 
         The leader renews them after a read index has confirmed its leadership, and any other member forwards them.
         Retries until the deadline."""
@@ -328,20 +332,20 @@ class LeaseManager:
                 if problem is not None:
                     renewals.progressed(renewals, problem)
                 elif self._has_valid_deadlines:
-                    self._renew_confirmed(renewals, places, deadline)
+                    self._renew_confirmed(renewals, positions, deadline)
                 else:
-                    self._renew_later(renewals, places, deadline)
+                    self._renew_later(renewals, positions, deadline)
 
-            self._confirm(confirmed, len(places))
+            self._confirm(confirmed, len(positions))
         else:
-            for place in places:
-                self._forward_renewal(renewals, place, deadline)
+            for position in positions:
+                self._forward_renewal(renewals, position, deadline)
 
     def _confirm(self, confirmed: ReadDone, count: int) -> None:
         """Calls confirmed(None) once a read index shows that this member was still the leader at the time of this call.
         `count` is the number of leases to renew."""
-        self._unconfirmed.append(confirmed)
-        if len(self._unconfirmed) > 1:
+        self._awaiting_read_index.append(confirmed)
+        if len(self._awaiting_read_index) > 1:
             return
         now = self._now()
         if now < self._gather_until:
@@ -352,39 +356,41 @@ class LeaseManager:
             self._gather_until = max(self._gather_until, now) + GATHER_S
 
     def _confirm_gathered(self) -> None:
-        waiting, self._unconfirmed = self._unconfirmed, []
+        waiting, self._awaiting_read_index = self._awaiting_read_index, []
         for confirmed in waiting:
             log.contained(self._driver.read, confirmed)
 
-    def _renew_later(self, renewals: Renewals, places: Sequence[int], deadline: float) -> None:
-        self._call_later(RETRY_S, lambda: self._renew(renewals, places, deadline))
+    def _renew_later(self, renewals: Renewals, positions: Sequence[int], deadline: float) -> None:
+        self._call_later(RETRY_S, lambda: self._renew(renewals, positions, deadline))
 
-    def _forward_renewal(self, renewals: Renewals, place: int, deadline: float) -> None:
+    def _forward_renewal(self, renewals: Renewals, position: int, deadline: float) -> None:
         def done(ttl_ms: int | None, problem: errors.StoreError | None) -> None:
-            renewals.ttls_ms[place] = ttl_ms or NO_LEASE
+            renewals.ttls_ms[position] = ttl_ms or NO_LEASE
             renewals.progressed(renewals, None)
 
         self._forward(
             PeerMessage.RENEW,
-            renewals.lease_ids[place],
+            renewals.lease_ids[position],
             done,
-            lambda: self._renew(renewals, (place,), deadline),
+            lambda: self._renew(renewals, (position,), deadline),
         )
 
-    def _renew_confirmed(self, renewals: Renewals, places: Sequence[int], deadline: float) -> None:
+    def _renew_confirmed(self, renewals: Renewals, positions: Sequence[int], deadline: float) -> None:
         """Renews leases after leadership was confirmed. The renewal of an expired lease waits until the lease is
         removed, and then reports that it does not exist."""
         lease_ids, ttls_ms = renewals.lease_ids, renewals.ttls_ms
-        results = self._machine.lessor.renew([lease_ids[place] for place in places], self.clock.now())
+        results = self._machine.lessor.renew(
+            [lease_ids[position] for position in positions], self.clock.now()
+        )
         expired: list[int] = []
         with_checkpoint: list[int] = []
-        for place, ttl_ms in zip(places, results, strict=True):
+        for position, ttl_ms in zip(positions, results, strict=True):
             if ttl_ms >= 0:
-                ttls_ms[place] = ttl_ms
+                ttls_ms[position] = ttl_ms
             elif ttl_ms == EXPIRED:
-                expired.append(place)
+                expired.append(position)
             else:
-                with_checkpoint.append(place)
+                with_checkpoint.append(position)
         self.renewed += len(results) - len(expired) - len(with_checkpoint) - results.count(NO_LEASE)
         if expired:
             self._renew_later(renewals, expired, deadline)
@@ -393,17 +399,18 @@ class LeaseManager:
         if len(expired) + len(with_checkpoint) < len(results):
             renewals.progressed(renewals, None)
 
-    def _clear_checkpoints(self, renewals: Renewals, places: Sequence[int], deadline: float) -> None:
-        """Clears the leases' checkpoints through the log, and renews the leases once that entry is applied. No read
-        index is needed, because an entry of this term that commits after the request also confirms leadership.
+    def _clear_checkpoints(self, renewals: Renewals, positions: Sequence[int], deadline: float) -> None:
+        """Clears the leases' checkpoints through the log, and renews the leases once that entry is applied. The next
+        leader would otherwise use the outdated checkpoints. No read index is needed, because an entry of this term that
+        commits after the request also confirms leadership.
 
         The entry is proposed even if a member that is too old for checkpoints has joined since they were written. That
         member then stops at the entry. This is accepted so that the leader never acknowledges a renewal that the next
         leader would not know about."""
         lessor, term = self._machine.lessor, self._deadlines_term
         leases: list[Lease] = []
-        for place in places:
-            lease = lessor.get(renewals.lease_ids[place])
+        for position in positions:
+            lease = lessor.get(renewals.lease_ids[position])
             assert lease is not None, "renew() has just found it"
             lessor.clear_checkpoint(lease)
             leases.append(lease)
@@ -415,9 +422,9 @@ class LeaseManager:
                 for lease in leases:
                     lessor.checkpoint_cleared(lease, done=applied)
             if is_valid and applied:
-                self._renew_confirmed(renewals, places, deadline)
+                self._renew_confirmed(renewals, positions, deadline)
             else:
-                self._renew_later(renewals, places, deadline)
+                self._renew_later(renewals, positions, deadline)
 
         if not self._to_clear and not self._clearing_entries:
             self._call_later(0.0, self._propose_clearing)

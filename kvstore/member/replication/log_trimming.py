@@ -16,7 +16,8 @@ from kvstore.member.state.machine import StateMachine
 from kvstore.member.wal.writer import WalWriter
 from raft import NOBODY, Index, NodeID, RawNode, Term, membership
 
-# A mark is an index at which the log can be cut (LogRetention). One is added after this many commands or bytes.
+# A mark is an index up to which the log can be trimmed (LogRetention). A mark is added after this many commands or
+# bytes.
 MARK_COMMANDS: Final = 1_000
 MARK_BYTES: Final = 1 << 20
 STANDSTILL_S: Final = 30.0
@@ -25,6 +26,7 @@ INSTALL_S: Final = 600.0
 """Replaces STANDSTILL_S while a follower installs a snapshot, because it reports no progress during that time.
 Installing 2 GB can take 47 s on a busy host."""
 NOTICE_EVERY_S: Final = 1.0
+"""The seconds between notices, which tell the other members how much of the log followers need (FollowerNeeds)."""
 NOTICE_VALID_S: Final = 5.0
 NOTHING: Final = (1 << 64) - 1
 """An index above all others. As a needed index, it means that no entry is needed."""
@@ -85,18 +87,20 @@ class LogTrimmer:
         for follower in needs.delivered(now):
             node.report_snapshot(follower, True)
         unarchived_bytes = self._unarchived_bytes
-        archived: Index | None = NOTHING
+        archived_index: Index | None = NOTHING
         if unarchived_bytes:
-            # Keep the last archived entry too: the archive uses it to verify that the log continues.
-            archived = max(0, self.archived_index - 1) if node.is_leader else None
-        needed = needs.first_needed(node.matches(), node.commit, now, archived)
-        # Replaying a log that is larger than the database takes longer than sending another snapshot.
+            # Keep the last archived entry too: the archive uses it to verify that the log is a continuation of the
+            # archived entries.
+            archived_index = max(0, self.archived_index - 1) if node.is_leader else None
+        needed_index = needs.first_needed(node.matches(), node.commit, now, archived_index)
+        # For a follower that is catching up, keep at most as much log as the size of the database. Replaying a larger
+        # log would take longer than sending another snapshot.
         needed_bytes_max = max(
             self._machine.space.stored_bytes if needs.is_catching_up else 0, unarchived_bytes
         )
         self.retention.applied_to(self._machine.applied_index)
-        cut = self.retention.cut(self._machine.durable_index, needed, needed_bytes_max)
-        self._trim_to = max(self._trim_to, cut)
+        last_removable_index = self.retention.cut(self._machine.durable_index, needed_index, needed_bytes_max)
+        self._trim_to = max(self._trim_to, last_removable_index)
         last = min(self._trim_to, node.first_index + self._machine.scheduler.budget.bulk_items)
         if last >= node.first_index:
             node.compact(last)
@@ -111,9 +115,9 @@ class LogTrimmer:
 
 
 class LogRetention:
-    """Decides where to trim the log so that a tail remains. The tail is measured in commands and bytes, which vary by
-    entry, so the log is cut only at marks: indexes recorded with the number of commands and bytes applied up to
-    them."""
+    """Decides where to trim the log so that a tail remains. The tail is measured in commands and bytes, but entries
+    hold varying amounts of both. The log is therefore trimmed only at marks. A mark records an index, and the total
+    number of commands and bytes applied up to that index."""
 
     def __init__(
         self,
@@ -123,7 +127,7 @@ class LogRetention:
         tail_bytes_max: int,
         mark_commands: int = MARK_COMMANDS,
     ) -> None:
-        """The log is cut when it holds more than `tail_commands` + `trim_commands` commands, or more than twice
+        """The log is trimmed when it holds more than `tail_commands` + `trim_commands` commands, or more than twice
         `tail_bytes_max`."""
         # Running totals over all applied entries. Only their differences between marks matter.
         self.commands = 0
@@ -188,16 +192,15 @@ class FollowerNeeds:
     sends a snapshot, it sends a notice on every tick, because the first notice still contains the follower's old index,
     and any notice may be lost.
 
-    A snapshot is committed state, whoever sends it. A new leader therefore waits for a transfer from the previous
-    leader instead of starting its own.
+    A snapshot is committed state, whoever sends it. If the previous leader is still sending a snapshot, a new leader
+    therefore waits for that transfer instead of starting another.
 
-    An index in this class is the last index that a follower has.
+    A needed index in this class is the last index that a follower already has: the follower needs the entries after it.
     """
 
     def __init__(self) -> None:
-        self._progress: dict[
-            NodeID, tuple[Index, float]
-        ] = {}  # by follower: (last index, time it was reached)
+        # For each follower: its last index, and the time at which it reached that index.
+        self._progress: dict[NodeID, tuple[Index, float]] = {}
         self._sending_to: dict[NodeID, Index] = {}  # followers to which this member is sending a snapshot
         self._awaited: dict[NodeID, Index] = {}  # followers that are receiving another member's snapshot
         self._catching_up: set[NodeID] = set()  # followers that are still catching up after a snapshot
@@ -252,7 +255,7 @@ class FollowerNeeds:
 
         On the leader, `matches` holds each follower with its match index. `archived` is the index after which the
         archive still needs the log. It is None on a member that is not the leader: such a member learns that index only
-        from notices, but may become the next one to write the archive."""
+        from notices, but must keep the entries, because it may become the leader and then write the archive."""
         previous, self._progress = self._progress, {}
         needed = [*self._sending_to.values(), *self._awaited.values()]
         if archived is not None:

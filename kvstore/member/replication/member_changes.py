@@ -84,7 +84,8 @@ class MemberChanges:
         """Requests a membership change. `done` is called once: when this member or the leader has applied the change,
         or with an error. The change is not proposed after `deadline`, the deadline of the client's RPC."""
         if change.action == MemberChange.ADD and not change.learner:
-            # A leader that does not know the field `voter` gets the same effect from `learner` and `promote`.
+            # The new voter joins as a learner and is promoted automatically. `learner` and `promote` also achieve that
+            # with an older leader, which ignores the field `voter`.
             change.learner = change.promote = change.voter = True
         timeout_at = self._now() + self._timeout_s
         self._request(change, done, timeout_at if deadline is None else min(timeout_at, deadline))
@@ -103,7 +104,8 @@ class MemberChanges:
 
         def responded(payload: bytes | None, problem: Exception | None) -> None:
             if problem is not None or payload is None:
-                done(0, errors.OutcomeUnknown())  # the leader may have proposed it, so it is not sent again
+                # The leader may have proposed it, so the change is not sent again.
+                done(0, errors.OutcomeUnknown())
                 return
             response = MemberChanged.FromString(payload)
             if response.error == errors.NotLeader.__name__:  # the request had no effect
@@ -178,16 +180,17 @@ class MemberChanges:
     def _add(self, change: MemberChange, done: Done) -> None:
         conf, urls = self._driver.node.conf, set(change.peerURLs)
         used_urls = {url for record in self._state.cluster.members.values() for url in record.member.peerURLs}
-        replaced = self._state.cluster.members.get(change.replaces)
+        replaced_record = self._state.cluster.members.get(change.replaces)
         is_voter = change.voter or not change.learner
-        if change.replaces and replaced is None:
+        if change.replaces and replaced_record is None:
             raise errors.MemberNotFound
         if urls & used_urls:
             raise errors.PeerUrlExists
         if not (is_voter or change.read_only) and self._learner_count(conf) >= self._learners_max:
             raise errors.TooManyLearners
         used_ids = self._state.cluster.members.keys() | self._state.cluster.removed
-        # etcd would reject a member that was added and removed within this second. Try later timestamps.
+        # The ID depends on the current second, so a member that was removed and is added again within one second would
+        # get its old ID. etcd rejects such a request. Here, later timestamps are tried instead.
         timestamps = count(int(self._wall_s()))
         candidate_ids = (new_member_id(change.peerURLs, self._token, now_s) for now_s in timestamps)
         member_id = next(candidate for candidate in candidate_ids if candidate not in used_ids)
@@ -218,13 +221,13 @@ class MemberChanges:
         if member_id in conf.voters:
             if self._strict:
                 self._require_started(conf, without=member_id)
-            staying = [node for node in conf.voters if node != member_id]
-            down = self._disconnected(staying)
-            if len(staying) - len(down) < len(staying) // 2 + 1:
+            remaining_voters = [node for node in conf.voters if node != member_id]
+            disconnected_voters = self._disconnected(remaining_voters)
+            if len(remaining_voters) - len(disconnected_voters) < len(remaining_voters) // 2 + 1:
                 log.warn(
                     "a member is not removed, because too few of the remaining voters are connected: start them first",
                     member_id=f"{member_id:x}",
-                    not_connected=[f"{node:x}" for node in down],
+                    not_connected=[f"{node:x}" for node in disconnected_voters],
                 )
                 raise errors.Unhealthy
         self._propose_config([Change(ChangeKind.REMOVE, member_id)], [], member_id, done)
@@ -247,8 +250,8 @@ class MemberChanges:
         """Raises NotEnoughStarted unless a quorum of the future voters has started. `joining` is true if a started
         member becomes a voter, and `without` is the member that is being removed."""
         voters = [node for node in conf.voters if node != without]
-        started = sum(1 for node in voters if self._record(node).member.name) + joining
-        if started < (len(voters) + joining) // 2 + 1:
+        started_count = sum(1 for node in voters if self._record(node).member.name) + joining
+        if started_count < (len(voters) + joining) // 2 + 1:
             raise errors.NotEnoughStarted
 
     def _disconnected(self, nodes: Sequence[int]) -> list[int]:
@@ -303,15 +306,15 @@ class MemberChanges:
     def _must_postpone_promotion(self, conf: ConfState, learner: int) -> bool:
         """Returns whether the promotion has to wait because a voter is down. If the number of voters is odd, one more
         voter raises the quorum without letting the cluster tolerate more failures."""
-        down = self._disconnected(conf.voters) if len(conf.voters) % 2 else []
-        if down and self._promotion_waits_for != frozenset(down):
+        disconnected_voters = self._disconnected(conf.voters) if len(conf.voters) % 2 else []
+        if disconnected_voters and self._promotion_waits_for != frozenset(disconnected_voters):
             log.warn(
                 "postponing the promotion of a new member until the disconnected voters return or are removed",
                 member_id=f"{learner:x}",
-                not_connected=[f"{node:x}" for node in down],
+                not_connected=[f"{node:x}" for node in disconnected_voters],
             )
-        self._promotion_waits_for = frozenset(down)
-        return bool(down)
+        self._promotion_waits_for = frozenset(disconnected_voters)
+        return bool(disconnected_voters)
 
 
 def _error_named(name: str) -> errors.StoreError | None:

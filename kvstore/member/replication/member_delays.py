@@ -1,8 +1,9 @@
 """Measures the disk, CPU and network delays that a write incurs on this host, and reports them to other members. Pure.
 
 All members write and apply the same entries, so their measurements are comparable regardless of which one is the
-leader. The leader's extra work for clients is factored out: a sync excludes the wait for the GIL, CPU wait is taken
-relative to CPU time, and event loop lag and pings exclude the time during which the local thread was busy.
+leader. The leader's extra work for clients is factored out: the duration of a sync excludes the wait for the GIL, CPU
+wait is taken relative to CPU time, and event loop lag and pings exclude the time during which the local thread was
+busy.
 """
 
 from __future__ import annotations
@@ -20,13 +21,13 @@ from kvstore.member.replication.driver import Driver
 from kvstore.shared.meters import Histogram
 
 INTERVAL_S: Final = 0.09
-"""Seconds between measurements while there are writes, so that every 100 ms heartbeat takes a measurement. Only voters
-ping each other this often."""
+"""Seconds between measurements while there are writes, so that every 100 ms heartbeat takes a measurement. Voters ping
+each other at every measurement; all other pings are sent every IDLE_INTERVAL_S."""
 IDLE_INTERVAL_S: Final = 0.49
 TIMEOUT_S: Final = 5.0
-PINGS: Final = 3  # the shortest of this many recent pings is used
+PING_SAMPLES: Final = 3  # the shortest of this many recent pings is used
 TOLERATED_LAG_S: Final = 0.01  # event loop lag that is tolerated
-LATE_TICKS: Final = 30  # the median lag of this many ticks is used
+LAG_SAMPLES: Final = 30  # the median lag of this many ticks is used
 PROBE_ADDITIONS: Final = 5_000
 """A probe measures the CPU's speed by timing this many additions, which take about 50 µs on a healthy host."""
 PROBES_PER_STEP: Final = 20
@@ -61,8 +62,9 @@ class MemberDelays:
         clock: Callable[[], float],
         scheduled_s: Callable[[], tuple[float, float]],
     ) -> None:
-        """`clock` returns monotonic seconds with more precision than the event loop's clock. `scheduled_s` returns how
-        long the thread has run, and how long it has waited for a CPU. `sync_seconds` must exclude waits for the GIL."""
+        """`clock` returns monotonic seconds with more precision than the event loop's clock. `scheduled_s` returns two
+        totals in seconds: how long the event loop's thread has run, and how long it has waited for a CPU.
+        `sync_seconds` must exclude waits for the GIL."""
         self._driver = driver
         self._peers = peers
         self._sync_seconds = sync_seconds
@@ -77,7 +79,7 @@ class MemberDelays:
         self._persisted_to = 0  # the log's durable position at the last tick
         self._stalled_since = math.inf
         """The time since which pending writes have made no progress, or infinity if no write is pending."""
-        self._recent_lags: deque[float] = deque([0.0] * LATE_TICKS, LATE_TICKS)
+        self._recent_lags: deque[float] = deque([0.0] * LAG_SAMPLES, LAG_SAMPLES)
         self._measured_at = self._all_pinged_at = -math.inf
         self._last_sync_s = 0.0
         self.own = Delay(math.inf, 0.0, 0.0)
@@ -98,7 +100,8 @@ class MemberDelays:
         elif driver.persisted_to != self._persisted_to or self._stalled_since == math.inf:
             self._stalled_since = now  # the write may have been submitted just before this tick
         else:
-            self._stalled_since += late_s  # a busy event loop cannot learn that a write has finished
+            # Exclude the loop's lag, during which the write may have finished unnoticed.
+            self._stalled_since += late_s
         self._persisted_to = driver.persisted_to
         is_writing = self._sync_seconds.count > self._sync_count or self._stalled_since < now
         if now - self._measured_at < (INTERVAL_S if is_writing else IDLE_INTERVAL_S):
@@ -106,11 +109,11 @@ class MemberDelays:
         self._measured_at = now
         self.own = Delay(self._disk_s(now), self._processor_s(), self._quorum_round_trip_s())
         voters = driver.node.conf.voters
-        pinged: Iterable[int] = voters if driver.member_id in voters else ()
+        ping_targets: Iterable[int] = voters if driver.member_id in voters else ()
         if now - self._all_pinged_at >= IDLE_INTERVAL_S:
-            self._all_pinged_at, pinged = now, self._peers.peer_ids
+            self._all_pinged_at, ping_targets = now, self._peers.peer_ids
         for node_id in self._peers.peer_ids:
-            if node_id in pinged and node_id not in self._awaiting_pong:
+            if node_id in ping_targets and node_id not in self._awaiting_pong:
                 self._ping(node_id)
         return True
 
@@ -131,8 +134,8 @@ class MemberDelays:
 
     def _lag_of_host_s(self, lag_s: float) -> float:
         """Returns the part of the event loop's lag that the host has caused. While the thread is busy, lag means either
-        that a request has unusually long steps or that the CPU is slow. Such lag therefore counts only up to the time
-        that an ordinary step takes on this CPU."""
+        that a request has unusually long steps or that the CPU is slow. Only a slow CPU is the host's fault, so such
+        lag counts only up to the time that an ordinary step takes on this CPU."""
         busy_s = sum(self._scheduled_s()) - sum(self._last_scheduled_s)
         began = self._clock()
         sum(range(PROBE_ADDITIONS))
@@ -141,15 +144,15 @@ class MemberDelays:
 
     def _processor_s(self) -> float:
         """Estimates a write's CPU delay, assuming that a write has the same ratio of waiting time to running time as
-        the thread. Event loop lag also reveals delays that the kernel does not count, such as swapping. Lag counts only
-        if it persists."""
+        the thread. Event loop lag also reveals delays that the kernel does not count, such as swapping. The median lag
+        is used, so that lag counts only if it persists."""
         ran_before_s, waited_before_s = self._last_scheduled_s
         self._last_scheduled_s = self._scheduled_s()
         ran_total_s, waited_total_s = self._last_scheduled_s
         ran_s, waited_s = ran_total_s - ran_before_s, waited_total_s - waited_before_s
         return max(
             BASELINE_WRITE_S * waited_s / max(ran_s, BASELINE_WRITE_S),
-            sorted(self._recent_lags)[LATE_TICKS // 2],
+            sorted(self._recent_lags)[LAG_SAMPLES // 2],
         )
 
     def _quorum_round_trip_s(self) -> float:
@@ -172,7 +175,7 @@ class MemberDelays:
             round_trip_s = self._clock() - sent_at
             local_busy_s = sum(self._scheduled_s()) - busy_s
             self._peers.meter(node_id).round_trip.observe(round_trip_s)
-            self._round_trips.setdefault(node_id, deque(maxlen=PINGS)).append(
+            self._round_trips.setdefault(node_id, deque(maxlen=PING_SAMPLES)).append(
                 max(0.0, round_trip_s - local_busy_s)
             )
             if payload and len(payload) == _SECONDS.size:

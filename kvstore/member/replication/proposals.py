@@ -3,6 +3,8 @@ batches, are resent if they may have been lost, and their outcome is delivered t
 
     outbox: one batch per turn ─► the leader (local or remote) ─► its log ─► applied() here ─► the waiting clients
 
+A turn is one pass of the driver (driver.py). A member's incarnation is a counter that increases at each start.
+
 All pending batches are sent again, in order, when the leader has changed, and when none of them was applied for an
 election timeout. Times are monotonic seconds, passed in. Invariants:
   1. A write is in exactly one batch, and a batch completes exactly once: it is applied, fails or times out.
@@ -10,8 +12,8 @@ election timeout. Times are monotonic seconds, passed in. Invariants:
      applied from the same member (kvstore/member/commands.py), so a resent batch is never applied twice.
   3. A resent batch has the same number of commands in the same order, because the log may contain either copy.
   4. Once a batch has been applied from the log, this member's pending batches with lower numbers can no longer be
-     applied. They get new numbers and are sent as new batches. If the batch arrives as part of a snapshot instead, it
-     is unknown whether the earlier ones were applied, so it and they complete with an unknown outcome.
+     applied. They get new numbers and are sent as new batches. If a snapshot includes the batch instead, the
+     member cannot tell whether the earlier batches were applied. All of these batches then get an unknown outcome.
 """
 
 from __future__ import annotations
@@ -38,11 +40,11 @@ from kvstore.member.state.apply.applier import Outcome
 from raft import Entry, ProposalDropped, RawNode
 
 Done = Callable[[Outcome], None]
-"""Called exactly once, with the outcome of a command. It may have two attributes:
+"""Called exactly once, with the outcome of a command. The callback may have two boolean attributes:
 
 is_abandoned: the client no longer waits, so the command should not take effect if that can be avoided.
-needs_outcome: the caller undoes an abandoned command that took effect. Such a command is dropped only if no leader can
-have received it, because the outcome would be unknown otherwise."""
+needs_outcome: the caller must learn whether an abandoned command took effect, in order to undo it. Such a command is
+dropped only if it was never sent to a leader, because dropping it later would leave its outcome unknown."""
 
 
 TIME_STEP_S: Final = 0.01
@@ -159,8 +161,8 @@ class Proposals:
 
     def check_own(self, incarnation: int, sequence: int) -> bool:
         """Checks a batch whose origin is this member, and returns whether the batch was proposed since the last start.
-        Raises OlderDataDirectory if this member has no record of the batch, because the state machine would then treat
-        this member's next batches as duplicates and never complete them."""
+        Raises OlderDataDirectory if the batch has a number that this member has not used yet. The member must have lost
+        data, and the state machine would treat this member's next batches as duplicates and never complete them."""
         if (incarnation, sequence) >= (self._incarnation, self.outbox.next_sequence):
             raise OlderDataDirectory("the cluster has writes from this member that it does not know of")
         return incarnation == self._incarnation
@@ -321,8 +323,9 @@ class Outbox:
         return pending
 
     def applied(self, sequence: int) -> tuple[Pending | None, list[Pending]]:
-        """Returns the batch numbered `sequence`, which was just applied, and the older batches that it overtook. The
-        overtaken batches get new numbers and must be sent again."""
+        """Returns the batch numbered `sequence`, which was just applied, and the pending batches with lower numbers.
+        These overtaken batches can no longer be applied under their numbers, so they get new numbers and must be sent
+        again."""
         pending = self._take(sequence)
         overtaken: list[Pending] = []
         while self._pending:
@@ -341,8 +344,8 @@ class Outbox:
         return pending, overtaken
 
     def settled_to(self, sequence: int) -> list[Pending]:
-        """Removes and returns every batch up to a sequence that a snapshot includes. Whether each of them was applied
-        is unknown."""
+        """Removes and returns every batch numbered up to `sequence`, the last batch of this member in a snapshot. It is
+        unknown which of the earlier batches were applied."""
         settled = [batch for batch in self._pending.values() if batch.sequence <= sequence]
         for batch in settled:
             self._take(batch.sequence)
@@ -352,23 +355,23 @@ class Outbox:
         """Replaces abandoned commands with no-ops, in a batch that is sent after the turn that created it. The
         callbacks of those commands get OutcomeUnknown when the batch finishes, because the log may contain an earlier
         copy of the batch."""
-        abandoned = [
+        drop_flags = [
             getattr(done, "is_abandoned", False)
             and not (pending.sent and getattr(done, "needs_outcome", False))
             for done in pending.waiters
         ]
-        if not any(abandoned):
+        if not any(drop_flags):
             return
         commands = decode_commands(pending.data)
-        for index, is_abandoned in enumerate(abandoned):
+        for index, is_abandoned in enumerate(drop_flags):
             if is_abandoned:
                 commands[index] = NOTHING
                 pending.waiters[index] = partial(_report_dropped, pending.waiters[index])
-        before = len(pending.data)
+        old_size = len(pending.data)
         pending.data = encode_batch(
             commands, origin=self.origin, incarnation=self.incarnation, sequence=pending.sequence
         )
-        self.bytes_pending -= before - len(pending.data)
+        self.bytes_pending -= old_size - len(pending.data)
 
     def _take(self, sequence: int) -> Pending | None:
         pending = self._pending.pop(sequence, None)
@@ -399,7 +402,8 @@ class Outbox:
 
 
 def _report_dropped(done: Done, outcome: Outcome) -> None:
-    """Lets the callback of a dropped command release what it holds. The outcome may be that of the no-op."""
+    """Completes a dropped command, so that its callback can release its resources. `outcome` is ignored, because it may
+    belong to the no-op that replaced the command."""
     done(errors.OutcomeUnknown())
 
 
@@ -426,8 +430,8 @@ class TimeoutCauses:
         if leader_id and leader_id != self_id:
             is_cut_off = self._broke(leader_id, since)
         else:
-            connected = sum(1 for node_id in voters if not self._broke(node_id, since))
-            is_cut_off = leader_id == self_id and connected <= len(voters) // 2
+            connected_count = sum(1 for node_id in voters if not self._broke(node_id, since))
+            is_cut_off = leader_id == self_id and connected_count <= len(voters) // 2
         return errors.ConnectionLost() if is_cut_off else errors.RequestTimeout()
 
     def _broke(self, node_id: int, since: float) -> bool:

@@ -1,9 +1,10 @@
-"""Linearizable reads that wait for a read index. All reads of a turn share one round, which is one request for a read
-index (Raft thesis 6.4). Pure.
+"""Linearizable reads that wait for a read index. A read index is a commit index that the leader has confirmed (Raft
+thesis 6.4). All reads of one pass of the driver share a round, which is one request for a read index. Pure.
 
 A read that arrives after a round has started waits for the next one, because the index of the running round may be
-older than a write acknowledged since. A round that failed or got no response is retried with a new context. A context
-is never reused, so a late response cannot be mistaken for a newer one. Times are monotonic seconds, passed in.
+older than a write that was acknowledged in the meantime. A round that failed or got no response is retried with a new
+context (request ID). A context is never reused, so a late response cannot be mistaken for a newer one. Times are
+monotonic seconds, passed in.
 """
 
 from __future__ import annotations
@@ -71,14 +72,14 @@ class ReadRounds:
     def ready(self, applied: int) -> list[ReadDone]:
         """Removes and returns the reads whose index is applied."""
         ready: list[ReadDone] = []
-        waiting: list[Round] = []
+        unapplied_rounds: list[Round] = []
         for round_ in self.confirmed:
             assert round_.index is not None, f"answered round {round_.context} has no index"
             if round_.index <= applied:
                 ready += [done for _, done in round_.waiters]
             else:
-                waiting.append(round_)
-        self.confirmed = waiting
+                unapplied_rounds.append(round_)
+        self.confirmed = unapplied_rounds
         return ready
 
     def overdue(self, now: float) -> list[ReadDone]:

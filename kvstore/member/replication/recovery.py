@@ -1,10 +1,10 @@
 """Determines a member's starting point: reconciles its write-ahead log with its stored state after a restart, and
 writes the first entry of a new cluster.
 
-The state's applied index usually lies within the log. It may also be ahead of the log, because the state applies
-entries that a quorum has on disk before this member does, and because a snapshot replaces the state before the log.
-Applied entries are committed, so if the state and the log disagree, the log is discarded and restarts at the state's
-index.
+The state's applied index usually lies within the log. It may also be ahead of the log, for two reasons. A member may
+apply a committed entry before its own log has stored the entry, and installing a snapshot replaces the state first and
+the log second. Applied entries are committed, so if the state and the log disagree, the log is discarded and restarts
+at the state's index.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class Start:
     base: SnapshotMeta
     entries: list[Entry]
     applied: int
-    founders: tuple[int, ...] = ()  # the members of a new cluster, until its first entry is written
+    founders: tuple[int, ...] = ()  # a new cluster's initial members; empty once its first entry is written
     stored: Terms = field(default_factory=Terms)  # terms of the entries after base that are only on disk
     sizes: Sequence[tuple[int, int]] = ()
     """Samples of (index, log bytes up to that index) for the entries that are only on disk."""
@@ -73,9 +73,14 @@ def combine_log_and_state(
             recovered.base_index,
         )
     base = SnapshotMeta(recovered.base_index, recovered.base_term, conf)
-    entries, stored, last, log_replaced = recovered.entries, recovered.stored, recovered.last_index, False
+    entries, terms_on_disk, last, log_replaced = (
+        recovered.entries,
+        recovered.terms_on_disk,
+        recovered.last_index,
+        False,
+    )
     if recovered.term(applied) != term:
-        base, entries, stored, log_replaced = SnapshotMeta(applied, term, conf), [], Terms(), True
+        base, entries, terms_on_disk, log_replaced = SnapshotMeta(applied, term, conf), [], Terms(), True
         last = applied
     old_hard_state = recovered.hard_state
     hard_state = HardState(
@@ -89,7 +94,7 @@ def combine_log_and_state(
         entries,
         applied,
         founders=recovered.conf_state.voters if last == 0 else (),
-        stored=stored,
+        stored=terms_on_disk,
     )
     return start, log_replaced
 
@@ -106,8 +111,8 @@ def read_metadata(directory: str, disk: Disk) -> WalMetadata:
 def recover(
     directory: str, disk: Disk, state: StateMachine | None, *, segment_bytes: int = SEGMENT_BYTES
 ) -> tuple[Wal, Start]:
-    """Opens the log, which increments the incarnation, and combines it with the state. If `state` is None, the state
-    will be rebuilt from the entire log. Raises WalError."""
+    """Opens the log and combines it with the state. Opening increments the incarnation, which counts the member's
+    starts. If `state` is None, the state will be rebuilt from the entire log. Raises WalError."""
     applied, term, conf = (
         (state.applied_index, state.applied_term, state.cluster.conf) if state else (0, 0, b"")
     )

@@ -2,20 +2,22 @@
 
 There is a single repair path. Any code that detects a bad database restarts the member (server/fatal.py), and startup
 runs this module before the member serves or votes. The member keeps its write-ahead log, and with it its vote and
-everything that it has acknowledged. The new database is the first of these that is intact and leaves no gap before the
-log:
+everything that it has acknowledged. The new database is the first of the following candidates that is intact and has
+applied every entry that precedes the log:
 
-    1. a rebuild from the redundancy in the old file (state/storage/salvage.py)
-    2. an empty one, if the log reaches back to the beginning
+    1. a database rebuilt from the redundant data in the old file (state/storage/salvage.py)
+    2. an empty database, if the log still begins with the first entry
     3. a copy from another member; any copy is committed state
 
-If there is no other member, the current keys may still be intact without their history. That loses data, so the member
-only prepares such a database and stops. The operator installs it with discard_history(), or restores a backup.
+If there is no other member, the current keys may still be recoverable without their history. Dropping the history loses
+data, so the member only prepares such a database and stops. The operator installs it with discard_history(), or
+restores a backup.
 
 A database that differs from the quorum's may be intact and yet wrong, so it is replaced only by a copy from that
 quorum. The old file stays untouched until its replacement has been checked.
 
-Processes, the network and time are behind Host, so the simulator runs this same code.
+Child processes, the network and the clock are accessed through the Host interface, so the simulator runs this same
+code.
 """
 
 from __future__ import annotations
@@ -65,8 +67,8 @@ class Host(Protocol):
         """Called before the search for a replacement, which may take a long time."""
 
     async def salvage(self, *, may_lose: bool) -> str:
-        """Returns the path of a database that was rebuilt from the old file, or "" if the file is too corrupt. Raises
-        OSError if disk space or memory runs out."""
+        """Returns the path of a database that was rebuilt from the old file, or "" if the file is too corrupt.
+        `may_lose` allows the history to be dropped. Raises OSError if disk space or memory runs out."""
 
     async def other_members(self) -> Sequence[Member]:
         """Returns the other members of the cluster, as far as they are known now."""
@@ -87,12 +89,14 @@ class Opened(NamedTuple):
     wal: Wal
     start: Start
     bad_sources: set[int]
-    """The members that must still be sent BAD_COPY. A member that receives it stops to repair itself, so the caller
-    sends the message only after this member has rejoined the cluster."""
+    """The members that have sent a corrupt copy and must still be told so with the message BAD_COPY. A member that
+    receives this message stops to repair itself, so the caller sends the message only after this member has rejoined
+    the cluster."""
 
 
 def mark(database: str, suffix: str, sources: Collection[int] = ()) -> None:
-    """Makes the next start replace the database."""
+    """Writes a marker file, which makes the next start replace the database. `sources` are the IDs of the members to
+    copy from."""
     with open(database + suffix, "w") as file:
         file.write(" ".join(f"{member_id:x}" for member_id in sorted(sources)))
 
@@ -103,7 +107,7 @@ async def open_state(
     """Returns the member's state and log. Waits for a copy if one is needed. Raises Unrepairable, WalError and
     OSError."""
     database, bad_sources = os.path.join(directory, DATABASE), set[int]()
-    _delete(database + WITHOUT_HISTORY)  # it would be outdated once the member serves
+    _delete(database + WITHOUT_HISTORY)  # left by an earlier repair, and outdated once the member serves
     while True:
         try:
             if os.path.exists(database + DIFFERENT):
@@ -118,8 +122,8 @@ async def open_state(
             except BaseException:
                 machine.abandon()
                 raise
-        except StateBehindLog as behind:
-            reason = f"{database} is missing or older than the write-ahead log: {behind}"
+        except StateBehindLog as gap_error:
+            reason = f"{database} is missing or older than the write-ahead log: {gap_error}"
         except (DatabaseDamaged, *DAMAGE) as error:
             reason = str(error)
         log.error("the database is damaged and will be replaced", error=reason)
@@ -129,8 +133,8 @@ async def open_state(
             wal, _ = recover(wal_directory, disk, None, segment_bytes=segment_bytes)
             wal.close()
             base_index = 0
-        except StateBehindLog as behind:
-            base_index = behind.base_index
+        except StateBehindLog as gap_error:
+            base_index = gap_error.base_index
         await _Repair(host, database, base_index, bad_sources).run(reason)
 
 

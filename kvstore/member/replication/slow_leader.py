@@ -19,10 +19,11 @@ from kvstore.member.replication.member_delays import BASELINE_WRITE_S, MemberDel
 TIMES_SLOWER: Final = 3.0
 SLOW_INTERVALS: Final = 4
 """The leader steps down when it has been TIMES_SLOWER times slower than another voter in this many measurements. Each
-measurement below that factor cancels one above it."""
+measurement in which the leader is not that slow lowers the count by one."""
 PAUSE_S: Final = 10.0  # the minimum time between an election or a transfer, and the next transfer
 REMEMBERED_S: Final = 15.0
-"""The seconds for which a former leader reports its delay after its first transfer."""
+"""After its first transfer, a former leader keeps reporting the delay that it had as the leader for this many
+seconds."""
 REMEMBERED_MAX_S: Final = 600.0
 ENTRIES_BEHIND_MAX: Final = 1_000  # a voter that lags by more entries is not a candidate
 
@@ -49,30 +50,30 @@ class SlowLeader:
         if now >= self._forget_at:
             delays.reported_min_s = 0.0
         # Use each value once: a member that has stopped responding may have become as slow as this one.
-        others, delays.others = delays.others, {}
+        peer_delays, delays.others = delays.others, {}
         if not self._driver.is_leader or not self._enabled:
             self._pause_began_at, self._slow_intervals = math.inf, 0
             return
         self._pause_began_at = min(self._pause_began_at, now)
-        own = delays.own
-        candidates = {node: others[node] for node in self._candidates() if node in others}
-        transferee = self.successor(own.total, candidates) if candidates else None
+        own_delay = delays.own
+        candidates = {node: peer_delays[node] for node in self._candidates() if node in peer_delays}
+        transferee = self.successor(own_delay.total, candidates) if candidates else None
         if now - self._pause_began_at < PAUSE_S:
             return
         if transferee is None:
-            if TIMES_SLOWER * own.total < self._delay_at_transfer:
+            if TIMES_SLOWER * own_delay.total < self._delay_at_transfer:
                 self._remembered_s = 0.0
             return
         self._remembered_s = min(max(REMEMBERED_S, 2 * self._remembered_s), REMEMBERED_MAX_S)
         self._pause_began_at, self._slow_intervals = now, 0
         self._forget_at = now + self._remembered_s
-        self._delay_at_transfer = delays.reported_min_s = own.total
+        self._delay_at_transfer = delays.reported_min_s = own_delay.total
         self.transfers += 1
         log.warn(
-            f"transferring leadership because this host is the slowest: disk {1e3 * own.disk:.1f} ms,"
-            f" processor {1e3 * own.processor:.1f} ms, network {1e3 * own.network:.1f} ms",
+            f"transferring leadership because this host is the slowest: disk {1e3 * own_delay.disk:.1f} ms,"
+            f" processor {1e3 * own_delay.processor:.1f} ms, network {1e3 * own_delay.network:.1f} ms",
             transferee=f"{transferee:x}",
-            its_sum_ms=round(1e3 * others[transferee], 1),
+            its_sum_ms=round(1e3 * peer_delays[transferee], 1),
         )
         self._driver.transfer_leadership(transferee)
 

@@ -53,11 +53,11 @@ class SnapshotExchange:
         """Held while the database file is being replaced, by a snapshot or by a defragmented copy."""
         self._on_installed: Callable[[], None] | None = None
         self._tasks: set[asyncio.Task[object]] = set()
-        self._sending: set[asyncio.Task[object]] = set()
+        self._send_tasks: set[asyncio.Task[object]] = set()
 
     def send(self, message: InstallSnapshot, done: Callable[[bool], None]) -> None:
         """Makes and sends a snapshot in the background, then tells `done` whether it arrived."""
-        self._sending.add(self._start(self._send(message, done)))
+        self._send_tasks.add(self._start(self._send(message, done)))
 
     def copy(self, driver: Driver, to: int, connection: asyncio.Future[Connection]) -> None:
         """Sends a snapshot over `connection` to the member `to`, which has lost its state."""
@@ -71,20 +71,21 @@ class SnapshotExchange:
             if not await self._deliver(message, connect):
                 (await connection).abort()  # so that the peer asks another member
 
-        self._sending.add(self._start(deliver()))
+        self._send_tasks.add(self._start(deliver()))
 
     def _start(self, work: Coroutine[Any, Any, object]) -> asyncio.Task[object]:
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
-        task.add_done_callback(self._sending.discard)
+        task.add_done_callback(self._send_tasks.discard)
         return task
 
     async def _send(self, message: InstallSnapshot, done: Callable[[bool], None]) -> None:
         done(await self._deliver(message, self._peers.connect))
 
     async def _deliver(self, message: InstallSnapshot, connect: Connect) -> bool:
-        """Sends a snapshot of the current state instead of the one in `message`. Returns whether it arrived."""
+        """Sends a snapshot of the current state, whose metadata replaces the metadata in `message`. Returns whether the
+        snapshot arrived."""
         loop, to = asyncio.get_running_loop(), message.to
         path = os.path.join(self._directory, f"out-{next(self._file_numbers)}.db")
         sent = False
@@ -118,13 +119,13 @@ class SnapshotExchange:
         driver.snapshots_in_check += 1
         self._start(self._receive(driver, message, path))
 
-    async def _rename_and_check(self, message: InstallSnapshot, received: str) -> str:
+    async def _rename_and_check(self, message: InstallSnapshot, received_path: str) -> str:
         """Returns the new path of a received snapshot, or "" after deleting one that cannot be used."""
         loop, peer = asyncio.get_running_loop(), f"{message.sender:x}"
-        # Another snapshot at the same index would have the same name.
+        # Give the file a unique name, because another snapshot with the same index would be received at the same path.
         path = os.path.join(self._directory, f"in-{next(self._file_numbers)}.db")
         try:
-            await loop.run_in_executor(None, os.rename, received, path)
+            await loop.run_in_executor(None, os.rename, received_path, path)
             reason = await check_copy(path)
             if not reason:
                 return path
@@ -146,8 +147,8 @@ class SnapshotExchange:
         try:
             async with self.replacing:
                 self._on_installed = None
-                # received_snapshot() calls install() if Raft needs the snapshot. It returns False while there is no
-                # leader, and an election takes about a second.
+                # received_snapshot() calls install() if Raft needs the snapshot. received_snapshot() returns False
+                # while there is no leader. Polling is adequate, because an election takes about a second.
                 while not driver.received_snapshot(message.meta):  # noqa: ASYNC110
                     await asyncio.sleep(LEADER_POLL_S)
                 if self._on_installed is None:  # Raft does not need the snapshot
@@ -170,6 +171,6 @@ class SnapshotExchange:
 
     async def close(self) -> None:
         """Cancels outgoing transfers, and waits for an installation in progress to finish."""
-        for task in list(self._sending):
+        for task in list(self._send_tasks):
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)

@@ -5,12 +5,14 @@
     leader ─ DIFFERENT(index, quorum) ─► one member that differs; it replaces its database with a copy from that quorum
     leader ─ REPLACING(index, member) ─► the others, so that a new leader does not replace a second member meanwhile
 
-A witness is a member whose checksums count toward the quorum. Only voters are witnesses, because learners may all have
-been copied from one leader with wrong data. For the same reason, a voter whose database is a copy is not a witness
-until a comparison has confirmed the copy. Such a voter sends COPY_STATE instead of STATE until it receives CONFIRMED.
+A witness is a member whose checksums count toward the quorum. Members that copied their data from each other would
+agree even if the data is wrong. Therefore only voters are witnesses, because learners may all have been copied from one
+leader with wrong data. For the same reason, a voter whose database is a copy is not a witness until a comparison has
+confirmed the copy. Such a voter sends COPY_STATE instead of STATE until it receives CONFIRMED.
 
-A member is replaced only if a quorum of witnesses agrees without it, so the replacement cannot cost the quorum. If
-voters disagree and there is no such quorum, the leader raises the CORRUPT alarm and changes nothing.
+A member's database is replaced only if the other witnesses agree and form a quorum, so the cluster stays available
+during the replacement. If voters disagree and there is no such quorum, the leader raises the CORRUPT alarm and changes
+nothing.
 
 No comparison runs while nothing is written. Members that do not respond, or do not support comparisons, are left out.
 """
@@ -36,7 +38,8 @@ EVERY_S: Final = 30.0
 WAIT_S: Final = 10.0
 """The leader waits this long for the members' checksums."""
 REPLACEMENT_S: Final = 600.0
-"""A member that is being replaced blocks the next replacement until it responds, for at most this many seconds."""
+"""While a member replaces its database, no other replacement starts until that member responds again or this many
+seconds have passed."""
 UNKNOWN_MEMBER: Final = 0
 """The member ID in a CORRUPT alarm if it is not known which member is wrong, as in etcd."""
 _UINT64: Final = struct.Struct(">Q")
@@ -58,8 +61,8 @@ def judge(states: Mapping[int, object], voters: Collection[int], copies: Collect
     for member_id in sorted(states.keys() & set(voters)):
         voters_by_state.setdefault(states[member_id], []).append(member_id)
     for quorum_state, quorum in voters_by_state.items():
-        witnesses = sum(node not in copies for node in quorum)
-        if 2 * witnesses > len(voters) or len(quorum) == len(voters):
+        witness_count = sum(node not in copies for node in quorum)
+        if 2 * witness_count > len(voters) or len(quorum) == len(voters):
             return Verdict(
                 quorum,
                 sorted(node for node, state in states.items() if state != quorum_state),
@@ -102,7 +105,7 @@ class StateComparison:
         self._due = now() + self.every_s  # when the next comparison begins, or the current one ends
         self._states: dict[int, bytes] | None = None  # by member, while they are collected
         self._copies = set[int]()  # the members among them whose state is an unconfirmed copy
-        self._replacing = 0, 0.0  # the member being replaced, and the deadline for its response
+        self._replacement = 0, 0.0  # the member being replaced, and the deadline for its response
         machine.flushes.on_compared.append(self._checksums_stored)
 
     def tick(self) -> None:
@@ -119,7 +122,8 @@ class StateComparison:
             self._begin(peers)
 
     def _begin(self, peers: Iterable[int]) -> None:
-        """Starts a comparison. The notices arrive before the entry, because they use the same connections."""
+        """Starts a comparison. Each peer receives the COMPARE message before the log entry that it refers to, because
+        both use the same connection."""
         self._index, self._states = self._driver.node.log.last_index + 1, {}
         self._copies = set()
         self._machine.flushes.compare_at(self._index)
@@ -153,7 +157,7 @@ class StateComparison:
         elif len(rest) % _UINT64.size == 0:
             members = [member_id for (member_id,) in _UINT64.iter_unpack(rest)]
             if kind == PeerMessage.REPLACING and members:
-                self._replacing = members[0], self._now() + REPLACEMENT_S
+                self._replacement = members[0], self._now() + REPLACEMENT_S
             # A late message must not cause a second replacement of a database that was already replaced.
             elif (
                 kind == PeerMessage.DIFFERENT
@@ -213,27 +217,30 @@ class StateComparison:
                 index=index,
                 members=checksums,
             )
-        replacing, until = self._replacing
-        is_replacement_running = replacing in members and replacing not in states and self._now() < until
+        replacing_id, until = self._replacement
+        is_replacement_running = (
+            replacing_id in members and replacing_id not in states and self._now() < until
+        )
         if verdict.outliers and not is_replacement_running:
             self._replace_one(verdict, index)
 
     def _replace_one(self, verdict: Verdict, index: int) -> None:
         own_id, conf = self._driver.member_id, self._driver.node.conf
-        connected = sum(node == own_id or self._peers.connected(node) for node in verdict.quorum)
-        if 2 * connected <= len(conf.voters):
+        connected_count = sum(node == own_id or self._peers.connected(node) for node in verdict.quorum)
+        if 2 * connected_count <= len(conf.voters):
             return  # One of the witnesses has gone down since it responded.
-        # The leader is replaced first, because its snapshots would spread its wrong state. Other voters come next.
-        chosen = min(verdict.outliers, key=lambda node: (node != own_id, node not in conf.voters))
-        self._replacing = chosen, self._now() + REPLACEMENT_S
+        # The leader's database is replaced first, because its snapshots would spread its wrong state. Other voters come
+        # next.
+        outlier_id = min(verdict.outliers, key=lambda node: (node != own_id, node not in conf.voters))
+        self._replacement = outlier_id, self._now() + REPLACEMENT_S
         for peer in membership.peers(conf, own_id):
             kind, members = (
                 (PeerMessage.DIFFERENT, verdict.quorum)
-                if peer == chosen
-                else (PeerMessage.REPLACING, [chosen])
+                if peer == outlier_id
+                else (PeerMessage.REPLACING, [outlier_id])
             )
             self._peers.notify(peer, kind, b"".join(map(_UINT64.pack, (index, *members))))
-        if chosen == own_id:
+        if outlier_id == own_id:
             self._on_different(verdict.quorum)
 
 

@@ -1,4 +1,5 @@
-"""Converts a member's state in LMDB to the buckets of etcd's database. One read transaction makes it consistent.
+"""Converts a member's state in LMDB to the buckets (the named tables) of etcd's bbolt database. The result is
+consistent, because the state is read in one transaction.
 
 Members that have applied the same entries write the same file. Therefore the history contains exactly the versions that
 are readable after the last compaction, even if this member has not deleted all the others yet.
@@ -50,13 +51,14 @@ from raft.types import ConfState
 
 Bucket = tuple[bytes, Iterable[tuple[bytes, bytes]]]
 Version = tuple[Buffer, Buffer]
-"""A version's position in the history, and the rest of its record."""
+"""One version of a key, as a row of the history table: its encoded revision, and the remaining fields of its record."""
 RUN_BYTES = 56 << 10
-"""A run (see History) ends when its records reach this size."""
+"""A run is a group of consecutive versions that is written as one leaf page. It ends when its records reach this
+size."""
 RUN_SLACK_VERSIONS = 16
 """A run may exceed RUN_BYTES by this many versions."""
 _VIEWS_ABOVE_BYTES = 1 << 10
-"""The average record size in a run above which records are read as views, which is then cheaper than copying them."""
+"""The average record size in a run above which records are read as memoryviews instead of being copied."""
 # In the history table, the revision is the key, and the fields after it are the value.
 _REVISION_BYTES = REVISION.size
 _MAIN_REVISION_BYTES = 8  # the sub-revision follows the main revision
@@ -116,14 +118,14 @@ class History:
         reader.see_one_commit()
         self._reader = reader
         self.applied = applied = tables.load_applied(reader)
-        self._readable: bytearray | None = None  # a flag per stored version; None if all are readable
+        self._readable_flags: bytearray | None = None  # a flag per stored version; None if all are readable
         self.checksum: int | None = None
-        """The sum of the history table, once runs() has read all of it. It stays None during a compaction."""
+        """The checksum of the history table, once runs() has read all of it. It stays None during a compaction."""
         sizes = reader.history_sizes()
         if applied.compacted_to < applied.compact_revision:
             is_readable = partial(_is_readable, reader, applied.compact_revision)
-            self._readable = bytearray(map(is_readable, reader.history_records()))
-            sizes = compress(sizes, self._readable)
+            self._readable_flags = bytearray(map(is_readable, reader.history_records()))
+            sizes = compress(sizes, self._readable_flags)
         self._counts = array("I")  # the number of versions in each run
         self.leaf_sizes = array("Q")
         """An upper bound on the size of each run's leaf, in bytes."""
@@ -150,7 +152,8 @@ class History:
         self.leaf_sizes.append(HEADER.size + size + _LEAF_OVERHEAD_BYTES * count)
 
     def runs(self) -> Iterator[Run]:
-        """Yields etcd's keys and values for each run. Views are valid only during the reader's transaction."""
+        """Yields etcd's keys and values for each run. Values may be memoryviews, which are valid only during the
+        reader's transaction."""
         return map(_encode, self._versions())
 
     def items(self) -> Iterator[tuple[bytes, bytes]]:
@@ -159,8 +162,8 @@ class History:
 
     def _versions(self) -> Iterator[list[Version]]:
         """Yields the versions of each run."""
-        if self._readable is not None:
-            versions = compress(self._reader.history_records(), self._readable)
+        if self._readable_flags is not None:
+            versions = compress(self._reader.history_records(), self._readable_flags)
             for count in self._counts:
                 yield list(islice(versions, count))
             return

@@ -2,14 +2,15 @@
 
 A separate process is used because a Python thread would slow down the member's event loop. The process's read
 transaction keeps LMDB from reusing pages, so the database grows during the export. To keep the transaction short, the
-process writes to a spool file rather than to the client, and gives up after TIMEOUT_S. The process exits when the
-member exits.
+process writes to a temporary spool file rather than to a possibly slow client, and gives up after TIMEOUT_S. The
+process exits when the member exits.
 
     argv: snapshot DATABASE MAP_BYTES  ->  its size as NUMBER; the PLACE of each block in the spool file (stdin);
                                            the SHA-256 digest of all blocks
           hash     DATABASE MAP_BYTES  ->  the hash as NUMBER
 
-The results on the right are written to stdout. NUMBER and PLACE are the structs in spool.py.
+The results on the right are written to stdout. NUMBER and PLACE are the structs in spool.py; a PLACE is a block's
+position in the spool file.
 """
 
 from __future__ import annotations
@@ -40,9 +41,9 @@ class Aborted(Exception):
 
 
 def run(
-    arguments: Sequence[str], spool: int, answer: Callable[[bytes], object], *, verify: bool = True
+    arguments: Sequence[str], spool: int, write_output: Callable[[bytes], object], *, verify: bool = True
 ) -> None:
-    """Runs the command that the module docstring describes, and passes its output to `answer`. `spool` is the
+    """Runs the command that the module docstring describes, and passes its output to `write_output`. `spool` is the
     descriptor of the spool file. If no process reads that file during the run, the file ends up containing the entire
     snapshot except the digest. With `verify`, a snapshot of a corrupt database raises Damaged."""
     kind, database, map_bytes = arguments
@@ -51,22 +52,22 @@ def run(
         closing(Reader(env, open_tables(env, create=False))) as reader,
     ):
         if kind == "hash":
-            answer(NUMBER.pack(hash_of(buckets(reader, History(reader)))))
+            write_output(NUMBER.pack(hash_of(buckets(reader, History(reader)))))
             return
         history_sum = None
         try:
             history = History(reader)
-            planned = layout(reader, history)
-            answer(NUMBER.pack(planned.size))
-            writer = SpoolWriter(spool, answer)
-            planned.write(writer.write, history.runs())
+            file_layout = layout(reader, history)
+            write_output(NUMBER.pack(file_layout.size))
+            writer = SpoolWriter(spool, write_output)
+            file_layout.write(writer.write, history.runs())
             digest, history_sum = writer.close(), history.checksum
         finally:
             # Verify before sending the digest, which would make corrupt data look intact. If the export has failed,
             # the verification shows whether corruption was the cause.
             if verify:
                 verify_exported(reader, history_sum)
-        answer(digest)
+        write_output(digest)
 
 
 def save(database: str, map_bytes: int, path: str, *, verify: bool = True) -> None:
@@ -104,7 +105,7 @@ def _install_abort_timer() -> None:
 
 def main() -> None:
     os.nice(NICENESS)
-    gc.disable()  # this process creates no cycles, and collecting would take a third of its time
+    gc.disable()  # this process creates no reference cycles, and collecting would take a third of its time
     _install_abort_timer()
     try:
         run(sys.argv[1:], sys.stdin.fileno(), lambda data: os.write(sys.stdout.fileno(), data))

@@ -30,8 +30,8 @@ class Snapshot:
     """A snapshot that can be read while the child process makes it. The process does not wait for the reader."""
 
     def __init__(self, exporter: Exporter) -> None:
-        """Creates the spool file. Raises ExportFailed."""
-        import tempfile  # late, because an idle member does not need it
+        """Creates the spool file, through which the child passes the snapshot's blocks. Raises ExportFailed."""
+        import tempfile  # imported late, because an idle member does not need it
 
         self._exporter = exporter
         try:
@@ -40,7 +40,8 @@ class Snapshot:
             raise ExportFailed(str(error)) from None
         self._reader = SpoolReader(self._file.fileno())
         self._messages: asyncio.Queue[bytes | ExportFailed] = asyncio.Queue()
-        """The child's output in order: the size, the place of each block, and the digest."""
+        """The child's output in order: the snapshot's size, the position of each block in the spool file, and the
+        digest."""
 
     async def make(self) -> None:
         """Runs the child process to completion. If it fails, the reading methods raise ExportFailed."""
@@ -66,15 +67,15 @@ class Snapshot:
         place = PLACE.unpack(await self._next_message())[0]
         if self._reader.read_cached(place, parts):
             return
-        reading = asyncio.get_running_loop().run_in_executor(None, self._reader.read, place, parts)
+        read_future = asyncio.get_running_loop().run_in_executor(None, self._reader.read, place, parts)
         try:
-            await asyncio.wait((reading,))
+            await asyncio.wait((read_future,))
         finally:
-            if not reading.done():
+            if not read_future.done():
                 # This task was cancelled. The thread must finish before the file is closed.
-                await asyncio.wait((reading,))
+                await asyncio.wait((read_future,))
         try:
-            reading.result()
+            read_future.result()
         except OSError as error:
             raise ExportFailed(str(error)) from None
 

@@ -1,8 +1,9 @@
 """A spool file: one process passes a stream of blocks to another, which may read them much later.
 
 The reading process opens the file, and the writing process inherits its descriptor. They therefore share the file
-offset, which is used as a counter of the blocks that have been read. The writer reuses the slots ("places") of those
-blocks. If the reader keeps up, the file stays small and in the CPU cache. Otherwise it grows.
+offset, which reads and writes do not use. The reader sets the offset to the number of blocks that it has read. The
+writer can then reuse the places (block-sized slots in the file) of those blocks. If the reader keeps up, the file stays
+small and in the CPU cache. Otherwise it grows.
 """
 
 from __future__ import annotations
@@ -30,14 +31,15 @@ class SpoolWriter:
     """Splits a stream into blocks of BLOCK_BYTES (the last may be shorter), writes them and computes their SHA-256."""
 
     def __init__(self, descriptor: int, announce: Callable[[bytes], object]) -> None:
-        import hashlib  # late, because the reading process does not need OpenSSL
+        """`announce` is called with a PLACE message after each block has been written."""
+        import hashlib  # imported late, because the reading process does not need OpenSSL
 
         self._descriptor = descriptor
         self._announce = announce
         self._digest = hashlib.sha256()
         self._unhashed: queue.Queue[bytes | None] = queue.Queue(1)  # the next block to hash
-        self._hashing = threading.Thread(target=self._hash, daemon=True)
-        self._hashing.start()
+        self._hash_thread = threading.Thread(target=self._hash, daemon=True)
+        self._hash_thread.start()
         self._parts: list[Buffer] = []
         self._size = 0  # the total size of _parts; always below BLOCK_BYTES
         self._unread_places: deque[int] = deque()  # places, in the order of the blocks
@@ -58,7 +60,7 @@ class SpoolWriter:
         if self._size:
             self._write_block(b"".join(self._parts))
         self._unhashed.put(None)
-        self._hashing.join()
+        self._hash_thread.join()
         return self._digest.digest()
 
     def _hash(self) -> None:
@@ -68,10 +70,10 @@ class SpoolWriter:
 
     def _add(self, part: memoryview) -> None:
         while self._size + len(part) >= BLOCK_BYTES:
-            missing = BLOCK_BYTES - self._size
-            self._parts.append(part[:missing])
+            missing_bytes = BLOCK_BYTES - self._size
+            self._parts.append(part[:missing_bytes])
             self._write_block(b"".join(self._parts))
-            self._parts, self._size, part = [], 0, part[missing:]
+            self._parts, self._size, part = [], 0, part[missing_bytes:]
         self._parts.append(part)
         self._size += len(part)
 

@@ -1,4 +1,5 @@
-"""Converts users, roles and the authentication state between kvstore's AUTH table and etcd's three buckets.
+"""Converts users, roles and the authentication state between kvstore's AUTH table and the three buckets (tables) in
+which etcd stores them.
 
 Both store bcrypt hashes of passwords. Login tokens are not converted, so clients have to log in again.
 """
@@ -49,9 +50,9 @@ def from_etcd(
     users: Iterable[tuple[bytes, bytes]],
 ) -> Users:
     """Converts the items of etcd's three buckets. Raises BadDatabase."""
-    result, stored = Users(), dict(state)
-    result.enabled = stored.get(schema.AUTH_ENABLED) == _ON
-    revision = int.from_bytes(stored.get(schema.AUTH_REVISION, b"\1"), "big")  # 1 if it is not stored
+    result, state_items = Users(), dict(state)
+    result.enabled = state_items.get(schema.AUTH_ENABLED) == _ON
+    revision = int.from_bytes(state_items.get(schema.AUTH_REVISION, b"\1"), "big")  # 1 if it is not stored
     for key, value in roles:
         role = Role.FromString(value)
         result.roles.append(_name(key, role.name))
@@ -59,7 +60,7 @@ def from_etcd(
     for key, value in users:
         user = User.FromString(value)
         result.users.append(_name(key, user.name))
-        # Makes tokens from earlier auth revisions invalid.
+        # Setting changed_revision invalidates the user's tokens from earlier auth revisions.
         record = UserRecord(user=user, changed_revision=revision)
         result.operations[AUTH, user_place(result.users[-1])] = record.SerializeToString()
     if result.enabled or result.operations or revision > 1:

@@ -8,13 +8,14 @@ from kvstore.shared.scheduler import Job, Scheduler
 
 
 class BackgroundWork:
-    """One kind of recurring work. It has at most one job, which the scheduler treats as a separate client."""
+    """One kind of recurring work. At most one job runs for it at a time, and the scheduler gives that job its own share
+    of time, as it does for each client."""
 
     def __init__(
         self, scheduler: Scheduler, step: Callable[[], bool], on_error: Callable[[Exception], None]
     ) -> None:
         """`step` runs one step, and returns whether another should follow. `on_error` receives any exception that
-        `step` raises. The scheduler would only log it, but it must stop the member."""
+        `step` raises. Such an exception must stop the member, whereas the scheduler would only log it."""
         self._scheduler = scheduler
         self._step = step
         self._on_error = on_error

@@ -27,7 +27,8 @@ class Cluster:
     def reconfigure(
         self, conf: bytes, members: Collection[int], added: Sequence[MemberRecord], into: MemTable
     ) -> None:
-        """Adds the members in `added`, and permanently removes every member that is not in `members`."""
+        """Adds the members in `added`, and permanently removes every member that is not in `members`. The changes are
+        written to the memtable `into`."""
         for record in added:
             member_id = record.member.ID
             if member_id not in self.removed:

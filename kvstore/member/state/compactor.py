@@ -1,4 +1,5 @@
-"""Runs physical compaction in rate-limited slices (mvcc/compaction.py), and reports its progress. Pure."""
+"""Runs physical compaction, which removes superseded versions of keys, and reports its progress. The work is divided
+into slices, which are short, rate-limited batches of removals (mvcc/compaction.py). Pure."""
 
 from __future__ import annotations
 
@@ -26,7 +27,7 @@ class Compactor:
         wake: Callable[[], None],
         resume: Callable[[], None],
     ) -> None:
-        """StateMachine describes `now` and `call_later`. `wake` requests a turn of the state machine, and `resume`
+        """StateMachine describes `now` and `call_later`. `wake` requests a call of StateMachine.turn(), and `resume`
         starts the job that calls step()."""
         self._keyspace = keyspace
         self._compaction = compaction
@@ -51,7 +52,8 @@ class Compactor:
         return self._compaction.progress
 
     def hash_for_client(self, revision: int = 0) -> Job[KvHash]:
-        """Like hash_versions(), but the result stays the same after a compaction to `revision`."""
+        """Computes the hash for a client's HashKV request. Unlike with a plain hash_versions(), the result stays the
+        same after a compaction to `revision`."""
         keyspace = self._keyspace
         return hash_versions(keyspace, revision, self._compaction.hashes.get(revision or keyspace.revision))
 

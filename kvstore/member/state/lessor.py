@@ -1,11 +1,14 @@
 """Tracks leases and their keys, which are replicated. The leader also tracks their expiry, which is not replicated.
 
-Pure: `now` in seconds is passed in. Only the methods that apply/ calls change the replicated part. These methods have
-no clock, so the timer of a lease granted on the leader starts at the next schedule() or tick(). Invariants:
+Pure: `now` in seconds is passed in. The replicated part changes only when a log entry is applied. No time is passed to
+the methods that change it, so the timer of a lease granted on the leader starts at the next schedule() or tick().
+
+A checkpoint is a lease's remaining time, recorded in the Raft log for the next leader. An announced instance is a
+service instance whose lease is kept alive by a stream. Invariants:
   1. Leases have deadlines only on the leader. promote() gives each lease the remaining time of its checkpoint
      (LeaseCheckpoints). A lease without a checkpoint gets its full TTL, because the old leader may have renewed it.
-  2. Each lease with a deadline has exactly one valid heap entry, `queued`, at or before the deadline. A renewal moves
-     only the deadline. If the entry becomes due before the deadline, it is queued again.
+  2. Each lease with a deadline has exactly one valid heap entry, `heap_due_at`, at or before the deadline. A renewal
+     moves only the deadline. If the entry becomes due before the deadline, it is queued again.
   3. A lease whose deadline has passed is never renewed: it waits to be revoked, or for the next leader.
   4. No renewal is acknowledged while a checkpoint of the lease is in the log or is being proposed.
 """
@@ -43,8 +46,8 @@ CHECKPOINTS_MAX: Final = 200
 """The maximum number of checkpoints in one log entry. The remaining ones follow CHECKPOINTS_PAUSE_S later."""
 CHECKPOINTS_PAUSE_S: Final = 0.02
 CHECKPOINTS_MAX_WHILE_CLEARING: Final = CHECKPOINTS_MAX // 10
-"""Replaces CHECKPOINTS_MAX while renewals are clearing checkpoints. It is lower, because new checkpoints may soon be
-cleared too."""
+"""Replaces CHECKPOINTS_MAX while renewals are clearing checkpoints. The limit is lower then, because clients are likely
+to renew the other leases soon, and their new checkpoints would have to be cleared too."""
 
 
 @dataclass(slots=True)
@@ -58,31 +61,31 @@ class Lease:
     lowest: bytes = b""
     highest: bytes = b""
     """Lower and upper bounds of the keys. They are not narrowed when keys are detached."""
-    session: int = 0  # for an announced instance: the stream that holds the lease
+    session: int = 0  # for an announced instance: the ID of the stream that holds the lease
     grace_ms: int = 0  # set when that stream has broken; replaces the TTL
     remaining_ms: int = 0  # replicated: the last checkpoint, or 0
     grant_index: int = 0  # the log index of the grant, which distinguishes leases that reuse an ID
     checkpoint_ms: int = 0  # on the leader: the checkpoint that is logged or being proposed
-    clearing: int = 0  # the number of pending proposals to clear the checkpoint
+    pending_clears: int = 0  # the number of pending proposals to clear the checkpoint
     renewed: bool = False  # a client has renewed the lease, as far as this leader knows
     checkpoint_at: float | None = None  # when the lease's entry in LeaseCheckpoints is due
     deadline: float | None = None  # seconds; valid only on the leader; None before schedule()
-    queued: float | None = None  # when the lease's heap entry is due
+    heap_due_at: float | None = None  # when the lease's heap entry is due
 
     @property
-    def span_s(self) -> float:
+    def lifetime_s(self) -> float:
         """The lifetime of the lease without a renewal, in seconds."""
         return (self.grace_ms or self.ttl_ms) / 1000
 
 
 def keys_in_order(lease: Lease, budget: Budget) -> Job[Iterator[bytes]]:
     """Sorts the keys of a lease in steps."""
-    ordered = Sorted(budget.bulk_items)
+    sorter = Sorted(budget.bulk_items)
     for keys in budget.batches(tuple(lease.keys)):  # the garbage collector visits a tuple only once
-        ordered.add([(key, key) for key in keys])
+        sorter.add([(key, key) for key in keys])
         if budget.should_yield(len(keys)):
             yield
-    return ordered.items()
+    return sorter.items()
 
 
 class Lessor:
@@ -93,10 +96,10 @@ class Lessor:
         self._budget = self._scheduler.budget
         self._leases: dict[int, Lease] = {}
         self.instance_count = 0  # the leases that belong to announced instances
-        self._heap: list[tuple[float, int]] = []  # (Lease.queued, lease ID)
+        self._heap: list[tuple[float, int]] = []  # (Lease.heap_due_at, lease ID)
         self.unscheduled: list[int] = []  # on the leader: leases that schedule() will give a deadline
         self.leading = False
-        self._starting: list[int] | None = None
+        self._ids_to_promote: list[int] | None = None
         """While this member is being promoted: the IDs of the leases that have no deadline yet."""
         self._checkpoints = LeaseCheckpoints(self._leases.get)
 
@@ -137,7 +140,7 @@ class Lessor:
         return lease
 
     def _restart_clock(self, lease: Lease) -> None:
-        if self.leading or self._starting is not None:
+        if self.leading or self._ids_to_promote is not None:
             self.unscheduled.append(lease.id)
 
     def attach(self, lease_id: int, key: bytes) -> None:
@@ -176,39 +179,41 @@ class Lessor:
         """Returns all leases in order of expiry. A follower has no deadlines, so it orders the leases by ID."""
         if self.leading:
             self.schedule(now)
-        ordered, leading = Sorted(self._budget.bulk_items), self.leading
+        sorter, leading = Sorted(self._budget.bulk_items), self.leading
         for ids in self._budget.batches(tuple(self._leases)):
             leases = filter(None, map(self._leases.get, ids))
-            ordered.add([(((leading and lease.deadline) or math.inf, lease.id), lease) for lease in leases])
+            sorter.add([(((leading and lease.deadline) or math.inf, lease.id), lease) for lease in leases])
             if self._budget.should_yield(len(ids)):
                 yield
-        return ordered.items()
+        return sorter.items()
 
     # The leader's clock
 
     def promote(self, now: float) -> bool:
-        """Starts the lease timers after this member has become leader, using the last known remaining times. Returns
-        False if leases remain for another call."""
-        if self._starting is None:
+        """Starts the lease timers after this member has become leader, using the last known remaining times. One call
+        handles a limited number of leases, and returns False if it must be called again for the rest."""
+        if self._ids_to_promote is None:
             self.demote()
-            self._starting = list(self._leases)
-        batch = self._starting[-self._budget.items :]
-        del self._starting[-self._budget.items :]
+            self._ids_to_promote = list(self._leases)
+        batch = self._ids_to_promote[-self._budget.items :]
+        del self._ids_to_promote[-self._budget.items :]
         for lease in filter(None, map(self._leases.get, batch)):
-            left_s = min(lease.span_s, lease.remaining_ms / 1000) if lease.remaining_ms else lease.span_s
-            lease.deadline = lease.queued = now + left_s
+            left_s = (
+                min(lease.lifetime_s, lease.remaining_ms / 1000) if lease.remaining_ms else lease.lifetime_s
+            )
+            lease.deadline = lease.heap_due_at = now + left_s
             lease.checkpoint_ms, lease.renewed = lease.remaining_ms, not lease.remaining_ms
-            lease.clearing, lease.checkpoint_at = 0, None
+            lease.pending_clears, lease.checkpoint_at = 0, None
             self._checkpoints.schedule(lease)
-            heapq.heappush(self._heap, (lease.queued, lease.id))
-        if self._starting:
+            heapq.heappush(self._heap, (lease.heap_due_at, lease.id))
+        if self._ids_to_promote:
             return False
-        self._starting, self.leading = None, True
+        self._ids_to_promote, self.leading = None, True
         return True
 
     def demote(self) -> None:
         """Stops the lease timers, because this member is no longer the leader."""
-        self.leading, self._starting = False, None
+        self.leading, self._ids_to_promote = False, None
         self._scheduler.free([self._heap, self._checkpoints.heap])
         self._heap, self._checkpoints.heap = [], []
         self.unscheduled = []
@@ -218,12 +223,13 @@ class Lessor:
         self._scheduler.free([self._leases])
 
     def schedule(self, now: float) -> None:
-        """Sets the deadline of leases that were granted, claimed or began their grace period since the last call."""
+        """Sets the deadline of each lease that was granted or claimed, or whose grace period began, since the last
+        call."""
         for lease_id in self.unscheduled:
             lease = self._leases.get(lease_id)
             if lease is None:
                 continue
-            due = now + lease.span_s
+            due = now + lease.lifetime_s
             if lease.grace_ms and lease.deadline is not None:
                 due = min(due, lease.deadline)
             self._set_deadline(lease, due)
@@ -232,8 +238,8 @@ class Lessor:
 
     def _set_deadline(self, lease: Lease, due: float) -> None:
         lease.deadline = due
-        if lease.queued is None or due < lease.queued:
-            lease.queued = due
+        if lease.heap_due_at is None or due < lease.heap_due_at:
+            lease.heap_due_at = due
             heapq.heappush(self._heap, (due, lease.id))
 
     def grace_since(self, lease_id: int, session: int, since: float, now: float) -> None:
@@ -243,7 +249,7 @@ class Lessor:
         lease = self._leases.get(lease_id)
         if lease is None or lease.session != session or not lease.grace_ms or lease.deadline is None:
             return
-        due = max(since + lease.span_s, now + lease.span_s / 2)
+        due = max(since + lease.lifetime_s, now + lease.lifetime_s / 2)
         if due < lease.deadline:
             self._set_deadline(lease, due)
 
@@ -260,15 +266,15 @@ class Lessor:
                 break
             queued_at, lease_id = heap[0]
             lease = self._leases.get(lease_id)
-            if lease is None or lease.deadline is None or queued_at != lease.queued:
+            if lease is None or lease.deadline is None or queued_at != lease.heap_due_at:
                 heapq.heappop(heap)
                 continue
             if lease.deadline <= now:
                 due.append(lease_id)
-                lease.queued = now + EXPIRE_AGAIN_S
+                lease.heap_due_at = now + EXPIRE_AGAIN_S
             else:
-                lease.queued = lease.deadline
-            heapq.heapreplace(heap, (lease.queued, lease_id))
+                lease.heap_due_at = lease.deadline
+            heapq.heapreplace(heap, (lease.heap_due_at, lease_id))
         return due
 
     def next_deadline(self) -> float | None:
@@ -309,18 +315,18 @@ class Lessor:
 
     def clear_checkpoint(self, lease: Lease) -> None:
         """Records a proposal to clear the checkpoint. The lease gets no new checkpoint until checkpoint_cleared()."""
-        lease.clearing += 1
+        lease.pending_clears += 1
         lease.renewed = True
 
     def checkpoint_cleared(self, lease: Lease, *, done: bool) -> None:
         """Records the outcome of a proposal to clear the checkpoint: `done` is whether the checkpoint was cleared. Does
         nothing if the proposal was made before this member last became leader."""
-        if not lease.clearing or self._leases.get(lease.id) is not lease:
+        if not lease.pending_clears or self._leases.get(lease.id) is not lease:
             return
-        lease.clearing -= 1
+        lease.pending_clears -= 1
         if done:
             lease.checkpoint_ms = 0
-        if not lease.clearing:
+        if not lease.pending_clears:
             self._checkpoints.schedule(lease)
 
     def remaining_ms(self, lease_id: int, now: float) -> int | None:
@@ -338,13 +344,14 @@ class LeaseCheckpoints:
     """Schedules checkpoints, which log the remaining time of leases so that a new leader need not restart their timers.
 
     After a leader change, a lease gets the remaining time of its last checkpoint, not its full TTL. A renewal restores
-    the full TTL, which a new leader could not tell from the checkpoint. If a lease has a logged or proposed checkpoint,
-    a renewal is therefore acknowledged only after the checkpoint has been cleared in the log. To make that rare, a
-    lease that is being renewed gets no checkpoint in the first half of its TTL; clients renew after a third.
+    the full TTL but is not logged, so a new leader would use the outdated checkpoint and expire the lease too early. If
+    a lease has a logged or proposed checkpoint, a renewal is therefore acknowledged only after the checkpoint has been
+    cleared in the log. To make that rare, a lease that is being renewed gets no checkpoint in the first half of its
+    TTL; clients renew after a third of the TTL.
 
-    A lease that is not renewed gets a checkpoint after each STEP_SHARE of its TTL, at least STEP_MIN_S apart. A leader
-    change extends the lease by at most that interval. Announced instances get no checkpoints, because their TTLs are
-    short and their streams reconnect."""
+    A lease that is not renewed gets a checkpoint whenever the fraction STEP_SHARE of its TTL has passed, at least
+    STEP_MIN_S apart. A leader change extends the lease by at most that interval. Announced instances get no
+    checkpoints, because their TTLs are short and their streams reconnect."""
 
     def __init__(self, get: Callable[[int], Lease | None]) -> None:
         self._get = get
@@ -374,10 +381,10 @@ class LeaseCheckpoints:
             due = _next_checkpoint_time(lease)
             if due is None or lease.deadline is None or lease.deadline <= now:
                 continue
-            if due <= now and not lease.clearing:
+            if due <= now and not lease.pending_clears:
                 lease.checkpoint_ms = max(1, round((lease.deadline - now) * 1000))
                 checkpoints.append((lease, lease.checkpoint_ms))
-            if not lease.clearing:
+            if not lease.pending_clears:
                 self.schedule(lease)
         return checkpoints
 

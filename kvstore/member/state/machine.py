@@ -5,12 +5,15 @@
     jobs         ─► history for watchers that are behind · preparation of large deletions · compaction
     committed    ─► that part is read from LMDB from now on · durable_index increases
 
-storage/ describes how the write buffer is flushed to LMDB.
+The write buffer holds applied changes in memory, in memtables. One memtable receives the new changes. When it is
+sealed, it accepts no more changes and waits to be committed to LMDB. The storage package describes this in detail.
 
 Everything runs on the event loop's thread, except where DatabaseFile says otherwise. Invariants (DESIGN.md):
   1. LMDB always holds the state after a complete entry, with that entry's index, written in one transaction.
   2. durable_index <= applied_index. The write-ahead log keeps every entry above durable_index.
-  3. A batch takes effect at most once: the (incarnation, sequence) of each origin only grows.
+  3. A batch of commands takes effect at most once: it is applied only if its (incarnation, sequence) is higher than
+     that of the last batch from the same origin. The origin is the proposing member, and its incarnation counts its
+     starts.
 """
 
 from __future__ import annotations
@@ -81,8 +84,8 @@ def _raise(error: Exception) -> None:
 class StateMachine:
     """Owns the parts of the replicated state: applies log entries to them, loads them and replaces them.
 
-    Its collaborators do the rest, and remain the same objects when a snapshot replaces the state: `reads` answers read
-    requests, `hub` serves watchers, `compactor` removes old versions, `flushes` decides when to write to LMDB, and
+    The following helper objects do the remaining work, and are kept when a snapshot replaces the state: `reads` answers
+    read requests, `hub` serves watchers, `compactor` removes old versions, `flushes` decides when to write to LMDB, and
     `database` copies and replaces the file."""
 
     def __init__(
@@ -190,7 +193,7 @@ class StateMachine:
     # Applying
 
     def apply(self, index: int, term: int, data: bytes) -> list[Outcome] | None:
-        """Applies one committed entry. b"" only increases the applied index.
+        """Applies one committed entry. An entry with empty `data` only increases the applied index.
 
         Returns the outcomes of the commands in order, or None if the entry or its batch (commands.py) was applied
         before. A large entry takes several calls: if the result is None and the applied index is still below `index`,
@@ -258,7 +261,8 @@ class StateMachine:
 
     @property
     def is_cut_over(self) -> bool:
-        """Whether another cluster has taken over, in which case this state may be stale."""
+        """Whether a cutover has made another cluster the successor of this cluster, in which case this state may be
+        stale."""
         return self._applier.is_cut_over
 
     @property
@@ -301,7 +305,7 @@ class StateMachine:
             self._compaction_work.start()
             self._raise_job_error()  # the removals of a failed slice must not be stored
         self.flushes.flush_if_due(is_compacting)
-        # A flush makes room for more removals.
+        # Compaction pauses when the write buffer is full of its removals, so the flush may have made it due again.
         return has_more or (is_compacting and self.compactor.is_due and not self._compaction_work.is_running)
 
     def wake(self) -> None:
@@ -317,10 +321,12 @@ class StateMachine:
     def compact_revision(self) -> int:
         return self.keyspace.compact_revision
 
-    # The steps of the jobs. A job that may not run now ends, and a later turn() starts it again.
+    # The steps of the jobs. If a job is not allowed to run at the moment, its step returns False and the job ends. A
+    # later turn() starts it again.
 
     def _serve_watch_backlog(self) -> bool:
-        # Watchers must not see a partially applied revision, or events before their permissions are checked again.
+        # Watchers must not see a partially applied revision, and must get no events after an auth change until their
+        # permissions have been checked again.
         if self._broken or self.keyspace.changing or self.auth.changed:
             return False
         return self.hub.work_off_backlog()
@@ -389,8 +395,8 @@ class StateMachine:
         return close_former
 
     def switch_to_defragmented(self, copy: Replacement) -> Callable[[], None]:
-        """Reads and writes the copy from now on. Returns a function that closes the former database, as switch_to()
-        does."""
+        """Replaces the database with its defragmented copy. Returns a function that closes the former database, as
+        switch_to() does."""
         close_former = self.storage.continue_with(copy)
         self.keyspace.store = self.storage.reader
         self.space.file_replaced(*self.storage.reader.sizes())
@@ -420,7 +426,7 @@ class StateMachine:
             scheduler=self.scheduler,
         )
         self._compaction = Compaction(target=applied.compact_revision, progress=applied.compacted_to)
-        self._batches = tables.load_batches(reader)
+        self._batches = tables.load_batches(reader)  # by origin: the ID of its last applied batch
         self._apply_seconds = 0.0
         self.lessor = run_to_end(load_leases(reader, self.scheduler)) if leases is None else leases
         self.cluster = Cluster(reader)
@@ -447,17 +453,17 @@ class StateMachine:
 
     def _applied(self, index: int, term: int) -> None:
         self.applied_index, self.applied_term = index, term
-        filling = self._write_buffer.filling
-        filling.applied_index = index
+        memtable = self._write_buffer.filling
+        memtable.applied_index = index
         if (
-            len(filling.records) >= SEAL_RECORDS
-            or filling.record_bytes >= self._seal_bytes
+            len(memtable.records) >= SEAL_RECORDS
+            or memtable.record_bytes >= self._seal_bytes
             or index == self.flushes.compared_index
         ):
             self.storage.seal()
 
     def _add_position(self, memtable: MemTable) -> None:
-        """Adds the index, revision and counters at which a memtable ends."""
+        """Writes the applied index, the revisions and the counters into a memtable that is being sealed."""
         self._enable_splitting(memtable)
         memtable.applied_index = self.applied_index
         memtable.last_revision = self.keyspace.revision
@@ -474,8 +480,9 @@ class StateMachine:
             memtable.operations[QUOTAS, prefix] = record
 
     def _enable_splitting(self, memtable: MemTable) -> None:
-        """Switches to data format 2 with the first large record that is stored after all members have been upgraded.
-        Until then, the database can be sent to older members, and the cluster can be downgraded."""
+        """Switches to data format 2, which splits large records into chunks, when the first large record is stored
+        after all members have been upgraded. Until then, the database can be sent to older members, and the cluster can
+        be downgraded."""
         if (
             self.feature_version < SPLIT_VERSION
             and max(map(len, memtable.records), default=0) > WHOLE_BYTES_MAX
@@ -509,4 +516,5 @@ class StateMachine:
             )
 
     def _listen(self, enabled: bool) -> None:
+        """Starts or stops passing the key space's writes to the watch hub."""
         self.keyspace.listener = self.hub.written if enabled else None

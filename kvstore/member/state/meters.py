@@ -59,13 +59,14 @@ class StateMeter:
             request=request,
         )
 
-    def times_read(self, single: bool) -> bool:
+    def should_time_read(self, single: bool) -> bool:
         """Counts a read, and returns whether to time it. Every scan is timed, and one in sixteen single-key reads."""
         self.ranges += 1
         return not (single and self.ranges % SINGLE_READS_PER_SAMPLE)
 
     def read(self, seconds: float, ok: bool, key: bytes, range_end: bytes) -> None:
-        """Records a read for which times_read() returned True."""
+        """Records a read for which should_time_read() returned True. A single-key read also stands for the reads that
+        were not timed."""
         self.range_seconds[ok].observe(seconds, 1 if range_end else SINGLE_READS_PER_SAMPLE)
         if seconds > self.slow_apply_s:
             self.warn(seconds, "read-only range ", f"key:{key!r} range_end:{range_end!r}")

@@ -24,7 +24,7 @@ class Reads:
     def range(self, request: RangeRequest) -> tuple[int, bytes]:
         """Returns the current revision and a RangeResponse without its header. Raises Compacted or FutureRevision."""
         meter, single = self._meter, not request.range_end
-        if not meter.times_read(single):
+        if not meter.should_time_read(single):
             return self._keyspace.revision, ranges.answer(self._keyspace, request)
         began, ok = meter.clock(), False
         try:
@@ -37,7 +37,7 @@ class Reads:
     def get(self, key: bytes) -> tuple[int, bytes]:
         """Like range(), for a request that has a key and no options."""
         meter = self._meter
-        if not meter.times_read(single=True):
+        if not meter.should_time_read(single=True):
             return self._keyspace.revision, ranges.answer_get(self._keyspace, key)
         began = meter.clock()
         answer = self._keyspace.revision, ranges.answer_get(self._keyspace, key)

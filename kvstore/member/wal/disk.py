@@ -1,8 +1,8 @@
 """The Disk interface that the write-ahead log and snapshots use, and its real implementation. Simulations replace it.
 
-The process buffers nothing. Data is durable when fsync or fdatasync has returned. Short writes are continued until
-everything is written. After a failed sync the caller must stop: Linux marks the lost pages as clean, so the next fsync
-succeeds.
+Writes are not buffered in the process. Data is durable when fsync or fdatasync has returned. Short writes are continued
+until everything is written. After a failed sync the caller must stop: Linux marks the lost pages as clean, so the next
+fsync succeeds.
 """
 
 from __future__ import annotations
@@ -72,7 +72,8 @@ class RealDisk:
 
     def write_durably(self, handle: int, buffers: Sequence[bytes], *, offset: int) -> None:
         """Uses one system call if the kernel supports RWF_DSYNC, which combines write and fdatasync. After every system
-        call, the thread must reacquire the GIL, which can take a switch interval while the event loop is busy."""
+        call, the thread must reacquire the GIL, which can take as long as sys.getswitchinterval() while the event loop
+        is busy."""
         _write_all(handle, buffers, offset, _DSYNC)
         if not _DSYNC:
             disk_sync.fdatasync(handle)

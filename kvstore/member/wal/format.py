@@ -12,8 +12,9 @@ frame before, so a valid frame also proves that all frames before it in the segm
 at 0 in each segment, whose first frame records the last chain value of the segment before. Frame numbers count
 from 1 through all segments without a gap.
 
-The salt is derived from the member's random data id. Without it, a client could store a value that looks like a
-frame, and a torn flush would be mistaken for corruption in the middle of the log.
+The salt is derived from the member's random data id. Without the salt, a client could store a value that looks like a
+later frame. A torn flush (a write that a crash interrupted) would then seem to be followed by a valid frame, and be
+mistaken for corruption in the middle of the log.
 """
 
 from __future__ import annotations
@@ -63,7 +64,7 @@ MARK_BYTES: Final = 256 << 10  # the distance in a file between two positions in
 
 
 class DecodeError(Exception):
-    """The bytes are not valid. Replay decides whether that is a torn flush or lost data."""
+    """The bytes are not valid. The class reading.Replay decides whether the cause is a torn flush or lost data."""
 
 
 class WalError(Exception):
@@ -237,8 +238,8 @@ def size_of_frame(data: bytes, offset: int, salt: int) -> int:
 
 
 def find_later_frame(data: bytes, offset: int, *, number: int, salt: int) -> int | None:
-    """Returns the offset of a valid frame header with a higher number, or None. Such a frame proves that frame
-    `number` had been synced."""
+    """Returns the offset of a valid frame header with a higher number, or None. A frame is written only after its
+    predecessor was synced, so such a header proves that frame `number` had been synced."""
     at = data.find(FRAME_MAGIC, offset)
     while at >= 0:
         if at % ALIGNMENT == 0:
@@ -299,7 +300,7 @@ def _decode_record(kind: int, payload: bytes, start: int, end: int) -> Record:
 
 @dataclass(frozen=True, slots=True)
 class Mark:
-    """A frame with entries, at which reading can begin."""
+    """An item of the sparse index: the location of a frame with entries, at which reading can begin."""
 
     first: int  # the lowest index of its entries
     path: str

@@ -2,7 +2,8 @@
 
 A thread needs the GIL to read the clock after a system call, so the measured duration includes the rest of the event
 loop's current step. CPython does not report that wait. However, a waiting thread wakes up once per switch interval to
-request the GIL, and the kernel counts each of these sleeps. A sync sleeps only a few times, however long it takes.
+request the GIL, and the kernel counts each of these sleeps. A sync sleeps only a few times, however long it takes, so
+any further sleeps were spent waiting for the GIL.
 """
 
 from __future__ import annotations

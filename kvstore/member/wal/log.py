@@ -1,4 +1,5 @@
-"""The write-ahead log: preallocated segments of CRC-chained frames. Each frame costs one write and one fdatasync.
+"""The write-ahead log: preallocated segments of CRC-chained frames. A frame is the unit of writing, and costs one write
+and one fdatasync. Its chain value is a CRC that also covers the earlier frames of its segment (format.py).
 
 Invariants
 1. Frame k+1 is written only after frame k was synced. So if frame k is corrupt and a later frame is valid,
@@ -80,7 +81,8 @@ class Batch:
     def add(
         self, hard_state: HardState | None, snapshot: SnapshotMeta | None, entries: Sequence[Entry]
     ) -> None:
-        """Adds the records of one Ready. A snapshot restarts the log at its index, so `entries` follow that index."""
+        """Adds the records of one raft.Ready. A snapshot restarts the log at its index, so `entries` follow that
+        index."""
         if hard_state is not None:
             self.hard_state = hard_state
         if snapshot is None and not entries:
@@ -110,28 +112,29 @@ class _SegmentFile:
 
 
 class Wal:
-    """Appends frames to the segment files, and starts and releases segments. Construct it with create() or open().
+    """Appends frames to the segment files, starts new segments and releases (removes) old ones. Construct it with
+    create() or open().
 
     A method that writes either returns with its data durable or raises WalFailed."""
 
     def __init__(self, directory: str, disk: Disk, segment_bytes: int, state: Recovered) -> None:
         self.directory = directory
-        self.sealed = True  # whether the last frame is free of acknowledged data; see seal()
+        self.sealed = True  # True if the last frame holds no acknowledged data; see seal()
         self._disk = disk
         self._segment_bytes = segment_bytes
         # The state written so far, without its entries: base_index and base_term identify the log's last entry.
         self._state = replace(
-            state, base_index=state.last_index, base_term=state.last_term, entries=[], stored=Terms()
+            state, base_index=state.last_index, base_term=state.last_term, entries=[], terms_on_disk=Terms()
         )
         self._salt = salt_of(state.metadata)
         self._files: list[_SegmentFile] = []  # oldest first; the last one is written to
-        self._released: list[str] = []  # paths of released segments that still take disk space
+        self._released_paths: list[str] = []  # paths of released segments that still take disk space
         self._handle = -1  # the open file of the last segment
         self._lock = -1  # the handle that holds the directory's lock
         self._offset = 0  # the position of the next frame in the last segment
         self._capacity = 0  # the size of the last segment, in bytes
-        self._number = 1  # the number of the next frame
-        self._chain = 0  # the chain value of the last frame
+        self._next_frame_number = 1
+        self._chain = 0  # the chained CRC of the last frame
         self._failure: WalFailed | None = None
         self.written_bytes = 0
         self.marks = Marks(segment_bytes // _MARKS_PER_SEGMENT)
@@ -240,8 +243,9 @@ class Wal:
         self.sealed = False
 
     def seal(self, hard_state: HardState | None = None) -> None:
-        """Writes one more frame, so that later corruption of the last frame is not mistaken for a torn flush. The new
-        frame has no such protection itself, so `hard_state` must be safe to lose."""
+        """Writes one more frame, so that the acknowledged data is no longer in the last frame. Corruption of the last
+        frame would be mistaken for a torn flush (invariant 1). The new frame has no such protection itself, so
+        `hard_state` must be safe to lose."""
         if self.sealed and hard_state is None:
             return
         self._write(b"" if hard_state is None else encode_record(hard_state))
@@ -258,34 +262,34 @@ class Wal:
             if self._failure is not None:
                 raise self._failure
             try:
-                released = self._files[0].path + ".tmp"
-                self._disk.rename(self._files[0].path, released)
+                released_path = self._files[0].path + ".tmp"
+                self._disk.rename(self._files[0].path, released_path)
                 self._disk.fsync_directory(self.directory)
             except OSError as error:
                 raise self._fail(error) from error
             self.marks.remove_file(self._files[0].path)
             del self._files[0]
-            self._released.append(released)
+            self._released_paths.append(released_path)
             count += 1
         return count
 
     @property
     def has_space_to_free(self) -> bool:
         """Whether released segments still take space."""
-        return bool(self._released)
+        return bool(self._released_paths)
 
     def free_space_step(self) -> None:
         """Frees 1 MiB of the released segments. On ext4, deleting 16 MiB in one call takes 10 to 15 ms, and the slowest
         concurrent write takes 7 to 25 ms. With steps of 1 MiB, the slowest write takes 2 to 8 ms."""
         if self._failure is not None:
             raise self._failure
-        disk, path = self._disk, self._released[0]
+        disk, path = self._disk, self._released_paths[0]
         handle = -1
         try:
             remaining = disk.size(path) - TRUNCATE_STEP_BYTES
             if remaining <= 0:
                 disk.unlink(path)
-                del self._released[0]
+                del self._released_paths[0]
                 return
             handle = disk.open(path)
             disk.truncate(handle, remaining)
@@ -317,13 +321,15 @@ class Wal:
         if self._offset + frame_size(len(payload)) > self._capacity:
             self._start_segment(frame_size(len(payload)))
         if first:
-            self.marks.add(first, self._files[-1].path, self._offset, self._number, self._chain)
-        buffers, size, chain = encode_frame(payload, number=self._number, chain=self._chain, salt=self._salt)
+            self.marks.add(first, self._files[-1].path, self._offset, self._next_frame_number, self._chain)
+        buffers, size, chain = encode_frame(
+            payload, number=self._next_frame_number, chain=self._chain, salt=self._salt
+        )
         try:
             self._disk.write_durably(self._handle, buffers, offset=self._offset)
         except OSError as error:
             raise self._fail(error) from error
-        self._number += 1
+        self._next_frame_number += 1
         self._chain = chain
         self._offset += size
         self.written_bytes += size
@@ -338,7 +344,7 @@ class Wal:
         needed = PREAMBLE.size + frame_size(payload_bytes) + frame_bytes
         header = replace(header, size_bytes=max(self._segment_bytes, needed))
         payload = b"".join(map(encode_record, header_records(state, header)))
-        buffers, size, chain = encode_frame(payload, number=self._number, chain=0, salt=self._salt)
+        buffers, size, chain = encode_frame(payload, number=self._next_frame_number, chain=0, salt=self._salt)
         handle = -1
         try:
             handle = disk.open(path + ".tmp", create=True)
@@ -355,7 +361,7 @@ class Wal:
             disk.close(self._handle)
         self._handle, self._capacity, self._offset = handle, header.size_bytes, PREAMBLE.size + size
         self._files.append(_SegmentFile(path, sequence))
-        self._number += 1
+        self._next_frame_number += 1
         self._chain = chain
         self.sealed = True
 
@@ -367,12 +373,13 @@ class Wal:
                 self._disk.unlink(os.path.join(self.directory, name))
 
     def _resume(self, replay: Replay, files: list[_SegmentFile]) -> None:
-        """Continues where the replay ended: zeroes a torn last frame, then writes this start's incarnation."""
+        """Prepares for appending after the last valid frame: zeroes a torn last frame, then writes this start's
+        incarnation."""
         self._remove_leftovers()
         self._files, self.marks = files, replay.marks
         self._handle = self._disk.open(files[-1].path)
         self._capacity, self._offset = self._disk.size(files[-1].path), replay.end
-        self._number, self._chain = replay.number, replay.chain
+        self._next_frame_number, self._chain = replay.number, replay.chain
         try:
             if replay.torn_bytes:
                 self._disk.write_durably(self._handle, [bytes(replay.torn_bytes)], offset=replay.end)

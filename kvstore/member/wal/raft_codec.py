@@ -119,7 +119,8 @@ _FIXED_SIZE: Final[dict[int, tuple[type, struct.Struct, str]]] = {
     12: (messages.ReadIndexResponse, struct.Struct(">BQQQB"), "term context index ok"),
     13: (messages.TimeoutNow, struct.Struct(">BQ"), "term"),
 }
-"""The class, struct and field names of each fixed-size message kind. A trailing byte in the struct is a boolean."""
+"""The class, struct and field names of each fixed-size message kind. If a struct's format ends in "B", its last field
+is a boolean."""
 
 
 def _fixed_size_encoder(
@@ -204,7 +205,8 @@ def _decode_append_response(data: bytes, start: int, end: int, sender: int, to: 
     term, index, reject, hint_index, hint_term = _unpack_fields(_APPEND_RESPONSE, data, start, end)
     if _decode_flag(reject):
         return messages.AppendResponse(sender, to, term, index, True, hint_index, hint_term)
-    # Some released versions set hint_index to 1 in a successful response, so the field is reserved there.
+    # Some released versions set hint_index to 1 in a successful response, so the hint of a successful response is
+    # ignored, and cannot be given a new meaning.
     return messages.AppendResponse(sender, to, term, index)
 
 

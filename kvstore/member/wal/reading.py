@@ -1,5 +1,8 @@
-"""Reads the write-ahead log. Replay reads all of it when a member starts. read_entries() reads entries that a follower
-needs and that are no longer in memory, while the log is being written."""
+"""Reads the write-ahead log. The class Replay reads the entire log when a member starts. The function read_entries()
+reads entries that a follower needs and that are no longer in memory, while the log is being written.
+
+A frame is the unit of writing, and its chain value is a CRC that also covers the earlier frames of its segment. A mark
+is an item of a sparse index that locates entries in the segment files. format.py defines them."""
 
 from __future__ import annotations
 
@@ -43,11 +46,12 @@ class Recovered:
     base_index: int  # the index that precedes the log's first entry
     base_term: int
     entries: list[Entry]  # consecutive entries
-    stored: Terms = field(default_factory=Terms)  # the terms of earlier entries that are only on disk
+    # The terms of the entries that precede `entries` and were not loaded into memory.
+    terms_on_disk: Terms = field(default_factory=Terms)
 
     @property
     def last_index(self) -> int:
-        return self.entries[-1].index if self.entries else max(self.base_index, self.stored.last_index)
+        return self.entries[-1].index if self.entries else max(self.base_index, self.terms_on_disk.last_index)
 
     @property
     def last_term(self) -> int:
@@ -59,9 +63,9 @@ class Recovered:
         """Returns the term of the entry at `index`, or None if the entry is not in the log."""
         if index == self.base_index:
             return self.base_term
-        if self.base_index < index <= self.stored.last_index:
-            return self.stored.at(index)
-        at = index - max(self.base_index, self.stored.last_index) - 1
+        if self.base_index < index <= self.terms_on_disk.last_index:
+            return self.terms_on_disk.at(index)
+        at = index - max(self.base_index, self.terms_on_disk.last_index) - 1
         return self.entries[at].term if 0 <= at < len(self.entries) else None
 
 
@@ -88,11 +92,11 @@ class Replay:
 
     def __init__(self, applied: int = 0, marks: Marks | None = None) -> None:
         """Entries up to `applied` are not kept in memory."""
-        self.marks = marks or Marks()
+        self.marks = marks or Marks()  # the index in which read_entries() later finds where to start reading
         self._applied = applied
         self.state: Recovered | None = None
         self.number = 0  # the number of the next frame
-        self.chain = 0  # the chain value of the last frame
+        self.chain = 0  # the chained CRC of the last frame
         self.end = 0  # offset after the last frame, in the last segment read
         self.torn_bytes = 0
         self.highest_index = 0  # the highest index in the last segment read, including replaced entries
@@ -103,8 +107,8 @@ class Replay:
     def read_segment(self, path: str, sequence: int, data: bytes, *, last: bool) -> None:
         self.highest_index = 0
         self._read_first_frame(path, sequence, data)
-        # Zeros may follow the last frame. Searching backward for their start would take longer than the rest of the
-        # replay.
+        # Read until only zeros remain. The next header is tested first, because finding the start of the trailing zeros
+        # with a backward search would take longer than the rest of the replay.
         while any(data[self.end : self.end + HEADER.size]) or data.count(0, self.end) < len(data) - self.end:
             try:
                 frame = decode_frame(data, self.end, number=self.number, chain=self.chain, salt=self._salt)
@@ -185,8 +189,8 @@ class Replay:
             raise DecodeError("the segment does not continue the one before")
 
     def _end_at_invalid_frame(self, path: str, data: bytes, error: DecodeError, *, last: bool) -> None:
-        """Handles an invalid frame, and raises WalCorrupt if a later frame exists. If the segment is not the last, the
-        next segment's header decides whether data was lost."""
+        """Handles an invalid frame. In the last segment, raises WalCorrupt if a later frame exists. If the segment is
+        not the last, the next segment's header decides whether data was lost."""
         self._tail_error = WalCorrupt(path, self.end, str(error))
         if last:
             later = find_later_frame(data, self.end, number=self.number, salt=self._salt)
@@ -204,7 +208,7 @@ class Replay:
             elif isinstance(record, SnapshotMeta):
                 state.snapshot = record
                 state.base_index, state.base_term, state.entries = record.index, record.term, []
-                state.stored = Terms()
+                state.terms_on_disk = Terms()
                 self.marks.clear()
             elif isinstance(record, Boot):
                 state.incarnation = record.incarnation
@@ -214,7 +218,7 @@ class Replay:
     def _apply_entry(self, state: Recovered, entry: Entry) -> None:
         """Appends an entry. Existing entries with the same or a higher index are dropped, because they came from
         another leader and were never committed."""
-        index, entries, stored = entry.index, state.entries, state.stored
+        index, entries, terms_on_disk = entry.index, state.entries, state.terms_on_disk
         self.highest_index = max(self.highest_index, index)
         last = state.last_index
         if index > last + 1:
@@ -222,17 +226,18 @@ class Replay:
         if index <= state.base_index:
             if index == 0 or (state.snapshot is not None and index <= state.snapshot.index):
                 raise DecodeError(f"entry {index} is before the start of the log at {state.base_index}")
-            # This entry replaced one in an older segment that has been released. Released segments hold applied
-            # entries only, so this entry was applied as well, and the log can start after it.
+            # This entry overwrote an uncommitted entry with the same index, in an older segment that has since been
+            # deleted. A segment is deleted only after the state machine has applied every index in it. The state
+            # machine is therefore past this index, and the log can start after this entry.
             entries.clear()
-            state.stored = Terms()
+            state.terms_on_disk = Terms()
             state.base_index, state.base_term = index, entry.term
             return
         if index <= last:
-            del entries[max(0, index - 1 - max(state.base_index, stored.last_index)) :]
-            stored.truncate_to(index - 1)
+            del entries[max(0, index - 1 - max(state.base_index, terms_on_disk.last_index)) :]
+            terms_on_disk.truncate_to(index - 1)
         if index <= self._applied:
-            stored.add(index, entry.term)
+            terms_on_disk.add(index, entry.term)
         else:
             entries.append(entry)
 

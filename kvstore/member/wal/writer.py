@@ -3,13 +3,15 @@
     loop:    submit(1) submit(2) ─►┐              submit(3) submit(4) ─►┐
     thread:                        └ frame of 1,2 ─► persisted(2)       └ frame of 3,4 ─► persisted(4)
 
-The event loop writes a small frame itself if nothing is queued and the disk is fast. Waking the thread and being woken
-by it would take longer than the sync of a single put (kvstore/member/replication/DESIGN.md, decision 4).
+The event loop writes a small frame itself if nothing is queued and the disk is fast. Handing the frame to the thread
+and getting the result back would take longer than the sync of a single put (kvstore/member/replication/DESIGN.md,
+decision 4).
 
-Submissions are reported as durable in order. For each frame, only the last submission is reported. A hard state in
-which only the commit index changed needs no sync, because the member learns a lost commit index again. Such a hard
-state is reported as soon as everything before it is durable, and is written with the next frame. After `idle_s` without
-work, the thread seals the log.
+A submission is one raft.Ready passed to submit(). Submissions are reported as durable in order. For each frame, only
+the last submission is reported. A hard state in which only the commit index changed needs no sync, because the member
+learns a lost commit index again. Such a hard state is reported as soon as everything before it is durable, and is
+written with the next frame. After `idle_s` without work, the thread seals the log: it appends a frame without
+acknowledged data (see Wal.seal()).
 
 After a failed write the thread calls on_failure once and exits. Nothing is written or reported after that.
 The queue itself is unbounded, because Raft rejects proposals above its limit of uncommitted bytes.
@@ -47,8 +49,8 @@ RELEASE_EVERY_FRAMES: Final = 16
 FRAME_BYTES_TARGET: Final = 8 << 20
 """A frame that has reached this size takes no further submission."""
 
-_AFTER: Final = 1
-"""The position of the field `after` in the tuples of WalWriter._deferred."""
+_PREREQUISITE: Final = 1
+"""The position of the field `prerequisite` in the tuples of WalWriter._deferred."""
 
 Post = Callable[..., object]
 """`post(function, argument)` calls the function on the event loop. It is loop.call_soon_threadsafe, except in
@@ -68,7 +70,7 @@ _Item = _Submission | int | None
 """An item in the queue. An int is a log index up to which segments may be deleted, and None closes the writer."""
 
 
-def _is_light(batch: Batch, entries: Sequence[Entry]) -> bool:
+def _is_small_frame(batch: Batch, entries: Sequence[Entry]) -> bool:
     """Returns whether a frame is small enough, and has few enough commands, for the event loop to write it."""
     if batch.size > DIRECT_WRITE_BYTES_MAX:
         return False
@@ -106,8 +108,9 @@ class WalWriter:
         self._clock = clock
         self._queue: queue.SimpleQueue[_Item] = queue.SimpleQueue()
         self._deferred: collections.deque[tuple[int, int, HardState]] = collections.deque(maxlen=64)
-        """The hard states that need no sync of their own, as (submission number, after, hard state). The commit index
-        may refer to entries of submission `after`, so the hard state must not be written before those entries."""
+        """The hard states that need no sync of their own, as (submission number, prerequisite, hard state). The
+        prerequisite is the number of an earlier submission. The commit index may refer to entries of that submission,
+        so the hard state must not be written before those entries."""
         self._synced_number = 0  # last submission that needed a sync; only the event loop uses it
         self._persisted_number = 0  # last submission that was reported as durable
         self._write_lock = threading.Lock()  # guards the Wal and the fields from here to disk_seconds
@@ -116,7 +119,7 @@ class WalWriter:
         self._thread_sleeps = False  # whether the thread waits for the queue without a timeout
         self._release_index = 0  # 0: nothing to release
         self._frames_since_release = 0
-        self._written_hard_state = 0  # the number of the submission whose hard state was written last
+        self._hard_state_number = 0  # the number of the submission whose hard state was written last
         self.sync_seconds = Histogram(DISK_SECONDS)  # write and sync of each frame
         self.disk_seconds = Histogram(DISK_SECONDS)  # the same, without the thread's wait for the GIL
         self._closed = False
@@ -140,7 +143,11 @@ class WalWriter:
             batch.add(hard_state, ready.snapshot, ready.entries)
             nothing_queued = self._persisted_number >= self._synced_number
             self._synced_number = number
-            if nothing_queued and _is_light(batch, ready.entries) and self._write_directly(number, batch):
+            if (
+                nothing_queued
+                and _is_small_frame(batch, ready.entries)
+                and self._write_directly(number, batch)
+            ):
                 return True
             if not self._failed:
                 self._queue.put(_Submission(number, batch))
@@ -166,12 +173,13 @@ class WalWriter:
             if self._wal.free_bytes <= batch.size + DIRECT_WRITE_SPARE_BYTES:
                 return False
             if batch.hard_state is not None:
-                self._written_hard_state = number
+                self._hard_state_number = number
             self.disk_seconds.observe(self._append(number, batch))
             self._persisted_number = number
             if self._thread_sleeps:
                 self._thread_sleeps = False
-                self._queue.put(0)  # releases nothing, but wakes the thread, which seals the log after idle_s
+                # Index 0 deletes no segment. It only wakes the thread, which seals the log after idle_s.
+                self._queue.put(0)
         except Exception as error:
             self._fail(error)
             return False
@@ -190,7 +198,7 @@ class WalWriter:
             self._queue.put(index)
 
     def read(self, wanted: StoredEntries, done: Callable[[list[Entry]], None]) -> None:
-        """Reads entries in a thread, as read_now() does, and calls done() on the event loop."""
+        """Runs read_now() in a new thread, and passes the result to done() on the event loop."""
         thread = threading.Thread(
             target=lambda: self._report(done, self.read_now(wanted)), name="wal-reader", daemon=True
         )
@@ -288,7 +296,7 @@ class WalWriter:
                 number = item.number
                 if item.batch is not None:
                     if item.batch.hard_state is not None:
-                        self._written_hard_state = number
+                        self._hard_state_number = number
                     frame.extend(item.batch)
         try:
             if frame.parts or frame.hard_state is not None:
@@ -329,14 +337,15 @@ class WalWriter:
         elif not self._wal.release(self._release_index, limit=1):
             self._release_index = 0
 
-    def _take_deferred(self, reached: int) -> HardState | None:
+    def _take_deferred(self, last_submission: int) -> HardState | None:
         """Returns the newest deferred hard state that is safe to write: its commit index refers only to entries up to
-        submission `reached`. Returns None if there is no such hard state, or if a newer one is already written."""
+        submission `last_submission`. Returns None if there is no such hard state, or if a newer one is already
+        written."""
         newest: HardState | None = None
-        while self._deferred and self._deferred[0][_AFTER] <= reached:
+        while self._deferred and self._deferred[0][_PREREQUISITE] <= last_submission:
             number, _, hard_state = self._deferred.popleft()
-            if number > self._written_hard_state:
-                newest, self._written_hard_state = hard_state, number
+            if number > self._hard_state_number:
+                newest, self._hard_state_number = hard_state, number
         return newest
 
     def _report(self, function: Callable[..., None], argument: object) -> None:

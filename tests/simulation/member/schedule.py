@@ -145,7 +145,7 @@ class Schedule:
         if options.hands_over_often:
             limits += [
                 (member_delays, "IDLE_INTERVAL_S", 0.1),
-                (member_delays, "LATE_TICKS", 3),
+                (member_delays, "LAG_SAMPLES", 3),
                 (slow_leader, "SLOW_INTERVALS", 2),
                 (slow_leader, "PAUSE_S", 0.3),
                 (slow_leader, "REMEMBERED_S", 1.0),

@@ -124,7 +124,7 @@ stale_expiry_obeyed = edited(LeaseCommands._expire, "request.term == self.term",
 expired_lease_revived = edited(Lessor.renew, "lease.deadline <= now", "False")
 """48: a lease is renewed after its expiry was proposed."""
 renewal_by_a_former_leader = edited(
-    LeaseManager._renew, "self._confirm(confirmed, len(places))", "confirmed(None)"
+    LeaseManager._renew, "self._confirm(confirmed, len(positions))", "confirmed(None)"
 )
 """48: a leader renews leases without confirming that it still leads, and begins to do so when it is elected."""
 clock_begins_before_the_log_is_applied = edited(

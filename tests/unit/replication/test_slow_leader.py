@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvstore.member.replication.member_delays import LATE_TICKS, PINGS, MemberDelays
+from kvstore.member.replication.member_delays import LAG_SAMPLES, PING_SAMPLES, MemberDelays
 from kvstore.member.replication.slow_leader import PAUSE_S, REMEMBERED_S, SLOW_INTERVALS, SlowLeader
 from kvstore.member.server.process.thread_times import thread_times
 from kvstore.shared.meters import DISK_SECONDS, Histogram, PeerMeter
@@ -117,13 +117,13 @@ def test_brief_delays_small_differences_and_load_cause_no_transfer(member, phase
 
 
 def test_an_event_loop_that_stays_late_hands_over(member):
-    member.run((LATE_TICKS // 2 + SLOW_INTERVALS) * TICK_S, late_s=SLOW_S)
+    member.run((LAG_SAMPLES // 2 + SLOW_INTERVALS) * TICK_S, late_s=SLOW_S)
     assert member.transfers == [3]
 
 
 def test_an_event_loop_that_is_busy_on_a_slow_cpu_causes_a_transfer(member):
     member.delays._clock = itertools.count(step=0.001).__next__  # any work takes a millisecond
-    member.run((LATE_TICKS // 2 + SLOW_INTERVALS) * TICK_S, late_s=SLOW_S, ran_s=TICK_S)
+    member.run((LAG_SAMPLES // 2 + SLOW_INTERVALS) * TICK_S, late_s=SLOW_S, ran_s=TICK_S)
     assert member.transfers == [3]
 
 
@@ -169,7 +169,7 @@ def test_a_leader_with_a_slow_network_hands_over(member):
     member.run(10)
     assert member.transfers == []
     member.peers.round_trip_s[3] = SLOW_S
-    member.run((SLOW_INTERVALS + PINGS) * TICK_S)
+    member.run((SLOW_INTERVALS + PING_SAMPLES) * TICK_S)
     assert member.transfers == [3]
 
 

@@ -172,7 +172,7 @@ class KvService:
 
         def record(*, ok: bool) -> None:
             if isinstance(request, pb.RangeRequest):
-                meter.times_read(single=False)
+                meter.should_time_read(single=False)
                 meter.read(context.now() - began, ok, request.key, request.range_end)
             else:
                 meter.txns += 1
