@@ -79,7 +79,7 @@ class Server(asyncio.Protocol):
         self.instances.append(self)
         self.request = b""
         self.lost = []  # the argument of each connection_lost() call
-        self.pauses = 0
+        self.is_paused = False
         self.transport = None
 
     def connection_made(self, transport):
@@ -89,7 +89,7 @@ class Server(asyncio.Protocol):
         self.request += data
         path = self.request.split(b" ")[1]
         if path == b"/much":
-            self.transport.write(b"HTTP/1.1 200 OK\r\nContent-Length: 3000000\r\n\r\n" + bytes(3_000_000))
+            self.transport.write(b"HTTP/1.1 200 OK\r\nContent-Length: 3000000\r\n\r\n" + bytes(2_000_000))
         elif path == b"/broken":
             self.transport.write(b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\nshort")
             self.transport.close()
@@ -104,10 +104,11 @@ class Server(asyncio.Protocol):
             )
 
     def pause_writing(self):
-        self.pauses += 1
+        self.is_paused = True
 
     def resume_writing(self):
-        self.pauses += 1
+        self.is_paused = False
+        self.transport.write(bytes(1_000_000))  # the rest of the reply to /much
 
     def connection_lost(self, error):
         self.lost.append(error)
@@ -187,7 +188,7 @@ async def test_the_server_waits_for_a_client_that_does_not_read(client):
     received = 0
     while received < h2.DEFAULT_WINDOW:
         received += len((await client.frame(h2.DATA)).payload)
-    assert Server.instances[0].pauses == 0, "the whole reply was written at once"
+    assert Server.instances[0].is_paused
     client.send(h2.WINDOW_UPDATE, 0, 0, h2.U32.pack(1 << 24))
     client.send(h2.WINDOW_UPDATE, 0, 1, h2.U32.pack(1 << 24))
     while received < 3_000_000:
