@@ -4,7 +4,7 @@ New data directories
   restore.py           creates one from a snapshot or an archive, for `kvctl snapshot restore`
   offline.py           makes a snapshot of a stopped etcd
   new_directory.py     writes the state and the first log file
-  staging/             checks the target, holds unfinished work, and adopts an archive's database
+  staging/             builds the directory in a temporary location, and converts a database replayed from an archive
   import_etcd.py       converts etcd's buckets to the member's state
   bulk_load/           loads the versions of keys, on several cores
 
@@ -15,7 +15,7 @@ Reading an archive
   point_in_time.py     combines these to reconstruct a past state
   archive_verify.py    reads every file and reports problems
   recover_keys.py      plans the recovery of archived keys into a running cluster
-  guarded_writes.py    writes such a plan, or that of `kvctl undo`, without overwriting concurrent changes
+  guarded_writes.py    writes those keys, or those of `kvctl undo`, without overwriting concurrent changes
 
 Taking over from etcd, in its data directory
   etcd_directory.py    opens the directory, or explains what prevents the takeover
@@ -27,7 +27,7 @@ Taking over from etcd, in its data directory
 Migration from a running cluster, for `kvctl migrate`
   live.py              copies, follows and compares
   live_auth.py         copies and compares users and roles
-  live_successor.py    verifies the target of a cutover
+  live_successor.py    verifies that the source would forward its clients to the target
   migration_stores.py  sends the requests to the source and the target
   journal.py           records the progress in a file
   mirror.py            continuously copies a prefix, for `kvctl make-mirror`

@@ -1,4 +1,10 @@
-"""Opens an archive (kvstore/member/archive) for reading, and chooses the history that a command refers to."""
+"""Opens an archive (kvstore/member/archive) for reading, and chooses the history that a command refers to.
+
+A *history* is one log with its base snapshots. A *store* is the data of one cluster, which can have several
+histories, for example after encryption was turned on. Messages call a store a history too. A *span* is a base
+snapshot and the gapless log that follows it. (`open_store` and `store_errors` refer to the object store that
+holds the files.)
+"""
 
 from __future__ import annotations
 
@@ -95,8 +101,8 @@ def only(
         if any(name == prefix if is_whole else name.startswith(prefix) for name in entry.store_ids)
     }
     if len(by_store(matches.values())) != 1:
-        what = "several histories start with" if matches else "the archive has no history"
-        raise NotArchived(f"{what} {prefix}:\n{_listing(by_store(catalog.values()).values())}")
+        problem = "several histories start with" if matches else "the archive has no history"
+        raise NotArchived(f"{problem} {prefix}:\n{_listing(by_store(catalog.values()).values())}")
     return matches
 
 
@@ -105,8 +111,8 @@ def choose(
 ) -> CatalogEntry:
     """Returns the history that `at_ms` or `revision` refers to. Raises NotArchived if the store is ambiguous.
 
-    An archive does not distinguish a test restore from a production cluster, so a store is ruled out only if it did not
-    exist at the requested time."""
+    An archive does not distinguish a test restore from a production cluster, so this function does not guess:
+    it rules a store out only if the store did not exist at the requested time."""
     stores = [*by_store(catalog.values()).values()]
     if at_ms is not None:
         stores = [store for store in stores if min(map(_began_ms, store)) <= at_ms] or stores
@@ -119,12 +125,15 @@ def choose(
     target = revision if at_ms is None else at_ms
     if target is None:
         return store[-1]
-    value = attrgetter("revision" if at_ms is None else "time_ms")
-    started = [
-        (entry, span) for entry in store for span in entry.history.spans() if value(span.base) <= target
+    target_field = attrgetter("revision" if at_ms is None else "time_ms")
+    started_spans = [
+        (entry, span)
+        for entry in store
+        for span in entry.history.spans()
+        if target_field(span.base) <= target
     ]
-    covering = [(entry, span) for entry, span in started if target <= value(span.end)]
-    return (covering or started)[-1][0] if started else store[0]
+    covering_spans = [(entry, span) for entry, span in started_spans if target <= target_field(span.end)]
+    return (covering_spans or started_spans)[-1][0] if started_spans else store[0]
 
 
 def _began_ms(entry: CatalogEntry) -> int:

@@ -40,7 +40,7 @@ class Diverged(Exception):
     """The replay did not reproduce the leader's state. The message says where and how."""
 
 
-class Recorded:
+class LeaderCheckpoints:
     """The checkpoints and revisions that the leader recorded in the files of a history, by log index."""
 
     def __init__(self) -> None:
@@ -49,11 +49,14 @@ class Recorded:
         self._revision_at_least: dict[int, int] = {}
 
     def add(self, file: File, header: Header | None) -> None:
-        """Adds the records of a segment or heartbeat. `header` is None for format 1."""
+        """Adds the checkpoints and the revision of a segment or heartbeat file. `header` is None for format
+        1."""
         for checkpoint in () if header is None else header.checkpoints:
             self._checkpoints.setdefault(checkpoint.last, set()).add(checkpoint)
-        # Earlier releases recorded only the revision in the name, which may include a part of the next entry. While
-        # the leader was catching up, the revision is too high in format 1, and too low in format 2 if key_count is 0.
+        # Earlier releases wrote no checkpoints, only the revision in the file's name. That revision may
+        # include a part of the next entry, so it is an upper bound for the last entry and a lower bound for
+        # the next one. A leader that was catching up wrote too high a revision in format 1, and too low a
+        # revision in format 2 (with key_count 0). In those cases, only one of the two bounds holds.
         if header is None or header.key_count:
             self._revision_at_most[file.last] = file.revision
         if header is not None:
@@ -63,7 +66,8 @@ class Recorded:
         return any(checkpoint.checksum for checkpoint in self._checkpoints.get(index, ()))
 
     def check(self, machine: StateMachine) -> None:
-        """Raises Diverged if the machine's state contradicts a record. Checksums require a flushed machine."""
+        """Raises Diverged if the machine's state contradicts what the leader recorded at this index. If a
+        checksum was recorded, the caller must flush the machine first."""
         index, revision = machine.applied_index, machine.revision
         differences = []
         for recorded in sorted(self._checkpoints.get(index, ())):
@@ -91,7 +95,8 @@ class Replay:
         try:
             with closing(open_environment(database, map_bytes=MAP_BYTES, sync=False)) as env:
                 tables = open_tables(env, create=True, is_whole=True)
-                # In format 2, the archiver has checked every record of the bytes that the SHA-256 covers.
+                # Format 2 needs no check: the archiver checked every record before the upload, and the
+                # SHA-256 shows that the bytes have not changed since.
                 if history.is_format_1 or not _has_all_sums(env, tables):
                     check_database(env, tables)
         except DAMAGE as error:
@@ -103,7 +108,7 @@ class Replay:
             raise BadFile(
                 history.id, base, Corrupt(f"it holds the state at entry {self.machine.applied_index}")
             )
-        self.recorded = Recorded()
+        self.recorded = LeaderCheckpoints()
         self.verified = base.last
         """The last index at which the state is known to equal the leader's."""
         self._unflushed: list[Entry] = []
@@ -166,11 +171,11 @@ class Replay:
         self._roll_back()
         # A trial run shows which command first exceeds the revision. A write's outcome starts with its revision.
         outcomes = self._apply(with_commands(entry, commands))
-        kept = [isinstance(outcome, tuple) and outcome[0] > revision for outcome in outcomes].index(True)
+        count = [isinstance(outcome, tuple) and outcome[0] > revision for outcome in outcomes].index(True)
         self._roll_back()
-        if kept:
-            self._apply(with_commands(entry, commands[:kept]))
-        self.has_stopped, self.is_partial = True, kept > 0
+        if count:
+            self._apply(with_commands(entry, commands[:count]))
+        self.has_stopped, self.is_partial = True, count > 0
 
     def _roll_back(self) -> None:
         """Returns the state machine to the state before the last entry, by reapplying the unflushed entries."""
@@ -195,8 +200,8 @@ def _map_in_threads(function: Callable[[bytes], bytes], blocks: Iterable[bytes])
 def _has_all_sums(env: Any, tables: list[Any]) -> bool:
     """Returns False for the database of an earlier release with fewer tables, which check_database() upgrades."""
     with env.begin() as txn:
-        stored = txn.get(SUMS_KEY, db=tables[META])
-    return stored is not None and len(decode_sums(stored)[0]) == len(tables)
+        encoded_sums = txn.get(SUMS_KEY, db=tables[META])
+    return encoded_sums is not None and len(decode_sums(encoded_sums)[0]) == len(tables)
 
 
 def _open_checked(

@@ -4,6 +4,8 @@ The requested time is interpreted by the cluster's clock. Timestamps normally in
 once, and the target is the last entry before the crossing. An entry with exactly the requested time is excluded, so the
 time of a mistake in `kvctl log` selects the state before that mistake. If a clock jumped, the timestamps cross the
 requested time several times or skip it. The result is then a list of candidates for the operator, never a guess.
+
+Each crossing is called a *cut*. A *span* is a base snapshot and the gapless log that follows it.
 """
 
 from __future__ import annotations
@@ -23,6 +25,8 @@ class Cut:
 
     last: int
     is_certain: bool
+    """Whether the cluster's clock is known to have shown the requested time here, and not to have jumped over
+    it."""
     next_ms: int | None
     """The next timestamp, or None if the archive has a gap or ends here."""
 
@@ -93,7 +97,7 @@ class _Search:
         return True
 
     def visit_end(self, index: int, time_ms: int, is_uncertain: bool) -> None:
-        """Visits the time until which a span is known to have no further entry."""
+        """Visits the end of a span: no entry after `index` was written until `time_ms`."""
         if self._last_included is not None and time_ms == self._at_ms:
             self._last_included, self._previous_ms = index, time_ms
         else:

@@ -26,7 +26,7 @@ def verify(archive: Archive, progress: Progress) -> tuple[list[CatalogEntry], li
     count_reads(
         repository, progress, sum(file.size for entry in catalog.values() for file in entry.history.files)
     )
-    verified, problems, stores = [], [], by_store(catalog.values())
+    usable_histories, problems, stores = [], [], by_store(catalog.values())
     with store_errors():
         for entry in catalog.values():
             try:
@@ -37,30 +37,30 @@ def verify(archive: Archive, progress: Progress) -> tuple[list[CatalogEntry], li
                 problems.append(str(error))
                 continue
             reader = repository.reader_of(entry) if entry.identity.name else repository
-            history, bad = _read_all(reader, entry.history)
-            verified.append(replace(entry, history=history))
-            problems += (str(file) for file in bad if not file.needs_key)
-            if undecryptable := [file for file in bad if file.needs_key]:
-                more = (
+            history, bad_files = _read_all(reader, entry.history)
+            usable_histories.append(replace(entry, history=history))
+            problems += (str(file) for file in bad_files if not file.needs_key)
+            if undecryptable := [file for file in bad_files if file.needs_key]:
+                others_note = (
                     f" ({len(undecryptable) - 1} more files cannot be decrypted either)"
                     if len(undecryptable) > 1
                     else ""
                 )
-                problems.append(f"{undecryptable[0]}{more}")
+                problems.append(f"{undecryptable[0]}{others_note}")
             else:
-                problems += _gaps(history, max((file.file.last for file in bad), default=0))
+                problems += _gaps(history, max((file.file.last for file in bad_files), default=0))
             for group in history.overlaps():
-                if (conflict := reader.first_conflict(history, group, lambda bad: None)) is not None:
+                if (conflict := reader.first_conflict(history, group, lambda bad_files: None)) is not None:
                     problems.append(
                         f"{entry.id}: two copies of a data directory wrote different entries from {conflict} on"
                     )
                     break
-    return verified, problems
+    return usable_histories, problems
 
 
 def staleness(histories: Iterable[CatalogEntry], now_ms: int, max_age_s: float) -> str:
-    """Returns a line that describes the problem unless the newest restorable state is at most `max_age_s` seconds away
-    from `now_ms`, and otherwise "". A state from the future is a problem too, because its age is unknown."""
+    """Returns "" if the newest restorable state is within `max_age_s` seconds of `now_ms`, and otherwise a
+    line that describes the problem. A state from the future is a problem too, because its age is unknown."""
     ends = [(span.end.time_ms, entry.id) for entry in histories for span in entry.history.spans()[-1:]]
     if not ends:
         return "the age of the archive is unknown, because no state can be restored"
@@ -89,11 +89,14 @@ def _read_all(repository: Repository, history: History) -> tuple[History, list[B
                     results[file.name] = None
                 except BadFile as error:
                     results[file.name] = error
-        bad = [result for file in history.files if (result := results[file.name]) is not None]
-        if any(error.is_missing for error in bad) and (listed := repository.history(history.id)) != history:
-            history = listed
+        bad_files = [result for file in history.files if (result := results[file.name]) is not None]
+        if (
+            any(error.is_missing for error in bad_files)
+            and (current_history := repository.history(history.id)) != history
+        ):
+            history = current_history
             continue
-        return history.without({error.file.name for error in bad}), bad
+        return history.without({error.file.name for error in bad_files}), bad_files
 
 
 def _gaps(history: History, last_bad: int) -> Iterator[str]:
@@ -103,9 +106,9 @@ def _gaps(history: History, last_bad: int) -> Iterator[str]:
     if not spans:
         yield f"{history.id}: nothing can be restored, because there is no usable base snapshot"
     gaps = history.gaps()
-    for span, following in zip(spans, [*spans[1:], None]):
+    for span, next_span in zip(spans, [*spans[1:], None]):
         if span in gaps or span.end.last < last_bad:
-            until = "on" if following is None else f"to {format_time(following.base.time_ms)}"
+            until = "on" if next_span is None else f"to {format_time(next_span.base.time_ms)}"
             yield (
                 f"{history.id}: nothing from {format_time(span.end.time_ms)} {until} can be restored: "
                 f"the log has a gap after entry {span.end.last}"

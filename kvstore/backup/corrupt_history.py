@@ -1,4 +1,7 @@
-"""Installs the database that a stopped member has prepared without its corrupt history."""
+"""Discards the corrupt key history of a stopped member.
+
+The member has already prepared a copy of its database without that history. This module installs the copy.
+"""
 
 from __future__ import annotations
 

@@ -33,7 +33,7 @@ from kvstore.member.settings.config import Config
 from kvstore.member.settings.data_dir import DataDir, acquire, owner_of
 
 PROGRESS_EVERY_S = 5.0
-SAVED = "snapshot.db"
+SNAPSHOT_NAME = "snapshot.db"
 """The name of the file in etcd's data directory to which the operator saves a snapshot with etcdctl."""
 
 
@@ -50,7 +50,7 @@ def open_beside(config: Config) -> tuple[DataDir, Predecessor | None]:
                 _take_over(config, etcd)
                 raise RestartRequested
             directory = acquire(kvstore_dir)
-            if take_over.load_record(path) != record:  # the previous owner of the lock has advanced
+            if take_over.load_record(path) != record:  # the lock's previous owner changed the phase
                 raise RestartRequested
             return directory, _follower(config, etcd, record)
         if config.dry_run:
@@ -103,7 +103,7 @@ def _follower(config: Config, files: EtcdFiles, record: TakeoverRecord) -> EtcdF
         lease_ttl_min_s=-int(-1.5 * config.election_timeout_ms // 1000),  # as etcd computes it
         max_learners=config.max_learners,
         alone=config.force_new_cluster,
-        advice=_save_command(config, os.path.join(files.data_dir, SAVED)),
+        advice=_save_command(config, os.path.join(files.data_dir, SNAPSHOT_NAME)),
         rehearsal=Rehearsal(config, kvstore_dir) if config.dry_run else None,
     )
 
@@ -115,7 +115,7 @@ def _take_over(config: Config, files: EtcdFiles) -> None:
     try:
         lock = files.lock(alone=True)
     except EtcdIsRunning:
-        lock, snapshot_path = -1, os.path.join(path, SAVED)
+        lock, snapshot_path = -1, os.path.join(path, SNAPSHOT_NAME)
         if not os.path.exists(snapshot_path):
             raise MemberFailed(
                 f"another process, such as a running etcd, has the database in {path} open. Stop it, and start "
@@ -264,11 +264,11 @@ def _incomplete_message(path: str, issue: str) -> str:
 
 
 def _cannot_write_message(path: str, files: EtcdFiles, problem: OSError) -> str:
-    why = problem.strerror or str(problem)
+    reason = problem.strerror or str(problem)
     if problem.errno in (errno.ENOSPC, errno.EDQUOT):
-        needed = 32 + (3 * os.path.getsize(files.database) >> 20)
-        why += f" (up to {needed} MiB are needed, about three times the size of etcd's database)"
+        needed_mib = 32 + (3 * os.path.getsize(files.database) >> 20)
+        reason += f" (up to {needed_mib} MiB are needed, about three times the size of etcd's database)"
     return (
-        f"cannot take over etcd's data in {path}: {why}. etcd's files are unchanged. To use another disk, run "
+        f"cannot take over etcd's data in {path}: {reason}. etcd's files are unchanged. To use another disk, run "
         f"`kvctl migrate --from {shlex.quote(path)} --bump-revision=0 --data-dir DIR`, then start with that directory"
     )

@@ -2,10 +2,11 @@
 
     etcd ─► its write-ahead log ─► translate (replay_etcd.py) ─► driver ─► kvstore's log and state
 
-The member receives the entries as a follower receives them from its leader: with their index, their term, and a commit
-index. That index is kept behind etcd's database, so that the copy can be compared with the database whenever etcd stops
-(verify_etcd). At that point, some entries may not be known to be committed. The next election decides whether they are
-kept: the members vote for the most up-to-date log, as etcd's members would have.
+The member receives the entries as a follower receives them from its leader: with their index, their term, and
+a commit index. The commit index is kept below the last entry in etcd's database, so that the copy can be
+compared with the database whenever etcd stops (verify_etcd). At that point, some entries may not be known to
+be committed. The next election decides whether they are kept: the members vote for the most up-to-date log,
+as etcd's members would have.
 """
 
 from __future__ import annotations
@@ -86,7 +87,8 @@ class EtcdFollower:
             if _has_joined_election(driver.node, self._record):
                 self.settle()
                 raise RestartRequested
-            # This must be durable before any entry is copied: etcd's next election may reach own_term.
+            # The return to FOLLOWING must be durable before any entry is copied. Otherwise, after a crash,
+            # the entries and terms copied from etcd would look as if this member had joined an election.
             self._advance(Phase.FOLLOWING)
         try:
             await self._follow_until_stopped(driver)
@@ -100,7 +102,7 @@ class EtcdFollower:
         await self._begin_electing(driver)
 
     def settle(self) -> None:
-        """Moves from ELECTING to SERVING."""
+        """Completes the takeover by moving from ELECTING to SERVING."""
         self._advance(Phase.SERVING, own_term=self._record.own_term)
 
     def _advance(self, phase: Phase, *, own_term: int = 0) -> None:
@@ -141,10 +143,10 @@ class EtcdFollower:
                 f"a new copy of {self._files.database} differs from that database: {difference}. etcd's files are "
                 "unchanged: start etcd again, and migrate with `kvctl migrate --from URL`"
             )
-        later = map(node.log.entry, range(node.commit + 1, node.last_index + 1))
-        if doubt := tail.first_uncertain_entry(machine, later):
+        later_entries = map(node.log.entry, range(node.commit + 1, node.last_index + 1))
+        if reason := tail.first_uncertain_entry(machine, later_entries):
             raise MemberFailed(
-                f"{doubt}. etcd's files are unchanged: {tail.REMEDY}, and start kvstore again. If a quorum of the "
+                f"{reason}. etcd's files are unchanged: {tail.REMEDY}, and start kvstore again. If a quorum of the "
                 "members already runs kvstore, replace this member instead"
             )
         log.info(
@@ -156,7 +158,8 @@ class EtcdFollower:
         )
 
     async def _compare(self, driver: Driver, database: Database, index: int) -> str:
-        """Applies the entries up to `index`, the last one in the database. Describes a difference, or returns "".
+        """Applies the entries up to `index`, the last one in etcd's database, and compares the copy with that
+        database. Returns a description of the first difference, or "" if there is none.
 
         etcd 3.5.0 to 3.5.2 can store the index of an entry without its effect, so a new copy would lack an acknowledged
         write. A database that equals the state before its last entry is therefore accepted too, and that entry is
@@ -218,7 +221,7 @@ class EtcdFollower:
         # The member needs a term in which it has not voted yet, because etcd may have voted under the same member ID in
         # the last term.
         driver.received([Heartbeat(ETCD, member_id, node.term + 1, node.commit)])
-        while driver.persisted_to < driver.submitted_to:  # noqa: ASYNC110  the record describes the log on disk
+        while driver.persisted_to < driver.submitted_to:  # noqa: ASYNC110  the takeover record needs a durable log
             await asyncio.sleep(0.001)
         last, cluster_id = node.last_index, int(self._record.cluster_id, 16)
         self._record = take_over.new_record(self._files, cluster_id, last, node.log.last_term, follows=True)
@@ -247,8 +250,8 @@ class EtcdFollower:
         return True
 
     async def _copy(self, reader: wal.LogReader, driver: Driver, *, is_growing: bool) -> None:
-        """Passes the new entries of etcd's log to the driver, and returns when those that the copy may apply are
-        applied."""
+        """Passes the new entries of etcd's log to the driver, and waits until the copy has applied the
+        committed entries up to `_commit_max`."""
         self._commit_max = self._database_index() - 1
         for entries in self._batches(reader, driver, is_growing=is_growing):
             self._append_translated(entries, driver)
@@ -281,12 +284,15 @@ class EtcdFollower:
                 yield batch
                 batch = []
             if record.type == wal.SNAPSHOT:
-                mark = SnapshotMark.FromString(record.data)
-                if mark.index > node.commit and node.log.term(mark.index) != mark.term:
+                snapshot_record = SnapshotMark.FromString(record.data)
+                if (
+                    snapshot_record.index > node.commit
+                    and node.log.term(snapshot_record.index) != snapshot_record.term
+                ):
                     raise wal.MissingEntries(
-                        f"etcd received a snapshot in place of entries up to {mark.index}"
+                        f"etcd received a snapshot in place of entries up to {snapshot_record.index}"
                     )
-                self._is_reading_replaced_entries &= mark.index < node.commit
+                self._is_reading_replaced_entries &= snapshot_record.index < node.commit
         if batch:
             yield batch
 
@@ -297,8 +303,8 @@ class EtcdFollower:
             memberships.pop()
         for entry in entries:
             if entry.type == wal.CONF_CHANGE:
-                translated, after = translate_change(entry, memberships[-1][1], self._max_learners)
-                memberships.append((entry.index, after))
+                translated, new_membership = translate_change(entry, memberships[-1][1], self._max_learners)
+                memberships.append((entry.index, new_membership))
             else:
                 translated = translate(entry, self._lease_ttl_min_s)
             batch.append(translated)

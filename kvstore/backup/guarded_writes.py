@@ -65,17 +65,17 @@ async def write(
     is written.
     """
     # Changes that free space come first, so that they make room under a quota for the others.
-    ordered = sorted(changes, key=lambda change: _size(change.after) > _size(change.before))
-    pending = list(_batches(ordered))[::-1]
-    while pending and proceed():
-        batch = pending.pop()
+    ordered_changes = sorted(changes, key=lambda change: _size(change.after) > _size(change.before))
+    pending_batches = list(_batches(ordered_changes))[::-1]
+    while pending_batches and proceed():
+        batch = pending_batches.pop()
         reason = await _commit(client, batch, outcome)
         if reason is None:
             continue
         if len(batch) > 1 and (skip or reason == TOO_LARGE):
             # Bisection finds both the offending keys and the size that this cluster accepts.
             middle = len(batch) // 2
-            pending += [batch[middle:], batch[:middle]]
+            pending_batches += [batch[middle:], batch[:middle]]
             continue
         outcome.rejected.update((change.key, reason) for change in batch)
         if not skip:
@@ -110,21 +110,23 @@ async def _commit(client: aio.Client, batch: Sequence[Change], outcome: Outcome)
 async def denied_keys(client: aio.Client, changes: Sequence[Change]) -> list[bytes]:
     """Returns the keys that the user may not write, or may not attach to the required lease. Writes nothing."""
     denied: list[bytes] = []
-    pending = list(_batches(changes))[::-1] if changes and (await client.auth_status()).enabled else []
-    while pending:
-        batch = pending.pop()
+    pending_batches = (
+        list(_batches(changes))[::-1] if changes and (await client.auth_status()).enabled else []
+    )
+    while pending_batches:
+        batch = pending_batches.pop()
         # The server authorizes both branches of a transaction. No version is negative, so the comparison fails and
         # nothing is written.
-        never = aio.Compare.version(batch[0].key) < 0
+        false_comparison = aio.Compare.version(batch[0].key) < 0
         writes = [
             aio.Op.put(key, b"", lease=after.lease) if after else aio.Op.delete(key)
             for key, _, after in batch
         ]
         try:
-            await throttled(partial(client.txn, [never], success=writes))
+            await throttled(partial(client.txn, [false_comparison], success=writes))
         except (aio.PermissionDenied, aio.RequestTooLarge, aio.TooManyOperations) as error:
             if middle := len(batch) // 2:
-                pending += [batch[middle:], batch[:middle]]
+                pending_batches += [batch[middle:], batch[:middle]]
             elif isinstance(error, aio.PermissionDenied):
                 denied.append(batch[0].key)
     return denied

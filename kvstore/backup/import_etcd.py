@@ -53,12 +53,12 @@ class Loaded:
 def load(database: Database, env: Any, tables: list[Any], progress: Progress) -> Loaded:
     """Loads the database into empty LMDB tables. Raises BadDatabase and OSError, which leave them incomplete."""
     try:
-        return _Loading(database, env, tables, progress).run()
+        return _Loader(database, env, tables, progress).run()
     except DecodeError as error:
         raise BadDatabase(f"cannot parse a message: {error}") from None
 
 
-class _Loading:
+class _Loader:
     """Holds the state of one call of load()."""
 
     def __init__(self, database: Database, env: Any, tables: list[Any], progress: Progress) -> None:
@@ -77,15 +77,16 @@ class _Loading:
         loaded = self.loaded
         meta = dict(self._database.values(schema.META))
         loaded.finished_compaction = _revision_in(meta, schema.FINISHED_COMPACT)
-        scheduled = _revision_in(meta, schema.SCHEDULED_COMPACT)
-        loaded.compact_revision = max(scheduled, loaded.finished_compaction)
+        scheduled_compaction = _revision_in(meta, schema.SCHEDULED_COMPACT)
+        loaded.compact_revision = max(scheduled_compaction, loaded.finished_compaction)
         self._load_versions(self._load_leases())
-        # Compaction may have deleted all versions of the last revisions, but the revision itself must stay.
+        # Compaction may have deleted all versions of the last revisions, but the store's revision must not
+        # decrease.
         loaded.revision = max(loaded.revision, loaded.compact_revision)
         quotas = self._load_quotas()
         self._count_usage(quotas)
         self._store({(QUOTAS, prefix): record for prefix, record in quotas.take_changed()})
-        self._users()
+        self._load_users()
         loaded.alarms = sum(1 for _ in self._database.values(schema.ALARM))
         loaded.members = sum(1 for _ in self._database.values(schema.MEMBERS))
         return loaded
@@ -96,8 +97,8 @@ class _Loading:
         loaded = self.loaded
         with Plan(self._database, self._env, self._tables, self._progress) as plan:
             loaded.versions, loaded.revision = plan.index()
-            for count, leased in plan.store_keys(with_leases=bool(leases)):
-                rows = [attachment(lease, key) for lease, key in leased if lease in leases]
+            for count, leased_keys in plan.store_keys(with_leases=bool(leases)):
+                rows = [attachment(lease, key) for lease, key in leased_keys if lease in leases]
                 self._store({(LEASE_KEYS, row_key): content for row_key, content in rows})
                 loaded.keys += count
                 loaded.attached += len(rows)
@@ -141,7 +142,7 @@ class _Loading:
         self.loaded.quotas = len(quotas)
         return quotas
 
-    def _users(self) -> None:
+    def _load_users(self) -> None:
         """Stores the users, the roles and whether authentication is enabled."""
         auth = users.from_etcd(
             *map(self._database.values, (schema.AUTH, schema.AUTH_ROLES, schema.AUTH_USERS))

@@ -25,7 +25,7 @@ class Journal:
         self.revision = 0
         """The source revision that is being copied. After the copy, it is the last revision applied to the target."""
         self.next_key = b""  # where the copy resumes
-        self.copied = False
+        self.copied = False  # whether the copy step is complete
         self.continues = False  # whether the target has the source's revision numbers, and must keep them
         self.resumed = bool(path) and os.path.exists(path)
         if not self.resumed:
@@ -48,8 +48,9 @@ class Journal:
     def note(self, **progress: Any) -> None:
         """Updates `revision`, `next_key`, `copied` or `continues`, and replaces the file atomically.
 
-        The file is not synced, because steps that are lost in a crash can be repeated. For the same reason a failed
-        write, as on a full disk, is ignored. Only a failure of the first write raises OSError.
+        The file is not synced: if a crash loses an update, the migration only repeats some steps. For the
+        same reason a failed write, as on a full disk, is ignored. Only a failure of the first write raises
+        OSError.
         """
         vars(self).update(progress)
         if not self._path:

@@ -4,12 +4,13 @@
               that the source does not have
     follow    applies the later revisions of the source, each atomically
     compare   compares every key, value and lease of the target with the source, at the last revision that was followed
-    cut over  if requested: verifies the source's successor, compares users and roles, makes the source read-only,
-              follows its last writes, and makes the source forward its clients to the target
+    cut over  if requested: verifies the source's forwarding address, compares users and roles, makes the source
+              read-only, follows its last writes, and makes the source forward its clients to the target
               (docs/how-to/from-etcd.md lists the states)
 
-The copy only writes differences, so it can be repeated at any time: after an interruption, after the source compacted
-revisions that were still needed, or after a lease was lost. The target assigns its own revisions and versions.
+The copy only writes differences, so it can be repeated at any time: after an interruption, after the source
+compacted revisions that were still needed, or after a lease expired on the target only. The target assigns
+its own revisions and versions.
 
 A target that was restored from a snapshot of the source has the source's revisions. In that case nothing is copied, and
 each later revision of the source becomes a revision of the target with the same number.
@@ -31,7 +32,7 @@ from dataclasses import dataclass, field
 from itertools import groupby
 
 from kvstore.backup.journal import Journal
-from kvstore.backup.live_auth import AuthVersion, Copied, auth_version, compare_auth, copy_auth
+from kvstore.backup.live_auth import AuthCopyResult, AuthVersion, auth_version, compare_auth, copy_auth
 from kvstore.backup.live_leases import KeptLeases
 from kvstore.backup.live_successor import verify_successor
 from kvstore.backup.migration_stores import (
@@ -53,7 +54,7 @@ from kvstore.pb.mvccpb_pb2 import KeyValue
 # The copy writes to the target whenever it has collected this many changes, or this many bytes.
 FLUSH_CHANGES = 2000
 FLUSH_BYTES = 8 << 20
-ATTEMPTS = 3
+ATTEMPTS = 3  # for the whole migration without progress, and for each write
 DIFFERENCES_SHOWN = 10
 RETRY_PAUSE_S = 0.25
 CAUGHT_UP_S, CATCH_UP_ROUNDS = 0.1, 10  # limits for catching up before the source becomes read-only
@@ -103,7 +104,7 @@ class Migration:
         self.following = False  # whether the first copy is complete
         self.copied_keys = 0
         self.followed_revisions = 0
-        self.auth = Copied()
+        self.auth = AuthCopyResult()
         self.is_auth_equal = False  # whether users, passwords and roles were compared and found equal
         self.forwards_clients = False  # whether the source now forwards its clients to the target
         self._window = IN_FLIGHT_REVISIONS_MAX  # how many revisions may be in flight
@@ -113,10 +114,11 @@ class Migration:
         target has caught up. After the first copy, a cluster that does not respond is retried indefinitely. Raises
         MigrationFailed and ClientError; another run then resumes from the journal."""
         async with self._leases.copied():
-            attempts = followed = 0
+            attempts = followed_before = 0
             while attempts < ATTEMPTS:
-                if followed < self.followed_revisions:  # the last attempt made progress, so it does not count
-                    attempts, followed = 0, self.followed_revisions
+                # The last attempt made progress, so it does not count.
+                if followed_before < self.followed_revisions:
+                    attempts, followed_before = 0, self.followed_revisions
                 attempts += 1
                 try:
                     if not self._journal.copied or self._leases.is_lost:
@@ -202,31 +204,31 @@ class Migration:
         """Applies later revisions of the source until the target has caught up and, with `follow`, `stop` is set."""
         journal, self.following = self._journal, True
         self._leases.followed = journal.revision
-        goal = (await self._source.header()).revision
+        goal_revision = (await self._source.header()).revision
         async with self._source.client.watch(
             b"\0", from_key=True, start_revision=journal.revision + 1
         ) as watch:
-            while not self._leases.is_lost and (journal.revision < goal or follow):
+            while not self._leases.is_lost and (journal.revision < goal_revision or follow):
                 with contextlib.suppress(TimeoutError):
                     await self._apply(await watch.next(STOP_POLL_S))
                 if follow and stop.is_set():
-                    follow, goal = False, (await self._source.header()).revision
-                self._report("follow", journal.revision, max(goal, journal.revision))
+                    follow, goal_revision = False, (await self._source.header()).revision
+                self._report("follow", journal.revision, max(goal_revision, journal.revision))
 
     async def _cut_over(self, stop: asyncio.Event) -> int:
-        """Makes the source read-only and copies its last writes. If the source has a successor, it is then told to
-        forward its clients there. Returns the source's revision. After a failure before the last step, the source
-        accepts writes again."""
+        """Makes the source read-only and copies its last writes. If the source has a successor (an address of
+        the target in its file `successor`), the source is then told to forward its clients there. Returns the
+        source's revision. After a failure before the last step, the source accepts writes again."""
         has_successor = await verify_successor(self._source, self._target)
         verified_auth_version = await self._copy_and_verify_auth()
         # Many writes may have arrived during the comparison, and more arrive while the target catches up. The number of
         # rounds is limited, because the backlog grows forever if clients write faster than the target can.
-        clock, behind = asyncio.get_running_loop().time, math.inf
+        clock, backlog = asyncio.get_running_loop().time, math.inf
         for _ in range(CATCH_UP_ROUNDS):
-            began, revision, previously_behind = clock(), self._journal.revision, behind
+            began, revision, previous_backlog = clock(), self._journal.revision, backlog
             await self._follow(stop, follow=False)
-            behind = self._journal.revision - revision
-            if clock() - began < CAUGHT_UP_S or behind >= previously_behind:
+            backlog = self._journal.revision - revision
+            if clock() - began < CAUGHT_UP_S or backlog >= previous_backlog:
                 break
         try:
             await self._source.set_read_only(True)
@@ -259,11 +261,13 @@ class Migration:
     async def _verify_auth(self) -> None:
         """Raises MigrationFailed unless both clusters have the same users, passwords, roles and permissions."""
         if differences := await compare_auth(self._source, self._target):
-            more = len(differences) - DIFFERENCES_SHOWN
-            shown = "; ".join(differences[:DIFFERENCES_SHOWN]) + (f"; and {more} more" if more > 0 else "")
+            omitted_count = len(differences) - DIFFERENCES_SHOWN
+            summary = "; ".join(differences[:DIFFERENCES_SHOWN]) + (
+                f"; and {omitted_count} more" if omitted_count > 0 else ""
+            )
             self._journal.remove()  # the journal does not apply to a newly restored target
             raise MigrationFailed(
-                f"the users and roles of the target differ from the source's: {shown}. The source still serves its "
+                f"the users and roles of the target differ from the source's: {summary}. The source still serves its "
                 "clients. Restore the target again from a new snapshot, which includes the passwords"
             )
         self.is_auth_equal = True
@@ -304,7 +308,7 @@ class Migration:
                     await self._leases.grant(lease_id)
             try:
                 if self._journal.continues:
-                    await self._continue([*revisions.items()])
+                    await self._write_with_same_numbers([*revisions.items()])
                 elif follow:
                     await self._target.follow([*revisions.values()])
                 else:
@@ -314,41 +318,42 @@ class Migration:
                 await self._leases.renew()
         raise MigrationFailed("leases expire on the target as soon as they are granted")
 
-    async def _continue(self, revisions: Sequence[Revision]) -> None:
+    async def _write_with_same_numbers(self, revisions: Sequence[Revision]) -> None:
         """Writes the revisions under their original numbers, several at a time.
 
-        A transaction that overtakes its predecessor changes nothing, nor do the transactions after it, but each still
-        costs the target a log entry. The window therefore shrinks to the number of transactions that arrived in order.
+        A transaction that overtakes its predecessor changes nothing, and neither do the transactions after
+        it, but each still costs the target a log entry. The window (the number of revisions in flight)
+        therefore shrinks to the number of transactions that arrived in order.
         A target that reorders requests, as etcd does with authentication enabled, receives only a few at a time."""
         while revisions:
-            sent = first_in_flight(revisions, self._window)
-            previous_keys = [b"", *(witness_key(changes) for _, changes in sent)]
-            written = await gathered(
-                [self._write_revision(*arguments) for arguments in zip(sent, previous_keys)]
+            group = first_in_flight(revisions, self._window)
+            previous_keys = [b"", *(witness_key(changes) for _, changes in group)]
+            was_written = await gathered(
+                [self._write_revision(*arguments) for arguments in zip(group, previous_keys)]
             )
-            in_order = [*written, False].index(False)
-            if in_order < len(sent):
-                self._window = max(1, in_order)
-            elif in_order == self._window:
+            in_order_count = [*was_written, False].index(False)
+            if in_order_count < len(group):
+                self._window = max(1, in_order_count)
+            elif in_order_count == self._window:
                 self._window = min(IN_FLIGHT_REVISIONS_MAX, self._window + 1)
-            revisions = revisions[in_order:]
+            revisions = revisions[in_order_count:]
 
     async def _write_revision(self, revision: Revision, previous_key: bytes) -> bool:
         """Writes one revision. Returns False if the target does not have the preceding revision yet."""
         number, changes = revision
         try:
-            written = await self._target.write_revision(number, changes, previous_key)
+            actual_number = await self._target.write_revision(number, changes, previous_key)
         except TooManyOperations:
             count = len(changes)
             raise MigrationFailed(
                 f"revision {number} has {count} changes: start the target with --max-txn-ops={count}"
             ) from None
-        if written not in (0, number):
+        if actual_number not in (0, number):
             raise self._diverged(
-                f"the target is at revision {written}, but the source is at {number}: another client has written "
+                f"the target is at revision {actual_number}, but the source is at {number}: another client has written "
                 "to the target, or one of its leases has expired"
             )
-        return bool(written)
+        return bool(actual_number)
 
     def _diverged(self, why: str) -> MigrationFailed:
         """Returns the error for a target whose revision numbers can no longer match the source's."""
@@ -376,9 +381,9 @@ class Migration:
                 comparison.differing.append((source or target or KeyValue()).key)
             self._report("compare", comparison.source_keys, total)
         comparison.source_hash, comparison.target_hash = (digest.hexdigest() for digest in digests)
-        copied = await self._leases.copy()
+        copied_leases = await self._leases.copy()
         on_target = await self._target.lease_ids()
-        on_source = copied & await self._source.lease_ids()  # excludes leases that have expired since
+        on_source = copied_leases & await self._source.lease_ids()  # excludes leases that have expired since
         comparison.source_leases = len(on_source)
         comparison.missing_leases = sorted(on_source - on_target)
         return comparison

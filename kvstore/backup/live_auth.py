@@ -1,7 +1,7 @@
 """Copies and compares the users and roles of running clusters.
 
-Only a snapshot contains password hashes, and etcd cannot create a user from a hash. Copied users therefore get no
-password, and the comparison downloads a snapshot of each cluster.
+Only a snapshot contains password hashes, and etcd cannot create a user from a hash. AuthCopyResult users therefore
+get no password, and the comparison downloads a snapshot of each cluster.
 """
 
 from __future__ import annotations
@@ -28,11 +28,12 @@ from kvstore.pb import etcdserverpb_pb2 as pb
 
 ROOT = "root"
 AuthVersion = tuple[bool, int]
-"""Whether authentication is enabled, and the auth revision. Together they change with every change of the accounts."""
+"""Whether authentication is enabled, and the auth revision. Any change to users, roles or authentication
+alters this pair."""
 
 
 @dataclass
-class Copied:
+class AuthCopyResult:
     """The names of the copied users and roles."""
 
     roles: list[str] = field(default_factory=list)
@@ -75,7 +76,7 @@ async def _accounts_of(store: MigrationStore, name: str) -> Accounts:
     raise MigrationFailed(f"the users and roles of the {name} were not compared: {problem}")
 
 
-async def copy_auth(source: MigrationStore, target: MigrationStore, copied: Copied) -> None:
+async def copy_auth(source: MigrationStore, target: MigrationStore, copied: AuthCopyResult) -> None:
     """Adds missing roles with their permissions, and missing users with their roles. Authentication stays off, because
     no user could log in without a password. The result is recorded in `copied`, and the call is safe to repeat.
     Raises ClientError if a cluster does not respond."""
@@ -90,23 +91,23 @@ async def copy_auth(source: MigrationStore, target: MigrationStore, copied: Copi
         return
     copied.roles = list(roles)
     try:
-        existing = await target.client.roles()
+        existing_names = await target.client.roles()
         for name, permissions in roles.items():
-            if name not in existing:
+            if name not in existing_names:
                 await send_to_target(ROLE_ADD, pb.AuthRoleAddRequest(name=name))
             for permission in permissions if name != ROOT else ():  # the root role always has all permissions
                 perm = {"permType": permission.kind, "key": permission.key, "range_end": permission.range_end}
                 await send_to_target(
                     ROLE_GRANT_PERMISSION, pb.AuthRoleGrantPermissionRequest(name=name, perm=perm)
                 )
-        existing = await target.client.users()
-        for name, granted in users.items():
-            if name not in existing:
+        existing_names = await target.client.users()
+        for name, role_names in users.items():
+            if name not in existing_names:
                 await send_to_target(
                     USER_ADD, pb.AuthUserAddRequest(name=name, options={"no_password": True})
                 )
                 copied.users.append(name)
-            for role in granted:
+            for role in role_names:
                 await send_to_target(USER_GRANT_ROLE, pb.AuthUserGrantRoleRequest(user=name, role=role))
     except ClientError as error:
         if may_pass(error):

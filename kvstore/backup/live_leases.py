@@ -34,7 +34,7 @@ class KeptLeases:
         self._ttls_s: dict[int, int] = {}  # by ID, for the leases on the target
         self._renew_at: dict[int, float] = {}
         # Maps each lease that has ended on the source to a source revision by which its keys were deleted.
-        self._ended: dict[int, int] = {}
+        self._ended_by_revision: dict[int, int] = {}
         self._copying = asyncio.Lock()
 
     def __contains__(self, lease_id: int) -> bool:
@@ -58,16 +58,19 @@ class KeptLeases:
         """Grants and revokes leases on the target to match the source, and returns the source's lease IDs."""
         async with self._copying:
             on_source = await self._source.lease_ids()
-            for lease_id in on_source & self._ended.keys():
-                del self._ended[lease_id]  # granted again
-            if ended := self._ttls_s.keys() - on_source - self._ended.keys():
-                self._ended.update(dict.fromkeys(ended, (await self._source.header()).revision))
+            for lease_id in on_source & self._ended_by_revision.keys():
+                del self._ended_by_revision[lease_id]  # granted again
+            if ended := self._ttls_s.keys() - on_source - self._ended_by_revision.keys():
+                self._ended_by_revision.update(dict.fromkeys(ended, (await self._source.header()).revision))
             for lease_id in [
-                ended_id for ended_id, revision in self._ended.items() if revision <= self.followed
+                ended_id
+                for ended_id, revision in self._ended_by_revision.items()
+                if revision <= self.followed
             ]:
-                # A lease that etcd has lost may still have keys.
+                # etcd can lose a lease without deleting its keys. Revoking the copy of such a
+                # lease would delete keys that the source still has.
                 if not await self._target.has_keys(lease_id):
-                    del self._ended[lease_id]
+                    del self._ended_by_revision[lease_id]
                     self._ttls_s.pop(lease_id, None)
                     await self._target.revoke(lease_id)
             await for_each_concurrently(self.grant, on_source - self._ttls_s.keys())
@@ -78,7 +81,7 @@ class KeptLeases:
         when the migration reaches their deletion."""
         ttl_s = await self._source.granted_ttl(lease_id)
         if not ttl_s:
-            self._ended[lease_id] = (await self._source.header()).revision
+            self._ended_by_revision[lease_id] = (await self._source.header()).revision
         await self._target.grant(lease_id, ttl_s or MAX_TTL_S)
         self._track(lease_id, ttl_s or MAX_TTL_S)
 
@@ -111,7 +114,7 @@ class KeptLeases:
         try:
             await self._target.client.lease_keep_alive_once(lease_id)
         except LeaseNotFound:
-            if self._ttls_s.pop(lease_id, None) is not None:  # copy() has not just revoked the lease
+            if self._ttls_s.pop(lease_id, None) is not None:  # else copy() revoked it on purpose
                 self.is_lost = True
         else:
             self._renew_at[lease_id] = now + self._ttls_s.get(lease_id, 0) / 3
@@ -127,10 +130,10 @@ async def _repeated(work: Callable[[], Awaitable[object]]) -> AsyncIterator[None
                 await work()
             await asyncio.sleep(POLL_S)
 
-    repeating = asyncio.create_task(repeat())
+    task = asyncio.create_task(repeat())
     try:
         yield
     finally:
-        repeating.cancel()
+        task.cancel()
         with contextlib.suppress(asyncio.CancelledError):
-            await repeating
+            await task

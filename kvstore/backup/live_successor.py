@@ -1,9 +1,9 @@
 """Verifies before a cutover that the members of the source would forward their clients to the target.
 
-Cluster IDs prove nothing, because clusters that were started with the same flags share one. So this module grants a
-lease with a random ID on the target. Then, for each member, it looks that lease up at every address in the member's
-`successor` file. The member relays the connection (member/server/successor.py), so the lookup takes the route that
-clients will take.
+Cluster IDs prove nothing, because clusters that were started with the same flags share one. This module
+therefore grants a lease with a random ID on the target. Then, for each member, it looks that lease up at
+every address in the member's `successor` file, which names the cluster that replaces the source. The member
+relays the connection (member/server/successor.py), so the lookup takes the route that clients will take.
 """
 
 from __future__ import annotations
@@ -44,20 +44,20 @@ async def verify_successor(source: MigrationStore, target: MigrationStore) -> bo
         async with target.probe_lease() as lease_id:
             check = _Check(source.client, target.client, lease_id)
             await check.run()
-        if not check.verified and not check.pending:
+        if not check.verified_count and not check.blocking_problems:
             if check.without_file:
                 return False
             raise Unreachable("no member of the source responds")
-        pending = [*check.pending, *check.without_file]
-        if not pending:
-            for text in check.skipped:
+        blocking_problems = [*check.blocking_problems, *check.without_file]
+        if not blocking_problems:
+            for text in check.warnings:
                 log.warning("not verified: %s", text)
             return True
         if clock() >= deadline:
-            raise _cutover_error("; ".join(pending))
-        for text in sorted(set(pending) - reported):
+            raise _cutover_error("; ".join(blocking_problems))
+        for text in sorted(set(blocking_problems) - reported):
             log.warning("waiting for the successor: %s", text)
-        reported.update(pending)
+        reported.update(blocking_problems)
         await asyncio.sleep(RETRY_PAUSE_S)
 
 
@@ -75,14 +75,14 @@ class _Check:
     source: Client
     target: Client
     lease_id: int
-    verified: int = 0  # the number of verified members
-    pending: list[str] = field(default_factory=list)  # prevents the cutover, but may be temporary
-    without_file: list[str] = field(default_factory=list)
-    skipped: list[str] = field(default_factory=list)  # does not prevent the cutover
+    verified_count: int = 0  # the number of verified members
+    blocking_problems: list[str] = field(default_factory=list)  # these may be temporary
+    without_file: list[str] = field(default_factory=list)  # about members without the file `successor`
+    warnings: list[str] = field(default_factory=list)  # about members and addresses that were not checked
 
     async def run(self) -> None:
-        # The probes present a token, so that no password goes to an unverified address. The token must be new, because
-        # etcd lets it expire on the members where it is not used.
+        # The probes present a token, so that no password goes to an unverified address. The token is renewed
+        # first, because an etcd token expires separately on each member where it is not used.
         caller = self.target.caller
         await caller.renewed(
             caller.choice.pinned, InvalidAuthToken(), caller.token, caller.settings.timeout_s
@@ -107,9 +107,9 @@ class _Check:
             except ClientError as error:
                 if not error.elsewhere:
                     raise _cutover_error(f"member {name}: {error.message}") from None
-                self.pending.append(f"member {name}: {error.message}")
+                self.blocking_problems.append(f"member {name}: {error.message}")
                 return
-            self.skipped.append(f"member {name} does not respond, so check its file `successor` yourself")
+            self.warnings.append(f"member {name} does not respond, so check its file `successor` yourself")
 
         members = await self.source.members()
         await gathered(
@@ -127,8 +127,8 @@ class _Check:
         """A member passes if one of its addresses leads to the target, and none leads elsewhere. An address that
         refuses connections does no harm, because the member then tries the next one."""
         try:
-            async with self._open(member, "") as (_, listed):
-                addresses = parse_endpoints(listed.decode())
+            async with self._open(member, "") as (_, address_list):
+                addresses = parse_endpoints(address_list.decode())
         except Unimplemented:
             await self._check_older_member(name, member)
             return
@@ -138,11 +138,12 @@ class _Check:
             self.without_file.append(f"member {name}: {error.message}")
             return
         skip_reasons = [await self._check_address(name, member, address) for address in addresses]
-        (self.pending if all(skip_reasons) else self.skipped).extend(filter(None, skip_reasons))
-        self.verified += not all(skip_reasons)
+        (self.blocking_problems if all(skip_reasons) else self.warnings).extend(filter(None, skip_reasons))
+        self.verified_count += not all(skip_reasons)
 
     async def _check_older_member(self, name: str, member: Endpoint) -> None:
-        """Checks a member without the RPC Successor, which passes only if it has no successor."""
+        """Checks a member that does not implement the RPC Successor. Such a member passes only if it has no
+        successor."""
         with contextlib.suppress(Unimplemented):
             if (await self.source.caller.at(member, CUTOVER, pb.AlarmRequest())).alarms:
                 raise MigrationFailed(
@@ -198,14 +199,14 @@ class _Check:
 
 @contextlib.asynccontextmanager
 async def _local_socket(relay: Relay) -> AsyncIterator[str]:
-    """Yields the path of a private Unix socket whose first connection is carried by the relay."""
-    accepted = asyncio.Queue[tuple[asyncio.StreamReader, asyncio.StreamWriter]]()
+    """Yields the path of a private Unix socket whose first connection is tunneled through `relay`."""
+    connections = asyncio.Queue[tuple[asyncio.StreamReader, asyncio.StreamWriter]]()
 
     def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         if writers:
             writer.close()
         writers.append(writer)
-        accepted.put_nowait((reader, writer))
+        connections.put_nowait((reader, writer))
 
     async def send(reader: asyncio.StreamReader) -> None:
         while data := await reader.read(1 << 16):
@@ -216,8 +217,8 @@ async def _local_socket(relay: Relay) -> AsyncIterator[str]:
             while (response := await relay.next(None)) is not None:
                 writer.write(response.value)
 
-    async def carry() -> None:
-        reader, writer = await accepted.get()
+    async def run_relay() -> None:
+        reader, writer = await connections.get()
         with contextlib.suppress(ClientError, OSError):  # the probe sees its connection close
             await gathered([send(reader), receive(writer)])
 
@@ -225,12 +226,12 @@ async def _local_socket(relay: Relay) -> AsyncIterator[str]:
     with tempfile.TemporaryDirectory(prefix="kvctl-") as directory:
         path = f"{directory}/successor"
         server = await asyncio.start_unix_server(accept, path)
-        carrying = asyncio.create_task(carry())
+        relay_task = asyncio.create_task(run_relay())
         try:
             yield path
         finally:
             server.close()
-            carrying.cancel()
+            relay_task.cancel()
             for writer in writers:
                 writer.close()
-            await asyncio.wait([carrying])
+            await asyncio.wait([relay_task])

@@ -98,7 +98,7 @@ class MigrationStore:
     ) -> AsyncIterator[Sequence[KeyValue]]:
         """Yields the pairs of a range at a revision, in key order, a few megabytes at a time. Raises Compacted."""
         request = pb.RangeRequest(key=start, range_end=end, revision=revision)
-        failed_at = b""
+        last_failed_key = b""
         while True:
             try:
                 async for page in self._streamed(request):
@@ -108,9 +108,9 @@ class MigrationStore:
             except Unimplemented:  # before etcd 3.7
                 break
             except ClientError as error:
-                if not may_pass(error) or failed_at == request.key:
+                if not may_pass(error) or last_failed_key == request.key:
                     raise
-                failed_at = request.key
+                last_failed_key = request.key
 
         async def read(start: bytes, limit: int) -> pb.RangeResponse:
             request.key, request.limit = start, limit
@@ -149,22 +149,25 @@ class MigrationStore:
             await self.write_atomically(batch)
 
     async def write_revision(self, revision: int, changes: Sequence[Change], after: bytes = b"") -> int:
-        """Writes the changes in one transaction, which takes effect only once even if it is retried. `after` is a key
-        written by a put in the preceding revision. Returns the revision of the changes, or 0 if the preceding revision
-        is missing."""
+        """Writes the changes in one transaction, which takes effect only once even if it is retried. `after`
+        is a key written by a put in the preceding revision; its mod_revision shows whether that revision has
+        arrived. Returns the revision that the changes have in this cluster, or 0 if the preceding revision is
+        missing."""
         key = witness_key(changes)
         request = pb.TxnRequest(success=[change.op() for change in changes])
         request.compare.add(result=pb.Compare.LESS, target=pb.Compare.MOD, key=key, mod_revision=revision)
         if after:
             request.compare.add(target=pb.Compare.MOD, key=after, mod_revision=revision - 1)
-        already_written = pb.RangeRequest(key=key, keys_only=True, min_mod_revision=revision)
-        request.failure.add(request_range=already_written)
+        read_if_written = pb.RangeRequest(key=key, keys_only=True, min_mod_revision=revision)
+        request.failure.add(request_range=read_if_written)
         response = await self._txn(request, changes)
         if not response.succeeded:
             return revision if response.responses[0].response_range.kvs else 0
+        # Deleted keys leave no mod_revision to compare, so a retried deletion succeeds again but deletes
+        # nothing.
         is_repeated = all(
-            part.HasField("response_delete_range") and not part.response_delete_range.deleted
-            for part in response.responses
+            op_response.HasField("response_delete_range") and not op_response.response_delete_range.deleted
+            for op_response in response.responses
         )
         return min(response.header.revision, revision) if is_repeated else response.header.revision
 
@@ -207,9 +210,9 @@ class MigrationStore:
             return
 
     async def clusters(self, lease_id: int) -> set[tuple[int, bool]]:
-        """Returns (cluster ID, whether the lease exists) for all endpoints that respond. The cluster ID alone does not
-        distinguish clusters: it is derived from the peer URLs and token, so all clusters started with the defaults have
-        the same ID."""
+        """Identifies the cluster behind each endpoint that responds, as (cluster ID, whether it has the lease
+        `lease_id`). The cluster ID alone does not distinguish clusters: it is derived from the peer URLs and
+        token, so all clusters started with the defaults have the same ID."""
         caller, request = self.client.caller, pb.LeaseTimeToLiveRequest(ID=lease_id)
         responses = await asyncio.gather(
             *(caller.at(endpoint, LEASE_TIME_TO_LIVE, request) for endpoint in caller.choice.endpoints),
@@ -245,9 +248,9 @@ class MigrationStore:
         await self.client.caller.read(CUTOVER, request)
 
     async def forward_clients(self) -> None:
-        """Makes the members forward all clients to the successor, the cluster that replaces this one. If an earlier
-        attempt has succeeded, this request is forwarded too. A successor that is etcd then responds with Unimplemented,
-        which is ignored."""
+        """Makes the members forward all clients to the successor, the cluster that replaces this one. If an
+        earlier attempt has succeeded, this request is forwarded too. If the successor is etcd, it responds
+        with Unimplemented, which therefore means success."""
         member_id = (await self.header()).member_id
         request = pb.AlarmRequest(action="ACTIVATE", memberID=member_id, alarm="CUTOVER")
         with contextlib.suppress(Unimplemented):
@@ -311,7 +314,7 @@ async def paired_keys(
     request to etcd is therefore limited to the range that one page of the other cluster covers."""
     is_paged_by_source = not await source.is_etcd()
     first, second = (source, revision), (target, target_revision)
-    (paged, paged_revision), (other, other_revision) = (
+    (paging_store, paging_revision), (other, other_revision) = (
         (first, second) if is_paged_by_source else (second, first)
     )
 
@@ -319,7 +322,7 @@ async def paired_keys(
         for kv in page:
             yield kv
 
-    async for page in paged.pages(paged_revision, start):
+    async for page in paging_store.pages(paging_revision, start):
         if page:
             end = page[-1].key + b"\0"
             async for paged_kv, other_kv in merged(iterate(page), other.pairs(other_revision, start, end)):
@@ -347,7 +350,8 @@ async def merged(
 
 
 def witness_key(changes: Sequence[Change]) -> bytes:
-    """Returns the key that shows whether the changes were applied, preferring a key that is put."""
+    """Returns the *witness* of a revision: a key whose mod_revision shows whether the changes were applied. A
+    key that is put is preferred, because a deleted key has no mod_revision."""
     return next((change.key for change in changes if change.value is not None), changes[0].key)
 
 
@@ -405,8 +409,8 @@ async def for_each_concurrently(
 ) -> None:
     """Calls `request` for each item, with at most CONCURRENT_REQUESTS running concurrently."""
     remaining = iter(items)
-    while part := list(islice(remaining, CONCURRENT_REQUESTS)):
-        await gathered(list(map(request, part)))
+    while group := list(islice(remaining, CONCURRENT_REQUESTS)):
+        await gathered(list(map(request, group)))
 
 
 async def gathered(work: Sequence[Coroutine[Any, Any, Item]]) -> list[Item]:

@@ -62,8 +62,8 @@ class Mirror:
     async def run(self) -> None:
         """Runs the mirror until it is canceled. Raises ClientError and MigrationFailed."""
         # This check also fails early if the destination is wrong.
-        one_cluster = await are_one_cluster(MigrationStore(self._source), MigrationStore(self._target))
-        if one_cluster and self._dest_prefix.startswith(self._prefix):
+        is_same_cluster = await are_one_cluster(MigrationStore(self._source), MigrationStore(self._target))
+        if is_same_cluster and self._dest_prefix.startswith(self._prefix):
             raise MigrationFailed(
                 "source and destination are the same cluster, so each copy would be copied again: give a --dest-prefix "
                 "that does not begin with --prefix"
@@ -74,8 +74,8 @@ class Mirror:
             self._lease_id, self.next_revision = (await self._target.lease_grant(self._ttl_s)).id, 0
             tasks = [asyncio.create_task(self._renew()), asyncio.create_task(self._follow_forever())]
             try:
-                ended, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-                for task in ended:
+                finished_tasks, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+                for task in finished_tasks:
                     task.result()
             except CopyAgain as reason:
                 self._warn(f"{reason}; copying all keys again")
@@ -105,6 +105,8 @@ class Mirror:
             except ClientError as error:
                 if self._ttl_s and isinstance(error, Compacted):
                     raise CopyAgain("the source no longer has the next change") from None
+                # Only transient errors are retried. Without a TTL, an interrupted first copy is not repeated,
+                # because copies of keys that were deleted in the meantime would remain forever.
                 if not may_pass(error) or not (self._ttl_s or self.next_revision):
                     raise
                 if warned_at != self.next_revision:
@@ -133,19 +135,22 @@ class Mirror:
         return Change(self._dest_prefix + key[len(self._prefix) :], value, self._lease_id)
 
     async def _write(self, changes: Sequence[Change]) -> None:
-        for part in chunked(changes, self._max_txn_ops):
+        for chunk in chunked(changes, self._max_txn_ops):
             has_warned = False
             while True:
                 try:
-                    await MigrationStore(self._target).write_atomically(part)
+                    await MigrationStore(self._target).write_atomically(chunk)
                     break
                 except LeaseNotFound:
                     raise CopyAgain(EXPIRED) from None
                 except ClientError as error:
+                    # After the first successful write, every transient error is retried. Before it, an error
+                    # is retried only if another endpoint could serve the request, so that a bad setup fails
+                    # early.
                     if not (may_pass(error) if self.count else error.elsewhere):
                         raise MigrationFailed(f"destination: {error}") from None
                     if not has_warned:
                         self._warn(f"the destination does not respond ({error.message}); trying again")
                         has_warned = True
                 await asyncio.sleep(RETRY_PAUSE_S)
-            self.count += len(part)
+            self.count += len(chunk)

@@ -42,7 +42,7 @@ def write_state(
     data_dir: str,
     conf: ConfState,
     members: Iterable[Member],
-    position: Callable[[Loaded], tables.Applied],
+    position_of: Callable[[Loaded], tables.Applied],
     progress: Callable[[int, int], object],
     *,
     alarms: Iterable[AlarmMember] = (),
@@ -51,9 +51,9 @@ def write_state(
 ) -> Loaded:
     """Creates the LMDB database under `data_dir` from etcd's database file `source`. Raises BadDatabase and OSError.
 
-    `position` returns the log index, term and revisions to store for the loaded state. `progress` is called with the
-    bytes done and the total bytes. `removed` holds the IDs of former members. `follows_etcd` means that the member's
-    log will be copied from the log of the etcd that wrote the database.
+    `position_of` returns the log index, term and revisions to store for the loaded state. `progress` is
+    called with the bytes done and the total bytes. `removed` holds the IDs of former members. `follows_etcd`
+    means that the member's log will be copied from the log of the etcd that wrote the database.
     """
     os.makedirs(database_dir(data_dir), mode=0o700)
     file = os.path.join(database_dir(data_dir), DATABASE)
@@ -62,7 +62,7 @@ def write_state(
         lmdb_tables = open_tables(env, create=True)
         with Database(source) as database, syncing(lambda: env.sync(True)):
             loaded = import_etcd.load(database, env, lmdb_tables, lambda done: progress(done, database.size))
-        operations = cluster_rows(conf, members, position(loaded), loaded.keys)
+        operations = cluster_rows(conf, members, position_of(loaded), loaded.keys)
         for member_id in removed:
             operations[META, tables.removed_key(member_id)] = b""
         for alarm in alarms:
@@ -104,7 +104,7 @@ def syncing(sync: Callable[[], object]) -> Iterator[None]:
             yield
         finally:
             done.set()
-        syncs.result()  # the kernel reports a failed write only once
+        syncs.result()  # The kernel reports a failed write only once, so a later sync would miss the error.
 
 
 def create_log(

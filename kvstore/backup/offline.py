@@ -41,9 +41,9 @@ class SaveFailed(Exception):
 def save(
     data_dir: str, path: str, wal_dir: str = "", progress: Progress = lambda what, done, total: None
 ) -> str:
-    """Creates the snapshot file `path` atomically, without changing the data directory. `wal_dir` is the value of
-    etcd's --wal-dir. Identical directories produce identical snapshots. Returns a warning if later writes may exist
-    elsewhere, and otherwise "". Raises SaveFailed."""
+    """Creates the snapshot file `path` atomically, without changing the data directory. `wal_dir` is the
+    value of etcd's --wal-dir. Identical directories produce identical snapshots. Returns a warning if the
+    snapshot may lack the latest writes, and otherwise "". Raises SaveFailed."""
     data_dir = os.path.abspath(data_dir)
     output_dir = os.path.dirname(os.path.abspath(path))
     lock = -1
@@ -106,19 +106,20 @@ def _current_data(data_dir: str, wal_dir: str) -> str:
 
 def _export(database: str, temp_dir: str, path: str) -> None:
     """Writes the snapshot in `temp_dir` and renames it to `path`. Raises SaveFailed if the database is corrupt."""
-    written = os.path.join(temp_dir, "snapshot")
+    temp_path = os.path.join(temp_dir, "snapshot")
     try:
-        export_process.save(_with_all_tables(database, temp_dir), MAP_BYTES, written)
+        export_process.save(_with_all_tables(database, temp_dir), MAP_BYTES, temp_path)
     except DAMAGE as error:
         reason = f"{database} is corrupt ({error}); start the member so that it repairs itself, or restore a backup"
-        # This may be the only copy of the data, and most of it is probably intact. Decoding it can raise anything.
+        # This may be the only copy of the data, and most of it is probably intact. Decoding corrupt data can
+        # raise any exception.
         with contextlib.suppress(Exception):
-            os.unlink(written)
-            export_process.save(database, MAP_BYTES, written, verify=False)
-            os.replace(written, f"{path}.corrupt")
+            os.unlink(temp_path)
+            export_process.save(database, MAP_BYTES, temp_path, verify=False)
+            os.replace(temp_path, f"{path}.corrupt")
             reason += f". As a last resort, restore {path}.corrupt with --skip-hash-check; it contains the corrupt data"
         raise SaveFailed(reason) from None
-    os.replace(written, path)
+    os.replace(temp_path, path)
 
 
 def _with_all_tables(database: str, temp_dir: str) -> str:
@@ -143,9 +144,9 @@ def _replay(data_dir: str, files: EtcdFiles, etcd: EtcdMember, progress: Progres
     machine = StateMachine(database_dir(data_dir), backend="sync", sync=False)
     try:
         entries = [translate(entry, MIN_LEASE_TTL_S) for entry in etcd.entries]  # a snapshot has no members
-        if doubt := tail.first_uncertain_entry(machine, entries):
+        if reason := tail.first_uncertain_entry(machine, entries):
             raise SaveFailed(
-                f"{doubt}: {tail.REMEDY}, and run the command again. If etcd cannot start, restore {files.database} "
+                f"{reason}: {tail.REMEDY}, and run the command again. If etcd cannot start, restore {files.database} "
                 f"with --skip-hash-check; it lacks the last {len(entries)} log entries"
             )
         for done, entry in enumerate(entries, 1):

@@ -1,7 +1,8 @@
 """Reconstructs a past state from an archive: resolves the target to a log position, and replays the log up to it.
 
-The archive may change during a restore because the leader merges segments, and files may turn out to be corrupt. Both
-cases are handled in the same way: the file is ruled out, and the rest of the work is planned again.
+The archive may change during a restore because the leader merges segments, and files may turn out to be
+corrupt. Both cases are handled in the same way: the missing or corrupt file is excluded, and the rest of the
+work is planned again.
 """
 
 from __future__ import annotations
@@ -79,7 +80,7 @@ class Moment:
 
 
 @dataclass(frozen=True)
-class Reached:
+class ResolvedTarget:
     """The state to which a target resolved. `warnings` names unusable files that the restore did not need."""
 
     revision: int
@@ -89,7 +90,7 @@ class Reached:
     warnings: tuple[str, ...] = ()
 
 
-def save(moment: Moment, path: str, progress: Progress = lambda done, total: None) -> Reached:
+def save(moment: Moment, path: str, progress: Progress = lambda done, total: None) -> ResolvedTarget:
     """Creates the snapshot file `path`. The same position always produces an identical file. Raises NotArchived and
     OSError."""
     with replayed(moment, os.path.dirname(os.path.abspath(path)), progress) as (machine, reached):
@@ -98,7 +99,7 @@ def save(moment: Moment, path: str, progress: Progress = lambda done, total: Non
         return reached
 
 
-def save_database(moment: Moment, path: str, progress: Progress) -> Reached:
+def save_database(moment: Moment, path: str, progress: Progress) -> ResolvedTarget:
     """Like save(), but `path` becomes a member's database, which needs no conversion. The same position always produces
     the same state, but not an identical file."""
     with replayed(moment, os.path.dirname(os.path.abspath(path)), progress) as (machine, reached):
@@ -108,13 +109,15 @@ def save_database(moment: Moment, path: str, progress: Progress) -> Reached:
 
 
 @contextmanager
-def replayed(moment: Moment, parent_dir: str, progress: Progress) -> Iterator[tuple[StateMachine, Reached]]:
+def replayed(
+    moment: Moment, parent_dir: str, progress: Progress
+) -> Iterator[tuple[StateMachine, ResolvedTarget]]:
     """Yields the state at `moment`, in a temporary directory below `parent_dir`. Raises NotArchived and OSError."""
     repository, catalog = moment.archive.open()
     if moment.position is not None:
         catalog = only(catalog, moment.position.history, is_whole=True)
     candidates = [choose(catalog, at_ms=moment.at_ms, revision=moment.revision)]
-    store = by_store(catalog.values())[candidates[0].store_id]
+    store = by_store(catalog.values())[candidates[0].store_id]  # all histories of the chosen cluster
     if moment.position is not None:  # The histories of a store overlap, and may need different keys.
         candidates = [
             entry for entry in reversed(store) if _covers(entry.history, moment.position)
@@ -134,7 +137,10 @@ def replayed(moment: Moment, parent_dir: str, progress: Progress) -> Iterator[tu
                 chosen.store_id, machine.applied_index, machine.revision if replay.is_partial else None
             )
             warnings = tuple(str(bad) for bad in recovery.bad.values())
-            yield machine, Reached(machine.revision, replay.time_ms, position, chosen.identity.name, warnings)
+            yield (
+                machine,
+                ResolvedTarget(machine.revision, replay.time_ms, position, chosen.identity.name, warnings),
+            )
         except FromNewerMember as error:
             raise NotArchived(str(error)) from None
         finally:
@@ -172,28 +178,29 @@ class _Recovery:
         self.chosen = chosen
         self.bad: dict[str, BadFile] = {}
         self._repository = repository
-        self._listed = chosen.history
-        self._others = [entry.history for entry in store if entry is not chosen]
-        self._files_recorded = set[str]()
-        """The files whose records the replay has been given."""
+        self._listed_history = chosen.history
+        # The other histories of the same cluster, for error messages.
+        self._siblings = [entry.history for entry in store if entry is not chosen]
+        self._checkpoint_files = set[str]()
+        """The names of the files whose checkpoints have been passed to the replay."""
         self._directory = directory
         self._progress = progress
         self._replay: Replay | None = None
 
     @property
     def _history(self) -> History:
-        return self._listed.without(self.bad)
+        return self._listed_history.without(self.bad)
 
     def close(self) -> None:
         if self._replay is not None:
             self._replay.machine.abandon()
-            self._replay, self._files_recorded = None, set()
+            self._replay, self._checkpoint_files = None, set()
 
     def run(self, moment: Moment) -> Replay:
         """Returns the replay when it has reached the target. Raises NotArchived and StoreFailed."""
         check_encryption(self._repository, self.chosen)
         conflict = self._first_conflict()
-        last, revision, target = self._listed.last, moment.revision, "the newest state"
+        last, revision, target = self._listed_history.last, moment.revision, "the newest state"
         if moment.position is not None:
             last, revision = moment.position.last, moment.position.revision
             target = f"position {moment.position}"
@@ -230,18 +237,18 @@ class _Recovery:
             except BadFile as bad:
                 self._rule_out(bad)
 
-    def _rule_out(self, bad: BadFile) -> None:
+    def _rule_out(self, bad_file: BadFile) -> None:
         """Excludes an unusable file from later attempts. A missing file may have been merged, so the history is listed
         again."""
-        if bad.is_missing:
-            self._listed = self._repository.history(self._listed.id)
-        if any(file.name == bad.file.name for file in self._listed.files):
-            self.bad[bad.file.name] = bad
+        if bad_file.is_missing:
+            self._listed_history = self._repository.history(self._listed_history.id)
+        if any(file.name == bad_file.file.name for file in self._listed_history.files):
+            self.bad[bad_file.file.name] = bad_file
 
     def _first_conflict(self) -> int | None:
         """Returns the first log index for which the history has two different entries, or None."""
-        for group in self._listed.overlaps():
-            conflict = self._repository.first_conflict(self._listed, group, lambda bad: None)
+        for group in self._listed_history.overlaps():
+            conflict = self._repository.first_conflict(self._listed_history, group, lambda bad: None)
             if conflict is not None:
                 return conflict
         return None
@@ -257,18 +264,18 @@ class _Recovery:
     def _resolve(self, at_ms: int) -> int:
         """Returns the log index of the state at a Unix time in milliseconds. Raises NotArchived."""
         history = self._history
-        cuts = archive_time.find_cuts(history, at_ms, partial(self._repository.entries, history))
-        last = archive_time.resolved(cuts)
+        crossings = archive_time.find_cuts(history, at_ms, partial(self._repository.entries, history))
+        last = archive_time.resolved(crossings)
         if last is not None:
             return last
-        if all(cut.next_ms is None for cut in cuts):
+        if all(crossing.next_ms is None for crossing in crossings):
             hint = (
                 "; omit --at to restore the newest state"
-                if cuts and cuts[-1].last == self._listed.last
+                if crossings and crossings[-1].last == self._listed_history.last
                 else ""
             )
             raise self._unavailable(format_time(at_ms), hint)
-        candidates = " or ".join(f"--position {self._position(cut.last)}" for cut in cuts[-5:])
+        candidates = " or ".join(f"--position {self._position(crossing.last)}" for crossing in crossings[-5:])
         raise NotArchived(
             f"cannot determine which writes were acknowledged before {format_time(at_ms)}, because the cluster's clock "
             f"jumped or writes have no timestamp; use --revision, or {candidates}"
@@ -306,7 +313,7 @@ class _Recovery:
         ]
         for number, segment in enumerate(segments):
             if not replay.has_stopped:
-                self._load_records(replay, files[number : number + LOOKAHEAD_FILES])
+                self._load_checkpoints(replay, files[number : number + LOOKAHEAD_FILES])
                 replay.apply(self._repository.entries(history, segment), last, revision)
         machine = replay.machine
         if revision not in (None, machine.revision) or not (is_open_ended or machine.applied_index == last):
@@ -316,17 +323,18 @@ class _Recovery:
         if (
             is_open_ended
             and not replay.has_stopped
-            and self._listed.after(machine.applied_index)
+            and self._listed_history.after(machine.applied_index)
             and machine.applied_index < last
         ):
             raise self._unavailable(target, self._gap_hint(history, base, last))
         return replay
 
-    def _load_records(self, replay: Replay, files: Sequence[File]) -> None:
-        """Gives the replay the records in these files. Raises BadFile for the first file, which is replayed next."""
-        history = self._listed
+    def _load_checkpoints(self, replay: Replay, files: Sequence[File]) -> None:
+        """Passes the checkpoints in these files to the replay. Raises BadFile only if the first file is
+        unusable, because that file is replayed next. Other unusable files are skipped."""
+        history = self._listed_history
         for file in files:
-            if file.name not in self._files_recorded:
+            if file.name not in self._checkpoint_files:
                 try:
                     header = None if history.is_format_1 else self._repository.header(history, file)
                 except BadFile:
@@ -334,30 +342,30 @@ class _Recovery:
                         raise
                     continue
                 replay.recorded.add(file, header)
-                self._files_recorded.add(file.name)
+                self._checkpoint_files.add(file.name)
 
     def _gap_hint(self, history: History, base: Base, last: int) -> str:
         """Returns the end of an error message that names the last position before a gap, or "" if there is no gap."""
-        reached = history.reach(base.last)
-        if reached >= min(last, self._listed.last):
+        last_before_gap = history.reach(base.last)
+        if last_before_gap >= min(last, self._listed_history.last):
             return ""
-        return f"; the log has a gap after --position {self._position(reached)}"
+        return f"; the log has a gap after --position {self._position(last_before_gap)}"
 
     def _unavailable(self, target: str, hint: str = "") -> NotArchived:
-        for bad in self.bad.values():
-            if bad.needs_key:
-                return Unreadable(f"cannot restore {target}: {bad}")
-        causes = "".join(f"{bad}; " for bad in list(self.bad.values())[:3])
+        for bad_file in self.bad.values():
+            if bad_file.needs_key:
+                return Unreadable(f"cannot restore {target}: {bad_file}")
+        causes = "".join(f"{bad_file}; " for bad_file in list(self.bad.values())[:3])
         return NotArchived(
-            f"cannot restore {target}: {causes}{extent(self.chosen.store_id, [self._history, *self._others])}{hint}"
+            f"cannot restore {target}: {causes}{extent(self.chosen.store_id, [self._history, *self._siblings])}{hint}"
         )
 
 
 def _base_for(history: History, last: int, revision: int | None) -> Base | None:
     """Returns the newest base snapshot that contains nothing beyond the target."""
-    usable = [
+    candidates = [
         base
         for base in history.bases
         if base.last <= last and (revision is None or base.revision <= revision)
     ]
-    return usable[-1] if usable else None
+    return candidates[-1] if candidates else None

@@ -59,8 +59,8 @@ async def check_access(client: aio.Client, selection: Selection, *, write: bool)
     if write:
         # The server authorizes both branches of a transaction. No version is negative, so the comparison fails and
         # nothing is deleted.
-        never = aio.Compare.version(key or b"\0") < 0
-        await throttled(lambda: client.txn([never], success=[aio.Op.delete(key, prefix=prefix)]))
+        false_comparison = aio.Compare.version(key or b"\0") < 0
+        await throttled(lambda: client.txn([false_comparison], success=[aio.Op.delete(key, prefix=prefix)]))
 
 
 def archived_pairs(machine: StateMachine, key: bytes, *, prefix: bool) -> Iterator[aio.KeyValue]:
@@ -80,29 +80,29 @@ async def compare(
 
     Only the differences are kept in memory. `progress` receives the number of keys compared so far.
     """
-    plan, leases, compared = Plan(), Leases(client), 0
-    async for key, live, archived_kv in _joined(_live_pairs(client, selection), archived):
-        compared += 1
-        if compared % PAGE_KEYS == 0:
-            progress(compared)
+    plan, leases, compared_count = Plan(), Leases(client), 0
+    async for key, live_kv, archived_kv in _joined(_live_pairs(client, selection), archived):
+        compared_count += 1
+        if compared_count % PAGE_KEYS == 0:
+            progress(compared_count)
         if archived_kv is None:
             if not selection.delete_extra:
                 plan.extra.append(key)
-            elif live and live.lease:
+            elif live_kv and live_kv.lease:
                 plan.leased.append(key)
             else:
-                plan.changes.append(Change(key, live, None))
+                plan.changes.append(Change(key, live_kv, None))
             continue
         plan.archived += 1
-        same_value = live is not None and live.value == archived_kv.value
-        if live and same_value and live.lease == archived_kv.lease:
+        same_value = live_kv is not None and live_kv.value == archived_kv.value
+        if live_kv and same_value and live_kv.lease == archived_kv.lease:
             continue
         if not await leases.has_expired(archived_kv.lease):
-            plan.changes.append(Change(key, live, archived_kv))
+            plan.changes.append(Change(key, live_kv, archived_kv))
         elif same_value:
             continue  # The owner has registered the key again with a new lease, or it was already made permanent.
-        elif selection.make_permanent and not (live and live.lease):
-            plan.changes.append(Change(key, live, replace(archived_kv, lease=0)))
+        elif selection.make_permanent and not (live_kv and live_kv.lease):
+            plan.changes.append(Change(key, live_kv, replace(archived_kv, lease=0)))
         else:
             plan.expired.append(key)
     return plan
@@ -113,8 +113,8 @@ async def skip_denied(client: aio.Client, plan: Plan) -> None:
 
     Permission on the selected keys is not always enough: attaching a key to a lease requires write permission on all
     keys of that lease."""
-    leased = [change for change in plan.changes if change.after and change.after.lease]
-    denied = set(await denied_keys(client, leased))
+    leased_changes = [change for change in plan.changes if change.after and change.after.lease]
+    denied = set(await denied_keys(client, leased_changes))
     plan.changes = [change for change in plan.changes if change.key not in denied]
     plan.denied = sorted(denied)
 
@@ -139,16 +139,16 @@ async def _joined(
     live: AsyncIterator[aio.KeyValue], archived: Iterator[aio.KeyValue]
 ) -> AsyncIterator[Change]:
     """Merges two sorted sequences, and yields each key with its live and its archived state."""
-    old = next(archived, None)
+    archived_kv = next(archived, None)
     async for pair in live:
-        while old and old.key < pair.key:
-            yield Change(old.key, None, old)
-            old = next(archived, None)
-        if old and old.key == pair.key:
-            yield Change(pair.key, pair, old)
-            old = next(archived, None)
+        while archived_kv and archived_kv.key < pair.key:
+            yield Change(archived_kv.key, None, archived_kv)
+            archived_kv = next(archived, None)
+        if archived_kv and archived_kv.key == pair.key:
+            yield Change(pair.key, pair, archived_kv)
+            archived_kv = next(archived, None)
         else:
             yield Change(pair.key, pair, None)
-    while old:
-        yield Change(old.key, None, old)
-        old = next(archived, None)
+    while archived_kv:
+        yield Change(archived_kv.key, None, archived_kv)
+        archived_kv = next(archived, None)

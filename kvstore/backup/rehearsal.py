@@ -31,13 +31,13 @@ class Rehearsal:
         """Returns the report for a running etcd. `behind_s` is how long it took to copy etcd's latest writes. Raises
         MemberFailed if the copy differs from etcd's keys, or cannot be compared with them."""
         try:
-            expected = await self._hash_of_etcd(machine.revision)
+            expected_hash = await self._hash_of_etcd(machine.revision)
         except ClientError as error:
             raise MemberFailed(
                 f"--dry-run: the copy was not compared with etcd's data: {error.message}. If etcd requires a user, "
                 "set ETCDCTL_USER=root:PASSWORD. The takeover itself needs no credentials"
             ) from None
-        if expected != _etcd_hash(machine):
+        if expected_hash != _etcd_hash(machine):
             raise MemberFailed(
                 f"the copy differs from etcd's data at revision {machine.revision}, so a takeover would copy etcd's "
                 f"database again while writes pause. To avoid that, remove {self.folder}, and save a new snapshot. "
@@ -77,11 +77,14 @@ def _etcd_hash(machine: StateMachine) -> int:
     """Returns the hash that etcd's HashKV would return for this state. Versions up to the last compaction are included
     only if they are still the newest version of their key."""
     machine.flush()
-    reader, compacted = machine.storage.reader, machine.compact_revision if machine.keyspace.key_count else 0
+    reader, compact_revision = (
+        machine.storage.reader,
+        machine.compact_revision if machine.keyspace.key_count else 0,
+    )
     crc: int = google_crc32c.value(schema.KEY)
     for revision, version in History(reader).items():
         main, sub, _ = schema.decode_revision(revision)
-        if main <= compacted:
+        if main <= compact_revision:
             latest = reader.latest(KeyValue.FromString(version).key)
             if latest is None or latest[: REVISION.size] != REVISION.pack(main, sub):
                 continue

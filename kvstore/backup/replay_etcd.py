@@ -78,7 +78,8 @@ def decode(entry: Entry) -> tuple[str, bytes, RequestHeader] | None:
 
 
 def translate(entry: Entry, lease_ttl_min_s: int) -> RaftEntry:
-    """Translates a request. A membership change becomes an empty entry: see translate_change(). Raises BadLog."""
+    """Translates a request. For a membership change, it returns an empty entry; use translate_change() for
+    those. Raises BadLog."""
     decoded = decode(entry)
     if decoded is None and (published := published_by(entry)):
         return _command(entry, Kind.MEMBER_PUBLISH, MemberRecord(member=published).SerializeToString())
@@ -103,14 +104,14 @@ def translate_change(entry: Entry, before: Membership, max_learners: int) -> tup
     """Translates a membership change, and returns the membership after it. A change that etcd rejects becomes an empty
     entry. Raises BadLog."""
     change = ConfChange.FromString(entry.data)
-    after, node = before.after(change, max_learners), change.node_id
+    after, member_id = before.after(change, max_learners), change.node_id
     if after is None:
         return RaftEntry(entry.index, entry.term, b""), before
     if change.type == wal.UPDATE:
-        update = pb.Member(ID=node, peerURLs=after.members[node].peerURLs)
+        update = pb.Member(ID=member_id, peerURLs=after.members[member_id].peerURLs)
         return _command(entry, *own_command(Kind.MEMBER_UPDATE, update.SerializeToString())), after
-    added = [] if node in before.members else [MemberRecord(member=after.members[node])]
-    data = membership.encode(raft_conf(after), ConfigContext(added=added).SerializeToString())
+    added_members = [] if member_id in before.members else [MemberRecord(member=after.members[member_id])]
+    data = membership.encode(raft_conf(after), ConfigContext(added=added_members).SerializeToString())
     return RaftEntry(entry.index, entry.term, data, EntryKind.CONFIG), after
 
 
@@ -126,8 +127,8 @@ def _normalized(index: int, name: str, payload: bytes, lease_ttl_min_s: int) -> 
         return lease.SerializeToString() if lease.TTL <= MAX_LEASE_TTL_S else None
     if name in ("auth_user_add", "auth_user_change_password"):
         # Early releases of etcd 3.4 log the password, and hash it when they apply the entry.
-        kind = pb.AuthUserAddRequest if name == "auth_user_add" else pb.AuthUserChangePasswordRequest
-        user = kind.FromString(payload)
+        request_type = pb.AuthUserAddRequest if name == "auth_user_add" else pb.AuthUserChangePasswordRequest
+        user = request_type.FromString(payload)
         if user.password and not user.hashedPassword:
             user.hashedPassword = _hashed(user.password.encode(), f"{index} {user.name}")
             user.password = ""

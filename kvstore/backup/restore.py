@@ -1,12 +1,12 @@
 """Creates a member's data directory from a snapshot or an archive.
 
-All members of the new cluster are restored from the same file with the same flags. That gives them the same state,
-ids and log, so they agree without communication. Different flags give different cluster ids, so such members reject
-each other instead of diverging.
+All members of the new cluster are restored from the same file with the same flags. That gives them the same
+state, IDs and log, so they agree without communication. Different flags give different cluster IDs, so such
+members reject each other instead of diverging.
 
 Two defaults protect clients and members of the old cluster:
 
-- The cluster gets a new id, so that members of the old cluster do not accept the new members, even at the same URLs.
+- The cluster gets a new ID, so that members of the old cluster do not accept the new members, even at the same URLs.
 - The revision is increased beyond any that the old cluster may have reached since the snapshot, and the earlier history
   is compacted. A client that resumes a watch or read at a revision of the old cluster gets an error instead of data
   from a different history.
@@ -26,7 +26,7 @@ from kvstore.backup import offline, point_in_time
 from kvstore.backup.archive import NotArchived
 from kvstore.backup.import_etcd import Loaded
 from kvstore.backup.new_directory import cluster_rows, create_log, database_dir, write_state
-from kvstore.backup.point_in_time import Moment, Reached
+from kvstore.backup.point_in_time import Moment, ResolvedTarget
 from kvstore.backup.staging.adoption import adopt
 from kvstore.backup.staging.target import staged
 from kvstore.backup.staging.work_directory import work_directory
@@ -50,7 +50,7 @@ INDEX = TERM = 1
 """The index and term at which the log starts. They are not 0, so that members that join later are sent a snapshot: no
 log entry contains the restored state."""
 NO_SPACE = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
-"""The errors that another volume would avoid."""
+"""The errors that mean that a volume is out of space, or that a quota or file size limit was reached."""
 
 Progress = Callable[[str, int, int], object]
 """Called with the step ("replay", "check" or "load"), the bytes done and the total bytes."""
@@ -81,7 +81,7 @@ class Restored:
     member_id: int
     state_bytes: int  # size of the database, which counts towards the member's quota
     warning: str = ""
-    reached: Reached | None = None  # set if the source was an archive
+    reached: ResolvedTarget | None = None  # the revision, time and log position restored from an archive
 
 
 def restore(
@@ -97,12 +97,12 @@ def restore(
     a point in time in an archive. The last two need an intermediate file, which is created in `temp_dir` or by default
     on the volume of the data directory. Raises RestoreFailed and MemoryError."""
     warning, reached = "", None
-    name = source if isinstance(source, str) else source.archive.location
-    volume = settings.data_dir  # The directory that is being written, for errors that name no file.
+    source_name = source if isinstance(source, str) else source.archive.location
+    current_output_dir = settings.data_dir  # for errors that name no file
     try:
         with staged(settings.data_dir, settings.wal_dir) as staging, contextlib.ExitStack() as stack:
             if isinstance(source, Moment) or os.path.isdir(source):
-                volume = temp_dir or settings.data_dir
+                current_output_dir = temp_dir or settings.data_dir
                 work_dir = stack.enter_context(work_directory(temp_dir or staging.scratch_dir))
                 path = os.path.join(work_dir, "snapshot")
                 if isinstance(source, Moment):
@@ -113,7 +113,7 @@ def restore(
                     warning = offline.save(
                         source, path, progress=lambda what, done, total: progress("load", done, total)
                     )
-                volume = settings.data_dir
+                current_output_dir = settings.data_dir
             else:
                 path = source
             stack.enter_context(lmdb_errors(staging.scratch_dir))
@@ -126,7 +126,7 @@ def restore(
                 )
             except BadDatabase as error:
                 names_file = str(error).startswith(path)
-                raise RestoreFailed(str(error) if names_file else f"{name}: {error}") from None
+                raise RestoreFailed(str(error) if names_file else f"{source_name}: {error}") from None
         return replace(restored, warning=warning, reached=reached)
     except (BadDatabase, BadLog) as error:
         raise RestoreFailed(f"cannot read etcd's data in {settings.data_dir}: {error}") from None
@@ -140,11 +140,14 @@ def restore(
         reason = error.strerror or str(error)
         if error.errno not in NO_SPACE:
             raise RestoreFailed(
-                f"{error.filename or f'cannot restore {name} to {volume}'}: {reason}"
+                f"{error.filename or f'cannot restore {source_name} to {current_output_dir}'}: {reason}"
             ) from None
-        remedy = "free some space" + (", or choose another volume with --temp-dir" if name != source else "")
+        # `source_name` differs from `source` only if the source is an archive.
+        remedy = "free some space" + (
+            ", or choose another volume with --temp-dir" if source_name != source else ""
+        )
         raise RestoreFailed(
-            f"{volume} does not have enough space for the restore ({reason}): {remedy}"
+            f"{current_output_dir} does not have enough space for the restore ({reason}): {remedy}"
         ) from None
 
 
@@ -180,14 +183,14 @@ def _check(path: str, choices: Choices, progress: Progress) -> bytes:
     """Verifies the checksum at the end of the file. Returns the digest of its content. Raises RestoreFailed,
     BadDatabase."""
     size = os.path.getsize(path)
-    stored = None
+    stored_digest = None
     try:
-        stored = verify_digest(path, lambda done: progress("check", done, size))
+        stored_digest = verify_digest(path, lambda done: progress("check", done, size))
     except BadDatabase:
         if not choices.skip_hash_check:
             raise
-    if stored is not None:
-        return stored
+    if stored_digest is not None:
+        return stored_digest
     if not choices.skip_hash_check:
         with Database(path):  # raises a more specific error if the file is not a database or is truncated
             pass

@@ -107,24 +107,24 @@ def take_over(
     size of the state in bytes. `saved` is a snapshot to use instead of etcd's database. `wal_dir` is the directory for
     kvstore's log, or "" to keep the log in the data directory. Raises BadDatabase, BadLog and OSError."""
     target = kvstore_dir(files.data_dir)
-    part = f"{target}.part"
-    shutil.rmtree(part, ignore_errors=True)  # left by an interrupted takeover
+    temp_dir = f"{target}.part"
+    shutil.rmtree(temp_dir, ignore_errors=True)  # left by an interrupted takeover
     try:
-        os.mkdir(part, mode=0o700)
-        with lmdb_errors(part):
-            loaded = write_base(saved or files.database, etcd, part, progress)
+        os.mkdir(temp_dir, mode=0o700)
+        with lmdb_errors(temp_dir):
+            loaded = write_base(saved or files.database, etcd, temp_dir, progress)
             _, state_bytes = create_log(
-                part, etcd.cluster_id, etcd.member_id, raft_conf(etcd.applied_membership), wal_dir=wal_dir
+                temp_dir, etcd.cluster_id, etcd.member_id, raft_conf(etcd.applied_membership), wal_dir=wal_dir
             )
         certificates = os.path.join(files.data_dir, "fixtures")
         if os.path.isdir(certificates):  # the certificates of --auto-tls, which clients may trust
-            shutil.copytree(certificates, os.path.join(part, "fixtures"))
+            shutil.copytree(certificates, os.path.join(temp_dir, "fixtures"))
         record = new_record(files, etcd.cluster_id, etcd.last_index, etcd.last_term, follows=True)
-        write_record(part, replace(record, log=[]) if saved else record)
-        os.rename(part, target)
+        write_record(temp_dir, replace(record, log=[]) if saved else record)
+        os.rename(temp_dir, target)
         sync_directory(files.data_dir)
     finally:
-        shutil.rmtree(part, ignore_errors=True)
+        shutil.rmtree(temp_dir, ignore_errors=True)
     return loaded, state_bytes
 
 
@@ -194,7 +194,8 @@ def is_unchanged(files: EtcdFiles, record: TakeoverRecord) -> bool:
 
 
 def divergence(files: EtcdFiles, record: TakeoverRecord) -> str:
-    """Describes what etcd has done since the takeover that conflicts with kvstore's history; "" if there is nothing.
+    """Describes what etcd did after the takeover that conflicts with kvstore's history, or returns "" if
+    nothing does.
 
     A single-member etcd may have run without changing data. Alarms are ignored, and so are lease revocations, because
     the lease expires in kvstore as well. In a cluster every new entry is a conflict, because another member may have
@@ -216,8 +217,8 @@ def divergence(files: EtcdFiles, record: TakeoverRecord) -> str:
 
 
 def _log_files(files: EtcdFiles) -> list[list[object]]:
-    listed: list[list[object]] = []
+    entries: list[list[object]] = []
     for name, _ in wal.segments(files.wal_dir):
         stat = os.stat(os.path.join(files.wal_dir, name))
-        listed.append([name, stat.st_size, stat.st_mtime_ns])
-    return listed
+        entries.append([name, stat.st_size, stat.st_mtime_ns])
+    return entries

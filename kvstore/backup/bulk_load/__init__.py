@@ -10,6 +10,8 @@ appends and writes each page once. The load has three steps, each of which is di
               newest versions to the table `keys`
     history   for a range of revisions: appends the versions to the tables `history` and `checks`
 
+A *run* is the sorted keys of one batch. Merging the runs completes the external sort.
+
 The result is the same as if storage/process.py had committed the versions one by one. A version whose predecessor was
 compacted has no link, as after a compaction by kvstore.
 

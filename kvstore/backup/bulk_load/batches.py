@@ -5,8 +5,12 @@
     runs file  := block *                       a run is the consecutive blocks of one batch, sorted by key
     block      := marshal of (keys, the offsets of their entries in the index file)
 
-Start and size locate the version's KeyValue in etcd's file. An irregular KeyValue must be encoded again: a tombstone
-lacks its revision, and the key must be the first field.
+Start and size locate the version's KeyValue in etcd's file. An irregular KeyValue must be encoded again: a
+tombstone lacks its revision, and kvstore needs the key to be the first field.
+
+As in encoding/records.py, a record's *position* is its encoded revision, and its *remainder* is everything
+after the position. A key's *place* is its LMDB key. Long keys with the same first bytes have the same place,
+and their records share one row, called a *bucket*. (Only `is_bucket` refers to a bucket of etcd's database.)
 """
 
 from __future__ import annotations
@@ -65,14 +69,14 @@ class Files(NamedTuple):
 
 
 class Run(NamedTuple):
-    """The result of indexing a batch."""
+    """The result of indexing a batch: one sorted run of the external sort."""
 
     first: bytes  # etcd's first and last revision in the batch
     last: bytes
     entries: range  # offsets in the index file
     # The first key of each block. It is cut to SHORT_MAX bytes, because longer keys with the same first bytes share a
     # row (a bucket), which must not be divided between batches.
-    fences: list[bytes]
+    first_keys: list[bytes]
     offsets: list[int]  # the start of each block in the runs file, and the end of the last block
 
 
@@ -132,9 +136,9 @@ class Batches:
         self._await_turn()
         offsets = list(accumulate(map(len, blocks), initial=os.fstat(self._files.runs).st_size))
         _write(self._files.runs, b"".join(blocks), offsets[0])
-        fences = [key[:SHORT_MAX] for key in keys[::block_keys]]
+        first_keys = [key[:SHORT_MAX] for key in keys[::block_keys]]
         return Run(
-            first, revision, range(offset, offset + ENTRY_BYTES * len(keys), ENTRY_BYTES), fences, offsets
+            first, revision, range(offset, offset + ENTRY_BYTES * len(keys), ENTRY_BYTES), first_keys, offsets
         )
 
     def keys(
@@ -144,19 +148,19 @@ class Batches:
         holds the offsets of the blocks of each run that may have such keys. Returns the number of existing keys and,
         if `with_leases`, (lease, key) for each key that has a lease."""
         newest = self._link(self._read_runs(low, high, runs))
-        count, leased = 0, []
+        count, leased_keys = 0, []
         for keys, entries in self._portions(newest):
             # Random access through a memory map would make the whole file count as this process's memory.
             positions, remainders = _records(entries, partial(os.pread, self._files.source))
             if with_leases:
                 leases = map(lease_of, map(bytes.__add__, positions, remainders))
-                leased += [(lease, key) for lease, key in zip(leases, keys) if lease]
+                leased_keys += [(lease, key) for lease, key in zip(leases, keys) if lease]
             records = map(b"".join, zip(positions, remainders, checks_of(zip(positions, remainders))))
             has_long_keys = max(map(len, keys)) > SHORT_MAX
             items = list(zip(map(place_of, keys) if has_long_keys else keys, records))
             count += [record[FLAGS_AT] for _, record in items].count(0)
             self._append({KEYS: _in_buckets(items) if has_long_keys else items}, KEYS, sum_of_newest(items))
-        return count, leased
+        return count, leased_keys
 
     def history(self, entries: range) -> None:
         """Stores the versions that these entries of the index file describe."""
@@ -177,7 +181,8 @@ class Batches:
     def _read_runs(
         self, low: bytes, high: bytes | None, runs: list[list[int]]
     ) -> Iterator[Iterable[tuple[bytes, int]]]:
-        """Yields the (key, offset of its entry) in the range, block by block. The versions of a key are in order."""
+        """Yields, block by block, (key, offset of its index entry) for each version of the keys from `low` up
+        to `high`. The versions of a key are in order."""
         for offsets in runs:
             for start, end in pairwise(offsets):
                 keys, entry_offsets = marshal.loads(os.pread(self._files.runs, end - start, start))
@@ -216,16 +221,18 @@ class Batches:
             yield keys[start:end], entries[start:end]
             start = end
 
-    def _append(self, rows: dict[int, Iterable[tuple[bytes, bytes]]], table: int, added: int) -> None:
-        """Appends rows to tables in one transaction, and adds `added` to the checksum of `table`."""
+    def _append(
+        self, rows: dict[int, Iterable[tuple[bytes, bytes]]], table: int, checksum_delta: int
+    ) -> None:
+        """Appends rows to tables in one transaction, and adds `checksum_delta` to the checksum of `table`."""
         self._await_turn()
         with self._env.begin(write=True) as txn:
             for number, items in rows.items():
-                consumed, stored = txn.cursor(self._tables[number]).putmulti(items, append=True)
-                if stored != consumed:
+                given_count, stored_count = txn.cursor(self._tables[number]).putmulti(items, append=True)
+                if stored_count != given_count:
                     raise AssertionError(f"the rows of table {number} are out of order")
             sums = load_sums(txn, self._tables)
-            sums[table] += added
+            sums[table] += checksum_delta
             store_sums(txn, self._tables, sums)
 
 

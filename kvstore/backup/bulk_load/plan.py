@@ -20,7 +20,7 @@ BATCH_BYTES = 8 << 20
 VERSION_BYTES = 256
 """The approximate memory that the Python objects of one version take."""
 WORKERS_MAX = 3
-"""More workers would only wait for their turn to write."""
+"""The maximum number of worker processes. More would only wait for their turn to write."""
 
 Progress = Callable[[int], object]
 """Called with the completed part of the load, as a number of bytes between 0 and the size of etcd's database."""
@@ -33,7 +33,7 @@ class Plan:
         self._database = database
         self._progress = progress
         self._source_mtime_ns = os.fstat(database.fileno()).st_mtime_ns
-        self._runs: list[Run] = []
+        self._runs: list[Run] = []  # the sorted runs of the external sort, one for each batch of index()
         with contextlib.ExitStack() as stack:
             directory = os.path.dirname(env.path())
             index, runs = (stack.enter_context(tempfile.TemporaryFile(dir=directory)) for _ in range(2))
@@ -61,14 +61,15 @@ class Plan:
 
     def store_keys(self, *, with_leases: bool) -> Iterator[tuple[int, list[tuple[int, bytes]]]]:
         """Stores the newest version of each key. Yields the result of Batches.keys() for each batch."""
-        fences = sorted(fence for run in self._runs for fence in run.fences)
-        lows = sorted(set(fences[::BLOCKS_PER_RUN]))
+        first_keys = sorted(key for run in self._runs for key in run.first_keys)
+        # Each batch starts at the first key of a block, and covers about as many blocks as one run has.
+        lower_bounds = sorted(set(first_keys[::BLOCKS_PER_RUN]))
         batches = (
             (low, high, [_blocks(run, low, high) for run in self._runs], with_leases)
-            for low, high in zip(lows, [*lows[1:], None])
+            for low, high in zip(lower_bounds, [*lower_bounds[1:], None])
         )
         for done, result in enumerate(self._workers.map(Batches.keys, batches), 1):
-            self._report(1, done / len(lows))
+            self._report(1, done / len(lower_bounds))
             yield result
 
     def store_history(self) -> None:
@@ -105,12 +106,12 @@ class Plan:
 
 def _blocks(run: Run, low: bytes, high: bytes | None) -> list[int]:
     """Returns the boundaries of the run's blocks that may have keys from `low` up to `high`."""
-    first = max(0, bisect_left(run.fences, low) - 1)
-    return run.offsets[first : None if high is None else bisect_left(run.fences, high) + 1]
+    first = max(0, bisect_left(run.first_keys, low) - 1)
+    return run.offsets[first : None if high is None else bisect_left(run.first_keys, high) + 1]
 
 
 def _worker_count(size: int) -> int:
-    """Returns the number of worker processes for a database of `size` bytes. Starting them takes longer than loading a
-    small database."""
+    """Returns the number of worker processes for a database of `size` bytes. A small database gets none,
+    because starting them would take longer than the load."""
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
     return 0 if size < 2 * BATCH_BYTES else min(cores, WORKERS_MAX)

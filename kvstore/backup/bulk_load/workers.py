@@ -1,4 +1,5 @@
-"""Runs the batches of a bulk load in worker processes, which prepare them concurrently and write them in order.
+"""Runs the batches of a bulk load in worker processes, which prepare the batches concurrently and write them
+in order.
 
 Each worker opens the database and writes to it, because sending the records to one writer would cost as much as
 preparing them. A worker receives a batch, then permission to write, and responds with the result or an exception. It
@@ -63,22 +64,22 @@ class Workers:
         if not self._processes:
             yield from (method(self._local, *arguments) for arguments in batches)
             return
-        remaining = iter(batches)
-        busy: deque[Connection] = deque()
-        for worker, arguments in zip(self._processes, remaining):
+        remaining_batches = iter(batches)
+        busy_workers: deque[Connection] = deque()
+        for worker, arguments in zip(self._processes, remaining_batches):
             self._send(worker, (method, arguments))
-            busy.append(worker)
-        if busy:
-            self._send(busy[0], _TURN)
-        while busy:
-            next_batch = next(remaining, None)
-            worker = busy.popleft()
+            busy_workers.append(worker)
+        if busy_workers:
+            self._send(busy_workers[0], _TURN)
+        while busy_workers:
+            next_batch = next(remaining_batches, None)
+            worker = busy_workers.popleft()
             result = self._receive(worker)
-            if busy:
-                self._send(busy[0], _TURN)
+            if busy_workers:
+                self._send(busy_workers[0], _TURN)
             if next_batch is not None:
                 self._send(worker, (method, next_batch))
-                busy.append(worker)
+                busy_workers.append(worker)
             yield result
 
     def _send(self, worker: Connection, message: object) -> None:

@@ -65,7 +65,9 @@ def adopt(path: str, cluster_rows: Callable[[Loaded], Rows]) -> tuple[Loaded, by
             )
             rows: Rows = {(META, key): None for key, _ in reader.table(META) if key != SUMS_KEY}
             rows |= _restarted_leases(reader) | auth.operations | cluster_rows(loaded)
-        if counts[BODIES]:  # only split records keep older versions from opening the database
+        # The table BODIES holds large values apart from their records. Older releases cannot read those, so
+        # the feature version is raised, but only if there are any.
+        if counts[BODIES]:
             rows[META, tables.FEATURE_VERSION_KEY] = tables.ID.pack(SPLIT_VERSION)
         _clear(env, lmdb_tables, MEMBERS, ALARMS, AUTH, CHANGES)
         commit(env, lmdb_tables, memoryview(encode_frame(0, [], [], [], rows)))

@@ -32,9 +32,10 @@ class Staging(NamedTuple):
 
 @contextlib.contextmanager
 def staged(data_dir: str, wal_dir: str) -> Iterator[Staging]:
-    """Yields the directories in which to build a member's files, and moves the files to `data_dir` if the block
-    succeeds. If `data_dir` holds etcd's data, they are moved to a subdirectory (take_over.py). Raises DataDirError,
-    EtcdIsRunning, BadDatabase, BadLog and OSError, before the block if the target is unusable."""
+    """Yields the directories in which to build a member's files, and moves the files to `data_dir` if the
+    block succeeds. If `data_dir` holds etcd's data, they are moved to a subdirectory (take_over.py). An
+    unusable `data_dir` is rejected before the block runs. Raises DataDirError, EtcdIsRunning, BadDatabase,
+    BadLog and OSError."""
     target = os.path.abspath(data_dir)
     if not os.path.lexists(target):
         parent = os.path.dirname(target)
@@ -43,7 +44,8 @@ def staged(data_dir: str, wal_dir: str) -> Iterator[Staging]:
             yield staging
             _publish(staging, staging.data_dir, target)
         return
-    remove_abandoned(os.path.dirname(target))  # The target may have been created since a restore was killed.
+    # A restore that was killed before the target existed has left its work directory in the parent.
+    remove_abandoned(os.path.dirname(target))
     etcd = member_dir.find(target, wal_dir) if os.path.isdir(target) else None
     if etcd is not None and not os.path.lexists(take_over.kvstore_dir(target)):
         # etcd's lock is not held during the block, because the same directory may be the source of the restore.
@@ -94,11 +96,12 @@ def _require_empty(data_dir: str) -> None:
 def _building(parent: str, wal_dir: str) -> Iterator[Staging]:
     """Yields empty directories below `parent`. Unless the block publishes the files, a log that it has created in
     `wal_dir` is removed too, because that log would make the next attempt fail."""
-    with work_directory(parent) as work:
-        staging = Staging(os.path.join(work, "data"), wal_dir, work)
+    with work_directory(parent) as work_dir:
+        staging = Staging(os.path.join(work_dir, "data"), wal_dir, work_dir)
         os.mkdir(staging.data_dir, mode=0o700)
-        is_new = not os.path.lexists(wal_dir)
-        link_log(DataDir(os.path.join(work, "trial"), lock_fd=-1), wal_dir)
+        is_wal_dir_new = not os.path.lexists(wal_dir)
+        # Linking the log to a throwaway data directory rejects an unusable --wal-dir before any work is done.
+        link_log(DataDir(os.path.join(work_dir, "trial"), lock_fd=-1), wal_dir)
         if wal_dir and not os.access(wal_dir, os.W_OK | os.X_OK):
             raise DataDirError(f"cannot use --wal-dir {wal_dir}: it is not writable")
         try:
@@ -109,14 +112,14 @@ def _building(parent: str, wal_dir: str) -> Iterator[Staging]:
                     for name in os.listdir(wal_dir):
                         if name.endswith(".wal"):
                             os.unlink(os.path.join(wal_dir, name))
-                if is_new:
+                if is_wal_dir_new:
                     os.rmdir(wal_dir)
             raise
 
 
 def _publish(staging: Staging, source: str, destination: str) -> None:
-    """Renames the finished files. If root restores them, they get the owner of the directory that encloses
-    `destination`, which is the member's user."""
+    """Renames the finished files. If root restores them, the files are given to the owner of the parent
+    directory of `destination`, who is assumed to run the member."""
     parent = os.path.dirname(destination)
     owner = os.stat(parent)
     if os.geteuid() == 0 != owner.st_uid:

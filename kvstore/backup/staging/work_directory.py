@@ -24,7 +24,7 @@ def work_directory(parent: str) -> Iterator[str]:
     remove_abandoned(parent)
     path, lock = "", None
     try:
-        while lock is None:  # Another process can remove the directory until it is locked.
+        while lock is None:  # Until it is locked, another process may remove the directory as abandoned.
             path = os.path.join(parent, PREFIX + secrets.token_hex(8))
             try:
                 os.mkdir(path, mode=0o700)

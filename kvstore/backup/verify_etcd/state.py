@@ -36,12 +36,12 @@ def summary_difference(machine: StateMachine, database: Database) -> str:
     machine.flush()
     reader, meta = machine.storage.reader, dict(database.values(schema.META))
     compactions = (meta.get(name) for name in (schema.SCHEDULED_COMPACT, schema.FINISHED_COMPACT))
-    compacted = max((schema.decode_revision(value)[0] for value in compactions if value), default=0)
-    if machine.compact_revision != compacted:
-        return f"the copy is compacted at revision {machine.compact_revision}, and etcd at {compacted}"
+    compact_revision = max((schema.decode_revision(value)[0] for value in compactions if value), default=0)
+    if machine.compact_revision != compact_revision:
+        return f"the copy is compacted at revision {machine.compact_revision}, and etcd at {compact_revision}"
     keys = database.bucket(schema.KEY)
-    last = keys.last_key() if keys is not None else b""
-    revision = max(1, compacted, schema.decode_revision(last)[0] if last else 0)
+    last_key = keys.last_key() if keys is not None else b""
+    revision = max(1, compact_revision, schema.decode_revision(last_key)[0] if last_key else 0)
     if machine.revision != revision:
         return f"the copy is at revision {machine.revision}, and etcd at {revision}"
     records = (LeaseRecord.FromString(value) for _, value in reader.table(LEASES))
@@ -89,7 +89,8 @@ def _history_difference(machine: StateMachine, database: Database, progress: Cal
 
 
 def _unmatched(ours: Iterator[Version], theirs: Iterator[Version]) -> Iterator[tuple[bool, Version]]:
-    """Yields (whether it is ours, version) for each version that only one of two sorted sequences contains."""
+    """Yields (whether the version is from `ours`, version) for each version that only one of two sorted
+    sequences contains."""
     our_version = next(ours, None)
     for version in theirs:
         while our_version is not None and our_version < version:

@@ -1,8 +1,9 @@
 """Checks the entries of etcd's log that etcd's database does not contain.
 
-A killed etcd leaves such entries, and they include acknowledged writes. etcd records a request before it accepts or
-rejects it, and never records the decision. For most requests, kvstore and all releases of etcd decide alike. This
-module finds the other requests, so that nothing has to guess their result. When in doubt, it reports a request.
+A killed etcd leaves such entries, and they include acknowledged writes. etcd records a request before it
+accepts or rejects it, and never records the decision. For most requests, kvstore and all releases of etcd
+decide alike. This module finds the other requests, so that kvstore never guesses their result. If it cannot
+tell whether all releases agree on a request, it reports that request too.
 """
 
 from __future__ import annotations
@@ -32,7 +33,9 @@ def first_uncertain_entry(machine: StateMachine, entries: Iterable[Entry]) -> st
         if entry.kind != EntryKind.NORMAL or not entry.data:
             continue
         for kind, payload in decode_commands(entry.data):
-            if kind == Kind.LOGGED_BY_ETCD and (what := tail.doubt(AuthorizedCommand.FromString(payload))):
+            if kind == Kind.LOGGED_BY_ETCD and (
+                what := tail.describe_if_uncertain(AuthorizedCommand.FromString(payload))
+            ):
                 return (
                     f"etcd stopped before it stored the result of log entry {entry.index}, {what}. Releases of etcd "
                     "differ in whether they apply such a request, so kvstore cannot verify its data"
@@ -51,11 +54,11 @@ class _Tail:
         # The keys that the entries may have attached to each lease.
         self._attached: defaultdict[int, set[bytes]] = defaultdict(set)
 
-    def doubt(self, command: AuthorizedCommand) -> str:
+    def describe_if_uncertain(self, command: AuthorizedCommand) -> str:
         """Describes the next command if its result is uncertain, and otherwise returns ""."""
         kind, payload = command.kind, command.payload
         if kind == Kind.TXN:
-            return self._doubt_txn(command, pb.TxnRequest.FromString(payload))
+            return self._describe_txn_if_uncertain(command, pb.TxnRequest.FromString(payload))
         if kind == Kind.PUT:
             self._attach([pb.PutRequest.FromString(payload)])
         elif kind == Kind.ALARM:
@@ -71,7 +74,7 @@ class _Tail:
                     return "a grant of a permission on an empty range"
         return ""
 
-    def _doubt_txn(self, command: AuthorizedCommand, request: pb.TxnRequest) -> str:
+    def _describe_txn_if_uncertain(self, command: AuthorizedCommand, request: pb.TxnRequest) -> str:
         puts = list(_puts_of(request))
         is_nested = any(op.HasField("request_txn") for op in (*request.success, *request.failure))
         if is_nested and puts and self._may_lack_space:

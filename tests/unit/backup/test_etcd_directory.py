@@ -5,7 +5,7 @@ import shutil
 
 import pytest
 
-from kvstore.backup.etcd_directory import SAVED, open_beside
+from kvstore.backup.etcd_directory import SNAPSHOT_NAME, open_beside
 from kvstore.member.server.fatal import MemberFailed, RestartRequested
 from kvstore.member.settings.config import load
 from tests.support.fixtures.etcd_directory import ADD, REMOVE, change, database
@@ -36,8 +36,8 @@ def test_following_a_running_etcd_requires_a_snapshot(tmp_path):
         fcntl.flock(file, fcntl.LOCK_EX)  # as etcd does
         error = startup_error(tmp_path)
         assert "Stop it" in str(error)
-        assert error.advice.endswith(f"snapshot save {tmp_path / SAVED}")
-        shutil.copy(database_path, tmp_path / SAVED)
+        assert error.advice.endswith(f"snapshot save {tmp_path / SNAPSHOT_NAME}")
+        shutil.copy(database_path, tmp_path / SNAPSHOT_NAME)
         with pytest.raises(RestartRequested):
             open_beside(load(["--data-dir", str(tmp_path)], {}))
         assert (tmp_path / "kvstore" / "etcd.json").exists()
@@ -46,7 +46,7 @@ def test_following_a_running_etcd_requires_a_snapshot(tmp_path):
 def test_an_outdated_or_unreadable_snapshot_is_reported_with_advice(tmp_path, monkeypatch):
     database(tmp_path, applied=1)
     Writer(tmp_path / "member" / "wal").file(9, [change(9, ADD, 1, name="n1")])
-    database_path, saved = tmp_path / "member" / "snap" / "db", tmp_path / SAVED
+    database_path, saved = tmp_path / "member" / "snap" / "db", tmp_path / SNAPSHOT_NAME
     shutil.copy(database_path, saved)
     with database_path.open("rb") as file:
         fcntl.flock(file, fcntl.LOCK_EX)

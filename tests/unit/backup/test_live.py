@@ -130,7 +130,7 @@ async def test_few_requests_are_wasted_on_a_target_that_reorders_them(seed, reor
 
     target = SimpleNamespace(write_revision=write_revision)
     migration = Migration(None, target, None, Journal("", 1, 2), print)
-    await migration._continue([(number, [Change(b"k", b"v")]) for number in range(2, 502)])
+    await migration._write_with_same_numbers([(number, [Change(b"k", b"v")]) for number in range(2, 502)])
     assert applied == list(range(1, 502))
     assert sent <= 1.5 * 500 + live.IN_FLIGHT_REVISIONS_MAX
     assert reordered or (sent, most_in_flight) == (500, live.IN_FLIGHT_REVISIONS_MAX)

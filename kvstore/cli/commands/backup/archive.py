@@ -29,7 +29,8 @@ if TYPE_CHECKING:
 
 COLUMNS = ("History", "From", "To", "Revisions", "Size", "Name", "Keys", "Parent")
 WARNING_AGE_S = 3600.0
-"""The age in seconds at which a test restore without --max-age warns. A leader extends its archive every 30 seconds."""
+"""Without --max-age, a test restore warns if the newest state is older than this many seconds. A leader
+extends its archive every 30 seconds."""
 
 
 @click.group("archive", cls=CommandGroup)
@@ -88,23 +89,25 @@ def verify(
     printer = settings.printer(table=True, fields=False, protobuf=False)
     source = open_archive(url, history, archive_key_file)
     with interruptible(), _test_directory(temp_dir) if restore else contextlib.nullcontext("") as directory:
-        now_ms = time.time_ns() // 10**6  # The files are listed now, however long it takes to read them.
+        # The age is measured when the files are listed, so that the time to read them does not count.
+        now_ms = time.time_ns() // 10**6
         try:
-            # Another store's recent writes must not hide that this store's archiving has stopped.
+            # --max-age applies to one cluster's history. Otherwise, recent writes of another cluster in the
+            # same archive would hide that archiving has stopped.
             current_store_id = None if max_age is None else archives.choose(source.open()[1]).store_id
             with progress() as advance:
-                verified, problems = archive_verify.verify(
+                histories, problems = archive_verify.verify(
                     source, lambda done, total: advance("Reading", done, total)
                 )
         except archives.NotArchived as error:
             raise CommandFailed(str(error)) from None
-        _print(printer, verified)
+        _print(printer, histories)
         if max_age is not None:
-            chosen = [entry for entry in verified if entry.store_id == current_store_id]
-            problems += filter(None, [archive_verify.staleness(chosen, now_ms, max_age)])
-        elif restore and (stale := archive_verify.staleness(verified, now_ms, WARNING_AGE_S)):
-            click.echo(f"Warning: {stale}. Pass --max-age to make this an error", err=True)
-        for store_id in archives.by_store(verified) if directory else ():
+            current_histories = [entry for entry in histories if entry.store_id == current_store_id]
+            problems += filter(None, [archive_verify.staleness(current_histories, now_ms, max_age)])
+        elif restore and (stale_message := archive_verify.staleness(histories, now_ms, WARNING_AGE_S)):
+            click.echo(f"Warning: {stale_message}. Pass --max-age to make this an error", err=True)
+        for store_id in archives.by_store(histories) if directory else ():
             try:
                 click.echo(_try_restore(replace(source, history=store_id), directory), err=True)
             except restoring.RestoreFailed as error:
@@ -143,13 +146,13 @@ def _try_restore(source: archives.Archive, parent: str) -> str:
             token="verify",
             peer_urls="http://localhost:2380",
         )
-        restored = restoring.restore(
+        result = restoring.restore(
             Moment(source),
             config,
             restoring.Choices(),
             lambda step, done, total: advance("Restoring", done, total),
         )
-    loaded = restored.loaded
+    loaded = result.loaded
     return f"Restored history {source.history} as a test: revision {loaded.revision}, {loaded.keys} keys"
 
 
@@ -159,13 +162,13 @@ def _print(printer: output.Printer, histories: Iterable[CatalogEntry]) -> None:
         size, parent = sum(file.size for file in entry.history.files), entry.origin
         spans: list[Span | None] = [*entry.history.spans()]
         for span in spans or [None]:
-            since = until = first = last = None
+            since = until = first_revision = last_revision = None
             if span is not None:
-                first, last = span.base.revision, span.end.revision
+                first_revision, last_revision = span.base.revision, span.end.revision
                 if span.covers_time:
                     since, until = format_time(span.base.time_ms), format_time(span.end.time_ms)
-            keys = entry.header.key_count if span is None or span is spans[-1] else None
-            revisions = None if span is None else f"{first}-{last}"
+            key_count = entry.header.key_count if span is None or span is spans[-1] else None
+            revisions = None if span is None else f"{first_revision}-{last_revision}"
             cells = (
                 entry.store_id,
                 since,
@@ -173,7 +176,7 @@ def _print(printer: output.Printer, histories: Iterable[CatalogEntry]) -> None:
                 revisions,
                 human_bytes(size),
                 entry.identity.name,
-                keys,
+                key_count,
                 archives.parent_text(entry),
             )
             rows.append(["-" if cell in (None, "") else str(cell) for cell in cells])
@@ -184,11 +187,11 @@ def _print(printer: output.Printer, histories: Iterable[CatalogEntry]) -> None:
                     "directory": entry.id,
                     "from": since,
                     "to": until,
-                    "firstRevision": first,
-                    "lastRevision": last,
+                    "firstRevision": first_revision,
+                    "lastRevision": last_revision,
                     "size": size,
                     "name": entry.identity.name,
-                    "keys": keys,
+                    "keys": key_count,
                     "parent": None if parent is None else parent.id,
                     "encrypted": entry.is_encrypted,
                 }

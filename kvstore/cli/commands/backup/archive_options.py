@@ -13,7 +13,7 @@ from kvstore.cli.options import MOMENT, all_of, flag
 from kvstore.shared.instance import format_time
 
 if TYPE_CHECKING:
-    from kvstore.backup.point_in_time import Moment, Reached
+    from kvstore.backup.point_in_time import Moment, ResolvedTarget
 
 history_flag = flag(
     "--history ID", "The history to use if the archive has several; a unique prefix is enough."
@@ -73,11 +73,11 @@ def target(url: str, flags: dict[str, Any]) -> Moment:
     """Removes the values of `target_flags` from `flags`, and returns the state that they select."""
     from kvstore.backup.point_in_time import Moment, Position
 
-    at_ms, revision, before, position, history, key_files = map(flags.pop, TARGET_FLAGS)
-    if sum(value is not None for value in (at_ms, revision, before, position)) > 1:
+    at_ms, revision, before_revision, position, history, key_files = map(flags.pop, TARGET_FLAGS)
+    if sum(value is not None for value in (at_ms, revision, before_revision, position)) > 1:
         raise bad_arguments("--at, --revision, --before-revision and --position are mutually exclusive")
-    if before is not None:
-        revision = before - 1
+    if before_revision is not None:
+        revision = before_revision - 1
     try:
         position = None if position is None else Position.parse(position)
     except ValueError as error:
@@ -85,10 +85,10 @@ def target(url: str, flags: dict[str, Any]) -> Moment:
     return Moment(open_archive(url, history, key_files), at_ms, revision, position)
 
 
-def describe(reached: Reached) -> list[str]:
+def describe(state: ResolvedTarget) -> list[str]:
     """Returns the lines that tell the user which state was read from the archive."""
     return [
-        f"history {reached.position.history} ({reached.name}), position {reached.position}",
-        f"revision {reached.revision}, last changed at {format_time(reached.time_ms)}",
-        *(f"warning: {warning}; other files were used instead" for warning in reached.warnings),
+        f"history {state.position.history} ({state.name}), position {state.position}",
+        f"revision {state.revision}, last changed at {format_time(state.time_ms)}",
+        *(f"warning: {warning}; other files were used instead" for warning in state.warnings),
     ]

@@ -22,7 +22,7 @@ from kvstore.cli.signals import interruptible, stopping
 
 if TYPE_CHECKING:
     from kvstore.backup.guarded_writes import Change, Outcome
-    from kvstore.backup.point_in_time import Moment, Reached
+    from kvstore.backup.point_in_time import Moment, ResolvedTarget
     from kvstore.backup.recover_keys import Plan, Selection
 
 
@@ -68,10 +68,10 @@ def recover(
     settings = review.with_password(settings)
     may_write = _check_access(settings, selection, dry_run=dry_run)
 
-    plan, reached = _plan(settings, moment, selection, temp_dir)
+    plan, state = _plan(settings, moment, selection, temp_dir)
     if may_write:
         with_client(settings, lambda client: skip_denied(client, plan))
-    _show(settings, plan, reached)
+    _show(settings, plan, state)
     if not plan.changes:
         if plan.denied or len(plan.expired) == plan.archived:
             raise CommandFailed("no key can be recovered, and nothing was written")
@@ -79,7 +79,7 @@ def recover(
     elif dry_run:
         click.echo("Dry run: nothing was written.", err=True)
     elif yes or review.is_confirmed():
-        _write(settings, selection, plan.changes, reached)
+        _write(settings, selection, plan.changes, state)
     else:
         raise CommandFailed("canceled: nothing was written")
 
@@ -108,7 +108,7 @@ def _check_access(settings: Settings, selection: Selection, *, dry_run: bool) ->
 
 def _plan(
     settings: Settings, moment: Moment, selection: Selection, temp_dir: str | None
-) -> tuple[Plan, Reached]:
+) -> tuple[Plan, ResolvedTarget]:
     """Replays the archive and compares it with the cluster. The temporary copy is removed before this returns."""
     import tempfile
 
@@ -118,12 +118,14 @@ def _plan(
 
     directory = temp_dir or tempfile.gettempdir()
     try:
-        with interruptible(), work_directory(directory) as work, contextlib.ExitStack() as stack:
+        with interruptible(), work_directory(directory) as work_dir, contextlib.ExitStack() as stack:
             with progress() as advance:
-                machine, reached = stack.enter_context(
-                    replayed(moment, work, lambda done, total: advance("Reading the archive", done, total))
+                machine, state = stack.enter_context(
+                    replayed(
+                        moment, work_dir, lambda done, total: advance("Reading the archive", done, total)
+                    )
                 )
-            for line in describe(reached):
+            for line in describe(state):
                 click.echo(line, err=True)
             pairs = archived_pairs(machine, selection.key, prefix=selection.prefix)
             with progress(of_bytes=False) as advance:
@@ -139,7 +141,7 @@ def _plan(
                 else:
                     hint = "check the key, or select an earlier state with --at or --revision"
                 raise CommandFailed(
-                    f"no archived key matches {_selection_text(selection)} at revision {reached.revision}: {hint}"
+                    f"no archived key matches {_selection_text(selection)} at revision {state.revision}: {hint}"
                 )
     except archives.NotArchived as error:
         raise CommandFailed(str(error)) from None
@@ -154,17 +156,21 @@ def _plan(
             f"{directory} does not have enough space for a temporary copy of the database ({error.strerror}): "
             "choose another directory with --temp-dir"
         ) from None
-    return plan, reached
+    return plan, state
 
 
-def _show(settings: Settings, plan: Plan, reached: Reached) -> None:
+def _show(settings: Settings, plan: Plan, state: ResolvedTarget) -> None:
     """Prints the diff on stdout. Prints the summary, and the keys that are skipped or kept, on stderr."""
     try:
         if settings.write_out == "json":
-            unwritten = {"expired": plan.expired, "kept": plan.extra + plan.leased, "denied": plan.denied}
+            unwritten_keys = {
+                "expired": plan.expired,
+                "kept": plan.extra + plan.leased,
+                "denied": plan.denied,
+            }
             review.write_json(
-                {"revision": reached.revision, "changes": review.records(plan.changes)}
-                | {name: [review.encoded(key) for key in keys] for name, keys in unwritten.items()}
+                {"revision": state.revision, "changes": review.records(plan.changes)}
+                | {name: [review.encoded(key) for key in keys] for name, keys in unwritten_keys.items()}
             )
         else:
             review.show_lines(plan.changes, for_review=True)
@@ -184,7 +190,9 @@ def _show(settings: Settings, plan: Plan, reached: Reached) -> None:
     )
 
 
-def _write(settings: Settings, selection: Selection, changes: Sequence[Change], reached: Reached) -> None:
+def _write(
+    settings: Settings, selection: Selection, changes: Sequence[Change], state: ResolvedTarget
+) -> None:
     """Writes the changes and reports what was written. Raises CommandFailed unless every change was written."""
     from kvstore.backup.guarded_writes import Outcome, write
 
@@ -202,7 +210,7 @@ def _write(settings: Settings, selection: Selection, changes: Sequence[Change], 
                 try:
                     await write(client, changes, outcome, proceed, skip=True)
                 except aio.ClientError as error:
-                    return CommandFailed(_explained(error, settings))
+                    return CommandFailed(_error_message(error, settings))
         if outcome.written == len(changes):
             return None
         if stop.received:
@@ -213,12 +221,12 @@ def _write(settings: Settings, selection: Selection, changes: Sequence[Change], 
     _report(settings, selection, outcome, len(changes))
     if failure:
         raise CommandFailed(
-            f"{failure.message}. To finish, run the command again for the same state (revision {reached.revision})",
+            f"{failure.message}. To finish, run the command again for the same state (revision {state.revision})",
             failure.status,
         )
 
 
-def _explained(error: aio.ClientError, settings: Settings) -> str:
+def _error_message(error: aio.ClientError, settings: Settings) -> str:
     if isinstance(error, aio.NoSpace):
         return f"{error.message}: free space first, as docs/how-to/recovery.md describes"
     if isinstance(error, aio.QuotaExceeded):
@@ -234,12 +242,12 @@ def _report(settings: Settings, selection: Selection, outcome: Outcome, total: i
         )
     revisions = outcome.revisions
     first_and_last = sorted({*revisions[:1], *revisions[-1:]})
-    where = (
+    revision_clause = (
         f" in revision{'s' * (len(first_and_last) > 1)} {' to '.join(map(str, first_and_last))}"
         if first_and_last
         else ""
     )
-    click.echo(f"Wrote {outcome.written} of {review.counted_keys(total)}{where}.", err=True)
+    click.echo(f"Wrote {outcome.written} of {review.counted_keys(total)}{revision_clause}.", err=True)
     if outcome.unknown:
         click.echo(
             f"One more transaction with {review.counted_keys(outcome.unknown)} may have been committed.",
@@ -247,9 +255,9 @@ def _report(settings: Settings, selection: Selection, outcome: Outcome, total: i
         )
     if first_and_last:
         # Only the revisions of the recovery are named, because other clients may have written in between.
-        listed = format_revisions(range(revision, revision + 1) for revision in revisions)
+        revision_list = format_revisions(range(revision, revision + 1) for revision in revisions)
         prefix_flag = f" --prefix {review.shell_word(selection.key)}" if selection.key else ""
-        click.echo(f"To undo the recovery: kvctl undo --revision {listed}{prefix_flag}", err=True)
+        click.echo(f"To undo the recovery: kvctl undo --revision {revision_list}{prefix_flag}", err=True)
     if settings.write_out == "json":
         rejected = [
             {"key": review.encoded(key), "reason": rejection} for key, rejection in outcome.rejected.items()

@@ -1,4 +1,5 @@
-"""kvctl discard-history, which completes the one repair that loses data (member/replication/repair.py)."""
+"""kvctl discard-history, which completes the only kind of repair that loses data
+(member/replication/repair.py)."""
 
 from __future__ import annotations
 

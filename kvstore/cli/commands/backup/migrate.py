@@ -100,14 +100,14 @@ def _migrate_live(settings: Settings, source: str, flags: dict[str, Any]) -> Non
             return await _migrate(client, target, flags)
 
     try:
-        equal = with_client(settings, connect_and_migrate)
+        is_equal = with_client(settings, connect_and_migrate)
     except (MigrationFailed, BadJournal) as error:
         raise CommandFailed(str(error)) from None
     except (asyncio.CancelledError, KeyboardInterrupt):
         raise CommandFailed(
             "interrupted; run the same command again to resume", INTERRUPTED_BY_SIGINT
         ) from None
-    if not equal:
+    if not is_equal:
         raise CommandFailed("the target differs from the source; run the same command again to compare again")
 
 
@@ -139,8 +139,8 @@ async def _migrate(source: Client, target: Client, flags: dict[str, Any]) -> boo
         raise MigrationFailed(
             "--cutover needs a source that is kvstore. To replace etcd, start kvstore in etcd's data directory"
         )
-    leases_kept = KeptLeases(from_store, to_store)
-    async with leases_kept.renewed():  # a restored target's leases would expire during the comparison
+    kept_leases = KeptLeases(from_store, to_store)
+    async with kept_leases.renewed():  # a restored target's leases would expire during the comparison
         path = flags["state"] or f"migrate-{source_id:x}-{target_id:x}.json"
         journal = Journal(path, source_id, target_id)
         if not journal.resumed and (revision := await snapshot_revision(from_store, to_store)):
@@ -161,7 +161,7 @@ async def _migrate(source: Client, target: Client, flags: dict[str, Any]) -> boo
             migration = Migration(
                 from_store,
                 to_store,
-                leases_kept,
+                kept_leases,
                 journal,
                 lambda step, done, total: advance(_STEP_LABELS[step], done, total),
             )
@@ -199,7 +199,7 @@ async def _run_until_signal(migration: Migration, *, follow: bool, cutover: bool
 
 
 def _summary(migration: Migration, comparison: Comparison) -> list[str]:
-    copied = migration.auth
+    auth = migration.auth
     lines = [
         f"Copied {migration.copied_keys} keys, followed {migration.followed_revisions} revisions",
         f"  source at revision {comparison.revision}: {comparison.source_keys} keys, sha256 {comparison.source_hash}",
@@ -207,20 +207,20 @@ def _summary(migration: Migration, comparison: Comparison) -> list[str]:
         f"  {comparison.source_leases} leases, {len(comparison.missing_leases)} of them missing on the target",
     ]
     if comparison.differing:
-        shown = ", ".join(repr(key)[1:] for key in comparison.differing)
-        lines.append(f"  first differing keys: {shown}")
-    if copied.roles or copied.users:
-        names = f": {', '.join(copied.users)}" if copied.users else ""
+        key_list = ", ".join(repr(key)[1:] for key in comparison.differing)
+        lines.append(f"  first differing keys: {key_list}")
+    if auth.roles or auth.users:
+        names = f": {', '.join(auth.users)}" if auth.users else ""
         lines.append(
-            f"  {len(copied.roles)} roles, {len(copied.users)} {'' if copied.users else 'new '}users{names}"
+            f"  {len(auth.roles)} roles, {len(auth.users)} {'' if auth.users else 'new '}users{names}"
         )
-    if copied.users:
+    if auth.users:
         lines.append(
             "  The API does not return password hashes, so these users have no password yet: set each with "
             "`kvctl user passwd`, then run `kvctl auth enable`. Migrating from a snapshot preserves passwords."
         )
-    if copied.problem:
-        lines.append(f"  users and roles: {copied.problem}")
+    if auth.problem:
+        lines.append(f"  users and roles: {auth.problem}")
     if migration.forwards_clients:
         lines.append("  The source now forwards all clients to the target.")
     if migration.is_auth_equal:

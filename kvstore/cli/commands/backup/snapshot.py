@@ -75,12 +75,16 @@ def save(settings: Settings, path: str, data_dir: str | None, wal_dir: str, keep
     _apply_retention(newest, keep)
 
 
-def _apply_retention(newest: str, keep: int) -> None:
-    directory, name = os.path.split(newest)
+def _apply_retention(new_path: str, keep: int) -> None:
+    directory, name = os.path.split(new_path)
     try:
-        for removed in remove_old(directory, keep, name):
-            click.echo(f"Removed {removed}")
-        later = [saved for saved in _saved_names(directory) if saved > name and not saved.startswith(name)]
+        for removed_path in remove_old(directory, keep, name):
+            click.echo(f"Removed {removed_path}")
+        later = [
+            other_name
+            for other_name in _saved_names(directory)
+            if other_name > name and not other_name.startswith(name)
+        ]
     except OSError as error:
         raise CommandFailed(f"{error.filename}: {error.strerror}", INTERRUPTED) from None
     if later:
@@ -105,13 +109,14 @@ def remove_old(directory: str, keep: int, newest: str | None = None) -> list[str
     """Removes each snapshot that has `keep` (at least 1) newer snapshots, and each .corrupt file that has `keep` newer
     files of either kind. Returns the removed paths, oldest first. Raises OSError.
 
-    `newest` names the file that was just saved. Files with later names are ignored, because they come from a clock
-    that disagrees with this one. If `newest` is a .corrupt file, no snapshot is removed."""
+    `newest` names the file that was just saved. Files with a later timestamp in their name are ignored,
+    because either their clock or the current clock is wrong. If `newest` is a .corrupt file, no snapshot is
+    removed."""
     names = [name for name in _saved_names(directory) if newest is None or name <= newest]
-    old = {name for name in names[keep:] if ".corrupt" in name}
+    old_names = {name for name in names[keep:] if ".corrupt" in name}
     if newest is None or ".corrupt" not in newest:
-        old.update([name for name in names if ".corrupt" not in name][keep:])
-    paths = [os.path.join(directory, name) for name in sorted(old)]
+        old_names.update([name for name in names if ".corrupt" not in name][keep:])
+    paths = [os.path.join(directory, name) for name in sorted(old_names)]
     for path in paths:
         os.unlink(path)
     return paths
@@ -137,8 +142,8 @@ def _save(settings: Settings, path: str, data_dir: str | None, wal_dir: str) -> 
         with_client(settings, download)
     except OSError as error:
         raise CommandFailed(f"{path}: {error.strerror}", INTERRUPTED) from None
-    except CommandFailed as failed:
-        raise CommandFailed(failed.message, INTERRUPTED) from None
+    except CommandFailed as failure:
+        raise CommandFailed(failure.message, INTERRUPTED) from None
     click.echo(f"Snapshot saved at {path}")
 
 
@@ -169,12 +174,13 @@ def _save_offline(data_dir: str, path: str, wal_dir: str) -> None:
 
 
 def _set_aside(path: str) -> None:
-    """Renames a file that an earlier run rescued, if there is one, because it may be the only copy of its data."""
+    """Renames the .corrupt file of an earlier run, if there is one, so that it is not overwritten. It may be
+    the only copy of its data."""
     if os.path.lexists(path):
         names = (f"{path}.{number}" for number in itertools.count(1))
-        unused = next(itertools.filterfalse(os.path.lexists, names))
-        os.rename(path, unused)
-        click.echo(f"Renamed {path} from an earlier run to {unused}", err=True)
+        unused_path = next(itertools.filterfalse(os.path.lexists, names))
+        os.rename(path, unused_path)
+        click.echo(f"Renamed {path} from an earlier run to {unused_path}", err=True)
 
 
 async def _receive(client: aio.Client, path: str, advance: Advance) -> None:
@@ -343,16 +349,16 @@ def run_restore(source: str | point_in_time.Moment, flags: dict[str, Any]) -> re
 def _choices(flags: dict[str, Any]) -> restoring.Choices:
     """Returns the restore options. --mark-compacted and --bump-revision require each other, as in etcdutl 3.6."""
     bump = restoring.BUMP_REVISIONS if flags["bump_revision"] is None else flags["bump_revision"]
-    mark = flags["mark_compacted"]
-    if mark is None:
-        mark = bump > 0
-    if bump > 0 and not mark:
+    mark_compacted = flags["mark_compacted"]
+    if mark_compacted is None:
+        mark_compacted = bump > 0
+    if bump > 0 and not mark_compacted:
         raise CommandFailed("--mark-compacted required if --bump-revision > 0")
-    if mark and not bump:
+    if mark_compacted and not bump:
         raise CommandFailed("--mark-compacted cannot be used without --bump-revision > 0")
     return restoring.Choices(
         bump_revisions=bump,
-        mark_compacted=mark,
+        mark_compacted=mark_compacted,
         new_cluster_id=flags["new_cluster_id"],
         skip_hash_check=flags["skip_hash_check"],
     )

@@ -36,7 +36,7 @@ import sys
 from kvstore.__main__ import main
 from kvstore.backup import import_etcd
 
-import_etcd._Loading._users = lambda self: None
+import_etcd._Loader._load_users = lambda self: None
 sys.exit(main())
 """
 """Runs kvstore with an importer that skips users and roles."""
