@@ -60,11 +60,12 @@ class Authority:
 
     certificate: x509.Certificate
     key: Key
-    issuers: tuple[x509.Certificate, ...] = ()  # the CAs above an intermediate CA, from the bottom up
+    issuers: tuple[x509.Certificate, ...] = ()  # of an intermediate CA, direct issuer first
 
     @property
     def intermediates(self) -> list[x509.Certificate]:
-        """The certificates that a holder presents after its own, for peers that trust only the root."""
+        """The CA certificates that a member or client presents after its own certificate, for peers that
+        trust only the root."""
         return [ca for ca in (self.certificate, *self.issuers) if ca.issuer != ca.subject]
 
     @classmethod
@@ -120,7 +121,8 @@ def has_issued(ca: x509.Certificate, certificate: x509.Certificate) -> bool:
 
 
 def label_of(certificate: x509.Certificate) -> str:
-    """Returns the holder of a certificate as members determine it: clients/USER, or else members/NAME."""
+    """Returns the label that names a certificate's owner: clients/USER if the certificate has a common name,
+    and otherwise members/NAME. Members identify certificates in the same way."""
     if users := certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME):
         return f"clients/{users[-1].value!s}"
     units = certificate.subject.get_attributes_for_oid(NameOID.ORGANIZATIONAL_UNIT_NAME)
@@ -128,12 +130,12 @@ def label_of(certificate: x509.Certificate) -> str:
 
 
 def issuers_of(ca: x509.Certificate, candidates: Sequence[x509.Certificate]) -> tuple[x509.Certificate, ...]:
-    """Returns the candidates that are above a CA, from the bottom up."""
+    """Returns the chain of issuers of `ca` among the candidates, starting with its direct issuer."""
     chain = [ca]
-    while above := [
+    while next_issuers := [
         candidate for candidate in candidates if candidate not in chain and has_issued(candidate, chain[-1])
     ]:
-        chain += above
+        chain += next_issuers
     return tuple(chain[1:])
 
 

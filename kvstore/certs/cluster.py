@@ -23,28 +23,35 @@ def create_cluster(
     valid_for: timedelta,
     ca_valid_for: timedelta,
 ) -> list[Holder]:
-    """Writes a CA, a directory for each member and one for the user root, and returns the new directories. An existing
-    CA or root certificate is kept. If an earlier call with the same members was interrupted, it is completed."""
+    """Writes a CA, a directory for each member and one for the user root, and returns the new directories. An
+    existing CA or root certificate is kept. If an earlier call with the same members was interrupted, this
+    call completes its work."""
     check_distinct("host", [member.hosts[0] for member in members])
     if len(members) > MEMBERS_MAX:
         raise CertsError(f"{len(members)} hosts are given, but a new cluster has at most {MEMBERS_MAX}")
     if ports.client == ports.peer:
         raise CertsError(f"--client-port and --peer-port are both {ports.peer}: they must differ")
     peers = {member.name: ports.peer_url(member) for member in members}
-    existing = {holder: settings.read(holder) for holder in directory.holders() if holder.kind == "member"}
+    existing_settings = {
+        holder: settings.read(holder) for holder in directory.holders() if holder.kind == "member"
+    }
     token = next(
-        (stored.get("ETCD_INITIAL_CLUSTER_TOKEN") for stored in existing.values()), ""
+        (old_settings.get("ETCD_INITIAL_CLUSTER_TOKEN") for old_settings in existing_settings.values()), ""
     ) or secrets.token_hex(8)
     holders = {directory.holder("member", member.name): member for member in members}
     new_settings = {
         holder: settings.member_settings(member, ports, peers, token) for holder, member in holders.items()
     }
     identities = {
-        holder: Identity.of_member(member) for holder, member in holders.items() if holder not in existing
+        holder: Identity.of_member(member)
+        for holder, member in holders.items()
+        if holder not in existing_settings
     }
     if not (root := directory.holder("client", "root")).path.exists():
         identities[root] = Identity.of_user("root")
-    if not identities or any(new_settings.get(holder) != stored for holder, stored in existing.items()):
+    if not identities or any(
+        new_settings.get(holder) != old_settings for holder, old_settings in existing_settings.items()
+    ):
         raise CertsError(
             f"{directory.path} already has members: add one with `kvctl host add`, "
             "or choose another --dir for a new cluster"
@@ -66,8 +73,8 @@ def create_members(
     valid_for: timedelta,
     membership: tuple[Ports, Mapping[str, str]] | None,
 ) -> list[Holder]:
-    """Writes a directory for each member, and returns them. If the cluster's ports and peer URLs are given, the
-    directories include the settings to join it."""
+    """Writes a directory for each member, and returns the directories. If the cluster's ports and peer URLs
+    are given, the directories include the settings to join it."""
     holders = {directory.holder("member", member.name): member for member in members}
     extra_files = {}
     if membership is not None:
@@ -84,7 +91,8 @@ def create_members(
 
 
 def create_clients(directory: Directory, users: Sequence[str], valid_for: timedelta) -> list[Holder]:
-    """Writes a directory for each user, with the cluster's endpoints if they are known, and returns them."""
+    """Writes a directory for each user, with the cluster's endpoints if those are known. Returns the
+    directories."""
     identities = {directory.holder("client", user): Identity.of_user(user) for user in users}
     directory.create(identities, valid_for)
     if (membership := settings.membership(directory)) is not None:

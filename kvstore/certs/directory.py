@@ -28,7 +28,7 @@ KINDS: tuple[Kind, ...] = ("member", "client")
 
 @dataclass(frozen=True)
 class Holder:
-    """The directory of one member or user."""
+    """The directory of a certificate holder, which is a member or a user."""
 
     kind: Kind
     path: Path
@@ -83,15 +83,15 @@ class Directory:
     def find(self, names: Sequence[str]) -> list[Holder]:
         """Returns the directories with these names or labels."""
         self.trusted()
-        holders, selected = self.holders(), []
+        holders, selected_holders = self.holders(), []
         for name in names:
             matches = [holder for holder in holders if name.rstrip("/") in (holder.label, holder.path.name)]
             if len(matches) != 1:
                 labels = ", ".join(holder.label for holder in matches or holders) or "none"
                 problem = "several certificates" if matches else "no certificate"
                 raise CertsError(f'{self.path} has {problem} named "{name}"; choose from: {labels}')
-            selected += matches
-        return list(dict.fromkeys(selected))
+            selected_holders += matches
+        return list(dict.fromkeys(selected_holders))
 
     def trusted(self) -> list[x509.Certificate]:
         """Returns the CA certificates. There are two during a rotation."""
@@ -114,7 +114,8 @@ class Directory:
         raise CertsError(f"{path} is not the key of {self.path / CA_CERT}: restore both from the same copy")
 
     def ledger(self) -> Ledger:
-        """Returns the record of issued certificates. It includes directories that earlier releases did not record."""
+        """Returns the record of issued certificates. Certificates that earlier releases issued without
+        recording them are added from the holders' directories."""
         ledger = Ledger(self.path)
         for holder in self.holders():
             ledger.records.setdefault(holder.label, Record())
@@ -146,7 +147,8 @@ class Directory:
         valid_for: timedelta,
         extra_files: Mapping[Holder, Mapping[str, str]] | None = None,
     ) -> None:
-        """Creates member and client directories, each one atomically. `extra_files` has further text files by name."""
+        """Creates member and client directories, each one atomically. `extra_files` maps a holder to
+        additional files for its directory, as {file name: text}."""
         authority, trusted = self.authority(), self.trusted()
         for holder in identities:
             if holder.path.exists():
@@ -154,15 +156,15 @@ class Directory:
                     f"{holder.path} already exists: renew its certificate with `kvctl certs renew`, "
                     "or delete the directory first"
                 )
-        ledger, issued = self.ledger(), []
+        ledger, new_credentials = self.ledger(), []
         for holder, identity in identities.items():
             key, start = new_key(), ledger.next_start(holder.label, has_new_key=True)
             is_server = holder.kind == "member"
-            issued.append(
+            new_credentials.append(
                 (holder, key, authority.issue(identity, key, valid_for, is_server=is_server, start=start))
             )
         ledger.save()
-        for holder, key, certificate in issued:
+        for holder, key, certificate in new_credentials:
             holder.path.parent.mkdir(mode=0o700, exist_ok=True)
             draft = Holder(holder.kind, Path(tempfile.mkdtemp(prefix=".", dir=holder.path.parent)))
             try:
@@ -188,8 +190,9 @@ class Directory:
         return Identity.of_certificate(certificate)
 
     def has_lapsed(self, holder: Holder) -> bool:
-        """Returns whether a user's certificate has expired, which the operator may have intended. That is never assumed
-        for members and root, or for a certificate whose validity was limited by the expiry of its CA."""
+        """Returns whether the operator may have let a user's certificate expire on purpose, to end that
+        user's access. The result is always False for members, for root, and for a certificate that expired
+        together with its CA."""
         if holder.kind == "member" or holder.label == "clients/root" or self._expires_with_ca(holder):
             return False
         return holder.certificate().not_valid_after_utc <= datetime.now(UTC)
@@ -218,7 +221,7 @@ class Directory:
         """Replaces certificates. Keys are kept by default: then only one file changes, so a process that starts during
         the renewal cannot read a mismatched pair. With `keeps_periods`, a user's new certificate is valid no longer
         than the old one was."""
-        authority, renewed = authority or self.authority(), []
+        authority, new_credentials = authority or self.authority(), []
         ledger = self.ledger()
         for holder in holders:
             identity = self.identity(holder)
@@ -229,11 +232,11 @@ class Directory:
             key = new_key() if new_keys else files.read_key(holder.key_path)
             period = self._period(holder, valid_for) if keeps_periods else valid_for
             start, is_server = ledger.next_start(holder.label, has_new_key=new_keys), holder.kind == "member"
-            renewed.append(
+            new_credentials.append(
                 (holder, key, authority.issue(identity, key, period, is_server=is_server, start=start))
             )
         ledger.save()
-        for holder, key, certificate in renewed:
+        for holder, key, certificate in new_credentials:
             if new_keys:
                 files.write_key(holder.key_path, key, replace=True)
             files.write_certificates(holder.certificate_path, [certificate, *authority.intermediates])

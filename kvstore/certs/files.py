@@ -52,20 +52,21 @@ def write_key(path: Path, key: Key, *, replace: bool = False) -> None:
 def write(path: Path, content: bytes, *, mode: int = 0o644, replace: bool = True) -> None:
     """Writes a file atomically and durably. A replaced file keeps its owner, so that a service can still read it after
     root has renewed it."""
-    descriptor, temporary = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
+    descriptor, temp_path = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
     try:
         with open(descriptor, "wb") as file:
             file.write(content)
             file.flush()
             os.fsync(descriptor)
-        os.chmod(temporary, mode)
+        os.chmod(temp_path, mode)
         if os.name == "posix" and os.geteuid() == 0 and path.exists():
-            old, new = path.stat(), os.stat(temporary)
-            if (old.st_uid, old.st_gid) != (new.st_uid, new.st_gid):  # kvstore-up.service forbids chown.
-                os.chown(temporary, old.st_uid, old.st_gid)
-        (os.replace if replace else os.link)(temporary, path)
+            old_stat, new_stat = path.stat(), os.stat(temp_path)
+            if (old_stat.st_uid, old_stat.st_gid) != (new_stat.st_uid, new_stat.st_gid):
+                # chown is called only if needed, because kvstore-up.service forbids that system call.
+                os.chown(temp_path, old_stat.st_uid, old_stat.st_gid)
+        (os.replace if replace else os.link)(temp_path, path)
     finally:
-        Path(temporary).unlink(missing_ok=True)
+        Path(temp_path).unlink(missing_ok=True)
     sync_directory(path.parent)
 
 

@@ -1,7 +1,9 @@
-"""The record of what a CA has issued and revoked, which outlives the holders' directories.
+"""The record of what a CA has issued and revoked, which outlives the directories of the holders (members and
+users).
 
-Certificates are identified by their holder and the start of their validity, so a revocation also covers certificates
-that were issued before this record existed. Invariant: a new certificate starts later than the holder's revocations.
+Certificates are identified by their holder and the start of their validity, so a revocation also covers
+certificates that were issued before this record existed. Invariant: the validity of a new certificate starts
+later than that of any revoked certificate of its holder.
 """
 
 from __future__ import annotations
@@ -45,10 +47,10 @@ class Ledger:
     def __init__(self, directory: Path) -> None:
         self._path = directory / FILE
         try:
-            stored = json.loads(self._path.read_bytes()) if self._path.exists() else {}
+            content = json.loads(self._path.read_bytes()) if self._path.exists() else {}
             self.records: dict[str, Record] = {
                 label: Record(**{name: int(value) for name, value in fields.items()})
-                for label, fields in stored.items()
+                for label, fields in content.items()
             }
         except (ValueError, TypeError, AttributeError):
             raise CertsError(f"{self._path} is corrupt: restore the file from a copy") from None
@@ -75,9 +77,10 @@ class Ledger:
         return datetime.fromtimestamp(start, UTC)
 
     def revocations(self) -> dict[str, int]:
-        """Returns the time up to which certificates are revoked, by label."""
+        """Maps each label to a Unix time. The holder's certificates that start at or before that time are
+        revoked."""
         return {label: record.revoked_until for label, record in self.records.items() if record.revoked_until}
 
     def save(self) -> None:
-        stored = {label: asdict(record) for label, record in sorted(self.records.items())}
-        files.write(self._path, json.dumps(stored, indent=2).encode() + b"\n")
+        content = {label: asdict(record) for label, record in sorted(self.records.items())}
+        files.write(self._path, json.dumps(content, indent=2).encode() + b"\n")

@@ -20,7 +20,9 @@ REAPPLY = "kvctl certs revoke --reapply"
 
 @dataclass(frozen=True)
 class MemberState:
-    """What one member reports. `certificates` and `trusted` are by side, "client" or "peer"."""
+    """What one member reports. `certificates` and `trusted` are keyed by listener, "client" or "peer".
+    `revocations` maps a label, such as clients/web, to the Unix time up to which its certificates are
+    revoked."""
 
     name: str
     address: str
@@ -55,7 +57,9 @@ def findings(
     """Returns the problems and the warnings, each with its remedy."""
     revocations = directory.ledger().revocations() if directory else {}
     for member in members:
-        revocations |= {label: member.revocations[label] for label in _newer(member, revocations)}
+        revocations |= {
+            label: member.revocations[label] for label in _labels_with_later_revocation(member, revocations)
+        }
     problems, warnings = list[str](), list[str]()
     for member in members:
         messages = [member.error] if member.error else _disagreements(member, members, directory, revocations)
@@ -85,7 +89,7 @@ def findings(
     return problems, warnings
 
 
-def _newer(member: MemberState, revocations: Mapping[str, int]) -> list[str]:
+def _labels_with_later_revocation(member: MemberState, revocations: Mapping[str, int]) -> list[str]:
     """Returns the labels for which the member has a later revocation than `revocations`."""
     return [label for label, until_s in member.revocations.items() if until_s > revocations.get(label, 0)]
 
@@ -96,7 +100,8 @@ def _disagreements(
     directory: Directory | None,
     revocations: Mapping[str, int],
 ) -> Iterator[str]:
-    """Yields each way in which a member differs from the operator's directory, or without one from most members."""
+    """Yields each way in which a member differs from the operator's directory. If there is no directory, the
+    member is compared with the majority of the members."""
     if not member.certificates:
         yield "the member does not use TLS: start it with --certs-dir"
         return

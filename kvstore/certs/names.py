@@ -28,8 +28,8 @@ def parse_members(words: Sequence[str]) -> list[Member]:
     """Parses arguments of the form [NAME=]HOST[,HOST...]. The default name is the first host. Raises CertsError."""
     members = []
     for word in words:
-        name, equals, listed = word.rpartition("=")
-        hosts = tuple(dict.fromkeys(_host(host) for host in listed.split(",")))
+        name, equals, host_list = word.rpartition("=")
+        hosts = tuple(dict.fromkeys(_host(host) for host in host_list.split(",")))
         name = name if equals else hosts[0].replace(":", "_")
         if not re.fullmatch(r"\w[\w.-]*", name, re.ASCII) or len(name) > NAME_BYTES_MAX:
             raise CertsError(

@@ -19,12 +19,14 @@ def is_revoked(certificate: x509.Certificate, revocations: Mapping[str, int]) ->
 
 
 def plan(directory: Directory, names: Sequence[str], *, keeps_current: bool) -> dict[str, int]:
-    """Returns the revocations for the named holders, without changing anything. Raises CertsError."""
-    ledger, planned = directory.ledger(), {}
-    present = {holder.label: holder for holder in directory.holders()}
+    """Returns the revocations for the named members and users, without changing anything. Each maps a label,
+    such as clients/web, to a Unix time: certificates that start at or before that time are revoked. With
+    `keeps_current`, only the certificates of earlier keys are revoked. Raises CertsError."""
+    ledger, revocations = directory.ledger(), {}
+    holder_by_label = {holder.label: holder for holder in directory.holders()}
     for name in names:
         label = _find(directory, ledger, name.rstrip("/"))
-        record, holder = ledger.records[label], present.get(label)
+        record, holder = ledger.records[label], holder_by_label.get(label)
         if keeps_current:
             if holder is None:
                 raise CertsError(f"{label} has no current certificate to keep: omit --keep-current")
@@ -32,12 +34,12 @@ def plan(directory: Directory, names: Sequence[str], *, keeps_current: bool) -> 
                 raise CertsError(
                     f"{label} has no earlier key to revoke: run `kvctl certs renew {label} --new-key` first"
                 )
-            planned[label] = record.key_replaced - 1
+            revocations[label] = record.key_replaced - 1
         elif holder is None and record.revoked_until >= record.latest:  # the command is being repeated
-            planned[label] = record.revoked_until
+            revocations[label] = record.revoked_until
         else:
-            planned[label] = max(backdated_now(), record.latest)
-    return planned
+            revocations[label] = max(backdated_now(), record.latest)
+    return revocations
 
 
 def _find(directory: Directory, ledger: Ledger, name: str) -> str:
@@ -52,8 +54,10 @@ def _find(directory: Directory, ledger: Ledger, name: str) -> str:
             "create the certificate again and then revoke the name"
         )
     for holder in directory.holders():
-        if holder.label == matches[0] and (actual := holder.named()) not in ("", holder.label):
-            raise CertsError(f"{holder.path} holds a certificate of {actual}: rename the directory to match")
+        if holder.label == matches[0] and (actual_label := holder.named()) not in ("", holder.label):
+            raise CertsError(
+                f"{holder.path} holds a certificate of {actual_label}: rename the directory to match"
+            )
     return matches[0]
 
 

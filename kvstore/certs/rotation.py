@@ -1,12 +1,13 @@
 """Replaces the CA in three stages, so that hosts which are one stage apart always accept each other.
 
-The files alone record the stage, and an interrupted stage is completed by running it again:
+The files alone record the stage, and an interrupted stage is completed by running it again. After each stage,
+the files are as follows:
 
     start    ca.next.key exists, and ca.crt has both CAs
     reissue  the new key has become ca.key, and ca.crt has both CAs
     finish   ca.crt has only the new CA
 
-The CAs above an intermediate CA belong to that CA, and do not indicate a rotation.
+If the CA is an intermediate CA, ca.crt also holds its issuers. They do not indicate a rotation.
 """
 
 from __future__ import annotations
@@ -52,8 +53,8 @@ def start(directory: Directory, valid_for: timedelta) -> None:
 
 
 def reissue(directory: Directory, valid_for: timedelta, *, keeps_periods: bool = False) -> None:
-    """Gives every holder a new key with a certificate from the new CA, and destroys the key of the old CA. The keys are
-    replaced because a rotation is the remedy for a leak."""
+    """Gives every member and user a new key with a certificate from the new CA, and destroys the key of the
+    old CA. The keys are replaced because a rotation is the remedy for a leak."""
     stage, holders = next_stage(directory), directory.holders()
     if stage == "start":
         raise CertsError("no rotation is in progress: run `kvctl certs rotate-ca start` first")
@@ -82,16 +83,16 @@ def finish(directory: Directory) -> None:
     if stage == "start":
         raise CertsError("no rotation is in progress: there is no old CA to remove")
     authority = directory.authority()
-    current = authority.certificate
+    new_ca = authority.certificate
     if stage == "reissue" or not all(
-        has_issued(current, holder.certificate()) for holder in directory.holders()
+        has_issued(new_ca, holder.certificate()) for holder in directory.holders()
     ):
         raise CertsError(
             "certificates from the old CA are still in use: run `kvctl certs rotate-ca reissue` first, "
             "and copy the directories"
         )
-    _distribute(directory, [current, *authority.issuers])
-    files.write_certificates(directory.path / CA_CERT, [current, *authority.issuers])
+    _distribute(directory, [new_ca, *authority.issuers])
+    files.write_certificates(directory.path / CA_CERT, [new_ca, *authority.issuers])
 
 
 def _next_authority(directory: Directory) -> Authority | None:

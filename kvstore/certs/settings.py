@@ -38,12 +38,12 @@ class Ports:
 def member_settings(
     member: Member, ports: Ports, peers: Mapping[str, str], token: str = ""
 ) -> dict[str, str]:
-    """Returns a member's settings. `peers` has the peer URL of every member by name. A member without a `token` joins
-    an existing cluster. The prefix ETCD_ has the lower precedence, so the operator's own file can override a setting
-    with either prefix."""
+    """Returns a member's settings. `peers` has the peer URL of every member by name. A member without a
+    `token` joins an existing cluster. The variables start with ETCD_, which has lower precedence than
+    KVSTORE_, so the operator's own file can override them with either prefix."""
     host = member.hosts[0]
-    # A member listens on all interfaces if it has several hosts, or a DNS name, which may resolve to a loopback address
-    # on its own host.
+    # A member listens on all interfaces if it has several hosts or a DNS name. On the member's own host, the
+    # name may resolve to a loopback address, which other hosts could not reach.
     is_single_address = ip_address(host) is not None and len(member.hosts) == 1
     listen_host = host if is_single_address or host == "localhost" else "::" if ":" in host else "0.0.0.0"
     return {

@@ -29,10 +29,10 @@ def read(database: Database) -> Accounts:
 
 def decode(state: Items, roles: Items, users: Items) -> Accounts:
     """Decodes the items of the three buckets."""
-    stored = dict(state)
+    auth_state = dict(state)
     return Accounts(
-        stored.get(schema.AUTH_ENABLED) == b"\1",
-        max(1, int.from_bytes(stored.get(schema.AUTH_REVISION, b""))),
+        auth_state.get(schema.AUTH_ENABLED) == b"\1",
+        max(1, int.from_bytes(auth_state.get(schema.AUTH_REVISION, b""))),
         {name: Role.FromString(value) for name, value in roles},
         {name: User.FromString(value) for name, value in users},
     )

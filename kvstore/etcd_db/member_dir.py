@@ -39,7 +39,9 @@ from kvstore.pb.etcdserverpb_pb2 import Member
 
 _SNAPSHOT_NAME = re.compile(r"([0-9a-f]{16})-([0-9a-f]{16})\.snap")
 _PUBLISH_OR_V2_WRITE = re.compile(rb"/0/members/[0-9a-f]+/attributes|/1/|\xaa\x51")
-"""Matches the start of an entry that may publish a member (by its v2 path or its protobuf tag) or write a v2 key."""
+"""Matches the start of an entry that may publish a member's name and client URLs, or write a key of the v2
+API. The alternatives are the v2 path of a member, the v2 prefix of keys, and the protobuf tag of a v3 publish
+request."""
 _SEARCHED_BYTES = 100  # how much of an entry is searched for that pattern
 _FLOCK = struct.Struct("hhqqi4x")  # Linux's struct flock: type, whence, start, length, process ID
 
@@ -91,8 +93,10 @@ class EtcdFiles:
         Raises OSError and BadDatabase, which is transient if a running etcd has just changed the file."""
         with Database(self.database) as database:
             meta = dict(database.values(schema.META))
-            with Database(self.database) as later:  # bbolt reuses pages only after a later commit
-                if later.meta != database.meta:
+            # bbolt reuses pages only after another commit, so an unchanged meta page shows that the read was
+            # valid.
+            with Database(self.database) as reopened:
+                if reopened.meta != database.meta:
                     raise BadDatabase(f"{self.database} changed while it was read")
         index = int.from_bytes(meta.get(schema.CONSISTENT_INDEX, b""))
         return index, int.from_bytes(meta.get(schema.TERM, b""))
@@ -145,11 +149,11 @@ def read(files: EtcdFiles, saved: str = "", max_learners: int = DEFAULT_MAX_LEAR
     """Reads the state of an etcd member from its files. `saved` is a snapshot of the cluster to read instead of the
     database. `max_learners` is etcd's --max-learners. Raises BadDatabase, BadLog and OSError."""
     while True:
-        before = wal.segments(files.wal_dir)[:1], _snapshot_names(files)[-1:]
+        files_before = wal.segments(files.wal_dir)[:1], _snapshot_names(files)[-1:]
         try:
             return _read(files, saved, max_learners)
         except (wal.BadLog, FileNotFoundError):
-            if (wal.segments(files.wal_dir)[:1], _snapshot_names(files)[-1:]) == before:
+            if (wal.segments(files.wal_dir)[:1], _snapshot_names(files)[-1:]) == files_before:
                 raise
             # A running etcd has deleted a file that is no longer needed, so read again.
 
@@ -161,60 +165,60 @@ def _read(files: EtcdFiles, saved: str, max_learners: int) -> EtcdMember:
         meta = dict(database.values(schema.META))
         # After a restore with etcd 3.4, the stored members may be those of the old cluster.
         stored_members = [schema.decode_member(value) for _, value in database.values(schema.MEMBERS)]
-        removed = frozenset(int(key, 16) for key, _ in database.values(schema.MEMBERS_REMOVED))
+        removed_ids = frozenset(int(key, 16) for key, _ in database.values(schema.MEMBERS_REMOVED))
     stored_ids = {member.ID for member in stored_members}
-    applied, applied_term = (
+    applied_index, applied_term = (
         int.from_bytes(meta.get(name, b""), "big") for name in (schema.CONSISTENT_INDEX, schema.TERM)
     )
-    snapshot, v2_store = _newest_snapshot(files, applied)
+    snapshot, v2_store = _newest_snapshot(files, applied_index)
     has_v2_keys = bool(_children(v2_store, "1"))
 
     def needs_data(entry: Entry) -> object:
-        is_needed = entry.type == wal.CONF_CHANGE or entry.index > applied
+        is_needed = entry.type == wal.CONF_CHANGE or entry.index > applied_index
         return is_needed or _PUBLISH_OR_V2_WRITE.search(entry.data[:_SEARCHED_BYTES])
 
     try:
         log = wal.read(files.wal_dir, snapshot.index, needs_data)
-        if snapshot.index < applied and not log.entries:
+        if snapshot.index < applied_index and not log.entries:
             raise wal.MissingEntries(
-                f"{files.wal_dir}: entries {snapshot.index + 1} to {applied} are missing"
+                f"{files.wal_dir}: entries {snapshot.index + 1} to {applied_index} are missing"
             )
         membership = _membership(snapshot.conf_state, *_v2_members(v2_store, stored_members))
         # The database is ahead of the log if etcd applied entries before it had written them.
-        is_complete = snapshot.index + len(log.entries) >= applied
+        is_complete = snapshot.index + len(log.entries) >= applied_index
     except wal.MissingEntries:
         if schema.CONF_STATE not in meta:
             raise
-        log, is_complete = wal.read(files.wal_dir, applied), False
+        log, is_complete = wal.read(files.wal_dir, applied_index), False
     if not is_complete and schema.CONF_STATE in meta:
-        membership = _membership(_conf_state(meta[schema.CONF_STATE]), stored_members, removed)
-        log.entries = [entry for entry in log.entries if entry.index > applied]
+        membership = _membership(_conf_state(meta[schema.CONF_STATE]), stored_members, removed_ids)
+        log.entries = [entry for entry in log.entries if entry.index > applied_index]
     applied_membership, last_term = membership, max(snapshot.term, applied_term)
     for entry in log.entries:
         last_term = entry.term
         if entry.type == wal.CONF_CHANGE:
             change = ConfChange.FromString(entry.data)
-            limit = max_learners
-            if entry.index <= applied and change.node_id in stored_ids | removed:
-                limit = sys.maxsize  # etcd accepted this member, whatever its limit was at the time
-            membership = membership.after(change, limit) or membership
+            learner_limit = max_learners
+            if entry.index <= applied_index and change.node_id in stored_ids | removed_ids:
+                learner_limit = sys.maxsize  # etcd accepted this member, whatever its limit was at the time
+            membership = membership.after(change, learner_limit) or membership
         elif _PUBLISH_OR_V2_WRITE.search(entry.data[:_SEARCHED_BYTES]):
-            if published := published_by(entry):
-                membership = membership.after_publishing(published)
+            if published_member := published_by(entry):
+                membership = membership.after_publishing(published_member)
             has_v2_keys = has_v2_keys or _writes_v2_key(entry)
-        if entry.index <= applied:
+        if entry.index <= applied_index:
             applied_membership = membership
-        if entry.index == applied:
+        if entry.index == applied_index:
             applied_term = entry.term
     return EtcdMember(
         member_id=log.metadata.node_id,
         cluster_id=log.metadata.cluster_id,
-        applied=applied,
-        applied_term=snapshot.term if snapshot.index == applied else applied_term or snapshot.term,
+        applied=applied_index,
+        applied_term=snapshot.term if snapshot.index == applied_index else applied_term or snapshot.term,
         applied_membership=applied_membership,
-        last_index=max(applied, log.entries[-1].index if log.entries else 0),
+        last_index=max(applied_index, log.entries[-1].index if log.entries else 0),
         last_term=last_term,
-        entries=[entry for entry in log.entries if entry.index > applied],
+        entries=[entry for entry in log.entries if entry.index > applied_index],
         members=[member for _, member in sorted(membership.members.items())],
         has_v2_keys=has_v2_keys,
         is_of_cluster=not stored_ids or not stored_ids.isdisjoint(membership.members),
@@ -246,17 +250,21 @@ def _snapshot_names(files: EtcdFiles) -> list[str]:
 
 
 def _newest_snapshot(files: EtcdFiles, index_max: int) -> tuple[SnapshotMetadata, dict[str, Any]]:
-    """Returns the newest valid snapshot whose log index is at most `index_max`, and the root of its v2 store. Both are
-    empty if there is no such snapshot."""
+    """Returns the newest valid snapshot whose log index is at most `index_max`, and the root of its v2 store
+    (the JSON tree of etcd's v2 API, which also lists the members). Both are empty if there is no such
+    snapshot."""
     for name in _snapshot_names(files):
         with open(os.path.join(os.path.dirname(files.database), name), "rb") as file:
             content = file.read()
         try:
-            stored = SnapshotFile.FromString(content)
-            snapshot = Snapshot.FromString(stored.data)
+            snapshot_file = SnapshotFile.FromString(content)
+            snapshot = Snapshot.FromString(snapshot_file.data)
         except DecodeError:
             continue
-        if google_crc32c.value(stored.data) == stored.crc and 0 < snapshot.metadata.index <= index_max:
+        if (
+            google_crc32c.value(snapshot_file.data) == snapshot_file.crc
+            and 0 < snapshot.metadata.index <= index_max
+        ):
             return snapshot.metadata, json.loads(snapshot.data or "{}").get("Root", {})
     return SnapshotMetadata(), {}
 

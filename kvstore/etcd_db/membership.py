@@ -21,7 +21,7 @@ DEFAULT_MAX_LEARNERS = 1
 
 @dataclass(frozen=True)
 class Membership:
-    """The members as of one log entry. Neither this object nor its messages are ever modified."""
+    """The members as of one log entry. Neither this object nor the Member messages in it are ever modified."""
 
     members: Mapping[int, Member] = field(default_factory=dict)  # by ID; isLearner is not set
     learners: frozenset[int] = frozenset()
@@ -48,8 +48,10 @@ class Membership:
         if change.type == wal.UPDATE:
             if node_id not in self.members or url_is_taken:
                 return None
-            old = self.members[node_id]
-            return self._with(Member(ID=node_id, name=old.name, peerURLs=urls, clientURLs=old.clientURLs))
+            old_member = self.members[node_id]
+            return self._with(
+                Member(ID=node_id, name=old_member.name, peerURLs=urls, clientURLs=old_member.clientURLs)
+            )
         if context.get("isPromote"):
             return replace(self, learners=self.learners - {node_id}) if node_id in self.learners else None
         learners = self.learners | {node_id} if change.type == wal.ADD_LEARNER else self.learners
@@ -57,10 +59,10 @@ class Membership:
             return None
         if node_id in learners and len(learners) > max_learners:
             return None
-        added = Member(
+        new_member = Member(
             ID=node_id, name=context.get("name"), peerURLs=urls, clientURLs=context.get("clientURLs")
         )
-        return replace(self._with(added), learners=learners)
+        return replace(self._with(new_member), learners=learners)
 
     def after_publishing(self, published: Member) -> Membership:
         """Returns the membership after a member has published its name and client URLs."""

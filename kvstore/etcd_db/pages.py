@@ -9,8 +9,9 @@
     meta    := header | magic u32 | version u32 | page size u32 | flags u32 | root bucket | freelist's page id u64
                | page count u64 | transaction u64 | FNV-1a u64 of the 56 bytes before
 
-A position is relative to the start of its own element. The valid meta with the higher transaction number is the current
-one. If all bits of the freelist's page id are set, the file has no freelist, and pages that no bucket uses are free.
+A position is relative to the start of its own element. Of the two meta pages, the valid one with the higher
+transaction number is current. If all bits of the freelist's page id are set, the file has no freelist, and
+pages that no bucket uses are free.
 """
 
 from __future__ import annotations
@@ -124,7 +125,7 @@ def leaf_parts(
 def _elements(flags: Sequence[int], key_sizes: Sequence[int], value_sizes: Sequence[int]) -> bytes:
     """Encodes the elements of a leaf, four numbers each: flags, position, key length and value length."""
     count = len(key_sizes)
-    # No loop in Python, because a snapshot has millions of elements.
+    # Slices and map() avoid a Python loop, because a snapshot has millions of elements.
     starts = accumulate(map(add, key_sizes, value_sizes), initial=ELEMENT_BYTES * count)
     numbers = [0] * (4 * count)
     numbers[0::4] = flags
@@ -136,7 +137,8 @@ def _elements(flags: Sequence[int], key_sizes: Sequence[int], value_sizes: Seque
 
 @lru_cache(maxsize=64)
 def _equal_elements(count: int, key_bytes: int, value_bytes: int) -> bytes:
-    """Returns the elements for items of equal size. They are cached, because such runs are common in large stores."""
+    """Returns the elements for items of equal size. The result is cached, because large stores have many
+    leaves whose items all have the same size."""
     return _elements([0] * count, [key_bytes] * count, [value_bytes] * count)
 
 

@@ -67,7 +67,7 @@ class Database:
             raise
         self._touched_bytes = 0
         # Between begin_verify() and end_verify(): 1 for each page in use.
-        self.claimed: bytearray | None = None
+        self.used_pages: bytearray | None = None
 
     def __enter__(self) -> Self:
         return self
@@ -111,8 +111,8 @@ class Database:
             raise BadDatabase(
                 f"page {page_id} has an invalid header: it has ID {stored_id} and ends at {end} of {count}"
             )
-        if self.claimed is not None:
-            self._claim(page_id, end)
+        if self.used_pages is not None:
+            self._mark_used(page_id, end)
         self._touched_bytes += (1 + overflow) * page_bytes
         if self._touched_bytes >= _RELEASE_EVERY_BYTES:
             self._touched_bytes = 0
@@ -128,19 +128,19 @@ class Database:
 
     def begin_verify(self) -> None:
         """Starts to record the pages that are read. From then on, reading a page twice raises BadDatabase."""
-        self.claimed = bytearray(self.meta.page_count)
-        self.claimed[:2] = b"\1\1"  # the two meta pages
+        self.used_pages = bytearray(self.meta.page_count)
+        self.used_pages[:2] = b"\1\1"  # the two meta pages
 
     def end_verify(self) -> None:
-        """Call this after all buckets were read once. Raises BadDatabase unless exactly the unread pages are in the
-        freelist. A database without a freelist passes."""
-        claimed, self.claimed = self.claimed, None
-        assert claimed is not None, "end_verify() without begin_verify()"
+        """Call this after all buckets were read once. Raises BadDatabase unless the freelist holds every page
+        that was not read, and no other page. A database without a freelist passes."""
+        used_pages, self.used_pages = self.used_pages, None
+        assert used_pages is not None, "end_verify() without begin_verify()"
         if self.meta.freelist == NO_FREELIST:
             return
         kind, count, start, end = self.page(self.meta.freelist)
         for page_id in range(start // self.meta.page_bytes, end // self.meta.page_bytes):
-            _mark(claimed, page_id, "the freelist's own")
+            _mark(used_pages, page_id, "the freelist's own")
         offset = start + HEADER.size
         if count == LONG_FREELIST:
             (count,) = struct.unpack_from("<Q", self._map, offset)
@@ -148,15 +148,15 @@ class Database:
         if kind != FREELIST or offset + 8 * count > end:
             raise BadDatabase(f"page {self.meta.freelist} is not a freelist")
         for page_id in struct.unpack_from(f"<{count}Q", self._map, offset):
-            _mark(claimed, page_id, "in the freelist")
-        unreached = claimed.find(0)
-        if unreached >= 0:
-            raise BadDatabase(f"page {unreached} is neither used nor free")
+            _mark(used_pages, page_id, "in the freelist")
+        leaked_page = used_pages.find(0)
+        if leaked_page >= 0:
+            raise BadDatabase(f"page {leaked_page} is neither used nor free")
 
-    def _claim(self, first: int, end: int) -> None:
-        assert self.claimed is not None
+    def _mark_used(self, first: int, end: int) -> None:
+        assert self.used_pages is not None
         for page_id in range(first, end):
-            _mark(self.claimed, page_id, "used")
+            _mark(self.used_pages, page_id, "used")
 
     def _find_meta(self, path: str) -> Meta:
         """Returns the valid meta with the highest transaction number. The second meta follows the first page. If the
@@ -164,12 +164,12 @@ class Database:
         candidates = [decode_meta(self._map[:META_BYTES])]
         sizes = [candidates[0].page_bytes] if candidates[0] is not None else _PAGE_SIZES
         candidates += [decode_meta(self._map[size : size + META_BYTES]) for size in sizes]
-        valid = [meta for meta in candidates if meta is not None]
+        valid_metas = [meta for meta in candidates if meta is not None]
         if self._map[:2] == _GZIP_MAGIC:
             raise BadDatabase(f"{path} is compressed: unpack it first (gunzip)")
-        if not valid:
+        if not valid_metas:
             raise BadDatabase(f"{path} is not a bbolt database")
-        return max(valid, key=lambda meta: meta.transaction)
+        return max(valid_metas, key=lambda meta: meta.transaction)
 
 
 class Bucket:
@@ -203,7 +203,8 @@ class Bucket:
 
     def leaves(self) -> Iterator[Leaf]:
         """Yields the bucket's leaves in order, without reading their elements. The caller must read them with
-        elements() as it goes, because only the order of the keys reveals a cycle of pages."""
+        elements() while it iterates, because only that function's check of the key order detects a cycle of
+        pages."""
         database = self._database
         if not self._root:
             start, end = self._inline
@@ -269,9 +270,9 @@ def elements(
             offset += ELEMENT_BYTES
 
 
-def _mark(claimed: bytearray, page_id: int, use: str) -> None:
+def _mark(used_pages: bytearray, page_id: int, use: str) -> None:
     """Marks a page as accounted for. Raises BadDatabase, whose message includes `use`, if it is marked already or out
     of range."""
-    if not page_id < len(claimed) or claimed[page_id]:
+    if not page_id < len(used_pages) or used_pages[page_id]:
         raise BadDatabase(f"page {page_id} is {use} and something else too")
-    claimed[page_id] = 1
+    used_pages[page_id] = 1

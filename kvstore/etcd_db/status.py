@@ -55,27 +55,29 @@ def may_replace(path: str) -> bool:
 
 
 def verify_digest(path: str, progress: Progress | None = None) -> bytes | None:
-    """Verifies the SHA-256 digest at the end of a snapshot and returns it; None if there is none. Raises
-    BadDatabase."""
-    remaining = os.path.getsize(path)
-    if not has_digest(remaining):
+    """Verifies the SHA-256 digest at the end of a snapshot and returns the digest, or None if the file has no
+    digest. Raises BadDatabase."""
+    remaining_bytes = os.path.getsize(path)
+    if not has_digest(remaining_bytes):
         return None
-    remaining -= DIGEST_BYTES
+    remaining_bytes -= DIGEST_BYTES
     digest, done = hashlib.sha256(), 0
     with open(path, "rb") as file:
-        while remaining:
-            chunk = file.read(min(remaining, _SLICE_BYTES))
+        while remaining_bytes:
+            chunk = file.read(min(remaining_bytes, _SLICE_BYTES))
             if not chunk:
                 raise BadDatabase(f"{path} became shorter while it was read")
             digest.update(chunk)
-            remaining -= len(chunk)
+            remaining_bytes -= len(chunk)
             done += len(chunk)
             if progress is not None:
                 progress(done)
-        stored = file.read(DIGEST_BYTES)
-    if stored != digest.digest():
-        raise BadDatabase(f"{path} is corrupt: expected sha256 {stored.hex()}, got {digest.hexdigest()}")
-    return stored
+        stored_digest = file.read(DIGEST_BYTES)
+    if stored_digest != digest.digest():
+        raise BadDatabase(
+            f"{path} is corrupt: expected sha256 {stored_digest.hex()}, got {digest.hexdigest()}"
+        )
+    return stored_digest
 
 
 def status(path: str, progress: Progress | None = None) -> Status:

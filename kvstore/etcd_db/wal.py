@@ -69,8 +69,8 @@ def read(directory: str, after: int, wanted: Callable[[Entry], object] = lambda 
                 term = entry.term if entry.index == after else term
                 add(log.entries, entry, after, wanted)
             elif record.type == SNAPSHOT:
-                mark = SnapshotMark.FromString(record.data)
-                if mark.index == after and term not in (0, mark.term):
+                snapshot_record = SnapshotMark.FromString(record.data)
+                if snapshot_record.index == after and term not in (0, snapshot_record.term):
                     log.entries.clear()  # a snapshot from the leader has replaced an uncommitted tail
             elif record.type == METADATA:
                 log.metadata = Metadata.FromString(record.data)
@@ -85,7 +85,7 @@ def add(
     entries: list[Entry], entry: Entry, after: int, wanted: Callable[[Entry], object] = lambda entry: True
 ) -> None:
     """Adds `entry` to `entries`. An existing entry with the same index is removed first, along with all later entries.
-    Raises BadLog."""
+    An entry at or before index `after` is not added, but it replaces all of `entries`. Raises BadLog."""
     if entry.index <= after:
         entries.clear()
         return
@@ -118,15 +118,15 @@ class LogReader:
             names = [name for name, _ in segments(self._directory)]
             if self._name not in names:
                 raise BadLog(f"{self._directory}: {self._name} was deleted")
-            later = names[names.index(self._name) + 1 :]
+            later_names = names[names.index(self._name) + 1 :]
             path = os.path.join(self._directory, self._name)
             with open(path, "rb") as file:
                 if os.fstat(file.fileno()).st_size:
                     with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
-                        yield from self._in_file(path, data, is_last=not later, is_growing=is_growing)
-            if not later:
+                        yield from self._in_file(path, data, is_last=not later_names, is_growing=is_growing)
+            if not later_names:
                 return
-            self._name, self._offset = later[0], 0
+            self._name, self._offset = later_names[0], 0
 
     def _in_file(self, path: str, data: mmap.mmap, *, is_last: bool, is_growing: bool) -> Iterator[Record]:
         """Yields the records of one file. If a file other than the last is truncated, the checksum at the start of the
@@ -151,7 +151,8 @@ class LogReader:
 
 
 def _frame_at(data: mmap.mmap, offset: int) -> tuple[int, int, int] | None:
-    """Returns (start, end, end including padding) of the record whose frame begins here; None at the end."""
+    """Returns (start, end, end including padding) of the record whose frame begins at `offset`, or None at
+    the end of the log."""
     length = int.from_bytes(data[offset : offset + _LENGTH_BYTES], "little")
     begin = offset + _LENGTH_BYTES
     end = begin + (length & _LENGTH_MASK)

@@ -4,9 +4,9 @@ The tree is built bottom-up. Each level keeps only the page that it is filling. 
 and its first key and page id are added to the level above. No page is therefore changed later, and the same input
 always produces the same file.
 
-The meta pages at the beginning contain the size of the file and the page id of its root, so write_database() writes
-them last. Layout computes both values before the largest bucket is read, so that the file can be sent while it is
-written.
+The meta pages at the beginning contain the size of the file and the page id of its root, so write_database()
+writes them last. Alternatively, the class Layout computes both values before the largest bucket is read, so
+that the file can be sent while it is written.
 
 Pages are filled completely. bbolt leaves room for new keys, but a snapshot is only read.
 """
@@ -67,9 +67,10 @@ def write_database(file: BinaryIO, buckets: Items) -> int:
 
 
 class Layout:
-    """Computes the positions of all pages before the largest bucket is read. That bucket has no nested buckets, and is
-    supplied in runs. Each run becomes one large leaf page, which saves work and branch pages; bbolt splits such a page
-    when it modifies it. The other buckets are encoded and held in memory."""
+    """Computes the positions of all pages before the largest bucket is read. That bucket has no nested
+    buckets, and is supplied in runs (lists of consecutive items). Each run becomes one large leaf page, which
+    saves work and branch pages; bbolt splits such a page when it modifies it. The other buckets are encoded
+    and held in memory."""
 
     def __init__(self, others: Buckets, name: bytes, run_sizes: Iterable[int], key_bytes: int) -> None:
         """`name` is the name of the largest bucket, and `others` holds all other buckets. `run_sizes` gives an upper
@@ -80,17 +81,17 @@ class Layout:
         pages = _Pages(lambda parts, size: self._others.extend(parts), _FIRST_FREE_PAGE)
         buckets = {other: _bucket(pages, content) for other, content in others}
         self._first_leaf_id = pages.next_id
-        self._spans = array("I", map(page_span, run_sizes))
+        self._leaf_page_counts = array("I", map(page_span, run_sizes))
         # A dry run, which only counts the remaining pages.
-        counted = _Pages(lambda parts, size: None, self._first_leaf_id)
-        branches = _Branches(counted, key_bytes)
-        for span in self._spans:
-            branches.add(b"", counted.next_id)
-            counted.next_id += span
+        page_counter = _Pages(lambda parts, size: None, self._first_leaf_id)
+        branches = _Branches(page_counter, key_bytes)
+        for span in self._leaf_page_counts:
+            branches.add(b"", page_counter.next_id)
+            page_counter.next_id += span
         buckets[name] = _BucketValue(BUCKET.pack(branches.finish(), 0))
         self._buckets = sorted(buckets.items())
-        self._root, _ = _tree(counted, self._buckets, may_be_inline=False)
-        self._page_count = counted.next_id
+        self._root, _ = _tree(page_counter, self._buckets, may_be_inline=False)
+        self._page_count = page_counter.next_id
 
     @property
     def size(self) -> int:
@@ -105,7 +106,7 @@ class Layout:
         write(self._others, sum(map(len, self._others)))
         pages = _Pages(write, self._first_leaf_id)
         branches, previous_key = _Branches(pages, self._key_bytes), b""
-        for span, (keys, values) in zip(self._spans, runs, strict=True):
+        for span, (keys, values) in zip(self._leaf_page_counts, runs, strict=True):
             first_key = keys[0] if keys else b""
             if keys and (not previous_key < first_key or not all(map(lt, keys, islice(keys, 1, None)))):
                 raise ValueError(f"keys do not ascend after {previous_key[:64]!r}")
@@ -151,7 +152,7 @@ class _Pages:
 
 
 class _Branches:
-    """One level of branch pages. self._above is the next higher one."""
+    """One level of branch pages. `_above` is the next level toward the root."""
 
     def __init__(self, pages: _Pages, key_bytes: int = 0) -> None:
         """Each key counts as at least `key_bytes` long, so that the number of pages does not depend on the keys."""
@@ -160,25 +161,25 @@ class _Branches:
         self._keys: list[bytes] = []
         self._children: list[int] = []
         self._size = HEADER.size
-        self._full_count = 0  # number of keys that make a full page; 0 while more keys fit
+        self._keys_per_full_page = 0  # 0 until the current page is full
         self._above: _Branches | None = None
 
     def add(self, key: bytes, child: int) -> None:
         """Adds a child page. A full branch page is written only when MIN_BRANCH_KEYS further keys are available for the
         next branch page."""
         self._size += self._element_bytes(key)
-        if not self._full_count and self._size > PAGE_BYTES and len(self._keys) >= MIN_BRANCH_KEYS:
-            self._full_count = len(self._keys)
+        if not self._keys_per_full_page and self._size > PAGE_BYTES and len(self._keys) >= MIN_BRANCH_KEYS:
+            self._keys_per_full_page = len(self._keys)
         self._keys.append(key)
         self._children.append(child)
-        if self._full_count and len(self._keys) == self._full_count + MIN_BRANCH_KEYS:
-            self._write(self._full_count)
+        if self._keys_per_full_page and len(self._keys) == self._keys_per_full_page + MIN_BRANCH_KEYS:
+            self._write(self._keys_per_full_page)
 
     def finish(self) -> int:
         """Writes the remaining pages. Returns the page id of the tree's root."""
         if self._above is None and len(self._children) == 1:
             return self._children[0]
-        if self._full_count > MIN_BRANCH_KEYS:
+        if self._keys_per_full_page > MIN_BRANCH_KEYS:
             self._write(len(self._keys) - MIN_BRANCH_KEYS)
         if self._above is None:
             return self._write_page(len(self._keys))[1]
@@ -206,7 +207,7 @@ class _Branches:
         children, self._children = self._children[:count], self._children[count:]
         page = encode_branch(page_id, keys, children)
         self._pages.write([page], len(page))
-        self._full_count = 0
+        self._keys_per_full_page = 0
         self._size = HEADER.size + sum(map(self._element_bytes, self._keys))
         return keys[0], page_id
 
@@ -225,14 +226,14 @@ def _tree(pages: _Pages, items: Items, *, may_be_inline: bool) -> tuple[int, byt
         value = content if isinstance(content, bytes) else _bucket(pages, content)
         if isinstance(value, _BucketValue):
             flag, has_buckets = IS_BUCKET, True
-        needed = ELEMENT_BYTES + len(key) + len(value)
-        if keys and size + needed > PAGE_BYTES:
+        element_bytes = ELEMENT_BYTES + len(key) + len(value)
+        if keys and size + element_bytes > PAGE_BYTES:
             branches.add(keys[0], _leaf(pages, flags, keys, values))
             flags, keys, values, size = [], [], [], HEADER.size
         flags.append(flag)
         keys.append(key)
         values.append(value)
-        size += needed
+        size += element_bytes
     if branches.empty:
         if may_be_inline and not has_buckets and size <= MAX_INLINE_BYTES:
             return 0, encode_leaf(0, flags, keys, values)

@@ -74,9 +74,8 @@ class Operation:
     request: Any
     response: Any = None  # without its header
     revision: int = 0  # from the response's header
-    error: str = (
-        ""  # a class of kvstore/errors.py, or "unknown" if the request may or may not have taken effect
-    )
+    # The name of a class in kvstore/errors.py, or "unknown" if the request may or may not have taken effect.
+    error: str = ""
     invoked_s: float = 0.0
     returned_s: float = 0.0
 
@@ -96,7 +95,7 @@ class Operation:
 
 
 class Received(NamedTuple):
-    """A response that a watch received, and when the member sent it."""
+    """A response that a watch received, and the sequence number at which the member sent it."""
 
     response: WatchResponse
     sent: int

@@ -66,8 +66,8 @@ def _check_time_to_live(
 
 
 def _check_lease_list(operation: Operation, starts: dict[int, LeaseStart], ends: dict[int, LeaseEnd]) -> None:
-    listed = [status.ID for status in operation.response.leases]
-    for lease in listed:
+    listed_ids = [status.ID for status in operation.response.leases]
+    for lease in listed_ids:
         start, end = starts.get(lease), ends.get(lease)
         if start is None or start.order > operation.returned or (end and end.order < operation.invoked):
             raise Violation("lease reported", f"{operation}, lease {lease} existed from {start} to {end}")
@@ -76,7 +76,7 @@ def _check_lease_list(operation: Operation, starts: dict[int, LeaseStart], ends:
         exists_throughout = start.order < operation.invoked and (
             end is None or end.order > operation.returned
         )
-        if exists_throughout and start.lease not in listed:
+        if exists_throughout and start.lease not in listed_ids:
             raise Violation("lease reported", f"{operation} without {start}, which ended as {end}")
 
 
@@ -107,20 +107,21 @@ def _check_renewals(history: History, starts: dict[int, LeaseStart], ends: dict[
 
 def _check_late(history: History, starts: dict[int, LeaseStart], ends: dict[int, LeaseEnd]) -> None:
     """Checks that leases expire in time. The TTL counts from the last election, because a new leader resets the TTL."""
-    renewed_s = max([history.healthy_since_s, *history.elections_s])
+    last_reset_s = max([history.healthy_since_s, *history.elections_s])
     for start in starts.values():
         if start.lease in ends:
             continue
-        latest_s = max(renewed_s, start.at_s) + start.ttl_s + SLACK_S
-        if latest_s < history.ended_s:
-            text = f"{start} still exists at {history.ended_s:.3f} s, should expire by {latest_s:.3f} s"
+        deadline_s = max(last_reset_s, start.at_s) + start.ttl_s + SLACK_S
+        if deadline_s < history.ended_s:
+            text = f"{start} still exists at {history.ended_s:.3f} s, should expire by {deadline_s:.3f} s"
             raise Violation("lease late", text)
 
 
 def _check_grants_and_revocations(
     history: History, starts: dict[int, LeaseStart], ends: dict[int, LeaseEnd]
 ) -> None:
-    revoked: dict[int, int] = {}  # by lease, the earliest invocation of a revocation that may have succeeded
+    # By lease, the earliest invocation of a revocation that may have succeeded.
+    revoked_at: dict[int, int] = {}
     for operation in history.operations:
         request = operation.request
         if isinstance(request, pb.LeaseGrantRequest) and operation.succeeded:
@@ -131,13 +132,13 @@ def _check_grants_and_revocations(
                 raise Violation("lease ttl", f"{operation}: {start}")
         elif isinstance(request, pb.LeaseRevokeRequest):
             if operation.succeeded or operation.is_unknown:
-                revoked[request.ID] = min(operation.invoked, revoked.get(request.ID, operation.invoked))
+                revoked_at[request.ID] = min(operation.invoked, revoked_at.get(request.ID, operation.invoked))
             if operation.succeeded:
                 end = ends.get(request.ID)
                 if end is None or not operation.invoked <= end.order <= operation.returned:
                     raise Violation("lease lost", f"{operation}: {end}")
     for end in ends.values():
-        if not end.expired and revoked.get(end.lease, end.order) >= end.order:
+        if not end.expired and revoked_at.get(end.lease, end.order) >= end.order:
             raise Violation("lease unexplained", f"{end}, but no client revoked it")
 
 
@@ -163,8 +164,8 @@ def _check_keys(
             if events != delete_keys(keys, end.revision):
                 raise Violation("lease survivor", f"{end} deletes {events}, its keys were {keys}")
         else:
-            last = bisect.bisect_right(orders, end.order)
-            keys = [key for key, lease in _leases_at(history, last).items() if lease == end.lease]
+            revision_count = bisect.bisect_right(orders, end.order)
+            keys = [key for key, lease in _leases_at(history, revision_count).items() if lease == end.lease]
             if keys:
                 raise Violation("lease survivor", f"{end} deletes nothing, its keys were {keys}")
 

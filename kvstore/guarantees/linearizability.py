@@ -9,7 +9,9 @@ writes is known, and no search over orders (as in Porcupine or Knossos) is neede
                or by the end of a lease
   compaction   a read does not return revisions that were compacted before it was invoked
 
-Serializable reads may be stale, so they may return a revision that is older than the revisions that clients knew of.
+Serializable reads may be stale, so the first property does not apply to them.
+
+Times and moments in this module are sequence numbers of events (history.py), not seconds.
 """
 
 from __future__ import annotations
@@ -31,10 +33,10 @@ def check(history: History, timeline: Timeline) -> int:
     """Returns the number of operations checked. Raises Violation."""
     _check_real_time(history.operations)
     writers: dict[int, Operation] = {}
-    unknown: list[Operation] = []
+    unknown_writes: list[Operation] = []
     lower_bounds = _lower_bounds(history.operations)
     clock = _RevisionClock(history)
-    compacted = _acknowledged_compactions(history.operations)
+    compactions_by_time = _acknowledged_compactions(history.operations)
     checked = 0
     for operation, lower_bound in zip(history.operations, lower_bounds, strict=True):
         if operation.succeeded:
@@ -43,13 +45,13 @@ def check(history: History, timeline: Timeline) -> int:
                 raise Violation("real time", f"{operation} names a revision that did not exist yet")
             if isinstance(operation.request, _KEY_REQUESTS):
                 _check_response(operation, timeline, writers)
-                _check_not_compacted(operation, compacted)
+                _check_not_compacted(operation, compactions_by_time)
         elif operation.is_unknown and _may_write(operation.request):
-            unknown.append(operation)
+            unknown_writes.append(operation)
         elif operation.error in _READ_ERRORS:
             checked += 1
             _check_error(operation, lower_bound, clock, timeline)
-    _match_unexplained(history, timeline, writers, unknown)
+    _match_unexplained(history, timeline, writers, unknown_writes)
     return checked
 
 
@@ -66,13 +68,13 @@ def makes_revision(operation: Operation) -> bool:
 
 
 def _txn_wrote(response: pb.TxnResponse) -> bool:
-    for part in response.responses:
-        kind = part.WhichOneof("response")
+    for op_response in response.responses:
+        kind = op_response.WhichOneof("response")
         if kind == "response_put":
             return True
-        if kind == "response_delete_range" and part.response_delete_range.deleted:
+        if kind == "response_delete_range" and op_response.response_delete_range.deleted:
             return True
-        if kind == "response_txn" and _txn_wrote(part.response_txn):
+        if kind == "response_txn" and _txn_wrote(op_response.response_txn):
             return True
     return False
 
@@ -103,11 +105,11 @@ def _lower_bounds(operations: list[Operation]) -> list[int]:
     bounds = [0] * len(operations)
     # (time of the response, its revision), in the order of time.
     responses = sorted((op.returned, op.revision) for op in operations if op.succeeded)
-    highest = consumed = 0
+    highest = next_response = 0
     for number in sorted(range(len(operations)), key=lambda i: operations[i].invoked):
-        while consumed < len(responses) and responses[consumed][0] < operations[number].invoked:
-            highest = max(highest, responses[consumed][1])
-            consumed += 1
+        while next_response < len(responses) and responses[next_response][0] < operations[number].invoked:
+            highest = max(highest, responses[next_response][1])
+            next_response += 1
         bounds[number] = highest
     return bounds
 
@@ -179,14 +181,18 @@ def _acknowledged_compactions(operations: list[Operation]) -> list[tuple[int, in
     return compactions
 
 
-def _check_not_compacted(operation: Operation, compacted: list[tuple[int, int]]) -> None:
+def _check_not_compacted(operation: Operation, compactions_by_time: list[tuple[int, int]]) -> None:
     """A linearizable read of an old revision fails if that revision was compacted before the read was invoked."""
     request = operation.request
     if not isinstance(request, pb.RangeRequest) or request.serializable or request.revision <= 0:
         return
-    before = [revision for returned, revision in compacted if returned < operation.invoked]
-    if before and before[-1] > request.revision:
-        raise Violation("compaction", f"{operation} reads below {before[-1]}, which is compacted")
+    earlier_compactions = [
+        revision for returned, revision in compactions_by_time if returned < operation.invoked
+    ]
+    if earlier_compactions and earlier_compactions[-1] > request.revision:
+        raise Violation(
+            "compaction", f"{operation} reads below {earlier_compactions[-1]}, which is compacted"
+        )
 
 
 def _check_error(operation: Operation, lower_bound: int, clock: _RevisionClock, timeline: Timeline) -> None:
@@ -223,11 +229,12 @@ def _revisions_of_key(timeline: Timeline, key: bytes, low: int, high: int) -> It
 
 
 def _match_unexplained(
-    history: History, timeline: Timeline, writers: dict[int, Operation], unknown: list[Operation]
+    history: History, timeline: Timeline, writers: dict[int, Operation], unknown_writes: list[Operation]
 ) -> None:
     """Matches each revision that no response explains with the end of a lease or with a write of unknown outcome.
 
-    `writers` maps a revision to the operation that reported it, and `unknown` lists the writes of unknown outcome."""
+    `writers` maps a revision to the operation that reported it, and `unknown_writes` lists the writes of
+    unknown outcome."""
     lease_end_revisions = {end.revision for end in history.lease_ends}
     unreported = [entry for entry in history.log if entry.events and entry.number not in writers]
     unexplained = [entry for entry in unreported if entry.number not in lease_end_revisions]
@@ -240,34 +247,38 @@ def _match_unexplained(
     for revision in unexplained:
         candidates[revision.number] = [
             write
-            for write, operation in enumerate(unknown)
+            for write, operation in enumerate(unknown_writes)
             if operation.invoked < revision.order
             and _may_write_key(operation.request, revision.events[0].key)  # a cheap filter
             and _would_write(operation, timeline, revision.number) == revision.events
         ]
-    taken: dict[int, int] = {}
+    revision_by_write: dict[int, int] = {}
     for number, options in candidates.items():
-        if not _assign(number, options, candidates, taken, set()):
+        if not _assign(number, options, candidates, revision_by_write, set()):
             entry = timeline.revision_at(number)
             events = entry.events if entry is not None else ()
             raise Violation("unexplained", f"no request explains revision {number}: {events}")
 
 
 def _assign(
-    number: int, options: list[int], candidates: dict[int, list[int]], taken: dict[int, int], tried: set[int]
+    number: int,
+    options: list[int],
+    candidates: dict[int, list[int]],
+    revision_by_write: dict[int, int],
+    tried: set[int],
 ) -> bool:
-    """Assigns a write to revision `number`, moving earlier assignments if necessary (bipartite matching by augmenting
-    paths). `candidates` maps a revision to the writes that could have caused it, and `taken` maps a write to its
-    revision."""
+    """Assigns a write to revision `number`, moving earlier assignments if necessary (bipartite matching by
+    augmenting paths). `candidates` maps a revision to the writes that could have caused it, and
+    `revision_by_write` maps a write to its revision."""
     for write in options:
         if write in tried:
             continue
         tried.add(write)
-        rival_revision = taken.get(write)
+        rival_revision = revision_by_write.get(write)
         if rival_revision is None or _assign(
-            rival_revision, candidates[rival_revision], candidates, taken, tried
+            rival_revision, candidates[rival_revision], candidates, revision_by_write, tried
         ):
-            taken[write] = number
+            revision_by_write[write] = number
             return True
     return False
 

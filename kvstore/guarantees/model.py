@@ -84,13 +84,13 @@ def range_response(request: pb.RangeRequest, view: View) -> pb.RangeResponse:
         ("mod_revision", request.min_mod_revision, request.max_mod_revision),
         ("create_revision", request.min_create_revision, request.max_create_revision),
     )
-    filtering = any(low or high for _, low, high in bounds)
+    has_filter = any(low or high for _, low, high in bounds)
     for name, low, high in bounds:
         kvs = [kv for kv in kvs if low <= getattr(kv, name) and (not high or getattr(kv, name) <= high)]
     order = request.sort_order
     if order == pb.RangeRequest.NONE and request.sort_target != pb.RangeRequest.KEY:
         order = pb.RangeRequest.ASCEND
-        if request.limit > 0 and not filtering:
+        if request.limit > 0 and not has_filter:
             kvs = kvs[: request.limit + 1]
     if order != pb.RangeRequest.NONE:
         name = ("key", "version", "create_revision", "mod_revision", "value")[request.sort_target]
@@ -159,19 +159,19 @@ def _flat_ops(branch: _Branch) -> list[pb.RequestOp]:
 def _txn(branch: _Branch, view: OverlayView) -> pb.TxnResponse:
     response, nested = pb.TxnResponse(succeeded=branch.succeeded), iter(branch.nested)
     for op in branch.ops:
-        kind, part = op.WhichOneof("request"), response.responses.add()
+        kind, op_response = op.WhichOneof("request"), response.responses.add()
         if kind == "request_range":
-            part.response_range.CopyFrom(range_response(op.request_range, view))
-            part.response_range.header.revision = view.revision
+            op_response.response_range.CopyFrom(range_response(op.request_range, view))
+            op_response.response_range.header.revision = view.revision
         elif kind == "request_put":
-            part.response_put.CopyFrom(_put(op.request_put, view))
-            part.response_put.header.revision = view.revision
+            op_response.response_put.CopyFrom(_put(op.request_put, view))
+            op_response.response_put.header.revision = view.revision
         elif kind == "request_delete_range":
-            part.response_delete_range.CopyFrom(_delete(op.request_delete_range, view))
-            part.response_delete_range.header.revision = view.revision
+            op_response.response_delete_range.CopyFrom(_delete(op.request_delete_range, view))
+            op_response.response_delete_range.header.revision = view.revision
         else:
-            part.response_txn.CopyFrom(_txn(next(nested), view))
-            part.response_txn.header.SetInParent()
+            op_response.response_txn.CopyFrom(_txn(next(nested), view))
+            op_response.response_txn.header.SetInParent()
     return response
 
 
@@ -187,7 +187,7 @@ def _check_revision(revision: int, current: int, compact_revision: int, *, negat
     it is outside transactions, a negative number also means the newest revision."""
     if revision > current:
         raise RequestFails("FutureRevision")
-    lowest = compact_revision or -1  # etcd's own value before the first compaction
+    lowest = compact_revision or -1  # etcd's compact revision is -1 before the first compaction
     if revision < lowest and (revision > 0 if negative_is_newest else revision != 0):
         raise RequestFails("Compacted")
 

@@ -1,8 +1,11 @@
 """Records the requests and responses of real clients as a history for the checkers.
 
-RPCs are recorded where the client library passes them to the network, so the RPCs of recipes (locks, lease sessions)
-are included. The moment at which a real cluster creates a revision cannot be observed. Each revision is therefore
-assigned the latest moment that the responses allow: just before the first response that reveals the revision.
+RPCs are recorded where the client library passes them to the network, so the RPCs of recipes (locks, lease
+sessions) are included. The moment at which a real cluster creates a revision cannot be observed. Each
+revision is therefore assigned the latest moment that the responses allow: just before the first response that
+reveals (mentions) the revision.
+
+Moments and *orders* are sequence numbers of events, as in history.py.
 """
 
 from __future__ import annotations
@@ -73,7 +76,7 @@ class Recording:
         """Returns the time of an observed event. A revision has the time of the event that follows it."""
         return self._times_s[(order - 1) // 2]
 
-    def follow(self, client: Client, name: str) -> Client:
+    def attach(self, client: Client, name: str) -> Client:
         """Records the RPCs of this client, which must be used only in the running event loop."""
         caller: Any = client.caller
         caller.read = self._unary(caller.read, name)
@@ -83,9 +86,9 @@ class Recording:
         def recorded_open_stream(endpoint: Any, method: Any, *arguments: Any) -> Any:
             stream = open_stream(endpoint, method, *arguments)
             if method is WATCH:
-                self._follow_watch(stream, f"{name} at {endpoint.name}")
+                self._record_watch(stream, f"{name} at {endpoint.name}")
             elif method is LEASE_KEEP_ALIVE:
-                self._follow_renewals(stream)
+                self._record_renewals(stream)
             return stream
 
         caller.open_stream = recorded_open_stream
@@ -118,7 +121,7 @@ class Recording:
 
         return recorded
 
-    def _follow_watch(self, stream: Any, name: str) -> None:
+    def _record_watch(self, stream: Any, name: str) -> None:
         write, read, close, cancel = stream.write, stream.read, stream.close, stream.cancel
         records: list[WatchRecord] = []
 
@@ -154,7 +157,7 @@ class Recording:
         stream.write, stream.read = recorded_write, recorded_read
         stream.close, stream.cancel = recorded_close, recorded_cancel
 
-    def _follow_renewals(self, stream: Any) -> None:
+    def _record_renewals(self, stream: Any) -> None:
         write, read = stream.write, stream.read
         sent: list[int] = []
 
@@ -215,33 +218,35 @@ class Recording:
 
     def _lease_ends(self, log: dict[int, Events]) -> dict[int, int]:
         """Maps each lease to the revision that deleted its keys, if no client request can have caused that revision."""
-        reported = {operation.revision for operation in self.operations if makes_revision(operation)}
+        reported_revisions = {
+            operation.revision for operation in self.operations if makes_revision(operation)
+        }
         maybe_deleted_at = dict(self._maybe_deleted())
         revision_orders = self._revision_orders(log, {})
         leases: dict[bytes, int] = {}
-        created: dict[bytes, int] = {}
+        create_revisions: dict[bytes, int] = {}
         ends: dict[int, int] = {}
         for number in sorted(log):
             events = log[number]
             previous_leases = {leases.get(kv.key, 0) for kv in events}
-            is_end = (
+            may_be_lease_end = (
                 all(kv.deleted for kv in events) and len(previous_leases) == 1 and 0 not in previous_leases
             )
-            is_deletion = any(
+            may_be_client_delete = any(
                 maybe_deleted_at.get((kv.key, revision), FOREVER) < revision_orders[number]
                 for kv in events
-                for revision in (ANY, created.get(kv.key, ANY))
+                for revision in (ANY, create_revisions.get(kv.key, ANY))
             )
-            if is_end and number not in reported and not is_deletion:
+            if may_be_lease_end and number not in reported_revisions and not may_be_client_delete:
                 ends.setdefault(previous_leases.pop(), number)
             leases.update({kv.key: kv.lease for kv in events})
-            created.update({kv.key: kv.create_revision for kv in events})
+            create_revisions.update({kv.key: kv.create_revision for kv in events})
         return ends
 
     def _maybe_deleted(self) -> Iterable[tuple[tuple[bytes, int], int]]:
-        """Yields ((key, create revision), invocation) for each key that a transaction of unknown outcome may have
-        deleted. The create revision is the one that the transaction requires, or ANY. The earliest invocation comes
-        last."""
+        """Yields ((key, create revision), invocation) for each key that a transaction of unknown outcome may
+        have deleted. The create revision is the one that the transaction requires, or ANY. The earliest
+        invocation comes last, so that it wins when the caller builds a dict."""
         for operation in reversed(self.operations):
             if operation.is_unknown and isinstance(operation.request, pb.TxnRequest):
                 required = {
@@ -293,13 +298,13 @@ class Recording:
             for revocation in self.operations
             if isinstance(revocation.request, pb.LeaseRevokeRequest)
         ]
-        revoked: dict[int, int] = {}  # lease -> when its revocation was first requested
+        revoked_at: dict[int, int] = {}  # lease -> when its revocation was first requested
         for revocation in revocations:
-            revoked.setdefault(revocation.request.ID, revocation.invoked)
+            revoked_at.setdefault(revocation.request.ID, revocation.invoked)
         lease_ends = {}
         for lease, number in ends.items():
             order = orders[number]
-            expired = order < revoked.get(lease, FOREVER)  # A later revocation did not end the lease.
+            expired = order < revoked_at.get(lease, FOREVER)  # A later revocation did not end the lease.
             lease_ends[lease] = LeaseEnd(lease, number, order, self.seconds(order), expired)
         # The end of a lease without keys is visible only in responses.
         for revocation in revocations:
@@ -308,7 +313,7 @@ class Recording:
                 lease_ends.setdefault(end.lease, end)
         for renewal in self.renewals:
             if not renewal.ttl_s:
-                expired = renewal.answered < revoked.get(renewal.lease, FOREVER)
+                expired = renewal.answered < revoked_at.get(renewal.lease, FOREVER)
                 end = LeaseEnd(renewal.lease, 0, renewal.answered, renewal.answered_s, expired)
                 lease_ends.setdefault(end.lease, end)
         return list(lease_ends.values())

@@ -39,7 +39,7 @@ class Session:
         self._start(self.log.follow, await self._stack.enter_async_context(self.connect()))
         for number, (workload, in_flight) in enumerate(self.traffic.workloads()):
             client = await self._stack.enter_async_context(client_of(number))
-            self.recording.follow(client, f"c{number}")
+            self.recording.attach(client, f"c{number}")
             for _ in range(in_flight):
                 self._start(workload, client)
 
@@ -77,44 +77,50 @@ class Session:
     async def _check_leases_end(self, limit_s: float) -> None:
         """Checks that all leases and locks expire, now that no client renews them."""
         async with self.connect() as client, _time_limit("a lease or a lock does not expire", limit_s):
-            self.recording.follow(client, "last")
+            self.recording.attach(client, "last")  # the client's name in reports
             while True:
                 with contextlib.suppress(ClientError):
-                    # "l" selects the keys of both workloads: lease/ and lock.
+                    # The prefix "l" covers the keys of the lease workload (lease/) and the lock workload
+                    # (lock).
                     result = await client.get(self.traffic.prefix + b"l", prefix=True)
                     if not any(kv.lease for kv in result.kvs):
                         return
                 await asyncio.sleep(PAUSE_S)
 
     async def _check_watches(self, limit_s: float) -> None:
+        """Makes a final write, and checks that every open watch receives it."""
         async with self.connect() as client:
-            self.recording.follow(client, "last")
-            last = (await until_done(lambda: client.put(self.traffic.last_key, b"last"), limit_s)).revision
-        async with _time_limit(f"a watch of all keys lacks changes up to revision {last}", limit_s):
-            await _until(lambda: self.log.last >= last)
+            self.recording.attach(client, "last")
+            final_revision = (
+                await until_done(lambda: client.put(self.traffic.last_key, b"last"), limit_s)
+            ).revision
+        async with _time_limit(f"a watch of all keys lacks changes up to revision {final_revision}", limit_s):
+            await _until(lambda: self.log.last >= final_revision)
         open_watches = self.recording.open_watches
         async with _time_limit("a watch does not receive the last write", limit_s):
-            await _until(lambda: all(_has_received(watch.responses, last) for watch in open_watches.values()))
+            await _until(
+                lambda: all(_has_received(watch.responses, final_revision) for watch in open_watches.values())
+            )
         for record in open_watches.values():
             record.complete = True
 
     async def read_again(self, members: Sequence[str], limit_s: float) -> None:
         """Reads the uncompacted history from each member, and checks that it matches what was seen before."""
-        last = self.log.last
+        last_revision = self.log.last
         requests = [operation.request for operation in self.recording.operations]
-        compacted = [
+        after_compactions = [
             request.revision + 1 for request in requests if isinstance(request, pb.CompactionRequest)
         ]
-        first = max([self.log.first, *compacted])
+        first_revision = max([self.log.first, *after_compactions])
         for member in members:
             async with (
                 _time_limit(f"{member} does not return its history", limit_s),
                 self.connect(member) as client,
-                client.watch(self.log.prefix, prefix=True, start_revision=first) as watch,
+                client.watch(self.log.prefix, prefix=True, start_revision=first_revision) as watch,
             ):
                 async for batch in watch:
                     self.log.add(batch.events)
-                    if batch.revision >= last:
+                    if batch.revision >= last_revision:
                         break
 
 
@@ -148,7 +154,8 @@ def _has_received(responses: Sequence[Any], revision: int) -> bool:
 
 @contextlib.asynccontextmanager
 async def _time_limit(text: str, limit_s: float) -> AsyncIterator[None]:
-    """Raises a Violation that begins with `text` if the block does not finish within `limit_s`."""
+    """Raises a Violation that begins with `text` if the block does not finish within `limit_s`. The violated
+    property is named "quiet": once the workload has stopped, the cluster must settle in time."""
     try:
         async with asyncio.timeout(limit_s):
             yield

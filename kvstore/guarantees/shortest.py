@@ -28,9 +28,9 @@ def shortest(history: History, violation: Violation) -> list[str]:
         return str(violation) in map(str, find_violations(part, Counter()))
 
     lines: list[tuple[int, str]] = []
-    kept: Sequence[Operation] = ()
+    minimal_operations: Sequence[Operation] = ()
     if reproduces(history.operations):
-        kept = reduce(history.operations, reproduces)
+        minimal_operations = reduce(history.operations, reproduces)
     else:
         for watch in history.watches:
             if reproduces((), [watch]):
@@ -40,7 +40,7 @@ def shortest(history: History, violation: Violation) -> list[str]:
         int(number) for number in re.findall(r"(?:(?<!create_)revision[= ]|progress )(\d+)", str(violation))
     }
     writers = [op for op in history.operations if makes_revision(op) and op.revision in mentioned_revisions]
-    operations_by_id = {id(op): op for op in (*kept, *writers)}
+    operations_by_id = {id(op): op for op in (*minimal_operations, *writers)}
     lines += [(op.invoked, _describe_operation(op)) for op in operations_by_id.values()]
     return [line for _, line in sorted(lines)]
 
@@ -49,18 +49,18 @@ def reduce(
     operations: Sequence[Operation], reproduces: Callable[[Sequence[Operation]], bool]
 ) -> Sequence[Operation]:
     """Removes ever smaller parts of the operations for as long as `reproduces` stays true (delta debugging)."""
-    parts = 2
+    part_count = 2
     while len(operations) > 1:
-        size = -(-len(operations) // parts)
+        size = -(-len(operations) // part_count)
         for start in range(0, len(operations), size):
-            fewer = [*operations[:start], *operations[start + size :]]
-            if reproduces(fewer):
-                operations, parts = fewer, max(2, parts - 1)
+            remaining_operations = [*operations[:start], *operations[start + size :]]
+            if reproduces(remaining_operations):
+                operations, part_count = remaining_operations, max(2, part_count - 1)
                 break
         else:
             if size == 1:
                 break
-            parts *= 2
+            part_count *= 2
     return operations
 
 

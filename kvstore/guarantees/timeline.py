@@ -11,7 +11,8 @@ FIRST_REVISION = 1
 
 
 class Timeline:
-    """Every version of every key. Used as a View, it shows the newest revision. `shared` is described in History."""
+    """Every version of every key. Used as a View, it shows the newest revision. `shared` means that unrelated
+    clients also write to the store, so the log may skip revisions."""
 
     def __init__(self, log: Iterable[Revision] = (), *, shared: bool = False) -> None:
         self.revision = FIRST_REVISION
@@ -128,33 +129,33 @@ class OverlayView:
     """A view with uncommitted changes on top: the later operations of a transaction see what the earlier ones
     wrote."""
 
-    def __init__(self, below: View) -> None:
-        self._below = below
+    def __init__(self, base: View) -> None:
+        self._base = base
         self.events: dict[bytes, KeyValue] = {}
 
     @property
     def revision(self) -> int:
-        return self._below.revision + bool(self.events)
+        return self._base.revision + bool(self.events)
 
     @property
     def next_revision(self) -> int:
-        return self._below.revision + 1
+        return self._base.revision + 1
 
     def get(self, key: bytes) -> KeyValue | None:
         kv = self.events.get(key)
         if kv is None:
-            return self._below.get(key)
+            return self._base.get(key)
         return kv if kv.version else None
 
     def range(self, start: bytes, end: bytes | None) -> list[KeyValue]:
-        kvs = {kv.key: kv for kv in self._below.range(start, end)}
+        kvs = {kv.key: kv for kv in self._base.range(start, end)}
         for key, kv in self.events.items():
             if key >= start and (end is None or key < end):
                 kvs[key] = kv
         return [kvs[key] for key in sorted(kvs) if kvs[key].version]
 
     def at(self, revision: int) -> View:
-        return self if revision > self._below.revision else self._below.at(revision)
+        return self if revision > self._base.revision else self._base.at(revision)
 
 
 View = Timeline | PastView | OverlayView

@@ -15,7 +15,7 @@ from kvstore.client.errors import ClientError, Compacted, LeaseNotFound
 from kvstore.guarantees.history import Violation
 from kvstore.guarantees.recording import RevisionLog
 
-FOLDERS = 16
+FOLDERS = 16  # A folder is a key prefix, such as key/03/.
 KEYS_IN_FOLDER = 12
 KEYS_IN_FLIGHT = 8
 LEASE_TTL_S = 2
@@ -64,16 +64,16 @@ class Traffic:
         """Runs puts, reads, deletes and transactions on the keys of randomly chosen prefixes."""
         random = self.random
         while True:
-            folder, kind = self.new_folder(), random.random()
+            folder, roll = self.new_folder(), random.random()
             key = self.key_of(folder)
             with contextlib.suppress(ClientError):
-                if kind < 0.35:
+                if roll < 0.35:
                     await client.put(key, self.new_value(), prev_kv=random.random() < 0.3)
-                elif kind < 0.55:
+                elif roll < 0.55:
                     await client.get(key, serializable=random.random() < 0.3)
-                elif kind < 0.65:
+                elif roll < 0.65:
                     await client.get(folder, prefix=True, limit=random.choice((0, 5)))
-                elif kind < 0.80:
+                elif roll < 0.80:
                     await client.delete(key, prev_kv=random.random() < 0.3)
                 else:
                     await self._compare_and_swap(client, folder, key)
@@ -82,10 +82,12 @@ class Traffic:
     async def _compare_and_swap(self, client: Client, folder: bytes, key: bytes) -> None:
         result = await client.get(key)
         revision = result.kvs[0].mod_revision if result.kvs else 0
-        other = next(candidate for candidate in iter(lambda: self.key_of(folder), b"") if candidate != key)
+        other_key = next(
+            candidate for candidate in iter(lambda: self.key_of(folder), b"") if candidate != key
+        )
         await client.txn(
             [Compare.mod_revision(key) == revision],
-            [Op.put(key, self.new_value()), Op.delete(other), Op.get(folder, prefix=True)],
+            [Op.put(key, self.new_value()), Op.delete(other_key), Op.get(folder, prefix=True)],
             [Op.get(key)],
         )
 
@@ -123,17 +125,17 @@ class Traffic:
         """Compacts at intervals, preferably at a revision that deletes a key, because stores have had bugs there."""
         while True:
             await asyncio.sleep(self.random.uniform(0.5, 3))
-            known = [
+            revisions = [
                 number
                 for number in range(self.compacted + 1, self.log.last + 1)
                 if number in self.log.revisions
             ]
-            deletes = [
-                number for number in known[-100:] if all(kv.deleted for kv in self.log.revisions[number])
+            delete_revisions = [
+                number for number in revisions[-100:] if all(kv.deleted for kv in self.log.revisions[number])
             ]
-            if not known:
+            if not revisions:
                 continue
-            revision = self.random.choice(deletes or known)
+            revision = self.random.choice(delete_revisions or revisions)
             with contextlib.suppress(ClientError):
                 await client.compact(revision, physical=self.random.random() < 0.3)
                 self.compacted = revision
@@ -157,7 +159,8 @@ class Traffic:
             await self.think()
 
     async def locks(self, client: Client) -> None:
-        """Competes for one lock. Later holders must have greater tokens, and only the holder may write."""
+        """Competes for one lock. Later holders must have greater fencing tokens, and only the holder may
+        write."""
         while True:
             with contextlib.suppress(ClientError, TimeoutError):
                 async with client.lock(self.prefix + b"lock", ttl_s=LEASE_TTL_S, timeout_s=5) as lock:

@@ -89,7 +89,7 @@ class _WatchCheck:
         if received.response.events:
             self.fail("end", "events in the cancellation")
         if not compact_revision:
-            return  # the client has cancelled it
+            return  # the client has canceled the watch
         if compact_revision <= self.next_revision:
             self.fail(
                 "compaction",
@@ -141,22 +141,22 @@ class _WatchCheck:
         self.next_revision = last + 1
         self.count += len(events)
 
-    def fail_difference(self, got: list[KeyValue], wanted: list[KeyValue]) -> None:
-        """Raises the Violation that explains why the events `got` differ from the events `wanted`."""
-        for kv in got:
-            if got.count(kv) > 1:
+    def fail_difference(self, actual: list[KeyValue], expected: list[KeyValue]) -> None:
+        """Raises the Violation that explains why the events `actual` differ from the events `expected`."""
+        for kv in actual:
+            if actual.count(kv) > 1:
                 self.fail("unique", f"{kv} twice")
-        ids = {(kv.mod_revision, kv.key) for kv in got}
-        missing = [kv for kv in wanted if (kv.mod_revision, kv.key) not in ids]
+        actual_ids = {(kv.mod_revision, kv.key) for kv in actual}
+        missing = [kv for kv in expected if (kv.mod_revision, kv.key) not in actual_ids]
         if missing:
-            partly = any(kv.mod_revision == missing[0].mod_revision for kv in got)
-            self.fail("atomic" if partly else "reliable", f"{missing[0]} is missing")
-        known = {(kv.mod_revision, kv.key) for kv in wanted}
-        extra = [kv for kv in got if (kv.mod_revision, kv.key) not in known]
+            is_partial = any(kv.mod_revision == missing[0].mod_revision for kv in actual)
+            self.fail("atomic" if is_partial else "reliable", f"{missing[0]} is missing")
+        expected_ids = {(kv.mod_revision, kv.key) for kv in expected}
+        extra = [kv for kv in actual if (kv.mod_revision, kv.key) not in expected_ids]
         if extra:
             self.fail("filter", f"{extra[0]}")
-        i = next(i for i, (one, other) in enumerate(zip(got, wanted, strict=True)) if one != other)
-        self.fail("content", f"{got[i]} instead of {wanted[i]}")
+        i = next(i for i, (one, other) in enumerate(zip(actual, expected, strict=True)) if one != other)
+        self.fail("content", f"{actual[i]} instead of {expected[i]}")
 
     def check_event(self, event: Event, kv: KeyValue, received: Received) -> None:
         if (event.type == Event.DELETE) != kv.deleted:

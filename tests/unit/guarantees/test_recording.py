@@ -40,7 +40,7 @@ async def record_calls(calls, *responses):
     """Makes the (method, request) calls with these responses, and returns the recording."""
     caller = FakeCaller(*responses)
     recording = Recording()
-    recording.follow(SimpleNamespace(caller=caller), "c")
+    recording.attach(SimpleNamespace(caller=caller), "c")
     for method, request in calls:
         with contextlib.suppress(OutcomeUnknown):
             await caller.write(method, request)
