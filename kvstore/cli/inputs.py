@@ -13,7 +13,7 @@ from kvstore.shared.text_files import DATA_BYTES_MAX, read_limited, too_large
 
 def read_input(file: str = "-") -> bytes:
     """Returns the contents of a file, or of standard input for "-". Raises CommandFailed."""
-    with _reported(file):
+    with _read_errors_reported(file):
         if file == "-":
             return read_limited(sys.stdin.buffer, DATA_BYTES_MAX)
         if os.path.getsize(file) > DATA_BYTES_MAX:
@@ -25,7 +25,7 @@ def read_input(file: str = "-") -> bytes:
 def input_lines(readline: Callable[[int], str]) -> Iterator[str]:
     """Yields the lines of standard input as they arrive. Raises CommandFailed if they are too long in total."""
     remaining = DATA_BYTES_MAX
-    with _reported("-"):
+    with _read_errors_reported("-"):
         while line := readline(remaining + 1):
             if (remaining := remaining - len(line)) < 0:
                 raise too_large(DATA_BYTES_MAX)
@@ -33,7 +33,7 @@ def input_lines(readline: Callable[[int], str]) -> Iterator[str]:
 
 
 @contextlib.contextmanager
-def _reported(file: str) -> Iterator[None]:
+def _read_errors_reported(file: str) -> Iterator[None]:
     try:
         yield
     except OSError as error:

@@ -112,14 +112,14 @@ INTERRUPTED_BY_SIGINT = 130
 """The exit status after Ctrl-C: 128 plus the number of the signal, as in a shell."""
 
 
-def _unavailable(name: str, failed: CommandFailed) -> click.Command:
-    """Returns a placeholder for a command, which accepts any arguments and raises `failed`."""
+def _unavailable(name: str, failure: CommandFailed) -> click.Command:
+    """Returns a placeholder for a command, which accepts any arguments and raises `failure`."""
 
     def fail() -> None:
-        raise failed
+        raise failure
 
     accept_anything = {"ignore_unknown_options": True, "allow_extra_args": True}
-    return click.Command(name, accept_anything, fail, help=failed.message, add_help_option=False)
+    return click.Command(name, accept_anything, fail, help=failure.message, add_help_option=False)
 
 
 class Root(CommandGroup):
@@ -137,8 +137,8 @@ class Root(CommandGroup):
             return super().get_command(ctx, cmd_name)
         try:
             require_platform(cmd_name)
-        except CommandFailed as failed:  # The module may not even be importable on this system.
-            return _unavailable(cmd_name, failed)
+        except CommandFailed as failure:  # The module may not even be importable on this system.
+            return _unavailable(cmd_name, failure)
         module = COMMANDS[cmd_name][0]
         with Importing():
             if importlib.util.find_spec(module) is None:
@@ -196,19 +196,21 @@ def options(context: click.Context) -> None:
 @click.pass_context
 def help_(context: click.Context, words: tuple[str, ...]) -> None:
     """Print the help of a command."""
-    inner: click.Context = context.find_root()
+    current_context: click.Context = context.find_root()
     for word in words:
-        command = inner.command
-        reserved: dict[str, click.Command] = getattr(command, "reserved", dict)()
-        if word in reserved:
-            name = f"{inner.info_name} {word}"
-            inner = click.Context(reserved[word], info_name=name, parent=inner.parent)
+        command = current_context.command
+        reserved_subcommands: dict[str, click.Command] = getattr(command, "reserved", dict)()
+        if word in reserved_subcommands:
+            name = f"{current_context.info_name} {word}"
+            current_context = click.Context(
+                reserved_subcommands[word], info_name=name, parent=current_context.parent
+            )
             continue
-        subcommand = command.get_command(inner, word) if isinstance(command, click.Group) else None
+        subcommand = command.get_command(current_context, word) if isinstance(command, click.Group) else None
         if subcommand is None:
             raise click.UsageError(f"unknown help topic {' '.join(words)!r}")
-        inner = click.Context(subcommand, info_name=word, parent=inner)
-    click.echo(inner.get_help())
+        current_context = click.Context(subcommand, info_name=word, parent=current_context)
+    click.echo(current_context.get_help())
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -218,15 +220,15 @@ def main(arguments: Sequence[str] | None = None) -> int:
         os.environ.setdefault("GRPC_VERBOSITY", "NONE")
     try:
         status = root.main(words, prog_name="kvctl", standalone_mode=False)
-    except CommandFailed as failed:
-        if failed.message is not None:
-            click.echo(f"Error: {failed.message}", err=True)
-        return failed.status
-    except click.NoSuchOption as unknown:
-        hint = f"; did you mean {unknown.possibilities[0]}?" if unknown.possibilities else ""
-        if unknown.option_name[1:].isdigit():
+    except CommandFailed as failure:
+        if failure.message is not None:
+            click.echo(f"Error: {failure.message}", err=True)
+        return failure.status
+    except click.NoSuchOption as unknown_flag:
+        hint = f"; did you mean {unknown_flag.possibilities[0]}?" if unknown_flag.possibilities else ""
+        if unknown_flag.option_name[1:].isdigit():
             hint = "; put -- before an argument that begins with -"
-        _print_usage_error(unknown, f"unknown flag: {unknown.option_name}{hint}")
+        _print_usage_error(unknown_flag, f"unknown flag: {unknown_flag.option_name}{hint}")
         return failures.ERROR
     except click.ClickException as usage_error:
         _print_usage_error(usage_error, usage_error.format_message())

@@ -1,6 +1,7 @@
 """The flags that all commands have in common, and the settings made from them.
 
-A flag overrides its environment variable, and KVCTL_* overrides ETCDCTL_*, and both override a context.
+From highest to lowest precedence, a setting comes from a flag, KVCTL_*, ETCDCTL_* or a context (a named set of
+connection settings in the configuration file).
 Importing the client takes most of kvctl's startup time, so this module imports the client only when a command needs it.
 """
 
@@ -126,20 +127,22 @@ class Settings:
     """The flag or environment variable that gave each setting, by parameter name."""
 
     def given(self) -> dict[str, str]:
-        """Returns the settings that a context can hold and that a flag or an environment variable gave."""
+        """Returns the settings that came from a flag or an environment variable, limited to those that a context can
+        store."""
         values = {**vars(self), "endpoints": ",".join(self.endpoints)}
         return {key: values[name] for key in FIELDS if (name := key.replace("-", "_")) in self.sources}
 
     def with_context(self) -> Settings:
-        """Returns the settings completed by the selected or current context, if one applies. Raises CommandFailed."""
+        """Returns the settings with the missing values filled in from the selected or current context, if one applies.
+        Raises CommandFailed."""
         if "context" in self.sources and not self.context:  # typically an unset variable in a script
             raise bad_arguments("--context is empty: `kvctl context list` shows the names")
         if self.sources.get("context", "").startswith("--"):
             # A leftover variable must not send `kvctl --context prod`, or that context's password, to another cluster.
-            ignored = {name for name in CONNECTION if self._variable(name)}
-            if ignored:
-                sources = {name: source for name, source in self.sources.items() if name not in ignored}
-                defaults = {name: getattr(Settings(), name) for name in ignored}
+            ignored_names = {name for name in CONNECTION if self._variable(name)}
+            if ignored_names:
+                sources = {name: source for name, source in self.sources.items() if name not in ignored_names}
+                defaults = {name: getattr(Settings(), name) for name in ignored_names}
                 return replace(self, sources=sources, **defaults).with_context()
         given = self.given()
         if self.discovery_srv:
@@ -264,8 +267,8 @@ class Settings:
                 return from_directory(self.certs_dir, insecure_skip_verify=self.insecure_skip_tls_verify)
             except ValueError as error:
                 raise CommandFailed(str(error)) from None
-        given = self.cacert or self.cert or self.key or not self.insecure_transport
-        if not given and not (self.insecure_skip_tls_verify and "https://" in ",".join(self.endpoints)):
+        wants_tls = self.cacert or self.cert or self.key or not self.insecure_transport
+        if not wants_tls and not (self.insecure_skip_tls_verify and "https://" in ",".join(self.endpoints)):
             return None
         return aio.Tls(self.cacert, self.cert, self.key, self.insecure_skip_tls_verify)
 
@@ -415,31 +418,31 @@ class _CommonFlags:
         split in two. As in Go, the last occurrence of a switch wins."""
         options = [param for param in self.params if isinstance(param, click.Option)]
         by_spelling = {spelling: option for option in options for spelling in option.opts}
-        kept: list[str] = []
+        remaining_arguments: list[str] = []
         values: dict[str, bool] = {}
         for position, argument in enumerate(arguments):
             if argument == "--":
-                kept += arguments[position:]
+                remaining_arguments += arguments[position:]
                 break
             spelling, equals, value = argument.partition("=")
             option = by_spelling.get(spelling)
             name = option.name or "" if option else ""
             if option is None or not equals:
                 values.pop(name, None)
-                kept.append(argument)
+                remaining_arguments.append(argument)
             elif option.is_flag:
                 try:
                     values[name] = parse_bool(value)
                 except ValueError as error:
                     raise click.BadParameter(f'"{value}" for "{spelling}": {error}') from None
             else:
-                kept += [argument] if spelling.startswith("--") else [spelling, value]
-        return kept, values
+                remaining_arguments += [argument] if spelling.startswith("--") else [spelling, value]
+        return remaining_arguments, values
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         try:
-            kept, values = self.parse_switches(args)
-            rest: list[str] = super().parse_args(ctx, kept)  # type: ignore[misc]
+            remaining_arguments, values = self.parse_switches(args)
+            rest: list[str] = super().parse_args(ctx, remaining_arguments)  # type: ignore[misc]
         except click.UsageError as error:
             error.ctx = error.ctx or ctx  # so that the error can suggest the command's --help
             raise
@@ -530,8 +533,8 @@ class CommandGroup(_CommonFlags, click.Group):
                 return super().resolve_command(ctx, [matches[0], *args[1:]])
             import difflib
 
-            similar = difflib.get_close_matches(args[0], self.list_commands(ctx), 1)
-            suggestion = self.other_names.get(args[0]) or "".join(similar)
+            similar_names = difflib.get_close_matches(args[0], self.list_commands(ctx), 1)
+            suggestion = self.other_names.get(args[0]) or "".join(similar_names)
             hint = f"; did you mean {suggestion}?" if suggestion else ""
             raise click.UsageError(f'unknown command "{args[0]}" for "{ctx.command_path}"{hint}', ctx)
         return super().resolve_command(ctx, args)
@@ -558,23 +561,23 @@ class CommandGroup(_CommonFlags, click.Group):
             _write_common_flags_hint(formatter)
 
 
-def takes(metavar: str, otherwise: str = "") -> Callable[[Callable[..., Result]], Callable[..., Result]]:
+def takes(metavar: str, count_error: str = "") -> Callable[[Callable[..., Result]], Callable[..., Result]]:
     """Returns a decorator for a command's function, which then receives Settings, one argument for each word of
-    `metavar`, and the flags by name. `otherwise` is the error message for the wrong number of arguments. If `otherwise`
-    is empty, the arguments are ignored."""
+    `metavar`, and the flags by name. `count_error` is the error message for the wrong number of arguments. If
+    `count_error` is empty, the arguments are ignored."""
 
     def decorate(function: Callable[..., Result]) -> Callable[..., Result]:
         @click.argument("arguments", nargs=-1, metavar=metavar)
         @click.pass_obj
         @functools.wraps(function)
-        def checked(settings: Settings, /, arguments: tuple[str, ...], **flags: Any) -> Result:
-            if not otherwise:
+        def run_command(settings: Settings, /, arguments: tuple[str, ...], **flags: Any) -> Result:
+            if not count_error:
                 arguments = ()
             elif len(arguments) != len(metavar.split()):
-                raise bad_arguments(otherwise)
+                raise bad_arguments(count_error)
             return function(settings, *arguments, **flags)
 
-        return checked
+        return run_command
 
     return decorate
 

@@ -48,7 +48,8 @@ def parse_preset(text: str) -> Preset:
                 prefixes = prefix(service), claims_prefix(service)
             except InvalidInstance as error:
                 raise bad_arguments(f'invalid preset "{text}": {error}') from None
-            # An announcer reads the claims of other services to report conflicts, and to let a route's owner go first.
+            # An announcer reads the claims of other services to report conflicts, and to let a route's previous owner
+            # claim the route first.
             return Preset(
                 role,
                 (

@@ -1,4 +1,5 @@
-"""kvctl's arguments, output and signals at the level of the process. Imports little, because the fast path uses it."""
+"""Process-level helpers for kvctl's arguments, output, signals and out-of-memory errors. The fast path uses this
+module, so it must import little."""
 
 from __future__ import annotations
 
@@ -45,7 +46,7 @@ def is_out_of_memory(error: BaseException | None) -> bool:
         return False
     if isinstance(error, MemoryError) or (isinstance(error, OSError) and error.errno == errno.ENOMEM):
         return True
-    # These symptoms have other causes too, so they count only under a limit.
+    # These symptoms have other causes too, so they count only if the process has a memory limit.
     is_symptom = isinstance(error, SystemError) or any(text in str(error) for text in _ALLOCATION_FAILURES)
     if is_symptom and _has_memory_limit():
         return True
@@ -76,7 +77,7 @@ def report_out_of_memory() -> int:
 def cannot_write(problem: OSError) -> int:
     """Reports a failure to write output, unless the reader exited as in `kvctl get | head`. Returns the exit status."""
     if not isinstance(problem, BrokenPipeError):
-        what = problem.filename or "cannot write the output"
-        print(f"Error: {what}: {problem.strerror or problem}", file=sys.stderr)
+        subject = problem.filename or "cannot write the output"
+        print(f"Error: {subject}: {problem.strerror or problem}", file=sys.stderr)
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # the flush at exit must not fail
     return 1

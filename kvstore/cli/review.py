@@ -127,8 +127,8 @@ def with_password(settings: Settings) -> Settings:
     return replace(settings, user=user, password=password) if password else settings
 
 
-def list_keys(heading: str, keys: Sequence[bytes], rest: str = "") -> None:
-    """Prints the first LISTED_KEYS keys below `heading`, in which {} stands for the total number of keys. `rest` is
+def list_keys(heading: str, keys: Sequence[bytes], hint: str = "") -> None:
+    """Prints the first LISTED_KEYS keys below `heading`, in which {} stands for the total number of keys. `hint` is
     text that tells the user where to find the remaining keys."""
     if not keys:
         return
@@ -137,7 +137,7 @@ def list_keys(heading: str, keys: Sequence[bytes], rest: str = "") -> None:
         *(f"  {abbreviated(key)}" for key in keys[:LISTED_KEYS]),
     ]
     if len(keys) > LISTED_KEYS:
-        lines.append(f"  and {len(keys) - LISTED_KEYS} more{rest}")
+        lines.append(f"  and {len(keys) - LISTED_KEYS} more{hint}")
     click.echo("\n".join(lines), err=True)
 
 

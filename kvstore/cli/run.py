@@ -65,7 +65,7 @@ def with_client(
         except ValueError as error:  # an endpoint that cannot be parsed
             raise CommandFailed(str(error)) from None
 
-    with _explained(settings, failing, status):
+    with _client_errors_explained(settings, failing, status):
         return asyncio.run(run())
 
 
@@ -81,10 +81,10 @@ def _report_background_error(loop: asyncio.AbstractEventLoop, context: dict[str,
 def variables(settings: Settings) -> list[str]:
     """Returns the settings as environment variables in etcdctl's format, for --debug. Passwords and tokens are hidden,
     because this output ends up in logs."""
-    return [f"ETCDCTL_{name.upper()}={_shown(name, settings)}" for name in sorted(NAMES)]
+    return [f"ETCDCTL_{name.upper()}={_setting_text(name, settings)}" for name in sorted(NAMES)]
 
 
-def _shown(name: str, settings: Settings) -> str:
+def _setting_text(name: str, settings: Settings) -> str:
     value = getattr(settings, f"{name}_s" if name in DURATIONS else name)
     if name in DURATIONS:
         return format_duration(value)
@@ -101,7 +101,7 @@ def _shown(name: str, settings: Settings) -> str:
 
 
 @contextlib.contextmanager
-def _explained(settings: Settings, failing: str, status: int) -> Iterator[None]:
+def _client_errors_explained(settings: Settings, failing: str, status: int) -> Iterator[None]:
     """Converts a ClientError in the block into CommandFailed."""
     try:
         yield
@@ -118,15 +118,15 @@ async def _reach(client: aio.Client, settings: Settings) -> None:
     NOTICE_AFTER_S."""
     import asyncio
 
-    reaching = asyncio.ensure_future(client.caller.reach(min(settings.command_timeout_s, MAX_START_WAIT_S)))
+    reach_task = asyncio.ensure_future(client.caller.reach(min(settings.command_timeout_s, MAX_START_WAIT_S)))
     try:
-        done, _ = await asyncio.wait((reaching,), timeout=NOTICE_AFTER_S if sys.stderr.isatty() else None)
+        done, _ = await asyncio.wait((reach_task,), timeout=NOTICE_AFTER_S if sys.stderr.isatty() else None)
         if not done:
             click.echo(f"waiting for a server at {', '.join(settings.endpoints)} ...", err=True)
-        await reaching
+        await reach_task
     finally:
         # Otherwise, after Ctrl-C, the task fails with an unretrieved exception when the client closes.
-        reaching.cancel()
+        reach_task.cancel()
 
 
 def ask(
@@ -143,7 +143,7 @@ def ask(
     With `leader`, a member that knows no leader rejects the request. See with_client() for `failing` and `status`."""
     settings.check_format()
     for endpoint in settings.plain_endpoints():
-        with _explained(settings, failing, status):
+        with _client_errors_explained(settings, failing, status):
             response = _one_call(settings, endpoint, method, request, write=write, leader=leader)
         if response is not None:
             return response
@@ -165,9 +165,9 @@ def _one_call(
     write: bool,
     leader: bool,
 ) -> Response | None:
-    """Sends the request without an event loop or TLS, because importing them takes half the run time of a short
-    command. Returns None if the request must be retried with the full client, and raises ClientError if a retry would
-    not help."""
+    """Sends the request without an event loop or TLS, because importing asyncio and ssl takes half the run time of a
+    short command. Returns None if the request must be retried with the full client, and raises ClientError if a retry
+    would not help."""
     from google.protobuf.message import DecodeError
 
     host, _, port = endpoint.target.rpartition(":")
@@ -179,10 +179,10 @@ def _one_call(
         return method.response.FromString(payload)
     except Unusual:
         return None
-    except Failed as failed:
+    except Failed as failure:
         from kvstore.client.rpc.permissions import advise
 
-        raise advise(failed.error, method.path, request) from None
+        raise advise(failure.error, method.path, request) from None
     except DecodeError as error:
         raise (aio.OutcomeUnknown if write else aio.ClientError)(
             f"the response cannot be read: {error}"

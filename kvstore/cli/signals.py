@@ -1,5 +1,5 @@
-"""Stop signals: as an asyncio event for commands that run until they are stopped, and as an exception for commands
-that must clean up."""
+"""Handles the signals that stop kvctl. stopping() turns them into an asyncio event, for commands that run until they
+are stopped. interruptible() turns them into an exception, for commands that must clean up."""
 
 from __future__ import annotations
 
@@ -73,14 +73,14 @@ async def until_any(task: asyncio.Task[Any] | Coroutine[Any, Any, Any], *events:
     """Runs the task until it finishes or one of the events is set. Returns whether the task finished, and propagates
     its exception."""
     main = asyncio.ensure_future(task)
-    others = [asyncio.ensure_future(event.wait()) for event in events]
+    event_waiters = [asyncio.ensure_future(event.wait()) for event in events]
     try:
-        await asyncio.wait((main, *others), return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait((main, *event_waiters), return_when=asyncio.FIRST_COMPLETED)
         if not main.done():
             return False
         main.result()
         return True
     finally:
-        for pending in (main, *others):
+        for pending in (main, *event_waiters):
             pending.cancel()
-        await asyncio.gather(main, *others, return_exceptions=True)
+        await asyncio.gather(main, *event_waiters, return_exceptions=True)

@@ -104,7 +104,7 @@ def human_bytes(count: int) -> str:
 _LITERAL_PART = re.compile(
     r"[^\\]+|\\(?:[abfnrtv\\\"]|x[0-9a-fA-F]{2}|[0-3][0-7]{2}|u[0-9a-fA-F]{4}|U[0-9a-fA-F]{8})"
 )
-_NAMED = {name[1]: character for character, name in _ESCAPES.items()}
+_CHARACTER_BY_ESCAPE = {name[1]: character for character, name in _ESCAPES.items()}
 
 
 def _unescaped(part: str) -> bytes:
@@ -119,7 +119,7 @@ def _unescaped(part: str) -> bytes:
         if number > 0x10FFFF or 0xD800 <= number < 0xE000:
             raise ValueError(f"{part} is not a character")
         return chr(number).encode()
-    return _NAMED[kind].encode() if kind in _NAMED else bytes((int(part[1:], 8),))
+    return _CHARACTER_BY_ESCAPE[kind].encode() if kind in _CHARACTER_BY_ESCAPE else bytes((int(part[1:], 8),))
 
 
 def _quoted(character: str) -> str:

@@ -32,7 +32,7 @@ def parse_time_ms(text: str, now_ms: int) -> int:
             return max(1, now_ms - parse_duration_ns(word.removesuffix(" ago")) // 10**6)
     try:
         moment = _moment(word.upper(), _EPOCH + now_ms * _MILLISECOND)
-        # The two folds differ for a local time that is skipped or repeated by daylight saving time.
+        # fold=0 and fold=1 give different results if daylight saving time skips or repeats this local time.
         candidates = {(moment.replace(fold=fold).astimezone(UTC) - _EPOCH) // _MILLISECOND for fold in (0, 1)}
     except (ValueError, OverflowError):
         raise ValueError(

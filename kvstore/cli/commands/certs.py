@@ -62,8 +62,8 @@ ca_valid_for_option = _validity("--valid-for", CA_VALIDITY, "the CA")
 
 
 def in_directory(function: Callable[..., None], *, connects: bool = False) -> Callable[..., None]:
-    """Adds --dir to a command, whose function receives a Directory, and turns its errors into one line. `connects` says
-    that the command also connects to the cluster."""
+    """Adds --dir to a command, passes its value to `function` as a Directory, and converts the function's
+    errors to CommandFailed. `connects` says that the command also connects to the cluster."""
 
     @click.option(
         "--dir", "path", default="certs", show_default=True, metavar="DIR", help="Directory of the CA."
@@ -138,14 +138,14 @@ def init(
 
     Each argument is one member. Its URLs use the first HOST, and its certificate is valid for every HOST.
     """
-    ports, parsed = Ports(client_port, peer_port), parse_members(members)
-    _report("Created", directory, create_cluster(directory, parsed, ports, valid_for, ca_valid_for))
-    urls = endpoints(ports, {member.name: ports.peer_url(member) for member in parsed})
-    root = shlex.quote(str(directory.holder("client", "root").path.absolute()))
+    ports, parsed_members = Ports(client_port, peer_port), parse_members(members)
+    _report("Created", directory, create_cluster(directory, parsed_members, ports, valid_for, ca_valid_for))
+    urls = endpoints(ports, {member.name: ports.peer_url(member) for member in parsed_members})
+    root_dir = shlex.quote(str(directory.holder("client", "root").path.absolute()))
     click.echo(
         f"\nKeep {directory.path / 'ca.key'} private. Copy each member's directory to {INSTALLED_AT} on its host,\n"
         "owned by the user kvstore, and start kvstore.service. Then enable authentication:\n\n"
-        f"  export KVCTL_CERTS_DIR={root} KVCTL_ENDPOINTS={shlex.quote(urls)}\n"
+        f"  export KVCTL_CERTS_DIR={root_dir} KVCTL_ENDPOINTS={shlex.quote(urls)}\n"
         "  kvctl user add root --no-password\n"
         "  kvctl auth enable"
     )

@@ -53,8 +53,8 @@ def revoke(directory: Directory, names: Sequence[str], keep_current: bool, reapp
         raise bad_arguments("no name is given: expected a user or members/NAME")
     settings: Settings = click.get_current_context().obj
     directory.authority()
-    planned = revocation.plan(directory, names, keeps_current=keep_current)
-    revocations = directory.ledger().revocations() | planned
+    new_revocations = revocation.plan(directory, names, keeps_current=keep_current)
+    revocations = directory.ledger().revocations() | new_revocations
     if not revocations:
         raise CertsError(f"{directory.path} has no record of a revocation")
 
@@ -62,12 +62,13 @@ def revoke(directory: Directory, names: Sequence[str], keep_current: bool, reapp
         members = await _ask_members(client)
         _check_cluster(directory, members)
         _check_lockout(settings, members, revocations)
-        # The cluster changes first, so that a rejected command leaves the files alone.
-        existing = (await client.caller.read(methods.ROLE_LIST, pb.AuthRoleListRequest())).roles
+        # The cluster stores each revocation as a role with a special name. The roles are added before the
+        # files change, so that a rejected command leaves the files unchanged.
+        existing_roles = (await client.caller.read(methods.ROLE_LIST, pb.AuthRoleListRequest())).roles
         for label, until_s in revocations.items():
-            if (role := revocation_role(label, until_s)) not in existing:
+            if (role := revocation_role(label, until_s)) not in existing_roles:
                 await client.caller.write(methods.ROLE_ADD, pb.AuthRoleAddRequest(name=role))
-        revocation.record(directory, planned, keeps_current=keep_current)
+        revocation.record(directory, new_revocations, keeps_current=keep_current)
         return await _unconfirmed(client, revocations, settings.command_timeout_s)
 
     if unconfirmed := with_client(settings, send_revocations):
@@ -78,9 +79,9 @@ def revoke(directory: Directory, names: Sequence[str], keep_current: bool, reapp
         )
     if reapply:
         click.echo(f"Every member enforces the revocations of {', '.join(revocations)}")
-    for label in planned:
-        which = "the certificates for the earlier keys" if keep_current else "all certificates"
-        click.echo(f"Revoked {which} of {label} on every member")
+    for label in new_revocations:
+        scope = "the certificates for the earlier keys" if keep_current else "all certificates"
+        click.echo(f"Revoked {scope} of {label} on every member")
 
 
 def _check_cluster(directory: Directory, members: Sequence[MemberState]) -> None:
@@ -107,13 +108,13 @@ def _check_lockout(
                 f"`kvctl certs renew {label} --new-key`, and then, with the new certificate, "
                 f"`kvctl certs revoke {label} --keep-current`"
             )
-    responding = [other for other in members if not other.error]
+    responding_members = [other for other in members if not other.error]
     for member in members:
         labels = [
             label_of(leaf) for leaf in member.leaf_certificates if revocation.is_revoked(leaf, revocations)
         ]
         if member.error:  # Its certificate is unknown, so any new revocation of its name may cover it.
-            new_labels = {label for other in responding for label in other.lacks(revocations)}
+            new_labels = {label for other in responding_members for label in other.lacks(revocations)}
             labels = [label for label in new_labels if label == f"members/{member.name}"]
         if labels:
             raise CertsError(
@@ -125,18 +126,18 @@ def _check_lockout(
 async def _unconfirmed(
     client: aio.Client, revocations: Mapping[str, int], timeout_s: float
 ) -> list[MemberState]:
-    """Returns the members that do not enforce the revocations in time. A member that has never started is left out,
-    because it serves no request before it has the cluster's data."""
+    """Returns the members that still do not enforce the revocations after `timeout_s`. A member that has
+    never started is left out, because it serves no request before it has the cluster's data."""
     clock = asyncio.get_running_loop().time
     deadline = clock() + timeout_s
     while True:
-        waiting = [
+        lagging_members = [
             member
             for member in await _ask_members(client)
             if member.has_started and member.lacks(revocations)
         ]
-        if not waiting or clock() >= deadline:
-            return waiting
+        if not lagging_members or clock() >= deadline:
+            return lagging_members
         await asyncio.sleep(POLL_S)
 
 
@@ -151,8 +152,8 @@ def status(directory: Directory) -> None:
     context = click.get_current_context()
     settings: Settings = context.obj
     printer = settings.printer(table=True, fields=False, protobuf=False)
-    is_compared = directory.has_ca or context.get_parameter_source("path") is not ParameterSource.DEFAULT
-    if is_compared:
+    compares_with_ca = directory.has_ca or context.get_parameter_source("path") is not ParameterSource.DEFAULT
+    if compares_with_ca:
         directory.trusted()
     members = with_client(settings, _ask_members)
     records = [
@@ -172,29 +173,29 @@ def status(directory: Directory) -> None:
         for record in records
     ]
     write(printer.rows(("Member", "Address", "Expires", "Trusts", "Revoked"), rows, records))
-    problems, warnings = live.findings(members, directory if is_compared else None, datetime.now(UTC))
+    problems, warnings = live.findings(members, directory if compares_with_ca else None, datetime.now(UTC))
     for text in warnings:
         click.echo(f"Warning: {text}", err=True)
     if problems:
         raise CommandFailed("\nError: ".join(problems))
     summary = f"All members agree with {directory.path}."
-    if not is_compared:
+    if not compares_with_ca:
         summary = f"All members agree. They were not compared with a CA, because {directory.path} has none."
     elif (directory.path / CA_KEY).exists() and (stage := rotation.next_stage(directory)) != "start":
-        done = "start" if stage == "reissue" else "reissue"
+        completed_stage = "start" if stage == "reissue" else "reissue"
         summary += (
-            f" They have completed the stage `{done}`. When all clients have their copy, "
+            f" They have completed the stage `{completed_stage}`. When all clients have their copy, "
             f"run `kvctl certs rotate-ca {stage}`."
         )
     click.echo(summary, err=True)
 
 
 async def _ask_members(client: aio.Client) -> list[MemberState]:
-    listed = None
+    member_list = None
     with contextlib.suppress(aio.NoLeader, aio.RequestTimeout):  # mismatched CAs can prevent a quorum
-        listed = await members_of(client, timeout_s=LEADER_WITHIN_S)
-    listed = listed or await members_of(client, linearizable=False)
-    states = await asyncio.gather(*(_ask_member(client, member) for member in listed.members))
+        member_list = await members_of(client, timeout_s=LEADER_WITHIN_S)
+    member_list = member_list or await members_of(client, linearizable=False)
+    states = await asyncio.gather(*(_ask_member(client, member) for member in member_list.members))
     return sorted(states, key=lambda member: member.address)
 
 

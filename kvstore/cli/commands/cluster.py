@@ -110,8 +110,8 @@ def alarm_disarm(settings: Settings) -> None:
 
     async def disarm_all(client: aio.Client) -> pb.AlarmResponse:
         disarmed = pb.AlarmResponse()
-        raised = await client.caller.read(methods.ALARM, pb.AlarmRequest(action="GET"))
-        for active in raised.alarms:
+        active_alarms = await client.caller.read(methods.ALARM, pb.AlarmRequest(action="GET"))
+        for active in active_alarms.alarms:
             request = pb.AlarmRequest(action="DEACTIVATE", memberID=active.memberID, alarm=active.alarm)
             disarmed.alarms.extend((await client.caller.write(methods.ALARM, request)).alarms)
         return disarmed
@@ -142,7 +142,7 @@ def defrag(settings: Settings, cluster: bool, data_dir: str) -> None:
     timeout_s = DEFRAG_TIMEOUT_S if is_default else settings.command_timeout_s
 
     async def one_by_one(client: aio.Client) -> bool:
-        complete, request = True, pb.DefragmentRequest()
+        all_succeeded, request = True, pb.DefragmentRequest()
         for target in await _targets(client, cluster):
             if sys.stderr.isatty():
                 click.echo(f"defragmenting {target.name} ...", err=True)
@@ -152,12 +152,12 @@ def defrag(settings: Settings, cluster: bool, data_dir: str) -> None:
             except aio.ClientError as error:
                 if error.message == WRONG_LOGIN:
                     raise
-                complete = False
+                all_succeeded = False
                 reason = _error_text(error, replace(settings, command_timeout_s=timeout_s))
                 click.echo(f"Failed to defragment etcd member[{target.name}] ({reason})", err=True)
             else:
                 click.echo(f"Finished defragmenting etcd member[{target.name}]")
-        return complete
+        return all_succeeded
 
     if not with_client(settings, one_by_one, anyway=True):
         raise CommandFailed(None, ERROR)
@@ -195,8 +195,8 @@ def _downgrade(settings: Settings, action: Any, version: str) -> None:
     printer = settings.printer(fields=False)
     request = pb.DowngradeRequest(action=action, version=version)
     response: pb.DowngradeResponse = ask(settings, methods.DOWNGRADE, request)
-    done = f"Downgrade {action.lower()} success, cluster version {response.version}"
-    write(printer.reply(response, done))
+    message = f"Downgrade {action.lower()} success, cluster version {response.version}"
+    write(printer.reply(response, message))
 
 
 def _version(arguments: tuple[str, ...]) -> str:
@@ -226,7 +226,7 @@ def _ask_each(
     cluster: bool,
     query: Callable[[At, Endpoint], Awaitable[Result]],
     render: Callable[[list[Result]], bytes],
-    failing: str,
+    error_prefix: str,
 ) -> list[Result]:
     """Queries all servers concurrently, and prints their responses in the order of the servers. In the simple format,
     the lines of slow servers are printed last. Errors go to stderr, and cause CommandFailed at the end."""
@@ -241,7 +241,7 @@ def _ask_each(
         except aio.ClientError as error:
             if error.message == WRONG_LOGIN:
                 raise
-            click.echo(f"{failing} {target.name} ({_error_text(error, settings)})", err=True)
+            click.echo(f"{error_prefix} {target.name} ({_error_text(error, settings)})", err=True)
             return None
 
     async def query_all(client: aio.Client) -> tuple[list[Result], bool]:
@@ -250,14 +250,14 @@ def _ask_each(
         targets = await _targets(client, cluster)
         tasks = [asyncio.ensure_future(query_one(client, target)) for target in targets]
         await asyncio.wait(tasks, timeout=SLOW_AFTER_S)
-        slow = [task for task in tasks if not task.done()]
-        if slow and sys.stderr.isatty():
-            names = [target.name for target, task in zip(targets, tasks, strict=True) if task in slow]
+        slow_tasks = [task for task in tasks if not task.done()]
+        if slow_tasks and sys.stderr.isatty():
+            names = [target.name for target, task in zip(targets, tasks, strict=True) if task in slow_tasks]
             click.echo(f"waiting for {', '.join(names)} ...", err=True)
-        finished = [task for task in tasks if task not in slow]
+        finished_tasks = [task for task in tasks if task not in slow_tasks]
         results: list[Result] = []
-        for part in (finished, slow) if settings.write_out == "simple" else (tasks,):
-            responses = await asyncio.gather(*part)
+        for task_group in (finished_tasks, slow_tasks) if settings.write_out == "simple" else (tasks,):
+            responses = await asyncio.gather(*task_group)
             successful = [result for result in responses if result is not None]
             write(render(successful))
             results += successful
@@ -275,11 +275,11 @@ async def _targets(client: aio.Client, cluster: bool) -> Sequence[Endpoint]:
         return client.caller.choice.endpoints
     try:
         limit_s = min(LEADER_WITHIN_S, client.caller.settings.timeout_s)
-        listed = await members_of(client, timeout_s=limit_s)
+        member_list = await members_of(client, timeout_s=limit_s)
     except (aio.NoLeader, aio.RequestTimeout):
         # These commands are used to diagnose a missing leader, so any member's list is good enough.
-        listed = await members_of(client, linearizable=False)
-    return parse_endpoints([url for member in listed.members for url in member.clientURLs])
+        member_list = await members_of(client, linearizable=False)
+    return parse_endpoints([url for member in member_list.members for url in member.clientURLs])
 
 
 def _error_text(error: aio.ClientError, settings: Settings) -> str:

@@ -41,16 +41,18 @@ def context_list(settings: Settings) -> None:
     settings.printer(table=True, fields=False, protobuf=False)
     with _value_errors_reported():
         file = contexts.load(location(os.environ))
-    visible = {name: contexts.split_login(fields) for name, fields in file.contexts.items()}
-    for fields in visible.values():
+    public_contexts = {name: contexts.split_login(fields) for name, fields in file.contexts.items()}
+    for fields in public_contexts.values():
         fields.pop("password", None)
     if settings.write_out == "json":
-        click.echo(json.dumps({"file": file.path, "current-context": file.current, "contexts": visible}))
-    elif not visible:
+        click.echo(
+            json.dumps({"file": file.path, "current-context": file.current, "contexts": public_contexts})
+        )
+    elif not public_contexts:
         click.echo(f"no contexts in {file.path}; create one with `kvctl context set`", err=True)
     else:
         rows: list[tuple[str, ...]] = [HEADER]
-        for name, fields in visible.items():
+        for name, fields in public_contexts.items():
             files = ",".join(fields[key] for key in PATHS if fields.get(key))
             rows.append(
                 ("*" * (name == file.current), name, fields["endpoints"], fields.get("user", ""), files)
@@ -77,38 +79,42 @@ def context_set(settings: Settings, name: str) -> None:
     flags = [source[2:] for source in settings.sources.values() if source.startswith("--")]
     if unsupported := [flag for flag in flags if flag not in FIELDS]:
         raise bad_arguments(f"a context cannot store --{unsupported[0]}; it stores --{', --'.join(FIELDS)}")
-    given = contexts.split_login({key: value for key, value in settings.given().items() if key in flags})
-    for key in given.keys() & PATHS:
-        if given[key]:
-            given[key] = os.path.abspath(os.path.expanduser(given[key]))
-            if not os.path.exists(given[key]):
-                raise CommandFailed(f"--{key} {given[key]}: no such file or directory")
+    given_fields = contexts.split_login(
+        {key: value for key, value in settings.given().items() if key in flags}
+    )
+    for key in given_fields.keys() & PATHS:
+        if given_fields[key]:
+            given_fields[key] = os.path.abspath(os.path.expanduser(given_fields[key]))
+            if not os.path.exists(given_fields[key]):
+                raise CommandFailed(f"--{key} {given_fields[key]}: no such file or directory")
     with _edited() as file:
-        old = contexts.split_login(file.contexts.get(name, {}))
-        fields = file.contexts[name] = _changed(old, given)
+        old_fields = contexts.split_login(file.contexts.get(name, {}))
+        fields = file.contexts[name] = _changed(old_fields, given_fields)
         if "endpoints" not in fields:
             raise bad_arguments(f'context "{name}" needs --endpoints HOST:PORT')
         contexts.check(fields)
-        if given.get("certs-dir"):
+        if given_fields.get("certs-dir"):
             from kvstore.client.tls import from_directory
 
-            from_directory(given["certs-dir"])
-    verb = "unchanged" if fields == old else "updated" if old else "created"
+            from_directory(given_fields["certs-dir"])
+    verb = "unchanged" if fields == old_fields else "updated" if old_fields else "created"
     click.echo(f'Context "{name}" {verb} in {file.path}')
-    if old.get("password") and "password" not in fields and "password" not in given:
-        click.echo(f'Removed the stored password, which belonged to user "{old.get("user", "")}"', err=True)
+    if old_fields.get("password") and "password" not in fields and "password" not in given_fields:
+        click.echo(
+            f'Removed the stored password, which belonged to user "{old_fields.get("user", "")}"', err=True
+        )
 
 
 def _changed(old: dict[str, str], given: dict[str, str]) -> dict[str, str]:
     """Returns a context with the given settings, and without the old settings that they replace."""
-    replaced: list[str] = []
+    replaced_keys: list[str] = []
     if given.get("certs-dir"):
-        replaced += TLS_FILES
+        replaced_keys += TLS_FILES
     elif given.keys() & TLS_FILES and "certs-dir" not in given:
         old = contexts.with_separate_files(old)
     if given.get("user", old.get("user")) != old.get("user"):
-        replaced.append("password")
-    merged = {key: value for key, value in old.items() if key not in replaced} | given
+        replaced_keys.append("password")
+    merged = {key: value for key, value in old.items() if key not in replaced_keys} | given
     return {key: merged[key] for key in FIELDS if merged.get(key)}
 
 
@@ -161,7 +167,7 @@ def _value_errors_reported() -> Iterator[None]:
 def _edited() -> Iterator[ConfigFile]:
     """Yields the contents of the configuration file, and saves them if the block succeeds."""
     path = location(os.environ)
-    target = os.path.realpath(path)  # keeps a symbolic link into a repository of dotfiles
+    target = os.path.realpath(path)  # if the file is a symbolic link, replace its target and not the link
     if os.path.exists(target) and not os.path.isfile(target):
         raise CommandFailed(
             f"cannot write {path}: it is not a regular file; set KVCTL_CONFIG to the path of a file"
@@ -178,7 +184,8 @@ def _edited() -> Iterator[ConfigFile]:
 
 @contextlib.contextmanager
 def _locked(directory: str) -> Iterator[None]:
-    """Keeps concurrent commands from losing each other's changes. Windows cannot lock a directory."""
+    """Keeps concurrent commands from losing each other's changes. On Windows, which cannot lock a directory,
+    it does nothing."""
     with contextlib.ExitStack() as stack:
         if sys.platform != "win32":
             import fcntl
@@ -196,13 +203,13 @@ def _save(file: ConfigFile, target: str) -> None:
     text = yaml.safe_dump(
         {key: value for key, value in document.items() if value}, sort_keys=False, width=2**20
     )
-    descriptor, temporary = tempfile.mkstemp(dir=os.path.dirname(target), prefix=".config-")
+    descriptor, temp_path = tempfile.mkstemp(dir=os.path.dirname(target), prefix=".config-")
     try:
         with open(descriptor, "w", encoding="utf-8") as stream:
             stream.write(text)
             stream.flush()
             os.fsync(descriptor)
-        os.replace(temporary, target)
+        os.replace(temp_path, target)
     except BaseException:
-        os.unlink(temporary)
+        os.unlink(temp_path)
         raise

@@ -110,50 +110,55 @@ def _change_host(
     the systemctl command with which the user then starts the member."""
     (new,) = parse_members([new_text])
     directory.authority()
-    is_up = growth.belongs_to_up(directory)
-    if is_up and has_default_validity():
+    is_from_kvctl_up = growth.belongs_to_up(directory)
+    if is_from_kvctl_up and has_default_validity():
         valid_for = VALIDITY
 
     async def change_membership(client: aio.Client) -> tuple[Ports, list[Peer], str]:
-        listed = await members_of(client)
-        ports, peers = _read_members(directory, listed)
+        member_list = await members_of(client)
+        ports, peers = _read_members(directory, member_list)
         url = ports.peer_url(new)
         old = next((peer for peer in peers if old_text in (peer.name, f"{peer.id:x}", _host(peer.url))), None)
         others = [peer for peer in peers if peer != old]
-        added = next((peer for peer in others if peer.url == url), None)
+        peer_at_new_url = next((peer for peer in others if peer.url == url), None)
         old_name = old.name if old else old_text
-        # An interrupted command has left a member that has not started, or a directory for the old address.
-        is_repeated = added is not None and (
+        # After an interrupted run, the cluster already has the new URL. An interrupted `add` or `replace`
+        # leaves a member that has not started, and an interrupted `move` leaves the old member's directory.
+        is_rerun = peer_at_new_url is not None and (
             old is None and directory.holder("member", old_text).path.exists()
             if change is _move
-            else not added.has_started
+            else not peer_at_new_url.has_started
         )
-        if not is_repeated:
+        if not is_rerun:
             if old_text and old is None:
-                known = ", ".join(peer.name for peer in peers)
-                raise CertsError(f'the cluster has no member "{old_text}"; its members are {known}')
-            if conflicting := next((peer for peer in others if peer == added or peer.name == new.name), None):
+                peer_names = ", ".join(peer.name for peer in peers)
+                raise CertsError(f'the cluster has no member "{old_text}"; its members are {peer_names}')
+            if conflicting := next(
+                (peer for peer in others if peer == peer_at_new_url or peer.name == new.name), None
+            ):
                 raise CertsError(
                     f"{conflicting.name} is already a member at {conflicting.url}: if it has lost its data, "
                     f"run `kvctl host replace {conflicting.name} {new_text}`"
                 )
-            if is_up and change is _add:
+            if is_from_kvctl_up and change is _add:
                 await growth.check_add(
-                    client, [client_url for peer in listed.members for client_url in peer.clientURLs], new
+                    client,
+                    [client_url for peer in member_list.members for client_url in peer.clientURLs],
+                    new,
                 )
-            elif is_up and old is not None:
+            elif is_from_kvctl_up and old is not None:
                 await growth.check_move(old.url, new)
             await change(client, url, old)
-        return ports, [peer for peer in others if peer != added], old_name
+        return ports, [peer for peer in others if peer != peer_at_new_url], old_name
 
-    ports, remaining, old_name = with_client(click.get_current_context().obj, change_membership)
-    peers = {peer.name: peer.url for peer in remaining} | {new.name: ports.peer_url(new)}
+    ports, other_peers, old_name = with_client(click.get_current_context().obj, change_membership)
+    peers = {peer.name: peer.url for peer in other_peers} | {new.name: ports.peer_url(new)}
     shutil.rmtree(directory.holder("member", new.name).path, ignore_errors=True)
     create_members(directory, [new], valid_for, (ports, peers))
     if old_name not in ("", new.name):
         shutil.rmtree(directory.holder("member", old_name).path, ignore_errors=True)
     settings_files.update_membership(directory, ports, peers)
-    if is_up:
+    if is_from_kvctl_up:
         growth.print_next_steps(directory, new, is_new=change is _add)
     else:
         _print_next_steps(directory, new, verb, settings_files.endpoints(ports, peers))
@@ -161,14 +166,14 @@ def _change_host(
         click.echo(f"If others may get the old host's disk, run `kvctl certs revoke members/{old_name}`.")
 
 
-def _read_members(directory: Directory, listed: pb.MemberListResponse) -> tuple[Ports, list[Peer]]:
+def _read_members(directory: Directory, member_list: pb.MemberListResponse) -> tuple[Ports, list[Peer]]:
     """Returns the cluster's ports and members. A member's name is taken from its directory, because a member that has
     not started has no name yet. Raises CertsError if the directory belongs to another cluster."""
     names = {
         settings.get("ETCD_INITIAL_ADVERTISE_PEER_URLS"): holder.path.name
         for holder, settings in settings_files.members(directory).items()
     }
-    started = next(member for member in listed.members if member.clientURLs)
+    started_member = next(member for member in member_list.members if member.clientURLs)
     peers = [
         Peer(
             member.ID,
@@ -176,7 +181,7 @@ def _read_members(directory: Directory, listed: pb.MemberListResponse) -> tuple[
             member.peerURLs[0],
             bool(member.name),
         )
-        for member in listed.members
+        for member in member_list.members
     ]
     directories = {holder.path.name for holder in directory.holders() if holder.kind == "member"}
     if not any(peer.url.startswith("https:") and peer.name in directories for peer in peers):
@@ -184,7 +189,9 @@ def _read_members(directory: Directory, listed: pb.MemberListResponse) -> tuple[
             f"{directory.path} has no directory for any member at these endpoints: pass this cluster's directory with "
             "--dir, or use `kvctl member` if its certificates do not come from `kvctl certs`"
         )
-    client_port, peer_port = (urlsplit(urls[0]).port for urls in (started.clientURLs, started.peerURLs))
+    client_port, peer_port = (
+        urlsplit(urls[0]).port for urls in (started_member.clientURLs, started_member.peerURLs)
+    )
     return Ports(client_port or 2379, peer_port or 2380), peers
 
 

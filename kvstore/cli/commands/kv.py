@@ -70,10 +70,10 @@ def _read(settings: Settings, request: pb.RangeRequest) -> pb.RangeResponse:
     """Reads a range in one response, or in chunks if that response does not fit into the member's memory."""
     try:
         return ask(settings, methods.RANGE, request, write=False, leader=not request.serializable)
-    except CommandFailed as failed:
+    except CommandFailed as failure:
         from kvstore.client.rpc.paging import RESPONSE_TOO_LARGE
 
-        if not (failed.message or "").startswith(RESPONSE_TOO_LARGE):
+        if not (failure.message or "").startswith(RESPONSE_TOO_LARGE):
             raise
     return _streamed(settings, request)
 

@@ -56,11 +56,11 @@ def lock(settings: Settings, arguments: tuple[str, ...], ttl: int, stop_on_loss:
     printer = settings.printer()
 
     async def hold(client: aio.Client) -> int:
-        async with stopping() as stop, _held(client.lock(arguments[0], ttl_s=ttl), stop) as lock:
+        async with stopping() as stop, _acquired(client.lock(arguments[0], ttl_s=ttl), stop) as lock:
             if len(arguments) > 1:
                 return await _run(arguments[1:], lock, stop, stop_on_loss)
             await _show(client, lock, printer)
-            await _hold(lock, stop)
+            await _hold_until_stopped(lock, stop)
             return 0
 
     return with_client(settings, hold)
@@ -91,15 +91,15 @@ def elect(settings: Settings, arguments: tuple[str, ...], listen: bool) -> None:
 
     async def campaign(client: aio.Client) -> None:
         leadership = client.leadership(*arguments, ttl_s=ELECTION_TTL_S)
-        async with stopping() as stop, _held(leadership, stop):
+        async with stopping() as stop, _acquired(leadership, stop):
             await _show(client, leadership, printer)
-            await _hold(leadership, stop)
+            await _hold_until_stopped(leadership, stop)
 
     with_client(settings, campaign)
 
 
 @contextlib.asynccontextmanager
-async def _held(lock: aio.Leased, stop: asyncio.Event) -> AsyncIterator[aio.Leased]:
+async def _acquired(lock: aio.Leased, stop: asyncio.Event) -> AsyncIterator[aio.Leased]:
     """Waits until the lock is acquired or the election won. Fails if kvctl is stopped or the lease expires first."""
     try:
         if not await until_any(lock.acquire(), stop):
@@ -120,7 +120,7 @@ async def _show(client: aio.Client, lock: aio.Leased, printer: output.Printer) -
     write(printer.get(response))
 
 
-async def _hold(lock: aio.Leased, stop: asyncio.Event) -> None:
+async def _hold_until_stopped(lock: aio.Leased, stop: asyncio.Event) -> None:
     """Keeps the lock until kvctl is stopped. Fails if the lease expires first."""
     if await until_any(lock.wait_lost(), stop):
         raise CommandFailed("session expired")
@@ -128,7 +128,8 @@ async def _hold(lock: aio.Leased, stop: asyncio.Event) -> None:
 
 async def _run(command: tuple[str, ...], lock: aio.Leased, stop: Stop, stop_on_loss: bool) -> int:
     """Runs the command with ETCD_LOCK_KEY and ETCD_LOCK_REV set, forwards signals to it, and returns its exit status.
-    With `stop_on_loss`, the command gets its own session, so that its child processes can be stopped with it."""
+    With `stop_on_loss`, the command runs in a new POSIX session and process group, so that its child
+    processes can be stopped with it."""
     variables = {"ETCD_LOCK_KEY": os.fsdecode(lock.key), "ETCD_LOCK_REV": str(lock.token)}
     try:
         process = await asyncio.create_subprocess_exec(
@@ -146,18 +147,18 @@ async def _run(command: tuple[str, ...], lock: aio.Leased, stop: Stop, stop_on_l
             with contextlib.suppress(ProcessLookupError):
                 process.send_signal(signal.SIGTERM)
 
-    forwarding = asyncio.create_task(forward_signal())
-    exited, lost = asyncio.create_task(process.wait()), asyncio.create_task(lock.wait_lost())
+    forward_task = asyncio.create_task(forward_signal())
+    exit_task, loss_task = asyncio.create_task(process.wait()), asyncio.create_task(lock.wait_lost())
     try:
-        await asyncio.wait((exited, lost), return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait((exit_task, loss_task), return_when=asyncio.FIRST_COMPLETED)
         if stop_on_loss and lock.is_lost:
             await _stop_group(process)
             raise CommandFailed("the lock was lost, so the command was stopped")
-        if not exited.done():
+        if not exit_task.done():
             click.echo("the lock is lost: its session expired; the command still runs", err=True)
-        status = await exited
+        status = await exit_task
     finally:
-        for task in (forwarding, exited, lost):
+        for task in (forward_task, exit_task, loss_task):
             task.cancel()
     if status:
         click.echo(f"Error: {'exit status' if status > 0 else 'signal'} {abs(status)}", err=True)

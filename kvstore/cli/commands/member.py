@@ -89,13 +89,13 @@ def member_add(
     async def add(client: aio.Client) -> tuple[pb.MemberAddResponse, pb.MemberListResponse]:
         request = pb.MemberAddRequest(peerURLs=urls, isLearner=True)
         if learner:
-            added = await client.caller.write(methods.MEMBER_ADD, request)
+            response = await client.caller.write(methods.MEMBER_ADD, request)
         else:
             try:
                 if read_only:
-                    added = await client.caller.write(methods.MEMBER_ADD_READ_ONLY, request)
+                    response = await client.caller.write(methods.MEMBER_ADD_READ_ONLY, request)
                 else:
-                    added = await client.caller.write(methods.OWN_MEMBER_ADD, request, metadata=PROMOTE)
+                    response = await client.caller.write(methods.OWN_MEMBER_ADD, request, metadata=PROMOTE)
             except aio.ClientError as error:
                 if error.code.name != "UNIMPLEMENTED":
                     raise
@@ -105,8 +105,8 @@ def member_add(
                         BAD_FEATURE,
                     ) from None
                 request.isLearner = False
-                added = await client.caller.write(methods.MEMBER_ADD, request)
-        return added, await members_of(client)
+                response = await client.caller.write(methods.MEMBER_ADD, request)
+        return response, await members_of(client)
 
     _show_added(settings, arguments[0], urls, *with_client(settings, add))
 
@@ -131,22 +131,22 @@ def member_replace(settings: Settings, old_id: str, name: str, peer_urls: str, w
     The new member catches up first; then it takes over the vote of the old one, which may be down. Not
     available with etcd as the server.
     """
-    old, urls = _id(old_id), _urls(peer_urls)
+    old_member_id, urls = _id(old_id), _urls(peer_urls)
     settings.printer(fields=False)  # rejects an unsupported format before anything is changed
-    waits = sys.stdout.isatty() if wait is None else wait
+    should_wait = sys.stdout.isatty() if wait is None else wait
 
     async def add_and_wait(client: aio.Client) -> None:
         request = pb.MemberAddRequest(peerURLs=urls, isLearner=True)
-        metadata = (*PROMOTE, ("kvstore-replaces", f"{old:x}"))
-        added = await client.caller.write(methods.OWN_MEMBER_ADD, request, metadata=metadata)
-        _show_added(settings, name, urls, added, await members_of(client))
-        if waits:
+        metadata = (*PROMOTE, ("kvstore-replaces", f"{old_member_id:x}"))
+        response = await client.caller.write(methods.OWN_MEMBER_ADD, request, metadata=metadata)
+        _show_added(settings, name, urls, response, await members_of(client))
+        if should_wait:
             click.echo("start the new member now; waiting until it has replaced the old one", err=True)
             while any(  # noqa: ASYNC110 - the server does not notify clients
-                listed.ID == old for listed in (await members_of(client)).members
+                current_member.ID == old_member_id for current_member in (await members_of(client)).members
             ):
                 await asyncio.sleep(REPLACE_POLL_S)
-            click.echo(f"Member {old:x} replaced by {added.member.ID:x}", err=True)
+            click.echo(f"Member {old_member_id:x} replaced by {response.member.ID:x}", err=True)
 
     with_client(settings, add_and_wait)
 
@@ -157,8 +157,8 @@ def member_remove(settings: Settings, text: str) -> None:
     """Remove a member. It stops and cannot rejoin with its old ID."""
     member_id = _id(text)
     printer = settings.printer(fields=False)
-    removed = ask(settings, methods.MEMBER_REMOVE, pb.MemberRemoveRequest(ID=member_id))
-    write(printer.member_change(removed, _change_text(member_id, "removed from", removed)))
+    response = ask(settings, methods.MEMBER_REMOVE, pb.MemberRemoveRequest(ID=member_id))
+    write(printer.member_change(response, _change_text(member_id, "removed from", response)))
 
 
 @member.command("update", example="member update 8211f1d0f64f3269 --peer-urls=http://10.0.0.9:2380")
@@ -171,8 +171,8 @@ def member_update(settings: Settings, text: str, peer_urls: str) -> None:
         raise bad_arguments("member peer urls not provided")
     printer = settings.printer(fields=False)
     request = pb.MemberUpdateRequest(ID=member_id, peerURLs=_urls(peer_urls))
-    updated = ask(settings, methods.MEMBER_UPDATE, request)
-    write(printer.member_change(updated, _change_text(member_id, "updated in", updated)))
+    response = ask(settings, methods.MEMBER_UPDATE, request)
+    write(printer.member_change(response, _change_text(member_id, "updated in", response)))
 
 
 @member.command("promote", example="member promote 8211f1d0f64f3269")
@@ -181,8 +181,8 @@ def member_promote(settings: Settings, text: str) -> None:
     """Promote a learner that has caught up to a voting member."""
     member_id = _id(text)
     printer = settings.printer(fields=False)
-    promoted = ask(settings, methods.MEMBER_PROMOTE, methods.MEMBER_PROMOTE.request(ID=member_id))
-    write(printer.reply(promoted, _change_text(member_id, "promoted in", promoted)))
+    response = ask(settings, methods.MEMBER_PROMOTE, methods.MEMBER_PROMOTE.request(ID=member_id))
+    write(printer.reply(response, _change_text(member_id, "promoted in", response)))
 
 
 @click.command("move-leader", cls=Command, example="move-leader 8211f1d0f64f3269")
@@ -193,9 +193,9 @@ def move_leader(settings: Settings, text: str) -> None:
     printer = settings.printer(fields=False)
 
     async def transfer(client: aio.Client) -> tuple[int, pb.MoveLeaderResponse]:
-        errors, untried = [], client.caller.order()
-        while untried:
-            endpoint = await client.caller.take(untried)  # responsive endpoints come first
+        errors, untried_endpoints = [], client.caller.order()
+        while untried_endpoints:
+            endpoint = await client.caller.take(untried_endpoints)  # responsive endpoints come first
             try:
                 status = await client.caller.at(endpoint, methods.STATUS, pb.StatusRequest())
             except aio.ClientError as error:
@@ -210,8 +210,8 @@ def move_leader(settings: Settings, text: str) -> None:
             raise errors[0]
         raise CommandFailed(f"no leader endpoint given at [{' '.join(settings.endpoints)}]")
 
-    leader, moved = with_client(settings, transfer)
-    write(printer.reply(moved, f"Leadership transferred from {leader:x} to {target:x}"))
+    leader, response = with_client(settings, transfer)
+    write(printer.reply(response, f"Leadership transferred from {leader:x} to {target:x}"))
 
 
 async def members_of(
@@ -254,16 +254,20 @@ def _urls(text: str) -> list[str]:
 
 
 def _show_added(
-    settings: Settings, name: str, urls: list[str], added: pb.MemberAddResponse, listed: pb.MemberListResponse
+    settings: Settings,
+    name: str,
+    urls: list[str],
+    response: pb.MemberAddResponse,
+    member_list: pb.MemberListResponse,
 ) -> None:
     """Prints the new member, and the settings for it as environment variables."""
-    member_id = added.member.ID
-    write(settings.printer().member_change(added, _change_text(member_id, "added to", added)))
+    member_id = response.member.ID
+    write(settings.printer().member_change(response, _change_text(member_id, "added to", response)))
     if settings.write_out != "simple":
         return
     cluster = [
         f"{name if peer.ID == member_id else peer.name}={url}"
-        for peer in listed.members
+        for peer in member_list.members
         for url in peer.peerURLs
     ]
     click.echo(f'''

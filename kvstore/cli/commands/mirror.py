@@ -119,17 +119,17 @@ async def _run_until_stopped(mirror: Mirror, ttl_s: int) -> None:
     """Runs until SIGINT or SIGTERM. At the end, or on failure, prints to stderr where to resume."""
     from kvstore.cli.signals import stopping, until_any
 
-    async def count() -> None:
+    async def print_counts() -> None:
         while True:
             await asyncio.sleep(COUNT_INTERVAL_S)
             click.echo(mirror.count)
 
-    counting = asyncio.create_task(count())
+    count_task = asyncio.create_task(print_counts())
     try:
         async with stopping() as stop:
             await until_any(mirror.run(), stop)
     finally:
-        counting.cancel()
+        count_task.cancel()
         if ttl_s:
             click.echo(f"{mirror.count} keys; the copies are deleted after {ttl_s} s", err=True)
         elif mirror.next_revision:

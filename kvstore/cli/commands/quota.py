@@ -43,15 +43,15 @@ Examples:
     to="qps_max",
     default=None,
 )
-def set_(settings: Settings, prefix: str, **given: str | None) -> None:
+def set_(settings: Settings, prefix: str, **limit_texts: str | None) -> None:
     """Limit the data under PREFIX and the rate of requests to it.
 
     Limits that you omit stay unchanged. If a limit is below the current usage, the prefix can
     shrink but not grow.
     """
-    if not any(given.values()):
+    if not any(limit_texts.values()):
         raise bad_arguments("quota set command requires --bytes, --keys or --qps")
-    limits = {name: limit(name, text) for name, text in given.items() if text is not None}
+    limits = {name: limit(name, text) for name, text in limit_texts.items() if text is not None}
     printer = settings.printer(table=True)
     response = ask(settings, methods.QUOTA_SET, quota_pb.QuotaSetRequest(prefix=as_bytes(prefix), **limits))
     write(printer.quotas(response, [response.quota]))

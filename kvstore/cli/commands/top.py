@@ -121,35 +121,37 @@ async def _print_lines(client: aio.Client) -> None:
         if page.before is not None:
             click.echo(json.dumps(page.as_json(), ensure_ascii=False))
 
-    await _follow(client, page, sampled=write, changed=lambda: None)
+    await _follow(client, page, on_sample=write, on_instances_changed=lambda: None)
 
 
 async def _follow(
-    client: aio.Client, page: Page, *, sampled: Callable[[], None], changed: Callable[[], None]
+    client: aio.Client, page: Page, *, on_sample: Callable[[], None], on_instances_changed: Callable[[], None]
 ) -> None:
-    """Keeps the page up to date until the task is canceled. Calls sampled() after each sample of the members, and
-    changed() when instances have changed."""
+    """Keeps the page up to date until the task is canceled. Calls `on_sample` after each poll of the members' status,
+    and `on_instances_changed` when instances have changed."""
 
     async def follow_members() -> None:
         while True:
             try:
                 page.add(await ask_members(client))
             except aio.ClientError:  # no member responds, so show the last known members without their status
-                known = [Member(member.id, member.name, member.endpoint, None) for member in page.now.members]
-                page.add(Sample(time.monotonic(), known))
-            sampled()
+                last_members = [
+                    Member(member.id, member.name, member.endpoint, None) for member in page.now.members
+                ]
+                page.add(Sample(time.monotonic(), last_members))
+            on_sample()
             await asyncio.sleep(INTERVAL_S)
 
     async def follow_instances() -> None:
         def on_change(instances: InstanceTable) -> None:
             page.instances, page.problem = instances, ""
-            changed()
+            on_instances_changed()
 
         while True:
             try:
                 await follow(client, ROOT.encode(), on_change)
-            except aio.PermissionDenied as denied:
-                page.problem = str(denied)
+            except aio.PermissionDenied as denial:
+                page.problem = str(denial)
                 return
             except aio.ClientError as error:
                 page.problem = error.message
@@ -169,7 +171,7 @@ async def _show_live(client: aio.Client) -> None:
         def draw() -> None:
             screen.update(page_for(page, screen.console), refresh=True)
 
-        def pressed(key: bytes) -> None:
+        def on_key(key: bytes) -> None:
             if key in QUIT:
                 quit_pressed.set()
             elif key in SCROLL:
@@ -177,14 +179,16 @@ async def _show_live(client: aio.Client) -> None:
                 draw()
 
         async with stopping() as stop:
-            with keys(pressed):
+            with keys(on_key):
                 draw()
-                await until_any(_follow(client, page, sampled=draw, changed=draw), stop, quit_pressed)
+                await until_any(
+                    _follow(client, page, on_sample=draw, on_instances_changed=draw), stop, quit_pressed
+                )
 
 
 @contextlib.contextmanager
-def keys(pressed: Callable[[bytes], None]) -> Iterator[None]:
-    """Calls pressed() with each key, without waiting for Enter. Does nothing on Windows, or without a terminal."""
+def keys(on_key: Callable[[bytes], None]) -> Iterator[None]:
+    """Calls `on_key` for each key press, without waiting for Enter. Does nothing on Windows, or without a terminal."""
     if sys.platform == "win32" or not sys.stdin.isatty():
         yield
         return
@@ -194,7 +198,7 @@ def keys(pressed: Callable[[bytes], None]) -> Iterator[None]:
     terminal, loop = sys.stdin.fileno(), asyncio.get_running_loop()
     saved_mode = termios.tcgetattr(terminal)
     tty.setcbreak(terminal)
-    loop.add_reader(terminal, lambda: pressed(os.read(terminal, 16)))
+    loop.add_reader(terminal, lambda: on_key(os.read(terminal, 16)))
     try:
         yield
     finally:

@@ -103,16 +103,16 @@ class Page:
         for sign, sample in ((-1, self.before), (1, self.now)):
             for usage in (usage for member in sample.members for usage in member.clients):
                 total = rates.setdefault((usage.address, usage.user), [0.0] * 4)
-                for i, figure in enumerate(
+                for i, counter in enumerate(
                     (usage.cpu_s, usage.calls, usage.received_bytes, usage.sent_bytes)
                 ):
-                    total[i] += sign * figure / elapsed_s
+                    total[i] += sign * counter / elapsed_s
         names = ("cpu", "calls", "received_bytes", "sent_bytes")
         return [
             {
                 "address": address,
                 "user": user,
-                **{name: round(figure, 4) for name, figure in zip(names, total, strict=True)},
+                **{name: round(counter, 4) for name, counter in zip(names, total, strict=True)},
             }
             for (address, user), total in sorted(rates.items(), key=lambda usage: -usage[1][0])
             if total[0] > 0  # negative after a member has restarted
@@ -134,7 +134,7 @@ class Page:
 def member_records(sample: Sample) -> list[dict[str, Any]]:
     """Returns a record for each member. `lag` is the number of log entries that the member has not applied yet, or None
     if the member does not respond."""
-    newest = max((member.status.raftIndex for member in sample.members if member.status), default=0)
+    highest_index = max((member.status.raftIndex for member in sample.members if member.status), default=0)
     result = []
     for member in sample.members:
         status = member.status
@@ -145,7 +145,7 @@ def member_records(sample: Sample) -> list[dict[str, Any]]:
                 "endpoint": member.endpoint,
                 "role": _role(member, sample.leader_id),
                 "version": (status.kvstore_version or f"etcd {status.version}") if status else "",
-                "lag": newest - status.raftAppliedIndex if status else None,
+                "lag": highest_index - status.raftAppliedIndex if status else None,
                 "db_size": status.dbSize if status else None,
                 "quota": status.dbSizeQuota if status else None,
                 "errors": list(status.errors) if status else [],
@@ -185,15 +185,24 @@ def page_for(page: Page, console: Console) -> RenderableType:
     clients = page.clients()[:CLIENTS_MAX]
     # The constants count the headline, table headers, empty lines and the footer.
     other_rows = len(page.now.members) + 9 + (len(clients) + 3 if clients else 0)
-    room = max(MIN_ROWS, console.size.height - other_rows)
+    max_rows = max(MIN_ROWS, console.size.height - other_rows)
     count = len(records(page.instances))
-    page.first = max(0, min(page.first, count - room))
-    shown = (
-        f"{page.first + 1} to {min(count, page.first + room)} of {count} instances · " if count > room else ""
+    page.first = max(0, min(page.first, count - max_rows))
+    position_text = (
+        f"{page.first + 1} to {min(count, page.first + max_rows)} of {count} instances · "
+        if count > max_rows
+        else ""
     )
-    footer = Text(f"{shown}q quits", style="dim")
+    footer = Text(f"{position_text}q quits", style="dim")
     return Group(
-        _headline(page), "", _members(page.now), "", *_clients(clients), _instances(page, room), "", footer
+        _headline(page),
+        "",
+        _members(page.now),
+        "",
+        *_clients(clients),
+        _instances(page, max_rows),
+        "",
+        footer,
     )
 
 
@@ -201,13 +210,13 @@ def _headline(page: Page) -> RenderableType:
     from rich.text import Text
 
     sample, rate = page.now, page.writes_per_second
-    responding = sum(member.status is not None for member in sample.members)
+    responding_count = sum(member.status is not None for member in sample.members)
     states = Counter(record["state"] for record in records(page.instances))
     leader = next((member.name for member in sample.members if member.id == sample.leader_id), "")
     line = Text()
     line.append(
-        f"{responding} of {len(sample.members)} members",
-        "" if responding == len(sample.members) else "red bold",
+        f"{responding_count} of {len(sample.members)} members",
+        "" if responding_count == len(sample.members) else "red bold",
     )
     line.append(" · ")
     line.append(f"leader {leader}" if leader else "no leader", "" if leader else "red bold")
@@ -222,14 +231,14 @@ def _members(sample: Sample) -> Table:
     rows = []
     for record in member_records(sample):
         size, quota = record["db_size"], record["quota"]
-        used = "" if size is None else human_bytes(size) + (f" of {human_bytes(quota)}" if quota else "")
+        size_text = "" if size is None else human_bytes(size) + (f" of {human_bytes(quota)}" if quota else "")
         rows.append(
             {
                 "member": Text(record["name"]),
                 "role": Text(record["role"], ROLE_COLOURS.get(record["role"], "")),
                 "version": Text(record["version"]),
                 "lag": Text("" if record["lag"] is None else f"{record['lag']:,}"),
-                "database": Text(used),
+                "database": Text(size_text),
                 "endpoint": Text(record["endpoint"]),
                 "alarm": Text(", ".join(map(printable, record["errors"])), "red"),
             }
@@ -255,15 +264,17 @@ def _clients(client_records: Sequence[Mapping[str, Any]]) -> list[RenderableType
     return [_table(rows), ""] if rows else []
 
 
-def _instances(page: Page, room: int | None) -> RenderableType:
-    """Renders the instances, those that are not ready first. `room` is the number of rows, or None for no limit."""
+def _instances(page: Page, max_rows: int | None) -> RenderableType:
+    """Renders the instances, those that are not ready first. `max_rows` is the number of rows, or None for no limit."""
     from rich.text import Text
 
     instance_records = sorted(records(page.instances), key=lambda record: record["state"] == "ready")
     if not instance_records:
         return Text(page.problem or "Nothing is announced: see kvctl announce --help.")
     rows = []
-    for record in instance_records if room is None else instance_records[page.first : page.first + room]:
+    for record in (
+        instance_records if max_rows is None else instance_records[page.first : page.first + max_rows]
+    ):
         row = cells(record)
         if row["address"] == row["instance"]:
             row["address"] = ""

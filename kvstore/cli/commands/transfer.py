@@ -56,30 +56,30 @@ def export(
     settings: Settings, prefix: str, output: str, file_format: str | None, relative: bool, leased: bool
 ) -> None:
     """Write the keys that begin with PREFIX, all as of one revision, as JSON or YAML. Use '' for all keys."""
-    start = as_bytes(prefix)
+    key_prefix = as_bytes(prefix)
     writer = key_files.Writer(
         file_format == "yaml" if file_format else output.lower().endswith((".yaml", ".yml"))
     )
-    skipped: list[bytes] = []
+    skipped_keys: list[bytes] = []
     size = 0
 
     async def read_all(client: aio.Client, emit: Callable[[bytes], object], advance: Advance) -> int:
         nonlocal size
-        end, revision, total = prefix_end(start), 0, 0
+        end, revision, total = prefix_end(key_prefix), 0, 0
 
         async def read(first: bytes, limit: int) -> aio.RangeResult:
             return await throttled(partial(client.get, first, range_end=end, limit=limit, revision=revision))
 
-        async for page in read_pages(read, start or b"\0", PageSize(PAGE_KEYS)):
+        async for page in read_pages(read, key_prefix or b"\0", PageSize(PAGE_KEYS)):
             revision, total = revision or page.revision, total or page.count
             for kv in page.kvs:
                 if kv.lease and not leased:
-                    skipped.append(kv.key)
+                    skipped_keys.append(kv.key)
                 else:
-                    entry = writer.entry(kv.key[len(start) :] if relative else kv.key, kv.value).encode()
+                    entry = writer.entry(kv.key[len(key_prefix) :] if relative else kv.key, kv.value).encode()
                     emit(entry)
                     size += len(entry)
-            advance("exporting", writer.count + len(skipped), total)
+            advance("exporting", writer.count + len(skipped_keys), total)
         return revision
 
     # A progress bar would garble an export that is printed to the same terminal.
@@ -89,10 +89,10 @@ def export(
         if shows_progress
         else contextlib.nullcontext(lambda what, done, total_keys: None)
     )
-    with _opened(output) as emit, bar as advance:
+    with _open_output(output) as emit, bar as advance:
         revision = with_client(settings, partial(read_all, emit=emit, advance=advance))
         emit(writer.end().encode())
-    list_keys("Skipped {} with a lease; use --leased to include them:", skipped)
+    list_keys("Skipped {} with a lease; use --leased to include them:", skipped_keys)
     click.echo(f"Exported {counted_keys(writer.count)} at revision {revision}.", err=True)
     if size + len(writer.end()) > DATA_BYTES_MAX:
         click.echo(
@@ -102,26 +102,26 @@ def export(
 
 
 @contextlib.contextmanager
-def _opened(output: str) -> Iterator[Callable[[bytes], object]]:
+def _open_output(output: str) -> Iterator[Callable[[bytes], object]]:
     """Yields a function that appends to the output. A file appears, with mode 0600, only if the block succeeds."""
     if output in ("", "-"):
-        yield sys.stdout.buffer.write  # taken before the progress bar redirects stdout
+        yield sys.stdout.buffer.write  # the real stdout, which the progress bar replaces later
         write(b"")
         return
     path = os.path.realpath(output)
     if os.path.exists(path) and not os.path.isfile(path):
         raise CommandFailed(f"{output} is not a regular file; omit --output to write to standard output")
     try:
-        descriptor, temporary = tempfile.mkstemp(".part", os.path.basename(path), os.path.dirname(path))
+        descriptor, temp_path = tempfile.mkstemp(".part", os.path.basename(path), os.path.dirname(path))
         try:
             with open(descriptor, "wb") as file:
                 yield file.write
                 file.flush()
                 os.fsync(descriptor)
-            os.replace(temporary, path)
+            os.replace(temp_path, path)
         finally:
             with contextlib.suppress(FileNotFoundError):
-                os.unlink(temporary)
+                os.unlink(temp_path)
     except OSError as error:
         raise CommandFailed(f"cannot write {output}: {error.strerror}") from None
 
@@ -166,8 +166,8 @@ def import_(settings: Settings, file: str, prefix: str, dry_run: bool) -> None:
     settings = review.with_password(settings)  # the prompt must come before the progress bar
     try:
         with progress(of_bytes=False) as advance:
-            parsed = _read(file, as_bytes(prefix), advance)
-            values = parsed.values
+            key_file = _read(file, as_bytes(prefix), advance)
+            values = key_file.values
             changes = with_client(settings, partial(run, values=values, advance=advance))
     except (CommandFailed, KeyboardInterrupt):
         if outcome.written or outcome.unknown:
@@ -175,12 +175,12 @@ def import_(settings: Settings, file: str, prefix: str, dry_run: bool) -> None:
                 f"Wrote at least {counted_keys(outcome.written)}; import again to write the rest.", err=True
             )
         raise
-    list_keys("Dropped the Consul flags of {}:", parsed.flagged)
-    accepted = [change for change in changes if change.key not in outcome.rejected]
+    list_keys("Dropped the Consul flags of {}:", key_file.flagged)
+    accepted_changes = [change for change in changes if change.key not in outcome.rejected]
     if dry_run:
-        review.show(settings, accepted)
-    created = sum(change.before is None for change in accepted)
-    counts = f"{created} created, {len(accepted) - created} updated, {len(values) - len(changes)} unchanged"
+        review.show(settings, accepted_changes)
+    created = sum(change.before is None for change in accepted_changes)
+    counts = f"{created} created, {len(accepted_changes) - created} updated, {len(values) - len(changes)} unchanged"
     click.echo(f"{'Dry run' if dry_run else 'Imported'}: {counts}.", err=True)
     for reason in sorted(set(outcome.rejected.values())):
         keys = [key for key, rejection in outcome.rejected.items() if rejection == reason]
@@ -203,29 +203,33 @@ async def _changes(client: aio.Client, values: Mapping[bytes, bytes], advance: A
     size, offset = PageSize(guarded_writes.TXN_KEYS), 0
     while batch := keys[offset : offset + size.keys]:
         try:
-            page = await _stored(client, batch)
+            page = await _read_keys(client, batch)
         except aio.ClientError as error:
             if size.shrink(error):
                 continue
             raise
         size.fit(page)
         offset += len(batch)
-        for key, stored in zip(batch, page, strict=True):
-            if stored is None or stored.value != values[key]:
+        for key, current_kv in zip(batch, page, strict=True):
+            if current_kv is None or current_kv.value != values[key]:
                 changes.append(
-                    Change(key, stored, aio.KeyValue(key, values[key], lease=stored.lease if stored else 0))
+                    Change(
+                        key,
+                        current_kv,
+                        aio.KeyValue(key, values[key], lease=current_kv.lease if current_kv else 0),
+                    )
                 )
         advance("comparing", offset, len(keys))
     return changes
 
 
-async def _stored(client: aio.Client, keys: Sequence[bytes]) -> list[aio.KeyValue | None]:
+async def _read_keys(client: aio.Client, keys: Sequence[bytes]) -> list[aio.KeyValue | None]:
     """Reads exactly these keys, because a range could include many others, or some that the user may not read."""
     try:
         result = await throttled(partial(client.txn, success=[aio.Op.get(key) for key in keys]))
     except (aio.TooManyOperations, aio.RequestTooLarge):
         if not (middle := len(keys) // 2):
             raise
-        return await _stored(client, keys[:middle]) + await _stored(client, keys[middle:])
+        return await _read_keys(client, keys[:middle]) + await _read_keys(client, keys[middle:])
     ranges = [response for response in result.responses if isinstance(response, aio.RangeResult)]
     return [response.kvs[0] if response.kvs else None for response in ranges]

@@ -156,8 +156,8 @@ async def _add_with_roles(
             if error.message != ROLE_EXISTS:
                 raise
         for grant in grants:
-            first, end = _keys((grant.key,), grant.is_prefix, from_key=False)
-            permission = {"permType": grant.kind.upper(), "key": first, "range_end": end}
+            key, range_end = _keys((grant.key,), grant.is_prefix, from_key=False)
+            permission = {"permType": grant.kind.upper(), "key": key, "range_end": range_end}
             await send(
                 methods.ROLE_GRANT_PERMISSION, pb.AuthRoleGrantPermissionRequest(name=role, perm=permission)
             )
@@ -295,8 +295,8 @@ def grant_permission(settings: Settings, arguments: tuple[str, ...], prefix: boo
     name, kind = arguments[:2]
     if kind.upper() not in KINDS:
         raise bad_arguments(f"invalid permission type: {kind}")
-    first, end = _keys(arguments[2:], prefix, from_key)
-    permission = {"permType": kind.upper(), "key": first, "range_end": end}
+    key, range_end = _keys(arguments[2:], prefix, from_key)
+    permission = {"permType": kind.upper(), "key": key, "range_end": range_end}
     change(settings, methods.ROLE_GRANT_PERMISSION, f"Role {name} updated", name=name, perm=permission)
 
 
@@ -312,15 +312,15 @@ def revoke_permission(settings: Settings, arguments: tuple[str, ...], prefix: bo
             "role revoke-permission command requires role name and key [endkey] as its argument"
         )
     name = arguments[0]
-    first, end = _keys(arguments[1:], prefix, from_key)
-    if not end:
+    key, range_end = _keys(arguments[1:], prefix, from_key)
+    if not range_end:
         keys_text = f"key {arguments[1]}"
-    elif end == b"\0":
+    elif range_end == b"\0":
         keys_text = f"range [{arguments[1]}, <open ended>"
     else:
-        keys_text = f"range [{arguments[1]}, {end.decode('utf-8', 'surrogateescape')})"
+        keys_text = f"range [{arguments[1]}, {range_end.decode('utf-8', 'surrogateescape')})"
     text = f"Permission of {keys_text} is revoked from role {name}"
-    change(settings, methods.ROLE_REVOKE_PERMISSION, text, role=name, key=first, range_end=end)
+    change(settings, methods.ROLE_REVOKE_PERMISSION, text, role=name, key=key, range_end=range_end)
 
 
 def _keys(arguments: tuple[str, ...], prefix: bool, from_key: bool) -> tuple[bytes, bytes]:

@@ -31,10 +31,10 @@ class WatchCommand(Command):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         words = list(args)
-        split = words.index("--") if "--" in words else len(words)
-        rest = super().parse_args(ctx, words[:split])
-        ctx.params["command"] = tuple(words[split + 1 :])
-        if split == len(words) - 1:
+        separator_index = words.index("--") if "--" in words else len(words)
+        rest = super().parse_args(ctx, words[:separator_index])
+        ctx.params["command"] = tuple(words[separator_index + 1 :])
+        if separator_index == len(words) - 1:
             raise bad_arguments("bad number of arguments (found separator --, but no commands)")
         return rest
 
@@ -134,25 +134,25 @@ async def follow(
                 write(printer.watch(output.watch_response(batch)))
                 if command:
                     await _run_command(command, batch)
-    except (aio.Compacted, aio.WatchCanceled) as ended:
-        click.echo(f"watch was canceled ({ended.message}){ended.advice and '; '}{ended.advice}", err=True)
-        has_started = isinstance(ended, aio.Compacted) or not ended.refused
-        end = pb.WatchResponse(
-            header=asdict(ended.header) if has_started else {},
-            compact_revision=ended.compact_revision if isinstance(ended, aio.Compacted) else 0,
+    except (aio.Compacted, aio.WatchCanceled) as error:
+        click.echo(f"watch was canceled ({error.message}){error.advice and '; '}{error.advice}", err=True)
+        has_started = isinstance(error, aio.Compacted) or not error.refused
+        final_response = pb.WatchResponse(
+            header=asdict(error.header) if has_started else {},
+            compact_revision=error.compact_revision if isinstance(error, aio.Compacted) else 0,
             canceled=True,
         )
-        write(printer.watch_end(end))
+        write(printer.watch_end(final_response))
 
 
 async def _wait_for_exit(process: asyncio.subprocess.Process) -> int:
     """Returns the exit status. If the task is canceled, it first waits up to COMMAND_STOP_S for the process to exit,
     because asyncio warns about child processes that outlive the event loop."""
-    ending = asyncio.ensure_future(process.wait())
+    exit_task = asyncio.ensure_future(process.wait())
     try:
-        return await asyncio.shield(ending)
+        return await asyncio.shield(exit_task)
     except asyncio.CancelledError:
-        await asyncio.wait({ending}, timeout=COMMAND_STOP_S)
+        await asyncio.wait({exit_task}, timeout=COMMAND_STOP_S)
         raise
 
 
@@ -231,8 +231,8 @@ class Session:
         try:
             with self._command.make_context("watch", arguments) as context:
                 flags = context.params
-        except click.NoSuchOption as unknown:
-            raise bad_arguments(f"unknown flag: {unknown.option_name}") from None
+        except click.NoSuchOption as unknown_flag:
+            raise bad_arguments(f"unknown flag: {unknown_flag.option_name}") from None
         except (click.ClickException, click.exceptions.Exit) as error:
             raise bad_arguments(str(error)) from None
         if len(flags["arguments"]) == 2 and flags["prefix"]:
@@ -250,8 +250,9 @@ def stdin_lines() -> asyncio.Queue[str | OSError | None]:
     """Returns a queue of the lines on stdin, without line endings, followed by None at the end of input, or by
     an error if a line is too long.
 
-    A thread reads the lines, because an event loop cannot wait for a regular file. Its last read cannot be interrupted
-    at exit, so it is a daemon thread and bypasses Python's buffers.
+    A thread reads the lines, because an event loop cannot wait for a regular file. A blocked read cannot be interrupted
+    at exit, so the thread is a daemon. It reads without buffering, because a daemon thread that holds the lock of a
+    buffered file can abort the interpreter's shutdown.
     """
     loop = asyncio.get_running_loop()
     queue: asyncio.Queue[str | OSError | None] = asyncio.Queue()

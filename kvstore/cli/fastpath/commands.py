@@ -1,9 +1,10 @@
 """A fast path for the commands that scripts and health checks repeat. It uses a plain socket and avoids click and
 protobuf, because importing them takes four times as long as the rest of the command.
 
-The fast path accepts a small grammar that the full parser provably reads in the same way (tests/unit/cli/
-test_quick_differential.py). For anything else, including an unusual response, run() returns None and kvctl starts over
-with the full parser. That is safe, because run() never returns None after a write that may have taken effect.
+The fast path accepts a small grammar, and a test verifies that the full parser reads it in the same way
+(tests/unit/cli/ test_quick_differential.py). For anything else, including an unusual response, run() returns None and
+kvctl starts over with the full parser. That is safe, because run() never returns None after a write that may have taken
+effect.
 """
 
 from __future__ import annotations
@@ -33,8 +34,8 @@ def run(words: Sequence[str], environment: Mapping[str, str]) -> int | None:
         output = _output(words, environment)
     except Unusual:
         return None
-    except Failed as failed:
-        return _report_failure(failed.error)
+    except Failed as failure:
+        return _report_failure(failure.error)
     try:
         sys.stdout.buffer.write(output)
         sys.stdout.buffer.flush()
@@ -81,8 +82,12 @@ def parse(words: Sequence[str], environment: Mapping[str, str]) -> tuple[Server,
             raise Unusual
     if name not in COMMANDS or len(endpoints) > 1:
         raise Unusual
-    allowed, count, _ = COMMANDS[name]
-    if not switches <= allowed or len(arguments) != count or ("" in arguments and PREFIX not in switches):
+    allowed_switches, argument_count, _ = COMMANDS[name]
+    if (
+        not switches <= allowed_switches
+        or len(arguments) != argument_count
+        or ("" in arguments and PREFIX not in switches)
+    ):
         raise Unusual
     if not endpoints and (
         variable := environment.get("KVCTL_ENDPOINTS") or environment.get("ETCDCTL_ENDPOINTS")
@@ -141,8 +146,8 @@ def _server(endpoint: str) -> Server:
 
 
 def _report_failure(error: ClientError) -> int | None:
-    """Prints the error and returns the exit status, or returns None if the full parser can safely repeat the
-    command."""
+    """Prints the error and returns the exit status, or returns None if the request certainly had no effect, so that
+    kvctl can repeat the command without the fast path."""
     if error.definite:
         return None  # the full command has its own message for a rejected request
     from kvstore.cli.failures import ERROR

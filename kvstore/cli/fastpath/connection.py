@@ -59,7 +59,7 @@ def _header(name: str, value: str) -> bytes:
     return b"\0%c%b%c%b" % (len(name), name.encode(), len(value), value.encode())
 
 
-GREETING = (
+CONNECTION_PREFACE = (
     b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
     # Disable the header table and server push, and accept a response of any size.
     + _frame(SETTINGS, 0, 0, struct.pack(">HIHIHI", 1, 0, 2, 0, 4, WINDOW_MAX))
@@ -101,7 +101,7 @@ class Server:
         with connection:
             try:
                 connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                connection.sendall(GREETING)
+                connection.sendall(CONNECTION_PREFACE)
                 first_bytes = connection.recv(1 << 16)
             except OSError:
                 raise Unusual from None
@@ -128,7 +128,7 @@ class Server:
     def _request(self, method: str, message: bytes, leader: bool, timeout_s: float) -> bytes:
         host, port = self._address
         timeout_ms = min(max(timeout_s * 1000, 1), 99_999_999)  # eight digits are allowed
-        head = b"\x83\x86" + b"".join(  # ":method: POST" and ":scheme: http" in HPACK's static table
+        header_block = b"\x83\x86" + b"".join(  # ":method: POST" and ":scheme: http" in HPACK's static table
             _header(name, value)
             for name, value in (
                 (":path", method if method[0] == "/" else f"/etcdserverpb.{method}"),
@@ -140,11 +140,11 @@ class Server:
             )
         )
         # gRPC's prefix says that the message is not compressed, and gives its length.
-        framed = struct.pack(">BI", 0, len(message)) + message
+        grpc_message = struct.pack(">BI", 0, len(message)) + message
         return (
             _frame(SETTINGS, ACK, 0)
-            + _frame(HEADERS, END_HEADERS, 1, head)
-            + _frame(DATA, END_STREAM, 1, framed)
+            + _frame(HEADERS, END_HEADERS, 1, header_block)
+            + _frame(DATA, END_STREAM, 1, grpc_message)
         )
 
 

@@ -48,7 +48,7 @@ NAMES = {
     "qps_max": "QPSMax",
 }
 """The printed names that differ from the field's name in Go."""
-SPACED = ("Member", "AlarmMember", "PrefixQuota")  # an empty line follows
+FOLLOWED_BY_BLANK_LINE = ("Member", "AlarmMember", "PrefixQuota")  # message types
 
 
 class Printer(output.Printer):
@@ -82,8 +82,8 @@ class Printer(output.Printer):
         return _bytes([*_lines(response.header), *(line for quota in quotas for line in _lines(quota))])
 
     def names(self, response: Any, names: Sequence[str]) -> bytes:
-        listed = "".join(f" {quote(name)}" for name in names)
-        return _bytes([*_lines(response.header), f'"Roles" :{listed}'])
+        quoted_names = "".join(f" {quote(name)}" for name in names)
+        return _bytes([*_lines(response.header), f'"Roles" :{quoted_names}'])
 
 
 def _lines(message: Message, prefix: str = "") -> Iterator[str]:
@@ -99,7 +99,7 @@ def _lines(message: Message, prefix: str = "") -> Iterator[str]:
                 yield _line(prefix + _title(name), item)
             elif field.is_repeated or name == "header" or message.HasField(name):
                 yield from _lines(item, "Prev" if name.startswith("prev_") else "")
-    if kind in SPACED:
+    if kind in FOLLOWED_BY_BLANK_LINE:
         yield ""
 
 

@@ -42,8 +42,8 @@ class Printer(output.Printer):
     watch_end = watch
 
     def lease_grant(self, response: pb.LeaseGrantResponse) -> bytes:
-        granted = {"ID": response.ID, "TTL": response.TTL, "Error": response.error}
-        return dump({**plain(response.header), **granted})
+        lease_fields = {"ID": response.ID, "TTL": response.TTL, "Error": response.error}
+        return dump({**plain(response.header), **lease_fields})
 
     def lease_keep_alive(self, response: pb.LeaseKeepAliveResponse) -> bytes:
         return dump({**plain(response.header), "ID": response.ID, "TTL": response.TTL})

@@ -14,8 +14,8 @@ from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb import mvccpb_pb2 as mvccpb
 from kvstore.pb.quota_pb2 import PrefixQuota
 
-READING = (authpb.Permission.READ, authpb.Permission.READWRITE)
-WRITING = (authpb.Permission.WRITE, authpb.Permission.READWRITE)
+READ_PERMISSIONS = (authpb.Permission.READ, authpb.Permission.READWRITE)
+WRITE_PERMISSIONS = (authpb.Permission.WRITE, authpb.Permission.READWRITE)
 MEMBER_COLUMNS = ("ID", "Status", "Name", "Peer Addrs", "Client Addrs", "Is Learner")
 STATUS_COLUMNS = (
     "Endpoint",
@@ -52,8 +52,8 @@ class Printer(output.Printer):
     def _op(self, op: pb.ResponseOp) -> bytes:
         kind = op.WhichOneof("response") or "response_txn"
         names = {"response_put": "put", "response_range": "get", "response_delete_range": "delete"}
-        shown: bytes = getattr(self, names.get(kind, "txn"))(getattr(op, kind))
-        return shown
+        formatted: bytes = getattr(self, names.get(kind, "txn"))(getattr(op, kind))
+        return formatted
 
     def watch(self, response: pb.WatchResponse) -> bytes:
         parts = []
@@ -118,7 +118,7 @@ class Printer(output.Printer):
 
     def role(self, response: pb.AuthRoleGetResponse, name: str) -> bytes:
         lines = [f"Role {name}".encode()]
-        for title, kinds in (("KV Read:", READING), ("KV Write:", WRITING)):
+        for title, kinds in (("KV Read:", READ_PERMISSIONS), ("KV Write:", WRITE_PERMISSIONS)):
             lines.append(title.encode())
             lines += [
                 b"\t" + _keys(permission) for permission in response.perm if permission.permType in kinds

@@ -93,8 +93,8 @@ def plan_of(service: ServiceDefinition, settings: Settings, defaults: Mapping[st
     for field, setting in service.settings.items():
         flag = field if field in flags else field.removesuffix("s")  # tags: a list of --tag
         if flag not in flags or (flag != field and not flags[flag].multiple):
-            similar = difflib.get_close_matches(field, ["service", "command", *flags], 1)
-            hint = f"; did you mean {similar[0]}?" if similar else ""
+            similar_names = difflib.get_close_matches(field, ["service", "command", *flags], 1)
+            hint = f"; did you mean {similar_names[0]}?" if similar_names else ""
             raise InvalidServiceFile(setting.line, f"{field}: unknown field{hint}")
         if len(setting.values) != 1 and not flags[flag].multiple:
             raise InvalidServiceFile(setting.line, f"{field}: expected a single value")
@@ -121,12 +121,12 @@ def plan_of(service: ServiceDefinition, settings: Settings, defaults: Mapping[st
 
 
 def _field_error(service: ServiceDefinition, flag_name: str, text: str) -> InvalidServiceFile:
-    """Returns an error that points to the line of the offending field: `flag_name`, or else the first word of
-    `text`."""
+    """Returns an error that points to the line of the offending field. The field is named by `flag_name` or,
+    if that is empty, by the first word of `text`."""
     if switch_value := re.match(r'(".*") for "--([\w-]+)": strconv.ParseBool', text):
         text = f"{switch_value[2]}: {switch_value[1]} is neither true nor false"
-    first = re.match(r"(?:--)?([\w-]+)", flag_name or text)
-    field = first[1] if first else ""
+    first_word = re.match(r"(?:--)?([\w-]+)", flag_name or text)
+    field = first_word[1] if first_word else ""
     setting = service.settings.get(field) or service.settings.get(f"{field}s")
     text = re.sub(r"^--(?=[\w-]+: )", "", text)
     prefix = f"{field}: " if flag_name and not text.startswith(field) else ""

@@ -81,7 +81,7 @@ log = logging.getLogger(__name__)
 
 def stop_signal(text: str) -> signal.Signals:
     """Parses the name of a signal that kvctl handles, with or without the SIG prefix. Raises ValueError."""
-    signals = {handled.name.removeprefix("SIG"): handled for handled in HANDLED}
+    signals = {handled_signal.name.removeprefix("SIG"): handled_signal for handled_signal in HANDLED}
     name = text.upper().removeprefix("SIG")
     if name not in signals:
         raise ValueError(f"{text!r} is not one of {', '.join(sorted(signals))}")
@@ -89,7 +89,8 @@ def stop_signal(text: str) -> signal.Signals:
 
 
 class Announce(Command):
-    """`kvctl announce SERVICE`. A first argument that is listed in reserved() names a subcommand, not a service."""
+    """`kvctl announce SERVICE`. If the first argument is the name of a subcommand, such as `docker`, that
+    subcommand runs instead."""
 
     subcommands: ClassVar[dict[str, click.Command]] = {}
     """Filled by command.py to avoid an import cycle: `announce folder` parses its files with this command's flags."""

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 MIN_TTL_MS = 500  # the store rejects a shorter TTL
 JITTER = 0.1  # as a fraction of the check interval
-MAX_HOLD_S = 300.0
+MAX_HOLD_S = 300.0  # the longest flap damping period (--hold)
 announce_options = all_of(
     duration("--ttl", "2s", "How long the instance stays registered if its host becomes unreachable."),
     duration(
@@ -82,6 +82,7 @@ def plan_fields(options: dict[str, Any]) -> dict[str, Any]:
 
 
 def client_maker(settings: Settings) -> Callable[[], Client]:
-    """Returns a factory of clients that start at a random endpoint, to spread announcers and routers over members."""
+    """Returns a factory of clients that start at a random endpoint, so that announcers and routers spread
+    their connections over the members."""
     shuffled = random.sample(settings.endpoints, len(settings.endpoints))
     return replace(settings, endpoints=tuple(shuffled)).client

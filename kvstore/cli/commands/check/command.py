@@ -133,13 +133,13 @@ def _takes_load(
         @switch("--auto-compact", "Compact the history of the check afterwards.")
         @switch("--auto-defrag", "Defragment the servers afterwards.")
         @functools.wraps(function)
-        def checked(settings: Settings, load: str, prefix: str, **flags: bool) -> None:
-            selected = loads.get(ALIASES.get(load, load))
-            if selected is None:
+        def run_check(settings: Settings, load: str, prefix: str, **flags: bool) -> None:
+            selected_load = loads.get(ALIASES.get(load, load))
+            if selected_load is None:
                 raise CommandFailed(f"unknown load option {load}", BAD_FEATURE)
-            function(Check(settings, selected, prefix_of(prefix), **flags))
+            function(Check(settings, selected_load, prefix_of(prefix), **flags))
 
-        return checked
+        return run_check
 
     return decorate
 
@@ -230,9 +230,9 @@ class Check:
     async def clean_up(self, client: aio.Client) -> None:
         caller = client.caller
         delete = requests.delete_request(self.prefix, prefix=True)
-        deleted = await caller.write(methods.DELETE_RANGE, delete, timeout_s=LONG_TIMEOUT_S)
+        response = await caller.write(methods.DELETE_RANGE, delete, timeout_s=LONG_TIMEOUT_S)
         if self.auto_compact:
-            revision = deleted.header.revision
+            revision = response.header.revision
             click.echo(f"Compacting with revision {revision}")
             compaction = pb.CompactionRequest(revision=revision, physical=True)
             await caller.write(methods.COMPACT, compaction, timeout_s=LONG_TIMEOUT_S)
@@ -257,15 +257,15 @@ def judge(outcome: Outcome, load: Load) -> bool:
         has_passed = False
     else:
         click.echo(f"PASS: Throughput is {rate} writes/s")
-    for value_s, limit_s, passed, failed in (
+    for value_s, limit_s, pass_text, fail_text in (
         (outcome.slowest_s, MAX_LATENCY_S, "Slowest request took", "Slowest request took too long:"),
         (outcome.deviation_s, MAX_DEVIATION_S, "Stddev is", "Stddev too high:"),
     ):
         if value_s > limit_s:
-            click.echo(f"{failed} {value_s:f}s")
+            click.echo(f"{fail_text} {value_s:f}s")
             has_passed = False
         else:
-            click.echo(f"PASS: {passed} {value_s:f}s")
+            click.echo(f"PASS: {pass_text} {value_s:f}s")
     click.echo("PASS" if has_passed else "FAIL")
     return has_passed
 
@@ -295,6 +295,6 @@ def _fetch(url: str, settings: Settings) -> str:
     context = None
     if url.startswith("https:"):
         context = (settings.tls() or aio.Tls()).context()
-        context.set_alpn_protocols(["http/1.1"])  # the only protocol of urllib
+        context.set_alpn_protocols(["http/1.1"])  # urllib does not support HTTP/2
     with urllib.request.urlopen(url, timeout=settings.command_timeout_s, context=context) as response:
         return str(response.read().decode())

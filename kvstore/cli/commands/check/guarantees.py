@@ -22,7 +22,8 @@ from kvstore.guarantees.shortest import shortest
 from kvstore.guarantees.traffic import Traffic
 
 CONCURRENT_REQUESTS = 80
-"""The approximate number of request loops in the workload, which converts --rate to the pause in each loop."""
+"""The approximate number of request loops in the workload. Each loop pauses for this number divided by
+--rate."""
 CATCH_UP_LIMIT_S = 30.0
 """Seconds within which all watches and members must catch up after the load has stopped."""
 VIOLATIONS_SHOWN = 3
@@ -40,9 +41,12 @@ class GuaranteeCheck:
 
     async def perform(self, client: aio.Client) -> bool:
         """Returns whether there was no violation."""
-        first = await require_empty_prefix(client, self.prefix) + 1
-        log, think_s = RevisionLog(self.prefix, first), CONCURRENT_REQUESTS / self.requests_per_second
-        traffic = Traffic(Random(), log, think_s, self.prefix, self.compacts, compacted=first)
+        first_revision = await require_empty_prefix(client, self.prefix) + 1
+        log, think_s = (
+            RevisionLog(self.prefix, first_revision),
+            CONCURRENT_REQUESTS / self.requests_per_second,
+        )
+        traffic = Traffic(Random(), log, think_s, self.prefix, self.compacts, compacted=first_revision)
         session = Session(traffic, Recording(), self._connect)
         try:
             violations = await self._run(session)
@@ -100,8 +104,10 @@ class GuaranteeCheck:
         try:
             await until_done(lambda: client.delete(self.prefix, prefix=True), CATCH_UP_LIMIT_S)
         except aio.ClientError as error:
-            shown = self.prefix.decode("utf-8", "replace")
-            text = f"cannot delete the keys of the check ({error.message}); run kvctl del --prefix {shown}"
+            prefix_text = self.prefix.decode("utf-8", "replace")
+            text = (
+                f"cannot delete the keys of the check ({error.message}); run kvctl del --prefix {prefix_text}"
+            )
             click.echo(text, err=True)
 
     def _report(self, history: History, violations: list[Violation], elections: int) -> bool:

@@ -109,13 +109,13 @@ async def put_under_load(
         clients = [await stack.enter_async_context(settings.client()) for _ in range(connections)]
         started = clock()
         schedule = Schedule(load, started)
-        measuring = asyncio.create_task(_measure_lag(outcome))
+        lag_task = asyncio.create_task(_measure_lag(outcome))
         async with asyncio.TaskGroup() as group:
             for number in range(load.clients):
                 client = clients[number % connections]
                 group.create_task(_run_client(client, prefix, load, schedule, outcome, progress, started))
         outcome.elapsed_s = clock() - started
-        measuring.cancel()
+        lag_task.cancel()
     return outcome
 
 
@@ -127,12 +127,12 @@ async def put_from_processes(
     outcome = Outcome()
     with ProcessPoolExecutor(count, multiprocessing.get_context("spawn")) as pool:
         started = loop.time()
-        running = [
+        futures = [
             loop.run_in_executor(pool, _put_part, settings, prefix, part) for part in load.divided(count)
         ]
-        while (await asyncio.wait(running, timeout=0.2))[1]:
+        while (await asyncio.wait(futures, timeout=0.2))[1]:
             progress(0, loop.time() - started)
-        for future in running:
+        for future in futures:
             outcome.add(future.result())
     return outcome
 
@@ -157,13 +157,13 @@ async def _run_client(
         if send_at > clock():
             await asyncio.sleep(send_at - clock())
         key = prefix + os.urandom(10) + bytes(load.key_bytes - 10)
-        sent = clock()
+        sent_at = clock()
         try:
             await client.put(key, load.value)
         except aio.ClientError as error:
             outcome.errors[error.message] += 1
         else:
-            outcome.latencies_s.append(clock() - sent)
+            outcome.latencies_s.append(clock() - sent_at)
         progress(len(outcome.latencies_s), clock() - started)
 
 
@@ -183,8 +183,9 @@ async def require_empty_prefix(client: aio.Client, prefix: bytes) -> int:
     all keys under the prefix at the end."""
     result = await client.get(prefix, prefix=True, limit=1, keys_only=True)
     if result.kvs:
-        shown = prefix.decode("utf-8", "replace")
+        prefix_text = prefix.decode("utf-8", "replace")
         raise CommandFailed(
-            f"prefix \"{shown}\" has keys. Delete with 'kvctl del --prefix {shown}' first", INVALID_INPUT
+            f"prefix \"{prefix_text}\" has keys. Delete with 'kvctl del --prefix {prefix_text}' first",
+            INVALID_INPUT,
         )
     return result.revision

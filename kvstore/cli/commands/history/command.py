@@ -64,12 +64,12 @@ async def _versions(client: aio.Client, key: bytes) -> list[changes_pb.Version]:
             request.max_revision = versions[-1].change.revision - 1
         if not page.more:
             break
-    older = changes_pb.ChangesListRequest(key=key, max_revision=request.max_revision)
+    log_request = changes_pb.ChangesListRequest(key=key, max_revision=request.max_revision)
     # The audit log is searched even if the oldest version created the key: the key may have existed before.
-    logged = await _search(client, older, AuthorFilter(), 0)
-    versions += [changes_pb.Version(change=change) for change in reversed(logged.changes)]
+    log_result = await _search(client, log_request, AuthorFilter(), 0)
+    versions += [changes_pb.Version(change=change) for change in reversed(log_result.changes)]
     if page.compacted:
-        logged.explain()
+        log_result.explain()
     return versions[::-1]
 
 
@@ -93,7 +93,7 @@ class LogCommand(Command):
 @flag("--prefix", "Only keys that start with this.  [default: all keys that the user may read]")
 @flag("--since", "Only changes at or after this time, or within an age such as 10m or 7d.", type=MOMENT)
 @flag("--until", "Only changes at or before this time.", type=MOMENT)
-@flag("--user NAME", "Only changes by this user or certificate, as the WHO column shows it.", to="by")
+@flag("--user NAME", "Only changes by this user or certificate, as the WHO column shows it.", to="author")
 @flag(
     "--address",
     "Only changes from this IP address or network, from localhost, or from unix.",
@@ -110,7 +110,7 @@ def log(
     prefix: str,
     since: int | None,
     until: int | None,
-    by: str,
+    author: str,
     address: Addresses | None,
     revision: int,
     limit: int,
@@ -124,10 +124,10 @@ def log(
     if since is not None and until is not None and since > until:
         raise bad_arguments(f"--since ({format_time(since)}) is later than --until ({format_time(until)})")
     printer = settings.printer(fields=False, protobuf=False)
-    authors, table = AuthorFilter(by, address), Columns(LOG_HEADER)
+    authors, table = AuthorFilter(author, address), Columns(LOG_HEADER)
     # Certificate names such as system:node:a also contain colons, so the hint that --user may be a misplaced login is
     # shown only if the search fails or finds nothing.
-    may_be_login = ":" in by and not settings.user
+    may_be_login = ":" in author and not settings.user
 
     def show(changes: Sequence[changes_pb.Change]) -> None:
         if settings.write_out == "json":
@@ -142,7 +142,7 @@ def log(
         request.since_ms, request.until_ms = since or 0, until or 0
         authors.narrow(request)
         max_changes = limit or (0 if since or revision else DEFAULT_LIMIT)
-        request.limit = 0 if by or address or not max_changes else min(max_changes, 2**31) + 1
+        request.limit = 0 if author or address or not max_changes else min(max_changes, 2**31) + 1
         result = await _search(client, request, authors, max_changes)
         request.limit = 0
         if result.changes or not follow:
@@ -180,9 +180,9 @@ class SearchResult:
                 err=True,
             )
         if self.unlogged:
-            listed = format_revisions(self.unlogged)
-            plural = "" if listed.isdigit() else "s"
-            click.echo(f"The audit log has no entries for revision{plural} {listed}.", err=True)
+            revision_list = format_revisions(self.unlogged)
+            plural = "" if revision_list.isdigit() else "s"
+            click.echo(f"The audit log has no entries for revision{plural} {revision_list}.", err=True)
 
 
 async def _search(
@@ -212,14 +212,14 @@ async def _follow(
     """Shows each change after `scope.revision` once, in order, until a watch or a request fails."""
     import asyncio
 
-    searching, lowest = asyncio.Lock(), request.min_revision
+    search_lock, min_revision = asyncio.Lock(), request.min_revision
 
     async def watch_range(key: bytes, range_end: bytes) -> None:
         async with client.watch(key, range_end=range_end, start_revision=scope.revision + 1) as watch:
             async for batch in watch:
-                async with searching:  # each search covers all ranges
+                async with search_lock:  # each search covers all ranges
                     if batch.revision > request.max_revision:
-                        request.min_revision = max(lowest, request.max_revision + 1)
+                        request.min_revision = max(min_revision, request.max_revision + 1)
                         request.max_revision = batch.revision
                         if changes := (await _search(client, request, authors, 0)).changes:
                             show(changes)
@@ -257,9 +257,9 @@ class Columns:
         self._widths = [len(cell) for cell in head]
 
     def write(self, rows: Iterable[Sequence[str]]) -> None:
-        listed = list(rows)
-        self._widths = [max([width, *map(len, column)]) for *column, width in zip(*listed, self._widths)]
+        all_rows = list(rows)
+        self._widths = [max([width, *map(len, column)]) for *column, width in zip(*all_rows, self._widths)]
         if self._head is not None:
-            listed, self._head = [self._head, *listed], None
-        lines = ["  ".join(map(str.ljust, row, self._widths)).rstrip() + "\n" for row in listed]
+            all_rows, self._head = [self._head, *all_rows], None
+        lines = ["  ".join(map(str.ljust, row, self._widths)).rstrip() + "\n" for row in all_rows]
         write("".join(lines).encode("utf-8", "surrogateescape"))

@@ -119,19 +119,19 @@ async def changed_keys(
 ) -> dict[bytes, Changed]:
     """Returns the keys that `revisions` changed, in key order. `revisions` must be ascending. `Changed.after` is the
     key's state at revision `until`."""
-    changed: dict[bytes, Changed] = {}
-    starts = [selected.start for selected in revisions]
+    states_by_key: dict[bytes, Changed] = {}
+    starts = [revision_range.start for revision_range in revisions]
     async for event in events(client, scope, starts[0] - 1, until):
         revision, pair = event.kv.mod_revision, event.kv if event.type == "PUT" else None
         is_selected = revision in revisions[bisect_right(starts, revision) - 1]
-        if known := changed.get(event.kv.key):
-            known.after = pair
-            known.other_revision = known.other_revision if is_selected else revision
+        if states := states_by_key.get(event.kv.key):
+            states.after = pair
+            states.other_revision = states.other_revision if is_selected else revision
         elif is_selected:
             if event.prev_kv is None and (pair is None or pair.version > 1):
                 raise ValuesCompacted(revision)
-            changed[event.kv.key] = Changed(event.prev_kv, pair)
-    return dict(sorted(changed.items()))
+            states_by_key[event.kv.key] = Changed(event.prev_kv, pair)
+    return dict(sorted(states_by_key.items()))
 
 
 async def revision_at(client: aio.Client, scope: Scope, at_ms: int) -> int:
@@ -141,10 +141,12 @@ async def revision_at(client: aio.Client, scope: Scope, at_ms: int) -> int:
     request.until_ms, request.locate, request.limit = at_ms, True, 1
     first, last = 1, scope.revision
     async for page in pages(client, request):
-        if page.changes:  # from a member that predates `locate`
+        if page.changes:  # An older member ignores `locate`, and returns the last change before the time.
             return page.changes[0].revision
         if page.HasField("located"):
             first, last = page.located.first, min(last, page.located.last)
+    # The revision at that time lies between `first` and `last`. If they differ, `last` is still correct
+    # unless one of the revisions in between has changed the selected keys.
     if first >= last:
         return last
     reason = f"the audit log has no times for revisions {first + 1} to {last}"

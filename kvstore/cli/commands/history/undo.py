@@ -75,7 +75,7 @@ def diff(settings: Settings, revisions: tuple[int, ...], times: tuple[int, ...],
 @flag(
     "--revision",
     "The revision to undo, or a list such as 7,9-12. Given twice: the first and the last of a range.",
-    to="named",
+    to="revision_flags",
     type=Parsed("revisions", parse_revisions),
     multiple=True,
 )
@@ -86,7 +86,7 @@ def diff(settings: Settings, revisions: tuple[int, ...], times: tuple[int, ...],
 @click.pass_obj
 def undo(
     settings: Settings,
-    named: tuple[list[range], ...],
+    revision_flags: tuple[list[range], ...],
     prefix: str,
     skip_changed: bool,
     overwrite: bool,
@@ -96,7 +96,7 @@ def undo(
 
     Shows the diff and asks for confirmation. By default, nothing is written if any of the keys has changed since.
     """
-    revisions = _revisions(named)
+    revisions = _revisions(revision_flags)
     if skip_changed and overwrite:
         raise bad_arguments("--skip-changed and --overwrite are mutually exclusive")
     settings.printer(fields=False, protobuf=False)
@@ -134,41 +134,41 @@ async def _plan(
     from kvstore.backup.guarded_writes import Change, Leases, denied_keys
 
     scope = await readable_scope(client, prefix)
-    changed = await changed_keys(client, scope, revisions, max(scope.revision, revisions[-1][-1]))
+    by_key = await changed_keys(client, scope, revisions, max(scope.revision, revisions[-1][-1]))
     prefix_flag = f" --prefix {review.shell_word(prefix)}" if prefix else ""
-    if not changed:
+    if not by_key:
         raise CommandFailed(
             f"revision {format_revisions(revisions)} changed none of the selected keys: "
             f"see `kvctl log --revision {revisions[0].start}{prefix_flag}`"
         )
-    writes, expired, leases = [], [], Leases(client)
-    for key, states in changed.items():
+    writes, expired_keys, leases = [], [], Leases(client)
+    for key, states in by_key.items():
         if not _differ(states.before, states.after):
             continue  # for example, because an interrupted undo has already restored the key
         if states.before and await leases.has_expired(states.before.lease):
-            expired.append(key)
+            expired_keys.append(key)
         else:
             writes.append(Change(key, states.after, states.before))
     denied = set(await denied_keys(client, writes))
     conflicts = [
-        key for key, _, _ in writes if changed[key].other_revision and not overwrite and key not in denied
+        key for key, _, _ in writes if by_key[key].other_revision and not overwrite and key not in denied
     ]
     if conflicts and not skip_changed:
         if len(conflicts) > 1:
             review.list_keys("Other revisions have changed {} since:", conflicts)
         flags = f"--revision {format_revisions(revisions)}{prefix_flag}"
         raise CommandFailed(
-            f"{shown(conflicts[0])} was changed again in revision {changed[conflicts[0]].other_revision}, so nothing "
+            f"{shown(conflicts[0])} was changed again in revision {by_key[conflicts[0]].other_revision}, so nothing "
             f"was written. To undo that, too: {flags} --overwrite; to keep later changes: {flags} --skip-changed"
         )
     review.list_keys("Skipping {} that changed since:", conflicts)
-    review.list_keys("Skipping {} whose previous lease has expired:", expired)
+    review.list_keys("Skipping {} whose previous lease has expired:", expired_keys)
     review.list_keys(
         "Skipping {} that the user may not write, or not attach to the previous lease:", sorted(denied)
     )
-    skipped = denied.union(conflicts)
-    writes = [change for change in writes if change.key not in skipped]
-    if (expired or denied) and not writes:
+    skipped_keys = denied.union(conflicts)
+    writes = [change for change in writes if change.key not in skipped_keys]
+    if (expired_keys or denied) and not writes:
         raise CommandFailed("no key can be restored, and nothing was written")
     return writes
 
@@ -191,14 +191,16 @@ async def _write_back(client: aio.Client, settings: Settings, changes: Sequence[
                 await write(client, changes, outcome, proceed, skip=False)
             except aio.ClientError as error:
                 problem = explain(error, settings)
-    written = format_revisions(range(revision, revision + 1) for revision in outcome.revisions)
+    revision_list = format_revisions(range(revision, revision + 1) for revision in outcome.revisions)
     if outcome.written == len(changes):
-        click.echo(f"undone in revision{'s' * (len(outcome.revisions) > 1)} {written}", err=True)
+        click.echo(f"undone in revision{'s' * (len(outcome.revisions) > 1)} {revision_list}", err=True)
         return
     for key, reason in outcome.rejected.items():
         subject = review.abbreviated(key) if reason == TOO_LARGE else "a key"
         problem = f"cannot write {subject} because {reason}"
-    state = f"{outcome.written} of {len(changes)} keys were written" if written else "nothing was written"
+    state = (
+        f"{outcome.written} of {len(changes)} keys were written" if revision_list else "nothing was written"
+    )
     if outcome.unknown:
         state = f"{outcome.written} of {len(changes)} keys were written, and possibly {outcome.unknown} more"
     raise CommandFailed(

@@ -207,13 +207,13 @@ def _listener(
     from kvstore.services.routing.builtin.certificates import Certificates
     from kvstore.services.routing.builtin.listener import Listener
 
-    def parsed(option: str, texts: tuple[str, ...]) -> list[tuple[str, int]]:
+    def parse_addresses(option: str, texts: tuple[str, ...]) -> list[tuple[str, int]]:
         return [*dict.fromkeys(listen_address(option, text, "*") for text in texts)]
 
-    addresses, plain_addresses = parsed("--listen", options["listen"]), []
+    addresses, plain_addresses = parse_addresses("--listen", options["listen"]), []
     tls: ssl.SSLContext | None
     if certificates is not None:
-        addresses, plain_addresses = parsed("--listen-https", options["listen_https"]), addresses
+        addresses, plain_addresses = parse_addresses("--listen-https", options["listen_https"]), addresses
         tls = certificates.served.listening_context()
     else:
         https.authority_settings(options)  # rejects the other --acme flags
@@ -249,43 +249,54 @@ async def _serve(
 
     proxy, reporter, status = listener.proxy, RoutedReporter(), None
     if options["status_listen"]:
-        from kvstore.services.routing.builtin.status import StatusServer  # aiohttp takes much memory
+        from kvstore.services.routing.builtin.status import StatusServer  # aiohttp uses much memory
 
         status = StatusServer(
             proxy, *listen_address("--status-listen", options["status_listen"], ALL_IPV4_ADDRESSES)
         )
     reason = "the built-in proxy uses only plain HTTP/1.1"
     warnings = SettingWarnings({Setting.TLS: reason, Setting.HTTP2: reason})
-    saved = None if state_dir is None else SavedDirectory(state_dir / "directory.json", proxy.update)
-    updates = [(saved or proxy).update, reporter.update, lambda *_: reporter.settled(), warnings.update]
-    works: list[Work] = [reporter.run] if saved is None else [reporter.run, _saving(saved.file)]
+    saved_directory = (
+        None if state_dir is None else SavedDirectory(state_dir / "directory.json", proxy.update)
+    )
+    update_callbacks = [
+        (saved_directory or proxy).update,
+        reporter.update,
+        lambda *_: reporter.settled(),
+        warnings.update,
+    ]
+    background_jobs: list[Work] = (
+        [reporter.run] if saved_directory is None else [reporter.run, _saving(saved_directory.file)]
+    )
     if certificates is not None:
         if state_dir is not None:
             file = SavedFile(state_dir / "certificates.json", certificates.served.dump)
             file.restore(certificates.served.restore)
             certificates.on_change = file.changed
-            works.append(_saving(file))
+            background_jobs.append(_saving(file))
         certificates.refresh()
-        updates.append(certificates.update)
-        works.append(certificates.run)
+        update_callbacks.append(certificates.update)
+        background_jobs.append(certificates.run)
         if status is not None:
             status.certificates = lambda: certificates.statuses(proxy.routes or RouteTable())
-    followed = following(
+    store_follower = following(
         settings,
-        updates,
-        *works,
+        update_callbacks,
+        *background_jobs,
         service=options["service"],
         keep_empty=options["keep_empty"],
-        must_be_known=options["take_over"],  # the kernel shares new connections among all who listen
+        # With --take-over, the kernel divides new connections between the old proxy and this one, so this
+        # proxy must know the instances before it listens.
+        must_be_known=options["take_over"],
     )
     try:
-        async with followed as stopped:
+        async with store_follower as stopped:
             if certificates is not None and proxy.routes is not None:
                 await _wait_for_certificates(certificates, stopped)
             if stopped.is_set():
                 return
-            if saved is not None:
-                saved.restore()
+            if saved_directory is not None:
+                saved_directory.restore()
             if status is not None:
                 await start_server(status, options["status_listen"], "status on")
             await _start(listener, options, certificates)
@@ -311,16 +322,16 @@ async def _start(
     listener: Listener, options: Mapping[str, Any], certificates: CertificateManager | None
 ) -> None:
     """Opens the ports and prints their addresses. Raises CommandFailed."""
-    where = ", ".join((*options["listen"], *options["listen_https"]))
+    address_list = ", ".join((*options["listen"], *options["listen_https"]))
     if certificates is None:
-        await start_server(listener, where)
+        await start_server(listener, address_list)
         return
     from kvstore.services.routing.builtin.plain_http import PlainHttp
 
-    plain = PlainHttp(certificates)
-    listener.proxy.intercept_plain = plain.intercept
-    await start_server(listener, where, "HTTPS on")
-    plain.https_port = int(listener.address.rpartition(":")[2])
+    plain_http = PlainHttp(certificates)
+    listener.proxy.intercept_plain = plain_http.intercept
+    await start_server(listener, address_list, "HTTPS on")
+    plain_http.https_port = int(listener.address.rpartition(":")[2])
     if listener.plain_address:
         click.echo(f"listening on {listener.plain_address}")
     certificates.is_listening.set()

@@ -54,11 +54,11 @@ async def dns(
 
     host, port = listen_address("--listen", listen)
     try:
-        served = DirectoryZone(zone, service, ttl_s=ttl, random=random.SystemRandom())
+        dns_zone = DirectoryZone(zone, service, ttl_s=ttl, random=random.SystemRandom())
     except ValueError as error:
         raise click.UsageError(str(error)) from None
-    server = DnsServer(served.answer, host, port)
-    updates = [served.update, SettingWarnings(NO_ROUTE_OPTIONS).update]
+    server = DnsServer(dns_zone.answer, host, port)
+    updates = [dns_zone.update, SettingWarnings(NO_ROUTE_OPTIONS).update]
     try:
         async with following(settings, updates, service=service, keep_empty=keep_empty) as stopped:
             await start_server(server, listen)

@@ -27,8 +27,8 @@ if TYPE_CHECKING:
 
 Work = Callable[["Client"], Coroutine[Any, Any, None]]
 
-FIRST_SET_TIMEOUT_S = 2.0
-RESTART_S = 1.0
+FIRST_SET_TIMEOUT_S = 2.0  # how long to wait at startup for the first list of instances
+RESTART_S = 1.0  # the pause before an updater that crashed is restarted
 
 log = logging.getLogger(__name__)
 
@@ -143,7 +143,7 @@ async def start_server(server: Server, where: str, label: str = "listening on") 
     try:
         await server.start()
     except OSError as error:
-        context = error.filename or f"cannot listen on {where}"  # or a certificate that cannot be read
+        context = error.filename or f"cannot listen on {where}"  # a file name means a bad certificate
         raise CommandFailed(f"{context}: {error.strerror or error}") from None
     click.echo(f"{label} {server.address}")
 
@@ -180,19 +180,20 @@ async def following(
     resolve: Filter = lambda update: update,
     must_be_known: bool = False,
 ) -> AsyncIterator[Stop]:
-    """Passes every change of the directory to each function in `updates` while the block runs. Yields an event that is
-    set by SIGINT or SIGTERM. `others` are further tasks that run concurrently with the same client.
+    """Passes every change of the service directory (all services with their instances and routes) to each
+    function in `updates` while the block runs. Yields an event that is set by SIGINT or SIGTERM. `others` are
+    further tasks that run concurrently with the same client.
 
-    `service`, `keep_empty` and `zone` are the values of the flags; if `service` is None, only `others` run. `resolve`
-    handles the host names of instances. The block starts when the directory is known or a signal has arrived, and
-    unless `must_be_known` is true, after FIRST_SET_TIMEOUT_S at the latest.
+    `service`, `keep_empty` and `zone` are the values of the flags; if `service` is None, only `others` run.
+    `resolve` handles the host names of instances. The block starts when the directory has been read or a
+    signal has arrived. Unless `must_be_known` is true, it starts after FIRST_SET_TIMEOUT_S at the latest.
     """
     from kvstore.services.routing.directory import DirectoryWatcher
     from kvstore.services.routing.proxy_updater import in_zone
 
-    def filtered(store: Update) -> Update:
-        resolved = resolve(store)
-        return (lambda instances: resolved(in_zone(instances, zone))) if zone else resolved
+    def filtered(store_instances: Update) -> Update:
+        resolve_and_store = resolve(store_instances)
+        return (lambda instances: resolve_and_store(in_zone(instances, zone))) if zone else resolve_and_store
 
     def notify(directory: Directory, changed: Set[str]) -> None:
         for update in updates:
@@ -213,7 +214,7 @@ async def following(
                 yield stopped
                 for task in tasks:
                     task.cancel()
-        except ExceptionGroup as failed:  # raised by the task group
-            raise failed.exceptions[0] from None
+        except ExceptionGroup as failures:  # raised by the task group
+            raise failures.exceptions[0] from None
         except ValueError as error:  # an endpoint that cannot be parsed
             raise CommandFailed(str(error)) from None

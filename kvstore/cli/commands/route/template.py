@@ -155,8 +155,8 @@ async def template(
     if not once:
         return await run_updater(settings, updater, *key_followers, **follow_options)
     async with following(settings, [updater.update], *key_followers, **follow_options) as stopped:
-        writing = asyncio.create_task(updater.write_once())
-        return 0 if await until_any(writing, stopped) and writing.result() else 1
+        write_task = asyncio.create_task(updater.write_once())
+        return 0 if await until_any(write_task, stopped) and write_task.result() else 1
 
 
 def _texts(values: Mapping[str, bytes]) -> dict[str, str]:

@@ -14,8 +14,8 @@ from kvstore.shared.instance import format_time
 
 
 async def read_statuses(client: Client, hosts: Iterable[str], now_ms: int) -> dict[str, Status] | None:
-    """Returns the status of each host that needs a certificate. Returns None if the cluster has no certificates and no
-    orders, or if the user may not read them. Raises ClientError."""
+    """Returns the status of each host that needs a certificate. Returns None if the cluster has no
+    certificates and no ACME orders, or if the user may not read them. Raises ClientError."""
     try:
         result = await client.get(ROOT, prefix=True)
     except PermissionDenied:
@@ -50,7 +50,7 @@ def error_lines(statuses: Mapping[str, Status], now_ms: int) -> Iterator[str]:
     for host, status in statuses.items():
         if status.error:
             # The CA quotes the responses of other servers, which may contain terminal control sequences.
-            error = "".join(each if each.isprintable() else " " for each in status.error)
+            error = "".join(char if char.isprintable() else " " for char in status.error)
             wait_s = (status.retry_ms - now_ms) / 1000
             attempt = f"in {age(wait_s)}" if wait_s > 0 else "is due"
             yield f"cannot obtain a certificate for {host} (next attempt {attempt}): {error}"

@@ -46,15 +46,15 @@ def drain(settings: Settings, instance: str, undo: bool, for_s: float | None) ->
         raise click.BadParameter("must be at least 1s", param_hint="'--for'")
 
     async def set_drain(client: aio.Client) -> str:
-        stored = (await client.get(ROOT.encode(), prefix=True)).kvs
-        targets = find_instances(instance, {kv.key: kv.value for kv in stored}, undo=undo)
+        service_kvs = (await client.get(ROOT.encode(), prefix=True)).kvs
+        targets = find_instances(instance, {kv.key: kv.value for kv in service_kvs}, undo=undo)
         names = [key.decode().removeprefix(ROOT) for key in targets]
         if undo:
-            was_drained = {kv.key for kv in stored}
+            existing_keys = {kv.key for kv in service_kvs}
             await client.txn([], [Op.delete(drain_key(key)) for key in targets])
             return "\n".join(
                 f"{name}: gets new requests again"
-                if drain_key(key) in was_drained
+                if drain_key(key) in existing_keys
                 else f"{name}: was not draining"
                 for name, key in zip(names, targets, strict=True)
             )

@@ -32,8 +32,8 @@ def find_instances(argument: str, stored: Mapping[bytes, bytes], *, undo: bool) 
         check_name("instance", name)
     except InvalidInstance as error:
         raise click.UsageError(str(error)) from None
-    announced: dict[bytes, list[str]] = {}
-    drained: dict[bytes, list[str]] = {}
+    announced_aliases: dict[bytes, list[str]] = {}
+    drained_aliases: dict[bytes, list[str]] = {}
     hosts: dict[bytes, str] = {}
     for key, value in stored.items():
         if service and not key.startswith(f"{ROOT}{service}/".encode()):
@@ -42,24 +42,26 @@ def find_instances(argument: str, stored: Mapping[bytes, bytes], *, undo: bool) 
             with contextlib.suppress(InvalidInstance):
                 instance = decode(key, value)
                 hosts[key] = instance.host
-                announced[key] = [instance.name, default_id(instance.address)] if instance.name else []
+                announced_aliases[key] = (
+                    [instance.name, default_id(instance.address)] if instance.name else []
+                )
         elif undo:
-            drained[instance_key] = _aliases(value)
-    known = drained | announced
+            drained_aliases[instance_key] = _aliases(value)
+    all_aliases = drained_aliases | announced_aliases
     matches = (
-        [key for key in known if id_from_key(key) == name]
+        [key for key in all_aliases if id_from_key(key) == name]
         # Since the drain, Docker may have given the drained container's address to another container.
-        or [key for key in drained if name in drained[key]]
-        or [key for key in announced if name in announced[key]]
+        or [key for key in drained_aliases if name in drained_aliases[key]]
+        or [key for key in announced_aliases if name in announced_aliases[key]]
     )
     # The services of one container have the same ID, the same name (the first alias) and the same host.
     is_one_container = (
-        all(known[key] for key in matches)
-        and len({(id_from_key(key), known[key][0]) for key in matches}) == 1
+        all(all_aliases[key] for key in matches)
+        and len({(id_from_key(key), all_aliases[key][0]) for key in matches}) == 1
         and len({hosts[key] for key in matches if key in hosts}) <= 1
     )
     if len(matches) == 1 or is_one_container:
-        return {key: known[key] for key in sorted(matches)}
+        return {key: all_aliases[key] for key in sorted(matches)}
     if not matches:
         raise CommandFailed(f"no instance is named {argument}; kvctl services lists the announced instances")
     names = " or ".join(key.decode().removeprefix(ROOT) for key in sorted(matches))

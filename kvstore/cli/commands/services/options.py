@@ -10,7 +10,8 @@ from kvstore.shared.instance import ROOT, InvalidInstance, prefix
 
 
 def service_root(_: click.Context, __: click.Parameter, value: str | None) -> bytes:
-    """A click callback that converts a service name to the prefix of its keys, or no name to that of all services."""
+    """A click callback that converts a service name to the prefix of its keys. Without a name, it returns the
+    prefix that all services share."""
     try:
         return prefix(value) if value is not None else ROOT.encode()
     except InvalidInstance as error:

@@ -24,15 +24,15 @@ class Changes:
         self._form = form
         self._tag = tag
         self._to_stderr = to_stderr
-        self._known: dict[tuple[str, str], dict[str, Any]] = {}
+        self._last_records: dict[tuple[str, str], dict[str, Any]] = {}
 
     def show(self, instances: InstanceTable, routes: RouteTable | None = None) -> None:
         current = records(instances, self._tag, routes)
         for record in current:
             record.pop("share", None)  # the percentage changes whenever another instance changes
-        previous, self._known = self._known, {name_of(entry): entry for entry in current}
-        changed = [record for name, record in self._known.items() if previous.get(name) != record]
-        gone = [{**previous[name], "state": "gone"} for name in previous.keys() - self._known.keys()]
+        previous, self._last_records = self._last_records, {name_of(entry): entry for entry in current}
+        changed = [record for name, record in self._last_records.items() if previous.get(name) != record]
+        gone = [{**previous[name], "state": "gone"} for name in previous.keys() - self._last_records.keys()]
         for record in [*changed, *sorted(gone, key=name_of)]:
             if self._form == "json":
                 text = json.dumps(record, ensure_ascii=False)
@@ -58,12 +58,12 @@ def routes_text(record: dict[str, Any]) -> str:
 
 
 def _route_fields(instance: Instance, table: RouteTable | None) -> dict[str, Any]:
-    parsed = []
+    valid_routes = []
     for text in instance.routes:
         with contextlib.suppress(InvalidRoute):  # any client may have written the instance
-            parsed.append(parse_route(text))
-    owners = None if table is None else {str(route): table.owners.get(route) for route in parsed}
-    return {"routes": [str(route) for route in parsed], "route_owners": owners if parsed else {}}
+            valid_routes.append(parse_route(text))
+    owners = None if table is None else {str(route): table.owners.get(route) for route in valid_routes}
+    return {"routes": [str(route) for route in valid_routes], "route_owners": owners if valid_routes else {}}
 
 
 def name_of(record: dict[str, Any]) -> tuple[str, str]:
@@ -80,10 +80,10 @@ def records(
     by_service: dict[str, list[Instance]] = {}
     for _, instance in instances:
         by_service.setdefault(instance.service, []).append(instance)
-    share_of: dict[bytes, float] = {}
-    for service, members in by_service.items():
-        share_of |= parts(members, instances.shares.get(service))
-    announced = [
+    traffic_fraction: dict[bytes, float] = {}
+    for service, service_instances in by_service.items():
+        traffic_fraction |= parts(service_instances, instances.shares.get(service))
+    announced_records = [
         {
             "service": instance.service,
             "instance": instance.id,
@@ -96,15 +96,15 @@ def records(
             "tags": list(instance.tags),
             "name": instance.name,
             "reason": "" if instance.is_serving else instance.answer,
-            "share": round(100 * share_of.get(key, 0), 2),
+            "share": round(100 * traffic_fraction.get(key, 0), 2),
             **_route_fields(instance, routes),
         }
         for key, instance in instances
         if not tag or tag in instance.tags
     ]
     if tag:
-        return sorted(announced, key=name_of)
-    absent = [
+        return sorted(announced_records, key=name_of)
+    absent_records = [
         {
             "service": key.split(b"/")[-2].decode(),
             "instance": id_from_key(key),
@@ -113,4 +113,4 @@ def records(
         }
         for key in instances.absent
     ]
-    return [*sorted(announced, key=name_of), *absent]
+    return [*sorted(announced_records, key=name_of), *absent_records]

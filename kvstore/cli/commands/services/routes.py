@@ -1,4 +1,7 @@
-"""kvctl services routes and release: show which service owns each route, and release or move a route."""
+"""kvctl services routes and release: show which service owns each route, and release or move a route.
+
+A *claim* is a key with which a service asks for a route. The service with the oldest claim owns the route.
+"""
 
 from __future__ import annotations
 
@@ -53,9 +56,9 @@ def routes(settings: Settings) -> None:
         table, invalid = read_table((await _read_claims(client)).items())
         for key, reason in invalid.items():
             click.echo(f"{key.decode(errors='replace')!r} is ignored: {reason}", err=True)
-        ready = None
+        ready_counts = None
         with contextlib.suppress(PermissionDenied):
-            ready = Counter(
+            ready_counts = Counter(
                 instance.service
                 for _, instance in (await load(client, ROOT.encode()))[0]
                 if instance.is_ready
@@ -65,7 +68,7 @@ def routes(settings: Settings) -> None:
             {
                 "route": str(route),
                 "service": owner,
-                "ready": None if ready is None else ready[owner],
+                "ready": None if ready_counts is None else ready_counts[owner],
                 "competing": table.conflicts.get(route, []),
                 **(
                     {}
@@ -88,8 +91,8 @@ def routes(settings: Settings) -> None:
     if statuses is not None:
         table.add_column("certificate", overflow="fold")
     for record in route_records:
-        ready = "?" if record["ready"] is None else str(record["ready"])
-        cells = [record["route"], record["service"], ready, " ".join(record["competing"])]
+        ready_text = "?" if record["ready"] is None else str(record["ready"])
+        cells = [record["route"], record["service"], ready_text, " ".join(record["competing"])]
         if statuses is not None:
             cells.append(certificates.as_cell(statuses.get(record["route"].partition("/")[0]), now_ms))
         table.add_row(*map(Text, cells))
@@ -135,17 +138,17 @@ def release(settings: Settings, route: Route, target: str) -> None:
         claimants = [owner, *table.conflicts.get(route, [])]
         if target:
             await _check_target(client, route, target, claimants)
-        released = claimants[: claimants.index(target) if target else 1]
-        keys = [claim_key(service, route) for service in released]
-        expected = [*keys, claim_key(target, route)] if target else keys
-        is_listed = None
+        releasing_services = claimants[: claimants.index(target) if target else 1]
+        keys = [claim_key(service, route) for service in releasing_services]
+        guarded_keys = [*keys, claim_key(target, route)] if target else keys
+        owner_lists_route = None
         with contextlib.suppress(PermissionDenied):
-            is_listed = any(
+            owner_lists_route = any(
                 str(route) in instance.routes for _, instance in (await load(client, prefix(owner)))[0]
             )
         try:
-            unchanged = [Compare.create_revision(key) == claims[key] for key in expected]
-            result = await client.txn(unchanged, [Op.delete(key) for key in keys])
+            guards = [Compare.create_revision(key) == claims[key] for key in guarded_keys]
+            result = await client.txn(guards, [Op.delete(key) for key in keys])
         except PermissionDenied:
             needed = " and ".join(key.decode() for key in keys)
             raise CommandFailed(f"cannot release {route}: this user may not write {needed}") from None
@@ -153,11 +156,13 @@ def release(settings: Settings, route: Route, target: str) -> None:
             raise CommandFailed(
                 f"the claims to {route} have just changed, so nothing was released; check kvctl services routes"
             )
-        click.echo(f"{route}: released by {', '.join(released)}")
-        successor = next(iter(claimants[len(released) :]), None)
+        click.echo(f"{route}: released by {', '.join(releasing_services)}")
+        successor = next(iter(claimants[len(releasing_services) :]), None)
         click.echo(f"{route}: now owned by {successor}" if successor else f"{route}: no service owns it now")
-        if is_listed is not False and not target:
-            click.echo(f"Warning: {_claimed_again(owner, successor, is_certain=bool(is_listed))}", err=True)
+        if owner_lists_route is not False and not target:
+            click.echo(
+                f"Warning: {_reclaim_warning(owner, successor, is_certain=bool(owner_lists_route))}", err=True
+            )
 
     with_client(settings, release_route)
 
@@ -167,8 +172,10 @@ async def _wait_for_claim(client: aio.Client, route: Route, service: str) -> Non
     key = claim_key(service, route)
     with contextlib.suppress(PermissionDenied, TimeoutError):
         instances, revision = await load(client, prefix(service))
-        is_due = any(instance.is_ready and str(route) in instance.routes for _, instance in instances)
-        if is_due and not (await client.get(key)).kvs:
+        is_claim_expected = any(
+            instance.is_ready and str(route) in instance.routes for _, instance in instances
+        )
+        if is_claim_expected and not (await client.get(key)).kvs:
             async with asyncio.timeout(2 * YIELD_S):
                 await wait_event(client, "PUT", key, revision + 1)
 
@@ -193,7 +200,7 @@ async def _check_target(client: aio.Client, route: Route, target: str, claimants
         )
 
 
-def _claimed_again(owner: str, successor: str | None, *, is_certain: bool) -> str:
+def _reclaim_warning(owner: str, successor: str | None, *, is_certain: bool) -> str:
     who = f"running instances of {owner} {'list the route and' if is_certain else 'that list the route'}"
     behind = f", behind {successor}" if successor else ""
     return f"{who} will claim it again{behind}; to prevent this, stop them or announce them without the route"

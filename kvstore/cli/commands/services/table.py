@@ -21,8 +21,8 @@ COLUMNS = (
     "name",  # the container's name
 )
 DEFAULTS = {"protocol": "http", "weight": str(DEFAULT_WEIGHT)}
-FOLDED = {"zone", "tags"}  # columns that are wrapped if the terminal is too narrow
-FOLDED_WIDTH = 8  # the minimum width of a wrapped column
+WRAPPED_COLUMNS = {"zone", "tags"}  # columns that are wrapped if the terminal is too narrow
+WRAPPED_WIDTH_MIN = 8  # the minimum width of a wrapped column
 COLOURS = {"ready": "green", "draining": "yellow", "starting": "cyan", "failed": "red"}
 PIPE_WIDTH = 100_000  # output width if stdout is not a terminal; large enough that no line wraps
 
@@ -42,8 +42,8 @@ def table_of(
     instances: InstanceTable, tag: str = "", routes: RouteTable | None = None, *, on_terminal: bool = False
 ) -> Table:
     """Returns the table of instances. Cells are never truncated, because users copy addresses. On a terminal, columns
-    with only empty or default values are omitted so that a row usually fits into 80 characters, and the reasons why
-    instances are not ready appear below the table, as do the routes."""
+    with only empty or default values are omitted so that a row usually fits into 80 characters, and the routes and the
+    reasons why instances are not ready appear below the table."""
     from rich import box
     from rich.table import Table
     from rich.text import Text
@@ -54,10 +54,10 @@ def table_of(
         if any(row["routes"] for row in rows):
             columns.append("routes")
     else:
-        notes = [
+        caption_lines = [
             " ".join((*name_of(row), row["state"])) + f": {row['reason']}" for row in rows if row["reason"]
         ]
-        notes += dict.fromkeys(
+        caption_lines += dict.fromkeys(
             f"routes of {row['service']}: {row['routes']}" for row in rows if row["routes"]
         )
         columns = [name for name in COLUMNS if any(row[name] not in ("", DEFAULTS.get(name)) for row in rows)]
@@ -65,14 +65,14 @@ def table_of(
             columns = [name for name in columns if name != "name"]
         columns = [name for name in columns if name != "reason" and (name != "share" or instances.shares)]
         table = Table(box=box.SIMPLE_HEAD, padding=(0, 1, 0, 0), caption_justify="left")
-        table.caption = Text("\n".join(notes)) if notes else None
+        table.caption = Text("\n".join(caption_lines)) if caption_lines else None
         widths = [max(len(name), *(len(row[name]) for row in rows)) for name in columns]
         table.min_width = sum(
-            2 + (min(width, FOLDED_WIDTH) if name in FOLDED else width)
+            2 + (min(width, WRAPPED_WIDTH_MIN) if name in WRAPPED_COLUMNS else width)
             for name, width in zip(columns, widths, strict=True)
         )
     for name in columns:
-        table.add_column(name, overflow="fold", no_wrap=on_terminal and name not in FOLDED)
+        table.add_column(name, overflow="fold", no_wrap=on_terminal and name not in WRAPPED_COLUMNS)
     for row in rows:
         table.add_row(
             *(

@@ -1,4 +1,7 @@
-"""The command line of kvctl up, which checks the configuration and then becomes the supervisor."""
+"""The command line of kvctl up, which checks the configuration and then becomes the supervisor.
+
+The supervisor's child processes are called *parts*: the member, the one-time setup, the announcer and the proxy.
+"""
 
 from __future__ import annotations
 
@@ -128,8 +131,8 @@ def _proxy_flags(options: Mapping[str, Any], extra_flags: Sequence[str]) -> list
 
 
 def _given_connection(settings: Settings) -> dict[str, str]:
-    """Returns the connection settings if a flag or a variable names a cluster. The current context does not count,
-    because it may be the one that an earlier run has written. Raises CommandFailed."""
+    """Returns the connection settings if a flag or a variable names a cluster. The current context is ignored, because
+    an earlier `kvctl up` may have written it for the local member. Raises CommandFailed."""
     if not settings.sources.keys() & {"endpoints", "context", "discovery_srv"}:
         if source := next((settings.sources[name] for name in CONNECTION if name in settings.sources), None):
             raise bad_arguments(f"{source} is for connecting to an existing cluster: also pass --endpoints")
@@ -145,7 +148,7 @@ def _given_connection(settings: Settings) -> dict[str, str]:
 
 
 def _export_client_flags(settings: Settings) -> None:
-    """Passes --debug and the timeouts on to the parts, which inherit this process's environment."""
+    """Passes --debug and the timeouts on to the child processes, which inherit this process's environment."""
     for name in settings.sources.keys() & DURATIONS:
         os.environ[f"KVCTL_{name.upper()}"] = format_duration(getattr(settings, f"{name}_s"))
     if settings.debug:
@@ -155,7 +158,7 @@ def _export_client_flags(settings: Settings) -> None:
 def _plan(
     directory: HostDirectory, connection: dict[str, str], engine: str, flags: list[str]
 ) -> list[parts.Part]:
-    """Returns the parts to run, and writes the context for kvctl. Raises CertsError and OSError."""
+    """Returns the child processes to run, and writes the context for kvctl. Raises CertsError and OSError."""
     plan = []
     if connection and directory.has_member_data:
         raise CertsError(
@@ -172,7 +175,8 @@ def _plan(
     else:
         connections = dict.fromkeys(USERS, connection)
     if directory.certs.path.exists():
-        # The proxy must not create its own secret, because the other proxies could not decrypt its keys.
+        # The proxies of all hosts share TLS private keys through the store, encrypted with a common secret. If this
+        # proxy created its own secret, the others would be unable to decrypt the keys that it stores.
         flags = [f"--secret-file={directory.secret}", *flags]
     if engine:
         plan.append(parts.announcer(connections["announcer"], engine))
@@ -180,13 +184,14 @@ def _plan(
 
 
 def _supervise(plan: list[parts.Part], lock: int, directory: HostDirectory) -> NoReturn:
-    """Replaces this process with the supervisor, which needs a fraction of its memory."""
+    """Replaces this process with the supervisor, which needs far less memory."""
     with tempfile.TemporaryFile(dir=directory.path) as file:
         marshal.dump((plan, lock, not directory.has_member_data), file)
         file.seek(0)
         for descriptor in (file.fileno(), lock):
             os.set_inheritable(descriptor, True)
         signal.pthread_sigmask(signal.SIG_BLOCK, supervisor.STOP_SIGNALS)  # until the supervisor handles them
-        # The last argument is for the image's health check.
+        # The supervisor ignores the last argument. The container image's health check reads it from the command line to
+        # find the status file.
         arguments = [supervisor.__file__, str(file.fileno()), str(directory.lock_file)]
         os.execv(sys.executable, [sys.executable, "-I", "-S", *arguments])

@@ -1,4 +1,4 @@
-"""The directory of `kvctl up`, whose contents decide which parts run and how they connect.
+"""The directory of `kvctl up`, whose contents decide which child processes run and how they connect.
 
     certs/           all or part of a directory from `kvctl certs init`, and proxy.secret
     member.etcd/     the member's data
@@ -31,9 +31,10 @@ from kvstore.shared.context_file import UP_FILE
 DEFAULT_PATH = os.path.dirname(UP_FILE)
 FIRST_MEMBER = Member("local", ("127.0.0.1",))
 USERS = ("announcer", "proxy")
-"""The users of the parts, each of which has the preset of the same name."""
+"""The users as which the announcer and the proxy connect. Each has the role preset of the same name."""
 VALIDITY = timedelta(days=3650)
-"""Certificates last as long as their CA, because a host without configuration has no operator who renews them."""
+"""Certificates last as long as their CA, because `kvctl up` is meant to run without an operator who would renew them.
+"""
 GUIDE = "docs/how-to/up.md"
 
 
@@ -70,7 +71,8 @@ class HostDirectory:
         return descriptor
 
     def create_cluster(self, ports: settings.Ports) -> None:
-        """Prepares a new cluster if there are no certificates, or completes the preparation of one whose CA is here.
+        """Prepares a new cluster if there are no certificates. If this host has the CA key, it completes an unfinished
+        preparation.
         Every step can be repeated after an interruption."""
         from kvstore.services.certificates.secret import create_secret
 
@@ -87,8 +89,8 @@ class HostDirectory:
             return
         if not settings.members(self.certs) or not self.certs.holder("client", "root").path.exists():
             create_cluster(self.certs, [FIRST_MEMBER], ports, VALIDITY, VALIDITY)
-        missing = [user for user in USERS if not self.certs.holder("client", user).path.exists()]
-        create_clients(self.certs, missing, VALIDITY)
+        missing_users = [user for user in USERS if not self.certs.holder("client", user).path.exists()]
+        create_clients(self.certs, missing_users, VALIDITY)
         create_secret(str(self.secret))
 
     def own_member(self) -> Holder | None:
@@ -102,17 +104,18 @@ class HostDirectory:
             )
         if len(members) <= 1:
             return next(iter(members), None)
-        local = [holder for holder, values in members.items() if any(map(is_own_address, _addresses(values)))]
-        if not local and not self.has_member_data:  # This host has the CA, but its member has been removed.
+        here = [holder for holder, values in members.items() if any(map(is_own_address, _addresses(values)))]
+        # This host has the CA, but its member has been removed.
+        if not here and not self.has_member_data:
             return None
-        if len(local) != 1:
-            names = ", ".join(holder.path.name for holder in local or members)
+        if len(here) != 1:
+            names = ", ".join(holder.path.name for holder in here or members)
             raise CertsError(
-                f"{'more than one' if local else 'none'} of the members in {self.certs.path}/members ({names}) has an "
+                f"{'more than one' if here else 'none'} of the members in {self.certs.path}/members ({names}) has an "
                 f"address of this host: a host that joins a cluster must start from an empty {self.path}, "
                 f"and needs only its own member directory; see {GUIDE}"
             )
-        return local[0]
+        return here[0]
 
     def connection(self, user: str, endpoints: str = "") -> dict[str, str]:
         """Returns the context of a user. `endpoints` replaces the endpoints in the user's directory."""
@@ -127,7 +130,8 @@ class HostDirectory:
         return {"endpoints": endpoints, "certs-dir": str(holder.path)}
 
     def write_context(self, endpoints: str = "") -> None:
-        """Saves the context `up`, as root if this host has that certificate. Other contexts in the file are kept."""
+        """Saves the kvctl context `up`. It connects as root if this host has root's certificate, and otherwise as the
+        announcer. Other contexts in the file are kept."""
         user = "root" if self.certs.holder("client", "root").path.exists() else "announcer"
         try:
             file = contexts.load(str(self.context_file))

@@ -13,12 +13,16 @@ NONE = "none"
 LIST_TIMEOUT_S = 15.0
 
 
-def find_engine(given: str) -> str:
-    """Returns the URL of the engine, or "" if there is none. `given` is the value of --engine. Raises CommandFailed if
-    the announcer could not use the engine. An engine that is not running yet is not an error."""
+def find_engine(flag_value: str) -> str:
+    """Returns the URL of the engine, or "" if there is none. `flag_value` is the value of --engine. Raises
+    CommandFailed if the announcer could not use the engine. An engine that is not running yet is not an error."""
     from kvstore.cli.commands.announce.docker import SCHEMES
 
-    url = given or os.environ.get("DOCKER_HOST") or (f"unix://{SOCKET}" if os.path.exists(SOCKET) else NONE)
+    url = (
+        flag_value
+        or os.environ.get("DOCKER_HOST")
+        or (f"unix://{SOCKET}" if os.path.exists(SOCKET) else NONE)
+    )
     if url == NONE:
         return ""
     if not url.startswith(SCHEMES):
@@ -39,22 +43,22 @@ def find_engine(given: str) -> str:
 
 
 async def local_containers(url: str, address: str) -> list[str]:
-    """Returns the names of the containers that would get no traffic if the store had this IP address. Raises
-    CommandFailed if the engine does not respond."""
+    """Returns the names of the containers that would stop getting traffic if the store moved from loopback to
+    `address`, because other hosts cannot reach them. Raises CommandFailed if the engine does not respond."""
     from kvstore.services.readiness.docker.address import Site
     from kvstore.services.readiness.docker.containers import Containers
     from kvstore.services.readiness.docker.engine import Engine
 
     containers = Containers(Site())
     engine = Engine(url, containers, lambda: None)
-    following = asyncio.create_task(engine.run())
+    engine_task = asyncio.create_task(engine.run())
     try:
         await asyncio.wait_for(engine.listed.wait(), LIST_TIMEOUT_S)
     except TimeoutError:
         raise CommandFailed(f"cannot list the containers of {url}: start the engine, and try again") from None
     finally:
-        following.cancel()
-        await asyncio.wait((following,))
+        engine_task.cancel()
+        await asyncio.wait((engine_task,))
     _, problems_before = containers.desired()
     containers.site.store_addresses = (address,)
     _, problems_after = containers.desired()

@@ -1,6 +1,6 @@
-"""What `kvctl host` checks and prints when the cluster belongs to `kvctl up`.
+"""The checks and instructions of `kvctl host` for a cluster that `kvctl up` has created.
 
-Invariant: growing the cluster takes no site out of service without saying so beforehand.
+Invariant: adding or moving a host never takes a website out of service without a prior warning.
 """
 
 from __future__ import annotations
@@ -26,7 +26,8 @@ def belongs_to_up(directory: Directory) -> bool:
 
 
 async def check_move(old_url: str, new: Member) -> None:
-    """Raises CertsError or CommandFailed if the first host cannot leave loopback for this address without an outage."""
+    """Raises CertsError or CommandFailed if moving the first member from loopback to its new address would cause an
+    outage."""
     from kvstore.services.readiness.own_address import is_own_address
 
     address = new.hosts[0]
@@ -44,8 +45,8 @@ async def check_move(old_url: str, new: Member) -> None:
 
 
 async def check_add(client: aio.Client, client_urls: Sequence[str], new: Member) -> None:
-    """Raises CertsError if a new host could not reach the cluster. Warns about the instances that it could not reach.
-    `client_urls` are those that the members advertise."""
+    """Raises CertsError if a new host could not reach the cluster. Warns about the announced instances that the new
+    host would be unable to reach. `client_urls` are the URLs that the members advertise."""
     from kvstore.services.readiness.stored import load
 
     if is_loopback(new.hosts[0]):
@@ -68,9 +69,9 @@ def print_next_steps(directory: Directory, member: Member, *, is_new: bool) -> N
     """Says how to start a member whose directory has been created."""
     from kvstore.services.readiness.own_address import is_own_address
 
-    created, address = directory.holder("member", member.name).path, member.hosts[0]
+    member_dir, address = directory.holder("member", member.name).path, member.hosts[0]
     if not is_new and is_own_address(address):
-        click.echo(f"Created {created}. Restart `kvctl up` on this host.")
+        click.echo(f"Created {member_dir}. Restart `kvctl up` on this host.")
         return
     paths = [f"members/{member.name}", *(f"clients/{user}" for user in USERS), "proxy.secret"]
     sources = " ".join(shlex.quote(f"certs/{path}") for path in paths)
@@ -81,7 +82,7 @@ def print_next_steps(directory: Directory, member: Member, *, is_new: bool) -> N
         else "delete its old member directory, and restart `kvctl up` there"
     )
     click.echo(
-        f"Created {created}. Copy the host's files, and then {start}:\n\n"
+        f"Created {member_dir}. Copy the host's files, and then {start}:\n\n"
         f"  cd {DEFAULT_PATH}  # or the --dir of kvctl up\n"
         f"  rsync -aR {sources} {target}:{DEFAULT_PATH}/\n"
     )

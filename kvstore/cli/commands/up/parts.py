@@ -1,4 +1,4 @@
-"""Builds the command line and the environment of each part of `kvctl up`."""
+"""Builds the command line and the environment of each child process (*part*) of `kvctl up`."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _MEMBER_DEFAULTS = {
 
 
 def member(directory: HostDirectory, holder: Holder) -> Part:
-    """Returns the member. Variables of the form KVSTORE_* override the settings in its directory."""
+    """Returns the member's process. Variables of the form KVSTORE_* override the settings in its directory."""
     variables = settings.read(holder)
     del variables["ETCD_CERTS_DIR"]
     listen_url = urlsplit(variables["ETCD_LISTEN_CLIENT_URLS"])
@@ -53,13 +53,13 @@ def announcer(connection: Mapping[str, str], engine: str) -> Part:
 
 
 def proxy(directory: HostDirectory, connection: Mapping[str, str], flags: Sequence[str]) -> Part:
-    # `docker stop` waits for 10 s, and the member stops after the proxy.
+    # `docker stop` kills the container after 10 s. The proxy gets 7 s, which leaves time to stop the member.
     defaults = [f"--state-dir={directory.proxy_state}", "--stop-timeout=7s"]
     return PROXY, [*_KVCTL, "route", "builtin", *defaults, *flags], _environment(connection)
 
 
 def _environment(connection: Mapping[str, str]) -> dict[str, str]:
-    """Returns this process's variables, with only the given connection settings. These are not passed as flags, because
-    every user can read a command line."""
+    """Returns this process's variables, with only the given connection settings. The settings are not passed as flags,
+    because every user can read a command line."""
     inherited = {name: value for name, value in os.environ.items() if name not in _NOT_INHERITED}
     return inherited | {f"KVCTL_{key.upper().replace('-', '_')}": value for key, value in connection.items()}

@@ -1,6 +1,7 @@
 """Adds the users of a new cluster and enables authentication. `kvctl up` runs it once, when the member is ready.
 
-Until then, only the certificates in the host's directory can connect. Every step can be repeated.
+The cluster is not open before that, because the member accepts only the client certificates in the host's directory.
+Every step can be repeated.
 """
 
 from __future__ import annotations
@@ -32,8 +33,8 @@ def main(marker: str) -> int | str:
     """Deletes the file `marker` on success. Returns an exit status or an error message."""
     try:
         with_client(from_environment(os.environ), _add_root)
-    except CommandFailed as failed:
-        return f"Error: {failed.message}"
+    except CommandFailed as failure:
+        return f"Error: {failure.message}"
     additions = [["user", "add", user, "--no-password", "--preset", user] for user in USERS]
     for words in (*additions, ["auth", "enable"]):
         if status := kvctl(words):

@@ -1,4 +1,4 @@
-"""Starts the parts of `kvctl up`, restarts those that exit, and stops them in order.
+"""Starts the child processes (*parts*) of `kvctl up`, restarts those that exit, and stops them in order.
 
 `kvctl up` replaces itself with this script, which stays in memory as long as the parts run. It therefore imports only
 a few small modules of the standard library, and nothing from kvstore.
@@ -23,7 +23,8 @@ FIRST_DELAY_S, MAX_DELAY_S = 0.1, 10.0
 STABLE_S = 30.0
 """A part that has run for this many seconds is restarted after the shortest delay."""
 MEMBER_WAIT_S = 5.0
-"""The seconds that the other parts wait for the member. The proxy must be able to start without a quorum."""
+"""The most seconds that the other parts wait for the member. The wait is limited so that the proxy can start without a
+quorum."""
 LINE_BYTES_MAX = 1 << 16
 _LISTENING = (b"listening on ", b"HTTPS on ")  # The proxy prints these when all its ports are open.
 _PR_SET_PDEATHSIG = 1
@@ -43,14 +44,14 @@ class Part:
 
 class Supervisor:
     """Runs the parts. `status_file` is the descriptor of the lock file, which also tells the image's health check
-    whether all parts are ready. With `is_new`, the member has no data yet."""
+    whether all parts are ready. `is_new` means that the member has no data yet."""
 
     def __init__(self, parts: list[Part], status_file: int, is_new: bool) -> None:
         self._parts = {part.name: part for part in parts}
         self._status_file, self._status = status_file, ""
         self._is_new = is_new
         self._exit_status: int | None = None  # set when stopping begins
-        self._waiting = [part for part in parts if part.name != MEMBER]  # not started yet, in order
+        self._unstarted = [part for part in parts if part.name != MEMBER]  # not started yet, in order
         self._member_deadline = time.monotonic() + MEMBER_WAIT_S
         self._outputs: dict[int, tuple[Part, bytes]] = {}  # by pipe, with the incomplete last line
         self._notifications = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
@@ -91,20 +92,21 @@ class Supervisor:
         return self._exit_status
 
     def _start_due(self) -> float | None:
-        """Starts the parts that are due. Returns the seconds until the next one may be, or None."""
+        """Starts the parts that are due. Returns the seconds until the next start may be due, or None if none is
+        scheduled."""
         now, member, setup = time.monotonic(), self._parts.get(MEMBER), self._parts.get(SETUP)
         has_store = member is None or member.is_ready
-        if setup is not None and setup in self._waiting and has_store:
-            self._waiting.remove(setup)
+        if setup is not None and setup in self._unstarted and has_store:
+            self._unstarted.remove(setup)
             setup.start_at = now
         elif setup is None and (has_store or now >= self._member_deadline):
-            while self._waiting:
-                self._waiting.pop().start_at = now
+            while self._unstarted:
+                self._unstarted.pop().start_at = now
         for part in self._parts.values():
             if part.start_at is not None and part.start_at <= now:
                 self._start(part)
         times = [part.start_at for part in self._parts.values() if part.start_at is not None]
-        if self._waiting and setup is None:
+        if self._unstarted and setup is None:
             times.append(self._member_deadline)
         return max(min(times) - now, 0.0) if times else None
 
@@ -135,25 +137,26 @@ class Supervisor:
 
     def _forward(self, pipe: int) -> bool:
         """Copies complete lines from a part's output to the log. Returns whether there may be more to read."""
-        part, pending = self._outputs[pipe]
+        part, partial_line = self._outputs[pipe]
         try:
             data = os.read(pipe, LINE_BYTES_MAX)
         except BlockingIOError:
             return False
-        *lines, pending = (pending + data).split(b"\n")
-        if pending and (not data or len(pending) >= LINE_BYTES_MAX):
-            lines, pending = [*lines, pending], b""
+        *lines, partial_line = (partial_line + data).split(b"\n")
+        if partial_line and (not data or len(partial_line) >= LINE_BYTES_MAX):
+            lines, partial_line = [*lines, partial_line], b""
         _write(b"".join(_prefixed(part.name, line) for line in lines))
         if part.name == PROXY and not part.is_ready and any(line.startswith(_LISTENING) for line in lines):
             self._set_ready(part)
-        self._outputs[pipe] = part, pending
+        self._outputs[pipe] = part, partial_line
         if not data:
             del self._outputs[pipe]
             os.close(pipe)
         return bool(data)
 
     def _reap(self) -> None:
-        """Collects all children that have exited. As process 1, these include the orphans of other processes."""
+        """Collects all children that have exited. If the supervisor is process 1 of a container, its children include
+        orphaned processes."""
         while True:
             try:
                 pid, status = os.waitpid(-1, os.WNOHANG)
@@ -260,7 +263,7 @@ def _spawn(part: Part, output: int) -> int:
 
 
 def log(text: str) -> None:
-    """Writes a line in the name of `kvctl up` itself."""
+    """Logs a message from `kvctl up` itself, as opposed to the output of a part."""
     seconds, microseconds = divmod(time.time_ns() // 1000, 10**6)
     moment = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(seconds))
     _write(_prefixed("up", os.fsencode(f"{moment}.{microseconds:06d}Z {text}")))
@@ -275,7 +278,7 @@ def _write(data: bytes) -> None:
         while data:
             data = data[os.write(2, data) :]
     except OSError:
-        return  # A closed or full log must not stop the sites.
+        return  # A closed or full log must not take the websites down.
 
 
 def _notify(message: str) -> None:
