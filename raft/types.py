@@ -50,7 +50,7 @@ class SnapshotMeta:
 
 @dataclass(slots=True, frozen=True)
 class StoredEntries:
-    """Entries that a follower needs, and that are only on the leader's disk. All are of one term."""
+    """Entries that a follower needs, and that are only on the leader's disk. All of them have the same term."""
 
     follower: NodeID
     first: Index

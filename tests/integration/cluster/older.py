@@ -21,8 +21,8 @@ _init, _publish = Applier.__init__, MemberCommands._publish
 def init(self, *arguments):
     _init(self, *arguments)
     for kind in REQUIRED_VERSIONS:
-        for effects in (self._effects, self._effects_without_alarms):
-            effects.pop(kind, None)
+        for handlers in (self._handlers, self._handlers_without_alarms):
+            handlers.pop(kind, None)
 
 
 def apply_publish(self, payload):

@@ -61,7 +61,7 @@ from kvstore.pb.etcdserverpb_pb2 import (
 from kvstore.pb.internal_pb2 import AuthorizedCommand, Authors, MemberRecord
 from kvstore.shared.scheduler import Job
 
-Effect = Callable[[bytes], Body | Job[Body]]
+Handler = Callable[[bytes], Body | Job[Body]]
 """A handler that applies a command's payload and returns the response body. Raises a StoreError to reject the
 command."""
 Outcome = tuple[int, Body] | errors.StoreError
@@ -69,17 +69,17 @@ Outcome = tuple[int, Body] | errors.StoreError
 Authorize = Callable[[AuthStore, Lessor, AuthorizedCommand], None]
 """A check that raises a StoreError if the command's user is not permitted to run it."""
 AUTHORS_VERSION: Final = REQUIRED_VERSIONS[Kind.AUTHORS]
-CHANGING: Final = (
+MUTATING_KINDS: Final = (
     *(Kind.PUT, Kind.DELETE_RANGE, Kind.TXN, Kind.COMPACT),
     *(Kind.LEASE_GRANT, Kind.LEASE_REVOKE, Kind.LEASE_EXPIRE, Kind.ANNOUNCE, Kind.ANNOUNCE_END),
     Kind.QUOTA_SET,
 )
-"""The kinds that are rejected while the READONLY, CUTOVER or CORRUPT alarm is active. With CORRUPT, further changes
-would make the members diverge even more."""
+"""The kinds of commands that are rejected while the READONLY, CUTOVER or CORRUPT alarm is active. With CORRUPT, further
+changes would make the members diverge even more."""
 
 
 class Applier:
-    """Applies commands to the parts of the state, which it does not own."""
+    """Applies commands to the key space, the leases and the other parts of the state. StateMachine owns those parts."""
 
     def __init__(
         self,
@@ -113,34 +113,34 @@ class Applier:
         self._revision_before = 0
         self._authors = b""
         """The encoded kvstore.internal.Authors of the current entry, or b"" if it has none."""
-        self._running: Job[Body] | None = None
+        self._running_job: Job[Body] | None = None
         """The job of the partially applied command, if there is one."""
         self._key_commands = KeyCommands(keyspace, write_buffer, lessor, deletions, compaction)
         self._txn_commands = TxnCommands(self._key_commands)
         self._lease_commands = LeaseCommands(self._key_commands, lessor, write_buffer)
         self._auth_commands = AuthCommands(auth, write_buffer)
-        self._effects: dict[int, Effect] = {
+        self._handlers: dict[int, Handler] = {
             Kind.ALARM: self._alarm,
             Kind.AUTHORIZED: partial(self._authorized, authorize_command),
             Kind.LOGGED_BY_ETCD: self._logged_by_etcd,
-            **self._key_commands.effects(),
-            **self._txn_commands.effects(),
-            **self._lease_commands.effects(),
-            **MemberCommands(members, write_buffer).effects(),
-            **self._auth_commands.effects(),
-            **QuotaCommands(quotas, keyspace, write_buffer).effects(),
+            **self._key_commands.handlers(),
+            **self._txn_commands.handlers(),
+            **self._lease_commands.handlers(),
+            **MemberCommands(members, write_buffer).handlers(),
+            **self._auth_commands.handlers(),
+            **QuotaCommands(quotas, keyspace, write_buffer).handlers(),
         }
-        for kind, needed in REQUIRED_VERSIONS.items():
-            if kind in self._effects:
-                self._effects[kind] = self._recording_version(needed, self._effects[kind])
-        self._effects_without_alarms = dict(self._effects)
+        for kind, required_version in REQUIRED_VERSIONS.items():
+            if kind in self._handlers:
+                self._handlers[kind] = self._recording_version(required_version, self._handlers[kind])
+        self._handlers_without_alarms = dict(self._handlers)
         self._alarms_changed()
 
-    def _recording_version(self, feature_version: int, effect: Effect) -> Effect:
+    def _recording_version(self, feature_version: int, handler: Handler) -> Handler:
         """Wraps a handler so that it also records the feature version that readers of this state must support."""
 
         def apply(payload: bytes) -> Body | Job[Body]:
-            body = effect(payload)
+            body = handler(payload)
             self.record_feature_version(feature_version)
             return body
 
@@ -167,9 +167,9 @@ class Applier:
         """Continues applying the entry. Returns all outcomes if it is finished, and None otherwise."""
         budget = self._keyspace.budget
         budget.renew()
-        if self._running is not None:
+        if self._running_job is not None:
             applied_count = len(self._outcomes)
-            if not self._advance(self._commands[applied_count][0], self._running):
+            if not self._advance(self._commands[applied_count][0], self._running_job):
                 return None
         applied_count = len(self._outcomes)
         return self._apply(self._commands[applied_count : applied_count + budget.items])
@@ -177,18 +177,18 @@ class Applier:
     def _apply(self, commands: Sequence[tuple[int, bytes]]) -> list[Outcome] | None:
         """Applies the commands in one loop, because a method call per command would add a third to the cost of a put.
 
-        An unknown kind raises UnknownCommand before any other check: members that support the kind may reject the
-        command, but this member cannot tell whether they do."""
-        auth, effects, keyspace = self._auth, self._effects, self._keyspace
+        An unknown kind raises UnknownCommand, which stops the member, before any other check. This member cannot know
+        whether the members that support the kind apply or reject the command, so any outcome could make it diverge."""
+        auth, handlers, keyspace = self._auth, self._handlers, self._keyspace
         outcomes, budget = self._outcomes, keyspace.budget
         for kind, payload in commands:
-            effect = effects.get(kind)
-            if effect is None:
+            handler = handlers.get(kind)
+            if handler is None:
                 raise UnknownCommand(kind, self._lease_commands.index)
             try:
                 if auth.enabled and kind not in MEMBER_ONLY_KINDS:
                     raise errors.NoUserName  # the proposer did not know yet that authentication is enabled
-                body = effect(payload)
+                body = handler(payload)
             except errors.StoreError as refusal:
                 self._record_rejection(kind, refusal)
             else:
@@ -196,23 +196,24 @@ class Applier:
                     outcomes.append((keyspace.end(), body))
                 elif not self._advance(kind, body):
                     break
-                # A transaction may write many keys, and a small command may replace a large value.
+                # Limiting the number of commands is not enough: a transaction may write many keys, and a small command
+                # may replace a large value.
                 if budget.items_left <= 0 or budget.bytes_left <= 0:
                     break
         return outcomes if len(outcomes) == len(self._commands) else None
 
-    def _advance(self, kind: int, running: Job[Body]) -> bool:
+    def _advance(self, kind: int, job: Job[Body]) -> bool:
         """Runs the next step of a command. Returns whether it was the last."""
-        self._running = running
+        self._running_job = job
         try:
-            next(running)
+            next(job)
         except StopIteration as finished:
             self._outcomes.append((self._keyspace.end(), finished.value))
         except errors.StoreError as refusal:
             self._record_rejection(kind, refusal)
         else:
             return False
-        self._running = None
+        self._running_job = None
         return True
 
     def _record_rejection(self, kind: int, refusal: errors.StoreError) -> None:
@@ -224,7 +225,7 @@ class Applier:
 
     def measured(self, seconds: float) -> None:
         """Records the time that the current entry took, divided equally among its commands."""
-        meter, refused = self._meter, self._refused_kinds
+        meter, rejected_kinds = self._meter, self._refused_kinds
         kinds = [kind for kind, _ in self._commands]
         if self._authorized_kinds:
             kinds = [kind for kind in kinds if kind not in SIGNED] + self._authorized_kinds
@@ -232,16 +233,16 @@ class Applier:
         if not kinds:
             return
         seconds_per_command = meter.command_s = seconds / len(kinds)
-        if kinds.count(kinds[0]) == len(kinds) and not refused:
+        if kinds.count(kinds[0]) == len(kinds) and not rejected_kinds:
             meter.apply_seconds[kinds[0], True].observe(seconds_per_command, len(kinds))
         else:
-            applied = Counter(kinds)
-            applied.subtract(refused)
-            for ok, counts in ((True, applied), (False, Counter(refused))):
+            success_counts = Counter(kinds)
+            success_counts.subtract(rejected_kinds)
+            for ok, counts in ((True, success_counts), (False, Counter(rejected_kinds))):
                 for kind, count in counts.items():
                     if count:
                         meter.apply_seconds[kind, ok].observe(seconds_per_command, count)
-            refused.clear()
+            rejected_kinds.clear()
         if seconds > meter.slow_apply_s:
             meter.slow_applies += 1
             summary = ", ".join(
@@ -254,16 +255,16 @@ class Applier:
         disabled."""
         command = AuthorizedCommand.FromString(payload)
         self._authorized_kinds.append(command.kind)
-        effect = self._effects.get(command.kind)
-        if effect is None:
+        handler = self._handlers.get(command.kind)
+        if handler is None:
             raise UnknownCommand(command.kind, self._lease_commands.index)
         if self._auth.enabled:
             authorize(self._auth, self._lessor, command)
-        return effect(command.payload)
+        return handler(command.payload)
 
     def _logged_by_etcd(self, payload: bytes) -> Body | Job[Body]:
-        """Applies a command from etcd's log. A lease that the command grants gets no grant index, because members that
-        imported the same lease from etcd's database cannot know that index."""
+        """Applies a command from etcd's log. A lease that the command grants does not record the log index of its
+        grant, because members that imported the same lease from etcd's database cannot know that index."""
         index, self._lease_commands.index = self._lease_commands.index, 0
         try:
             return self._authorized(authorize_as_etcd, payload)
@@ -271,19 +272,20 @@ class Applier:
             self._lease_commands.index = index
 
     def log_authors(self) -> None:
-        """Records the entry's authors for the audit log. Call it after the entry is completely applied."""
+        """Records the entry's authors (the users and clients that sent its commands) for the audit log. Call it after
+        the entry is completely applied."""
         payload, before, revision = self._authors, self._revision_before, self._keyspace.revision
         if not payload or revision == before:
             return
-        filling = self._write_buffer.filling
+        active_memtable = self._write_buffer.filling
         if payload[AT_MS_BYTES] == AUTHORS_COUNTS_TAG:  # the entry has several authors
             payload = self._count_revisions(payload)
-        elif filling.named_to == before and filling.authors[-1] == payload:
-            filling.named_to = revision  # same author as the previous entry
+        elif active_memtable.named_to == before and active_memtable.authors[-1] == payload:
+            active_memtable.named_to = revision  # same author as the previous entry
             return
         if self.feature_version < AUTHORS_VERSION:
             self.record_feature_version(AUTHORS_VERSION)
-        for memtable in self._write_buffer.numbered(filling.number):
+        for memtable in self._write_buffer.numbered(active_memtable.number):
             memtable.add_authors(before, revision, payload)
 
     def _count_revisions(self, payload: bytes) -> bytes:
@@ -312,22 +314,22 @@ class Applier:
     def _alarms_changed(self) -> None:
         """Replaces handlers while an alarm is active, so that commands need not check for alarms. Alarms are part of
         the replicated state, so every member rejects the same commands."""
-        raised = {alarm.alarm for alarm in self._alarms}
-        self._space.alarmed = AlarmType.NOSPACE in raised
-        self._effects.update(self._effects_without_alarms)
-        if AlarmType.NOSPACE in raised:
-            self._effects |= {
+        active_types = {alarm.alarm for alarm in self._alarms}
+        self._space.alarmed = AlarmType.NOSPACE in active_types
+        self._handlers.update(self._handlers_without_alarms)
+        if AlarmType.NOSPACE in active_types:
+            self._handlers |= {
                 Kind.PUT: partial(_refuse, errors.NoSpace),
                 Kind.LEASE_GRANT: partial(_refuse, errors.NoSpace),
                 Kind.TXN: self._txn_commands.txn_without_space,
                 Kind.ANNOUNCE: self._lease_commands.announce_without_space,
             }
-        self.is_cut_over = AlarmType.CUTOVER in raised
-        if versions := [ALARM_VERSIONS[alarm] for alarm in raised if alarm in ALARM_VERSIONS]:
+        self.is_cut_over = AlarmType.CUTOVER in active_types
+        if versions := [ALARM_VERSIONS[alarm] for alarm in active_types if alarm in ALARM_VERSIONS]:
             self.record_feature_version(max(versions))
-            self._effects |= dict.fromkeys(CHANGING, partial(_refuse, errors.ReadOnly))
-        if AlarmType.CORRUPT in raised:
-            self._effects |= dict.fromkeys(CHANGING, partial(_refuse, errors.Corrupt))
+            self._handlers |= dict.fromkeys(MUTATING_KINDS, partial(_refuse, errors.ReadOnly))
+        if AlarmType.CORRUPT in active_types:
+            self._handlers |= dict.fromkeys(MUTATING_KINDS, partial(_refuse, errors.Corrupt))
 
     def _alarm(self, payload: bytes) -> bytes:
         """Lists, activates or deactivates alarms. Member 0 matches all members, and type NONE matches all types.

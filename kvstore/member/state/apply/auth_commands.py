@@ -43,7 +43,7 @@ class AuthCommands:
         self.index = 0
         """The log index of the entry that is being applied."""
 
-    def effects(self) -> dict[int, Callable[[bytes], bytes]]:
+    def handlers(self) -> dict[int, Callable[[bytes], bytes]]:
         return {
             Kind.TOKEN_GRANT: self._token_grant,
             Kind.AUTH_ENABLE: self._enable,
@@ -62,7 +62,7 @@ class AuthCommands:
     # Enabling and disabling authentication, and granting tokens
 
     def _enable(self, payload: bytes) -> bytes:
-        """Leaves the auth revision unchanged, as in etcd, because no user changes."""
+        """Enables authentication. As in etcd, the auth revision stays the same, because no user is modified."""
         auth = self._auth
         if auth.enabled:
             return b""
@@ -81,11 +81,12 @@ class AuthCommands:
             auth.enabled = False
             auth.tokens.clear()
             auth.ended_revision = auth.revision + 1
-            self._changed()
+            self._advance_revision()
         return b""
 
     def _token_grant(self, payload: bytes) -> bytes:
-        """Grants a simple token. The command is rejected if the password has changed since it was checked."""
+        """Grants a token of etcd's type "simple". The command is rejected if the password has changed since the
+        proposing member verified it."""
         auth, grant = self._auth, TokenGrant.FromString(payload)
         if not auth.enabled:
             raise errors.AuthNotEnabled
@@ -128,7 +129,7 @@ class AuthCommands:
         return self._user_changed(name)
 
     def _user_change_password(self, payload: bytes) -> bytes:
-        """A user created without a password stays without one."""
+        """Changes a user's password. A user who was created with the option no_password still has no password."""
         request = pb.AuthUserChangePasswordRequest.FromString(payload)
         record = self._user(request.name)
         if not record.user.options.no_password:
@@ -137,7 +138,7 @@ class AuthCommands:
         return self._user_changed(request.name)
 
     def _user_grant_role(self, payload: bytes) -> bytes:
-        """The role root can be granted even if it has not been created."""
+        """Grants a role to a user. The role `root` can be granted even if it has not been created."""
         request = pb.AuthUserGrantRoleRequest.FromString(payload)
         user = self._user(request.user).user
         if request.role != ROOT and request.role not in self._auth.roles:
@@ -175,7 +176,7 @@ class AuthCommands:
         return self._role_changed(name)
 
     def _role_delete(self, payload: bytes) -> bytes:
-        """Also removes the role from all users."""
+        """Deletes a role, and removes it from all users."""
         name = pb.AuthRoleDeleteRequest.FromString(payload).role
         if self._auth.enabled and name == ROOT:
             raise errors.InvalidAuthManagement
@@ -191,12 +192,16 @@ class AuthCommands:
         request = pb.AuthRoleGrantPermissionRequest.FromString(payload)
         if not request.HasField("perm") or request.perm.permType not in _PERMISSION_TYPES:
             raise errors.NoPermissionGiven
-        granted = request.perm
-        if not granted.key or (granted.range_end not in (b"", b"\0") and granted.range_end <= granted.key):
+        new_permission = request.perm
+        if not new_permission.key or (
+            new_permission.range_end not in (b"", b"\0") and new_permission.range_end <= new_permission.key
+        ):
             raise errors.InvalidAuthManagement
         role = self._role(request.name)
-        permissions = [permission for permission in role.keyPermission if not _same_keys(permission, granted)]
-        permissions.append(granted)
+        permissions = [
+            permission for permission in role.keyPermission if not _same_keys(permission, new_permission)
+        ]
+        permissions.append(new_permission)
         permissions.sort(key=lambda permission: (permission.key, permission.range_end))
         del role.keyPermission[:]
         role.keyPermission.extend(permissions)
@@ -205,12 +210,14 @@ class AuthCommands:
     def _role_revoke_permission(self, payload: bytes) -> bytes:
         request = pb.AuthRoleRevokePermissionRequest.FromString(payload)
         role = self._role(request.role)
-        revoked = Permission(key=request.key, range_end=request.range_end)
-        kept = [permission for permission in role.keyPermission if not _same_keys(permission, revoked)]
-        if len(kept) == len(role.keyPermission):
+        revoked_permission = Permission(key=request.key, range_end=request.range_end)
+        remaining_permissions = [
+            permission for permission in role.keyPermission if not _same_keys(permission, revoked_permission)
+        ]
+        if len(remaining_permissions) == len(role.keyPermission):
             raise errors.PermissionNotGranted
         del role.keyPermission[:]
-        role.keyPermission.extend(kept)
+        role.keyPermission.extend(remaining_permissions)
         return self._role_changed(request.role)
 
     def forget_changes(self) -> None:
@@ -224,7 +231,7 @@ class AuthCommands:
 
     # Storing
 
-    def _changed(self) -> None:
+    def _advance_revision(self) -> None:
         self._auth.revision += 1
         self._store_state()
 
@@ -242,7 +249,7 @@ class AuthCommands:
     def _user_changed(self, name: str) -> bytes:
         """Stores a changed user, and returns the empty response body."""
         self._store_user(name)
-        self._changed()
+        self._advance_revision()
         return b""
 
     def _role_changed(self, name: str) -> bytes:
@@ -250,7 +257,7 @@ class AuthCommands:
         role = self._auth.roles.get(name)
         content = None if role is None else role.SerializeToString()
         self._write_buffer.filling.operations[AUTH, role_place(name)] = content
-        self._changed()
+        self._advance_revision()
         return b""
 
 

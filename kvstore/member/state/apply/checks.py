@@ -29,9 +29,10 @@ from kvstore.member.state.storage.space import PUT_COST_BYTES
 from kvstore.pb import etcdserverpb_pb2 as pb
 
 PLAIN_GETS_MAX: Final = 16
-"""A transaction with more gets is decoded, so that they count towards its weight (api/services/write_memory.py)."""
-_SORT_ORDERS: Final = range(3)
-_SORT_TARGETS: Final = range(5)
+"""A transaction with more gets than this is decoded with protobuf, so that the gets count towards its estimated memory
+use (api/services/write_memory.py)."""
+_SORT_ORDERS: Final = range(3)  # the valid values of RangeRequest.SortOrder
+_SORT_TARGETS: Final = range(5)  # the valid values of RangeRequest.SortTarget
 
 
 def check_put(request: pb.PutRequest) -> None:
@@ -82,7 +83,8 @@ def is_serializable(request: pb.TxnRequest) -> bool:
 
 
 def put_cost(request: pb.TxnRequest) -> int:
-    """Returns the maximum number of bytes that the transaction's puts take in either branch, or 0 if it has no puts."""
+    """Returns the bytes that the transaction's puts count against the storage quota, in the branch that costs more.
+    Returns 0 if the transaction has no puts."""
     return max(sum(map(_cost, ops)) for ops in _branches(request))
 
 
@@ -107,20 +109,20 @@ def plain_write_cost(payload: bytes, max_ops: int) -> int | None:
             compare_count += 1
         for branch in (SUCCESS, FAILURE):
             get_count = cost = 0
-            written: list[bytes] = []
-            while at < size and payload[at] == branch and get_count + len(written) < max_ops:
+            written_keys: list[bytes] = []
+            while at < size and payload[at] == branch and get_count + len(written_keys) < max_ops:
                 kind, key, value, _, at = plain_operation(payload, at)
                 if kind == GET:
                     get_count += 1
                     continue
-                written.append(key)
+                written_keys.append(key)
                 if kind == PUT:
                     cost += PUT_COST_BYTES + len(key) + len(value)
             if get_count > PLAIN_GETS_MAX:
                 return None
-            if written:
+            if written_keys:
                 has_writes = True
-                if len(written) > 1 and len(set(written)) < len(written):
+                if len(written_keys) > 1 and len(set(written_keys)) < len(written_keys):
                     return None
                 if cost > cost_max:
                     cost_max = cost
@@ -167,9 +169,9 @@ class _Writes:
 
 
 def _writes_of(ops: Iterable[pb.RequestOp]) -> _Writes:
-    """Raises DuplicateKey if a key could be written twice in one revision: put twice, or put and deleted, in either
-    order and at any depth. The two branches of a nested transaction may write the same keys, because only one of them
-    runs.
+    """Returns the writes of `ops`. Raises DuplicateKey if a key could be written twice in one revision: put twice, or
+    put and deleted, in either order and at any depth. The two branches of a nested transaction may write the same keys,
+    because only one of them runs.
 
     This is stricter than etcd in one case: a nested transaction deletes a key that an earlier nested transaction puts.
     etcd allows that case, and writes the key twice in one revision.
@@ -183,14 +185,14 @@ def _writes_of(ops: Iterable[pb.RequestOp]) -> _Writes:
                 raise errors.DuplicateKey
             put_by[key] = op_index
         deletes += [(op_index, start, end) for start, end in writes.deletes]
-    ordered = sorted(put_by)
+    sorted_keys = sorted(put_by)
     for op_index, start, end in deletes:
-        for at in range(bisect.bisect_left(ordered, start), len(ordered)):
-            if end is not None and ordered[at] >= end:
+        for at in range(bisect.bisect_left(sorted_keys, start), len(sorted_keys)):
+            if end is not None and sorted_keys[at] >= end:
                 break
-            if put_by[ordered[at]] != op_index:
+            if put_by[sorted_keys[at]] != op_index:
                 raise errors.DuplicateKey
-    return _Writes(ordered, [(start, end) for _, start, end in deletes])
+    return _Writes(sorted_keys, [(start, end) for _, start, end in deletes])
 
 
 def _writes_of_one(op: pb.RequestOp) -> _Writes:

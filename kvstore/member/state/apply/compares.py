@@ -1,8 +1,8 @@
 """Evaluates the comparisons of transactions.
 
 Other writes wait while a transaction is applied. The member that receives the request therefore evaluates a comparison
-over a long range before it proposes the transaction. It then adds a mark to the Compare (ComparedRange in
-internal.proto): the key up to which the comparison was true, and the revision at which it was evaluated. When the
+over a long range before it proposes the transaction. That member then adds a mark to the Compare. A mark (ComparedRange
+in internal.proto) records the key up to which the comparison was true, and the revision of the evaluation. When the
 transaction is applied, members recheck only the keys that have changed since. The result is the same without a mark.
 """
 
@@ -37,10 +37,10 @@ def all_true(
     with ReadView(keyspace, pinned_revision) as view:
         for compare in compares:
             if compare.range_end:
-                holds = yield from _is_true_in_range(keyspace, view, compare, marks)
+                is_true = yield from _is_true_in_range(keyspace, view, compare, marks)
             else:
-                holds = _is_true_of(compare, view.get(compare.key))
-            if not holds:
+                is_true = _is_true_of(compare, view.get(compare.key))
+            if not is_true:
                 return False
             if keyspace.budget.should_yield():
                 yield
@@ -52,7 +52,7 @@ def _number_of(latest: Latest | None, target: int) -> int:
     if latest is None or not latest.version:
         return 0
     if target == _MOD:
-        return int.from_bytes(latest.record[:8], "big")
+        return int.from_bytes(latest.record[:8], "big")  # a record begins with its revision
     if target == _VERSION:
         return latest.version
     return latest.create_revision if target == _CREATE else latest.lease
@@ -79,26 +79,31 @@ def _is_true_in_range(keyspace: Keyspace, view: ReadView, compare: Compare, mark
     """Whether the compare is true for every key of a range. An empty range is treated like a missing key."""
     start, end = key_range(compare.key, compare.range_end)
     mark = ComparedRange.FromString(compare.SerializeToString())
-    unchecked: bytes | None = start  # the first key that is not known to pass, or None if all keys pass
+    # The first key that is not known to pass, or None if all keys pass.
+    first_unchecked_key: bytes | None = start
     is_long = 0 < mark.revision <= view.revision
     if is_long:
-        unchecked = mark.rest or None
-        if not (yield from _is_still_true(keyspace, view, compare, (start, unchecked or end), mark.revision)):
+        first_unchecked_key = mark.rest or None
+        if not (
+            yield from _is_still_true(
+                keyspace, view, compare, (start, first_unchecked_key or end), mark.revision
+            )
+        ):
             return False
-    field_of, holds, operand = _comparison(compare)
-    for page in view.pages(unchecked, end) if unchecked is not None else ():
-        if not all(map(holds, map(field_of, page.pairs()), repeat(operand))):
+    field_of, operator_function, operand = _comparison(compare)
+    for page in view.pages(first_unchecked_key, end) if first_unchecked_key is not None else ():
+        if not all(map(operator_function, map(field_of, page.pairs()), repeat(operand))):
             break
-        unchecked = page.next_key
+        first_unchecked_key = page.next_key
         if page.has_more:
             is_long = True
             yield
     if marks and is_long:
         compare.DiscardUnknownFields()
         compare.MergeFromString(
-            ComparedRange(revision=view.revision, rest=unchecked or b"").SerializeToString()
+            ComparedRange(revision=view.revision, rest=first_unchecked_key or b"").SerializeToString()
         )
-    if unchecked is not None:
+    if first_unchecked_key is not None:
         return False
     if _is_true_of(compare, None):
         return True
@@ -132,11 +137,11 @@ def _comparison(compare: Compare) -> tuple[Callable[[KeyValue], Any], Callable[[
     """Returns (field, operator, operand), such that the comparison is true for a KeyValue if operator(field(kv),
     operand) is true. As in etcd, a target_union that is missing or belongs to another target counts as zero, and an
     unknown target counts as zero on both sides."""
-    holds = _OPERATORS.get(compare.result, _always)
+    operator_function = _OPERATORS.get(compare.result, _always)
     name = _FIELDS.get(compare.target)
     if name is None:
-        return lambda kv: 0, holds, 0
-    return attrgetter(name), holds, getattr(compare, name)
+        return lambda kv: 0, operator_function, 0
+    return attrgetter(name), operator_function, getattr(compare, name)
 
 
 def _is_true_of(compare: Compare, kv: KeyValue | None) -> bool:
@@ -144,8 +149,8 @@ def _is_true_of(compare: Compare, kv: KeyValue | None) -> bool:
     every comparison of its value is false, even NOT_EQUAL."""
     if kv is None and compare.target == Compare.VALUE:
         return False
-    field_of, holds, operand = _comparison(compare)
-    return holds(field_of(kv or _MISSING), operand)
+    field_of, operator_function, operand = _comparison(compare)
+    return operator_function(field_of(kv or _MISSING), operand)
 
 
 def _holds(result: int, actual: Any, operand: Any) -> bool:

@@ -2,8 +2,9 @@
 
     prepare() ─► step(): reads keys in steps, and rereads those that change ─► apply(): assigns the revision
 
-A member prepares a deletion before the deletion is in the log (replication/large_deletions.py). Preparation affects
-neither the state nor the result: apply() does any remaining work in steps, while other writes wait. Pure.
+To prepare a deletion is to collect its tombstones (the records that mark keys as deleted) in the background. A member
+does this before the deletion is in the log (replication/large_deletions.py). Preparation affects neither the state nor
+the result: apply() does any remaining work in steps, while other writes wait. Pure.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ class Preparation:
         self.selection = selection
         self._keyspace = keyspace
         self._lessor = lessor
-        self.expected = 0  # the number of log entries expected for this selection
+        self.expected_entries = 0  # the number of log entries expected for this selection
         self.kept_until = 0.0
         self.restart()
 
@@ -52,7 +53,7 @@ class Preparation:
         """Discards the collected keys and starts over. `is_empty` means that no key matches now, so no scan is
         needed."""
         self.tombstones = Tombstones(self._keyspace.budget.bulk_items)
-        self._written: dict[bytes, None] = {}  # keys to check again
+        self._keys_to_recheck: dict[bytes, None] = {}  # keys that were written during the preparation
         self._scan: Iterator[None] | None = None
         if not is_empty:
             self._scan = self._scan_lease() if self.selection.lease else self._scan_range()
@@ -71,33 +72,34 @@ class Preparation:
             for batch in budget.batches((yield from keys_in_order(lease, budget))):
                 remaining = batch
                 while remaining:
-                    keys = [key for key in remaining if key not in self._written]
+                    keys = [key for key in remaining if key not in self._keys_to_recheck]
                     records = self._keyspace.newest(keys)
                     self.tombstones.append(keys[: len(records)], records)
                     remaining = keys[len(records) :]
                     yield
 
     def written(self, key: bytes) -> None:
+        """Records that a key was written. If the key is in the selected range, step() reads it again."""
         start, end = self.selection.start, self.selection.end
         if start <= key and (end is None or key < end):
-            self._written[key] = None
+            self._keys_to_recheck[key] = None
 
     @property
     def is_ready(self) -> bool:
         """Whether at most one step is left."""
-        return self._scan is None and len(self._written) <= self._keyspace.budget.items
+        return self._scan is None and len(self._keys_to_recheck) <= self._keyspace.budget.items
 
     @property
     def is_done(self) -> bool:
-        return self._scan is None and not self._written
+        return self._scan is None and not self._keys_to_recheck
 
     def step(self) -> None:
         if self._scan is not None:
             if next(self._scan, True):  # a running scan yields None
                 self._scan = None
             return
-        for _ in range(min(self._keyspace.budget.items, len(self._written))):
-            key = self._written.popitem()[0]
+        for _ in range(min(self._keyspace.budget.items, len(self._keys_to_recheck))):
+            key = self._keys_to_recheck.popitem()[0]
             self.tombstones.discard(key)
             latest = self._keyspace.current(key)
             if latest is not None and latest.version and self.selection.lease in (0, latest.lease):
@@ -117,25 +119,26 @@ class Deletions:
     def __init__(
         self, keyspace: Keyspace, lessor: Lessor, on_deleted: Callable[[Deleted], None], bytes_max: int
     ) -> None:
-        """`on_deleted` is called instead of the key space's listener. `bytes_max` limits the total memory of all
-        prepared deletions."""
+        """`on_deleted` is called once per large deletion; Keyspace.listener is not called for its keys. `bytes_max`
+        limits the total memory of all prepared deletions."""
         self._keyspace = keyspace
         self._lessor = lessor
         self._on_deleted = on_deleted
         self._bytes_max = bytes_max
-        self._prepared: dict[Selection, Preparation] = {}
+        self._preparations: dict[Selection, Preparation] = {}
         self.is_idle = True
         """True if step() has nothing to do."""
 
     def is_large(self, selection: Selection) -> bool:
         """Whether a deletion takes more than about eight steps, and so is worth preparing."""
         keyspace = self._keyspace
-        large = Bounds(keyspace.budget.bulk_items, 8 * keyspace.budget.bytes_max)
+        step_limits = Bounds(keyspace.budget.bulk_items, 8 * keyspace.budget.bytes_max)
         if not selection.lease:
-            return keyspace.has_more_than(large, selection.start, selection.end)
+            return keyspace.has_more_than(step_limits, selection.start, selection.end)
         lease = self._lessor.get(selection.lease)
         return lease is not None and (
-            len(lease.keys) > large.keys_max or keyspace.estimated_bytes(lease.keys) > large.bytes_max
+            len(lease.keys) > step_limits.keys_max
+            or keyspace.estimated_bytes(lease.keys) > step_limits.bytes_max
         )
 
     # Before the log entry
@@ -143,55 +146,56 @@ class Deletions:
     def prepare(self, selection: Selection, now: float) -> None:
         """Registers that one more log entry is expected to delete the keys of `selection`. step() does the
         preparation."""
-        if selection not in self._prepared:
-            if len(self._prepared) >= PREPARED_MAX:
-                self._drop(next(iter(self._prepared)))
-            self._prepared[selection] = Preparation(selection, self._keyspace, self._lessor)
-        self._prepared[selection].expected += 1
-        self._prepared[selection].kept_until = now + KEPT_S
+        if selection not in self._preparations:
+            if len(self._preparations) >= PREPARED_MAX:
+                self._drop(next(iter(self._preparations)))
+            self._preparations[selection] = Preparation(selection, self._keyspace, self._lessor)
+        self._preparations[selection].expected_entries += 1
+        self._preparations[selection].kept_until = now + KEPT_S
         self._keyspace.on_write = self._written
         self.is_idle = False
 
     def is_ready(self, selection: Selection) -> bool:
         """Returns whether there is nothing to wait for: the deletion is either prepared or not being prepared."""
-        return selection not in self._prepared or self._prepared[selection].is_ready
+        return selection not in self._preparations or self._preparations[selection].is_ready
 
     def step(self, now: float) -> bool:
         """Runs one step, and returns whether work remains. Must not be called while a command is partially applied."""
         self._keyspace.budget.renew()
-        for selection, preparation in list(self._prepared.items()):
+        for selection, preparation in list(self._preparations.items()):
             if not preparation.is_ready:
                 preparation.kept_until = now + KEPT_S
             elif now > preparation.kept_until:
                 self._drop(selection)
-        unfinished = [preparation for preparation in self._prepared.values() if not preparation.is_done]
+        unfinished = [preparation for preparation in self._preparations.values() if not preparation.is_done]
         if unfinished:
-            # A ready preparation gets a few newly written keys in every step, and would starve the others.
+            # Prefer a preparation that is not ready. Under constant writes, a ready preparation always has a few keys
+            # to recheck, and would starve the others.
             next(
                 (preparation for preparation in unfinished if not preparation.is_ready), unfinished[0]
             ).step()
             if (
-                sum([preparation.tombstones.memory_bytes for preparation in self._prepared.values()])
+                sum([preparation.tombstones.memory_bytes for preparation in self._preparations.values()])
                 > self._bytes_max
             ):
-                self._drop(next(reversed(self._prepared)))
-        self.is_idle = not self._prepared
+                self._drop(next(reversed(self._preparations)))
+        self.is_idle = not self._preparations
         return bool(unfinished)
 
     def _written(self, key: bytes) -> None:
-        for preparation in self._prepared.values():
+        for preparation in self._preparations.values():
             preparation.written(key)
 
     def _drop(self, selection: Selection) -> None:
-        self._keyspace.scheduler.free(self._prepared.pop(selection).tombstones.containers())
-        if not self._prepared:
+        self._keyspace.scheduler.free(self._preparations.pop(selection).tombstones.containers())
+        if not self._preparations:
             self._keyspace.on_write = None
 
     # The log entry
 
     def apply(self, selection: Selection) -> Job[Deleted | None]:
         """Deletes the selected keys, and detaches them from their leases. Returns None if no key matches."""
-        preparation = self._prepared.pop(selection, None) or Preparation(
+        preparation = self._preparations.pop(selection, None) or Preparation(
             selection, self._keyspace, self._lessor
         )
         while not preparation.is_done:
@@ -202,16 +206,16 @@ class Deletions:
         deleted = self._keyspace.delete_many(tombstones) if tombstones.count else None
         if deleted is not None:
             self._on_deleted(deleted)
-            for other in self._prepared.values():
+            for other in self._preparations.values():
                 if other.shares_keys_with(tombstones):
                     self._keyspace.scheduler.free(other.tombstones.containers())
                     other.restart()
-        preparation.expected -= 1
-        if preparation.expected > 0:  # for example, because a client has retried
+        preparation.expected_entries -= 1
+        if preparation.expected_entries > 0:  # for example, because a client has retried
             preparation.restart(is_empty=True)
-            self._prepared[selection] = preparation
+            self._preparations[selection] = preparation
             self.is_idle = False
-        self._keyspace.on_write = self._written if self._prepared else None
+        self._keyspace.on_write = self._written if self._preparations else None
         yield from self._detach(tombstones)
         return deleted
 
@@ -219,18 +223,18 @@ class Deletions:
         """Detaches the deleted keys from their leases. If a lease loses all of its keys, they are dropped together, not
         one by one."""
         some_lease_keeps_keys = False
-        emptied: list[Container] = []
+        emptied_key_sets: list[Container] = []
         for lease_id, count in tombstones.lease_counts.items():
             # Yield before emptying a lease, not after: a revoked lease must not be visible without its keys.
             if self._keyspace.budget.should_yield():
                 yield
             lease = self._lessor.get(lease_id)
             if lease is not None and len(lease.keys) == count:
-                emptied.append(lease.keys)
+                emptied_key_sets.append(lease.keys)
                 lease.keys = {}
             else:
                 some_lease_keeps_keys = True
-        self._keyspace.scheduler.free(emptied)
+        self._keyspace.scheduler.free(emptied_key_sets)
         for block in tombstones.blocks if some_lease_keeps_keys else ():
             for key, lease_id in block.leases.items():
                 self._lessor.detach(lease_id, key)

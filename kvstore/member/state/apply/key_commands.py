@@ -45,15 +45,16 @@ class KeyCommands:
         self._lessor = lessor
         self._compaction = compaction
         self.copy_bytes_left = 0
-        """While this is positive, stored values are copied into the responses of the current entry. Afterwards they
-        are left to the responding member (responses.py)."""
+        """While this is positive, stored values are copied into the responses of the current entry. Once it is used up,
+        a response only refers to its values, and the member that responds to the client reads them later (the Late
+        classes in responses.py)."""
 
     def copied(self, body: bytes) -> bytes:
         """Charges a response body that contains stored values to `copy_bytes_left`, and returns it."""
         self.copy_bytes_left -= len(body)
         return body
 
-    def effects(self) -> dict[int, Callable[[bytes], Body | Job[Body]]]:
+    def handlers(self) -> dict[int, Callable[[bytes], Body | Job[Body]]]:
         return {
             Kind.PUT: self._put,
             Kind.DELETE_RANGE: self._delete_range,
@@ -61,9 +62,9 @@ class KeyCommands:
         }
 
     def _put(self, payload: bytes) -> Body:
-        plain = plain_put(payload)
-        if plain is not None:
-            key, value, lease = plain
+        plain_request = plain_put(payload)  # the fast path, for a put without options
+        if plain_request is not None:
+            key, value, lease = plain_request
             if lease and not self._lessor.exists(lease):
                 raise errors.LeaseNotFound
             before = self.keyspace.current(key)
@@ -129,7 +130,7 @@ class KeyCommands:
         self.keyspace.delete([key], [before.record])
         if before.lease:
             self._move_to_lease(key, before.lease, 0)
-        return self._with_previous([key], [before.record]) if prev_kv else delete_response(1)
+        return self._response_with_prev_kvs([key], [before.record]) if prev_kv else delete_response(1)
 
     def write_range_delete(self, request: DeleteRangeRequest) -> Job[Body]:
         """Deletes a range."""
@@ -146,9 +147,13 @@ class KeyCommands:
         for key, lease in zip(keys, map(lease_of, records)):
             if lease:
                 self._move_to_lease(key, lease, 0)
-        return self._with_previous(keys, records) if request.prev_kv and keys else delete_response(len(keys))
+        return (
+            self._response_with_prev_kvs(keys, records)
+            if request.prev_kv and keys
+            else delete_response(len(keys))
+        )
 
-    def _with_previous(self, keys: list[bytes], records: list[bytes]) -> Body:
+    def _response_with_prev_kvs(self, keys: list[bytes], records: list[bytes]) -> Body:
         """Returns the response to a deletion with prev_kv that has just replaced the `records` of `keys`."""
         keyspace, count = self.keyspace, len(keys)
         if self.copy_bytes_left > 0:
@@ -169,7 +174,7 @@ class KeyCommands:
 
     def _compact(self, payload: bytes) -> bytes:
         """Advances the compaction revision. Because compactions are log entries, reads and transactions on all members
-        see them at the same point in history (etcd 18667)."""
+        see them at the same point in history (see etcd bug 18667)."""
         revision, keyspace = CompactionRequest.FromString(payload).revision, self.keyspace
         if revision <= keyspace.compact_revision:
             raise errors.Compacted(keyspace.compact_revision)

@@ -1,4 +1,6 @@
 """Applies the commands on leases and announced instances. Each instance has a lease that a stream keeps alive.
+Lease.session is the ID of that stream, or 0 for an ordinary lease. When the stream breaks, the lease gets a short grace
+period in which the instance can reconnect.
 
 As in applier.py, a command either raises a StoreError before it changes anything, or takes effect completely.
 """
@@ -28,19 +30,19 @@ if TYPE_CHECKING:
 class LeaseCommands:
     """Applies lease and announcement commands to the Lessor, and adds the changed records to the write buffer."""
 
-    def __init__(self, keys: KeyCommands, lessor: Lessor, write_buffer: WriteBuffer) -> None:
+    def __init__(self, key_commands: KeyCommands, lessor: Lessor, write_buffer: WriteBuffer) -> None:
         self.index = 0
         """The log index of the entry that is being applied."""
         self.term = 0
         """The term of that entry."""
-        self._keys = keys
-        self._keyspace = keys.keyspace
-        self._meter = keys.keyspace.meter
+        self._key_commands = key_commands
+        self._keyspace = key_commands.keyspace
+        self._meter = key_commands.keyspace.meter
         self._lessor = lessor
         self._write_buffer = write_buffer
         self._record = LeaseRecord()
 
-    def effects(self) -> dict[int, Callable[[bytes], bytes | Job[bytes]]]:
+    def handlers(self) -> dict[int, Callable[[bytes], bytes | Job[bytes]]]:
         return {
             Kind.LEASE_GRANT: self._grant,
             Kind.LEASE_REVOKE: self._revoke,
@@ -79,8 +81,8 @@ class LeaseCommands:
         if request.term == self.term:
             sessions = request.sessions or [0] * len(request.IDs)
             grant_indexes = request.grant_indexes or [0] * len(request.IDs)
-            expired = zip(request.IDs, sessions, grant_indexes, strict=True)
-            for lease_id, session, grant_index in expired:
+            expired_leases = zip(request.IDs, sessions, grant_indexes, strict=True)
+            for lease_id, session, grant_index in expired_leases:
                 lease = self._lessor.get(lease_id)
                 if lease is not None and lease.session == session and grant_index in (0, lease.grant_index):
                     yield from self._end_lease(lease_id)
@@ -90,8 +92,8 @@ class LeaseCommands:
         return b""
 
     def _checkpoint(self, payload: bytes) -> bytes:
-        """Records the remaining time of leases. Raises NotLeader if the proposing leader's term has ended, because that
-        leader may have acknowledged renewals since."""
+        """Records the remaining time of leases. Raises NotLeader if the proposing leader's term has ended, because the
+        leases may have been renewed since, which would make these times too short."""
         request = LeaseCheckpoint.FromString(payload)
         if request.term != self.term:
             raise errors.NotLeader
@@ -112,11 +114,12 @@ class LeaseCommands:
         keys = sorted(lease.keys) if len(lease.keys) <= self._keyspace.budget.items else []
         records = self._keyspace.newest(keys) if keys else []
         if len(records) < len(lease.keys):  # the keys are too many or too large for one step
-            yield from self._keys.deletions.apply(Selection(lease=lease_id))
+            yield from self._key_commands.deletions.apply(Selection(lease=lease_id))
         elif keys:
             self._keyspace.delete(keys, records)
             attachments = [(LEASE_KEYS, place_of_name(db_key, key, SHORT_MAX)) for key in keys]
-            self._write_buffer.filling.operations.update(dict.fromkeys(attachments))  # None deletes
+            # A value of None deletes the row.
+            self._write_buffer.filling.operations.update(dict.fromkeys(attachments))
         self._write_buffer.filling.operations[LEASES, db_key] = None
         self._lessor.revoke(lease_id)
         self._meter.leases_revoked += 1
@@ -146,10 +149,10 @@ class LeaseCommands:
         self._store_lease(lessor.claim(lease.id, request.session))
         has_key = before is not None and before.version and old_lease_id == lease.id
         if not has_key or ranges.value_of(before) != request.value:
-            self._keys.write_put(pb.PutRequest(key=request.key, value=request.value, lease=lease.id))
+            self._key_commands.write_put(pb.PutRequest(key=request.key, value=request.value, lease=lease.id))
         reply = AnnounceResponse(lease_id=lease.id, ttl_ms=lease.ttl_ms).SerializeToString()
         if old_lease is not None and old_lease.session:
-            return self._end_lease(old_lease.id, reply)  # deletes the other keys attached to it as well
+            return self._end_lease(old_lease.id, reply)  # also deletes the old lease's other keys
         return reply
 
     def _belongs_to(self, lease: Lease, request: Announce) -> bool:

@@ -15,23 +15,25 @@ from kvstore.pb.internal_pb2 import MemberRecord
 
 
 class MemberCommands:
+    """Updates the records of members, and adds the changed records to the write buffer."""
+
     def __init__(self, members: dict[int, MemberRecord], write_buffer: WriteBuffer) -> None:
         self._members = members
         self._write_buffer = write_buffer
 
-    def effects(self) -> dict[int, Callable[[bytes], bytes]]:
+    def handlers(self) -> dict[int, Callable[[bytes], bytes]]:
         return {Kind.MEMBER_PUBLISH: self._publish, Kind.MEMBER_UPDATE: self._update}
 
     def _publish(self, payload: bytes) -> bytes:
         """Records a member's name, client URLs, data directory ID and feature version. Only MemberUpdate changes its
         peer URLs. Ignored if the member has been removed."""
-        published = MemberRecord.FromString(payload)
-        record = self._members.get(published.member.ID)
+        published_record = MemberRecord.FromString(payload)
+        record = self._members.get(published_record.member.ID)
         if record is not None:
-            record.member.name = published.member.name
-            record.member.clientURLs[:] = published.member.clientURLs
-            record.data_id = published.data_id
-            record.level = published.level
+            record.member.name = published_record.member.name
+            record.member.clientURLs[:] = published_record.member.clientURLs
+            record.data_id = published_record.data_id
+            record.level = published_record.level  # `level` is the stored name of the feature version
             self._store(record)
         return b""
 
@@ -41,10 +43,10 @@ class MemberCommands:
         record = self._members.get(request.ID)
         if record is None:
             raise errors.MemberNotFound
-        others = {
+        urls_of_other_members = {
             url for other in self._members.values() if other is not record for url in other.member.peerURLs
         }
-        if others & set(request.peerURLs):
+        if urls_of_other_members & set(request.peerURLs):
             raise errors.PeerUrlExists
         record.member.peerURLs[:] = request.peerURLs
         self._store(record)

@@ -32,14 +32,14 @@ class QuotaCommands:
         self._keyspace = keyspace
         self._write_buffer = write_buffer
 
-    def effects(self) -> dict[int, Callable[[bytes], bytes | Job[bytes]]]:
+    def handlers(self) -> dict[int, Callable[[bytes], bytes | Job[bytes]]]:
         return {Kind.QUOTA_SET: self._set, Kind.QUOTA_REMOVE: self._remove}
 
     def _set(self, payload: bytes) -> bytes | Job[bytes]:
         request, quotas = QuotaSetRequest.FromString(payload), self._quotas
         check_prefix(request.prefix)
-        existing = quotas.get(request.prefix)
-        quota = existing or Quota(request.prefix)
+        existing_quota = quotas.get(request.prefix)
+        quota = existing_quota or Quota(request.prefix)
         limits = [
             getattr(request, name) if request.HasField(name) else getattr(quota, name)
             for name in ("bytes_max", "keys_max", "qps_max")
@@ -48,19 +48,19 @@ class QuotaCommands:
             raise errors.InvalidQuota(
                 "a quota must limit bytes, keys or qps; to lift all limits, remove the quota"
             )
-        if existing is None:
+        if existing_quota is None:
             if len(quotas) >= QUOTAS_MAX:
                 raise errors.InvalidQuota(f"the limit of {QUOTAS_MAX} quotas has been reached")
             return self._count_and_set(quota, limits, QuotaCount.FromString(payload))
         return self._set_limits(quota, limits)
 
-    def _count_and_set(self, quota: Quota, limits: list[int], counted: QuotaCount) -> Job[bytes]:
+    def _count_and_set(self, quota: Quota, limits: list[int], usage: QuotaCount) -> Job[bytes]:
         keyspace, prefix = self._keyspace, quota.prefix
-        if counted.revision and counted.revision >= keyspace.compact_revision:
-            yield from _add_changes(keyspace, prefix, counted)
-        else:  # proposed by 0.1.0, or the counted revision is compacted
-            counted = yield from count(keyspace, prefix)
-        quota.used_keys, quota.used_bytes = counted.keys, counted.bytes
+        if usage.revision and usage.revision >= keyspace.compact_revision:
+            yield from _add_changes(keyspace, prefix, usage)
+        else:  # release 0.1.0 proposes no count, and a count at a compacted revision cannot be updated
+            usage = yield from count(keyspace, prefix)
+        quota.used_keys, quota.used_bytes = usage.keys, usage.bytes
         return self._set_limits(quota, limits)
 
     def _set_limits(self, quota: Quota, limits: list[int]) -> bytes:
@@ -93,26 +93,26 @@ def check_prefix(prefix: bytes) -> None:
 
 def count(keyspace: Keyspace, prefix: bytes) -> Job[QuotaCount]:
     """Counts the keys and bytes under a prefix by visiting every key."""
-    counted = QuotaCount(revision=keyspace.revision)
+    usage = QuotaCount(revision=keyspace.revision)
     with ReadView(keyspace, keyspace.revision) as view:
         for page in view.pages(*prefix_range(prefix)):
-            counted.keys += page.count
-            counted.bytes += sum(map(pair_size, page.encoded_pairs))
+            usage.keys += page.count
+            usage.bytes += sum(map(pair_size, page.encoded_pairs))
             if page.has_more:
                 yield
-    return counted
+    return usage
 
 
-def _add_changes(keyspace: Keyspace, prefix: bytes, counted: QuotaCount) -> Job[None]:
+def _add_changes(keyspace: Keyspace, prefix: bytes, usage: QuotaCount) -> Job[None]:
     """Updates counts that were taken at an earlier revision to the current revision."""
-    changed: dict[bytes, None] = {}
-    revision = counted.revision
+    changed_keys: dict[bytes, None] = {}
+    revision = usage.revision
     for records, _ in keyspace.changes(bound(revision), keyspace.revision):
-        changed |= dict.fromkeys(key for key in map(key_of, records) if key.startswith(prefix))
+        changed_keys |= dict.fromkeys(key for key in map(key_of, records) if key.startswith(prefix))
         yield
-    for key in changed:
+    for key in changed_keys:
         before, after = keyspace.get(key, revision), keyspace.get(key)
-        counted.keys += (after is not None) - (before is not None)
-        counted.bytes += pair_size(after) - pair_size(before)
+        usage.keys += (after is not None) - (before is not None)
+        usage.bytes += pair_size(after) - pair_size(before)
         if keyspace.budget.should_yield():
             yield

@@ -2,8 +2,8 @@
 
 Every member applies a write, and applies it again after a crash, but only one member responds to the client. Applying
 an entry therefore copies only about one step's worth of stored values into responses (KeyCommands.copy_bytes_left).
-For everything else it records a position in the history. The responding member reads it afterwards, within its memory
-budget for responses (api/long_calls.py).
+For any further value, the response only records a position in the history; such a deferred response is a Late object.
+The responding member reads those values afterwards, within its memory budget for responses (api/long_calls.py).
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class Late:
 
     @abstractmethod
     def oldest(self) -> int:
-        """Returns the revision that the caller of read() must pin."""
+        """Returns the oldest revision that read() needs. The caller must pin that revision against compaction."""
 
     @abstractmethod
     def read(self, keyspace: Keyspace) -> Job[Parts]:
@@ -78,11 +78,11 @@ class LatePut(Late):
         return self.revision - 1
 
     def read(self, keyspace: Keyspace) -> Job[Parts]:
-        previous = keyspace.get(self.key, self.revision - 1)
-        assert previous is not None, "a version that is pinned has been removed"
-        keyspace.meter.response_bytes += len(previous)
+        previous_kv = keyspace.get(self.key, self.revision - 1)
+        assert previous_kv is not None, "a version that is pinned has been removed"
+        keyspace.meter.response_bytes += len(previous_kv)
         yield from ()  # makes this method a generator
-        return [put_response(bytes(previous))]
+        return [put_response(bytes(previous_kv))]
 
 
 @dataclass
@@ -96,15 +96,15 @@ class LateDelete(Late):
 
     def read(self, keyspace: Keyspace) -> Job[Parts]:
         body = [delete_response(self.deleted.size)]
-        previous: list[bytes] = []
+        previous_kvs: list[bytes] = []
         for tombstone in keyspace.tombstones(self.deleted):
-            previous.append(keyspace.replaced_by(tombstone))
-            keyspace.meter.response_bytes += len(previous[-1])
-            if keyspace.budget.should_yield(1, len(previous[-1])):
-                body.append(delete_response(0, previous))
-                previous = []
+            previous_kvs.append(keyspace.replaced_by(tombstone))
+            keyspace.meter.response_bytes += len(previous_kvs[-1])
+            if keyspace.budget.should_yield(1, len(previous_kvs[-1])):
+                body.append(delete_response(0, previous_kvs))
+                previous_kvs = []
                 yield
-        body.append(delete_response(0, previous))
+        body.append(delete_response(0, previous_kvs))
         return body
 
 
@@ -196,4 +196,5 @@ _WITHOUT_BODY: Final = {
     ]
     for kind in (RANGE_RESPONSE, PUT_RESPONSE, DELETE_RESPONSE)
 }
-"""The encoded ResponseOp without its trailing revision, by kind and by the encoded length of the revision."""
+"""Precomputed encodings of a ResponseOp that has only a header, up to but excluding the header's revision. They are
+indexed by kind and by the length of the revision's varint, which is at most 10 bytes."""

@@ -4,8 +4,8 @@ All compares, including those of nested transactions, see the state before the t
 write, so a failing operation aborts the whole transaction without any effect. A range sees the transaction's earlier
 puts, whose revision is the store's revision + 1. (etcd server/etcdserver/txn/txn.go)
 
-There are two executors. The fast path runs a transaction on single keys in one step, without protobuf. The
-general executor is a job, and may take several steps.
+There are two executors. The fast path (_run_plain) runs a transaction on single keys in one scheduler step, without
+protobuf. The general executor is a job, and may take several scheduler steps.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ class Path:
     """The operation names and their requests. A nested transaction has its Path in place of a request."""
 
     def operations(self) -> Iterator[tuple[str, Any]]:
-        """All steps that will run, in order, without the nested transactions themselves."""
+        """Yields all operations that will run, in order. A nested transaction is replaced by its operations."""
         for step in self.steps:
             if step[0] == "request_txn":
                 yield from step[1].operations()
@@ -82,7 +82,7 @@ class TxnCommands:
         self._writer = writer
         self._meter = writer.keyspace.meter
 
-    def effects(self) -> dict[int, Callable[[bytes], Body | Job[Body]]]:
+    def handlers(self) -> dict[int, Callable[[bytes], Body | Job[Body]]]:
         return {Kind.TXN: self._txn}
 
     def _txn(self, payload: bytes) -> Body | Job[Body]:
@@ -108,7 +108,7 @@ def _run_plain(writer: KeyCommands, payload: bytes) -> bytes:
     if size > PLAIN_BYTES_MAX or keyspace.quotas is not None:
         raise NotPlain
     succeeded, budget = True, keyspace.budget
-    current: dict[bytes, Latest | None] = {}  # the keys that have been looked up, until they are written
+    latest_by_key: dict[bytes, Latest | None] = {}  # caches lookups; a write removes its key
     compare_count = 0
     while at < size and payload[at] == COMPARE:
         if compare_count >= budget.items:
@@ -116,9 +116,9 @@ def _run_plain(writer: KeyCommands, payload: bytes) -> bytes:
         key, target, result, operand, at = plain_compare(payload, at)
         compare_count += 1
         if succeeded:
-            if current and budget.bytes_left <= 0:
+            if latest_by_key and budget.bytes_left <= 0:
                 raise NotPlain
-            latest = current[key] = keyspace.current(key)
+            latest = latest_by_key[key] = keyspace.current(key)
             succeeded = is_plain_true(latest, target, result, operand)
     branch = SUCCESS
     if not succeeded:
@@ -140,23 +140,24 @@ def _run_plain(writer: KeyCommands, payload: bytes) -> bytes:
             kinds.count(DELETE) > LARGE_READS_MAX and keyspace.store.has_large_values()
         ):
             raise NotPlain
-    # The previous versions are read before the first write, because they may be too large for one step.
+    # Read the previous versions before the first write. If they are too large for one step, the general executor can
+    # still take over, because nothing has been written.
     bytes_left_min = budget.bytes_left - budget.bytes_max
     for kind, key, _, lease in steps:
         if lease and not writer.lease_exists(lease):
             raise errors.LeaseNotFound
         if kind == GET and writer.copy_bytes_left <= 0:
             raise NotPlain
-        if kind == PUT and key not in current:
-            if len(current) >= LARGE_READS_MAX and budget.bytes_left <= bytes_left_min:
+        if kind == PUT and key not in latest_by_key:
+            if len(latest_by_key) >= LARGE_READS_MAX and budget.bytes_left <= bytes_left_min:
                 raise NotPlain
-            current[key] = keyspace.current(key)
+            latest_by_key[key] = keyspace.current(key)
     parts = [SUCCEEDED] if succeeded else []
     budget.charge(len(steps))
     for kind, key, value, lease in steps:
         if kind == PUT:
             writer.write_pair(
-                key, value, lease, current.pop(key) if key in current else keyspace.current(key)
+                key, value, lease, latest_by_key.pop(key) if key in latest_by_key else keyspace.current(key)
             )
             parts.append(encoded_operation(PUT_RESPONSE, keyspace.read_revision, b""))
         elif kind == GET:
@@ -164,10 +165,10 @@ def _run_plain(writer: KeyCommands, payload: bytes) -> bytes:
             body = writer.copied(ranges.answer_get(keyspace, key))
             parts.append(encoded_operation(RANGE_RESPONSE, keyspace.read_revision, body))
         else:
-            current.pop(key, None)
-            deleted = writer.write_delete(key, False)
-            assert isinstance(deleted, bytes), "only previous values are deferred"
-            parts.append(encoded_operation(DELETE_RESPONSE, keyspace.read_revision, deleted))
+            latest_by_key.pop(key, None)
+            delete_body = writer.write_delete(key, False)
+            assert isinstance(delete_body, bytes), "only previous values are deferred"
+            parts.append(encoded_operation(DELETE_RESPONSE, keyspace.read_revision, delete_body))
     return b"".join(parts)
 
 
@@ -185,14 +186,15 @@ def _run_general(writer: KeyCommands, request: TxnRequest) -> Job[Body]:
 def decide(
     keyspace: Keyspace, request: TxnRequest, pinned_revision: int, *, marks: bool = False
 ) -> Job[Path]:
-    """Evaluates the comparisons at `pinned_revision`, and returns the chosen branches. compares.py explains `marks`."""
+    """Evaluates the comparisons at `pinned_revision`, and returns the chosen branches. With `marks`, comparisons over
+    long ranges are annotated with their result, so that applying them is faster (compares.py)."""
     succeeded = yield from all_true(keyspace, request.compare, pinned_revision, marks=marks)
     steps: list[tuple[str, Any]] = []
     for op in request.success if succeeded else request.failure:
         kind = op.WhichOneof("request")
         if kind == "request_txn":
-            nested = yield from decide(keyspace, op.request_txn, pinned_revision, marks=marks)
-            steps.append((kind, nested))
+            nested_path = yield from decide(keyspace, op.request_txn, pinned_revision, marks=marks)
+            steps.append((kind, nested_path))
             if keyspace.budget.should_yield():
                 yield
         elif kind is not None:
@@ -244,8 +246,8 @@ def _check_operations(writer: KeyCommands, steps: Sequence[tuple[str, Any]]) -> 
 
 def _check_ranges(keyspace: Keyspace, pinned_revision: int, revisions: Iterable[int]) -> None:
     """Checks the revisions that ranges request against the revision at which the transaction began. Negative revisions
-    count as compacted. The exception is -1 before the first compaction: it is etcd's initial compaction revision, and
-    selects the newest revision."""
+    count as compacted. The exception is -1 before the first compaction. etcd's compaction revision starts at -1, so
+    etcd accepts that value and reads the newest revision."""
     lowest = keyspace.compact_revision or -1
     for revision in revisions:
         if revision > pinned_revision:

@@ -26,7 +26,7 @@ from kvstore.pb.v3electionpb_pb2 import CampaignRequest, LeaderRequest, Proclaim
 from kvstore.pb.v3lockpb_pb2 import LockRequest, UnlockRequest
 from kvstore.rpc import BACKUP_ROLE
 
-BY_KEYS: Final[dict[int, type[Message]]] = {
+NON_ROOT_COMMANDS: Final[dict[int, type[Message]]] = {
     Kind.PUT: pb.PutRequest,
     Kind.DELETE_RANGE: pb.DeleteRangeRequest,
     Kind.TXN: pb.TxnRequest,
@@ -54,14 +54,14 @@ def authorize_command(auth: AuthStore, lessor: Lessor, command: AuthorizedComman
     """Checks a command when it is applied. Raises AuthStoreOld if the identity is no longer valid, or
     PermissionDenied."""
     if command.member:
-        return
+        return  # the member itself has proposed the command, on behalf of no user
     identity = Identity(command.user, command.revision)
     access = auth.access(identity.user)
     if access is None or not auth.holds(identity):
         raise errors.AuthStoreOld
     if access.is_root:
         return
-    request_type = BY_KEYS.get(command.kind)
+    request_type = NON_ROOT_COMMANDS.get(command.kind)
     if request_type is None:
         raise errors.PermissionDenied
     authorize(access, lessor, request_type.FromString(command.payload))
@@ -72,15 +72,16 @@ def authorize_as_etcd(auth: AuthStore, lessor: Lessor, command: AuthorizedComman
     operations in a transaction need fewer permissions than standalone requests.
 
     Do not adapt these rules to other releases of etcd: stored logs contain such commands, and every version of kvstore
-    must apply them alike. A takeover verifies the result instead (kvstore/backup/verify_etcd)."""
+    must apply them alike. Instead, a takeover from etcd verifies that the resulting state equals etcd's
+    (kvstore/backup/verify_etcd)."""
     kind, access = command.kind, auth.access(command.user)
     if kind in (Kind.COMPACT, Kind.ALARM):
         return
-    if kind not in BY_KEYS:
+    if kind not in NON_ROOT_COMMANDS:
         if access is None or not access.is_root:
             raise errors.PermissionDenied
         return
-    request = BY_KEYS[kind].FromString(command.payload)
+    request = NON_ROOT_COMMANDS[kind].FromString(command.payload)
     if isinstance(request, pb.LeaseRevokeRequest) and not lessor.keys(request.ID):
         return
     if access is None or command.revision < auth.revision:
@@ -116,7 +117,7 @@ def may_read_keys_of(access: Access, lease: Lease) -> bool:
 
 def _covers(permitted: KeyRanges, lease: Lease) -> bool:
     """Returns whether the permitted ranges contain all keys of the lease. A lease may have 100,000 keys, but they
-    usually share a permitted prefix, in which case no key is visited."""
+    usually share a permitted prefix, in which case checking the lowest and the highest key is enough."""
     return (
         not lease.keys
         or permitted.cover(lease.lowest, lease.highest + b"\0")

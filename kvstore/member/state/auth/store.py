@@ -71,10 +71,11 @@ class AuthStore:
         self.users: dict[str, UserRecord] = {}
         self.roles: dict[str, Role] = {}
         self.tokens: dict[str, Identity] = {}
-        """Simple tokens, granted through the log. In memory only. Their expiry is not replicated
-        (kvstore/member/api/tokens.py)."""
+        """The tokens of etcd's type "simple". They are granted through the log, and kept only in memory. Their expiry
+        is not replicated (kvstore/member/api/tokens.py)."""
         self.changed = False
-        """Set by every change, so that cached authorization decisions can be dropped. The reader resets it."""
+        """Set by every change, so that cached authorization decisions can be dropped. StateMachine.turn() resets the
+        flag."""
         self._accesses: dict[str, Access] = {}
 
     def load(self, store: Tables) -> None:
@@ -104,6 +105,7 @@ class AuthStore:
         return access
 
     def forget_accesses(self) -> None:
+        """Clears the cache of merged permissions, and sets `changed`."""
         self._accesses.clear()
         self.changed = True
 

@@ -1,13 +1,15 @@
 """Checksums of the data in LMDB, which detect corruption before it reaches clients. The storage process also imports
 this module, so it depends only on the standard library, lmdb and zlib-ng.
 
+There are two kinds of checksum: checks for records, and sums for tables.
+
 A *check* protects one record. It is a trailer of CHECK_SIZE bytes, chosen so that the CRC-32 of the record followed by
 its check is 0. Each record in the table `keys` ends with its check. The CRC-32 of any concatenation of such records is
 0 as well, so one computation verifies an entire range. The check is encoded as a protobuf field that KeyValue does not
-have, so 0.1.0, which has no checks, can still read and replace the records.
+have, so release 0.1.0, which has no checks, can still read and replace the records.
 
-The table `checks` holds the CRC-32 of every record in the history, so that superseded versions of a key are verified
-too. It has the same LMDB keys as the history, so it also reveals a missing record.
+Records in the table `history` have no trailer. Their checks are stored in the table `checks` instead, so that
+superseded versions of a key are verified too. The two tables have the same LMDB keys, so a missing record is detected.
 
 A *sum* protects one table. For each table except `checks`, the meta table holds the sum of the Adler-32 checksums of
 all entries. The sum also reveals an entry that is missing or stale because a page of LMDB's own structure is corrupt.
@@ -46,7 +48,9 @@ if TYPE_CHECKING:
     from typing import Any
 
 CHECK_SIZE = 5
-SUMS_KEY, APPLIED_KEY, FEATURE_VERSION_KEY = b"sums", b"applied", b"level"
+# Keys in the meta table. They are defined here because the storage process needs them and does not import tables.py.
+SUMS_KEY, APPLIED_KEY = b"sums", b"applied"
+FEATURE_VERSION_KEY = b"level"  # "level" is the stored name of the feature version
 SUM_MASK = (1 << 64) - 1
 _CHECK = struct.Struct("<BI")
 _TAG = b"\x7d"  # the protobuf tag of a check
@@ -62,10 +66,11 @@ class Damaged(lmdb.CorruptedError):
 
 
 def checks_of(versions: Iterable[tuple[Buffer, Buffer]]) -> Iterator[bytes]:
-    """Returns the checks of history entries, each given as its position and the remainder of its record."""
-    positions, remainders = zip(*versions)
-    # For each entry, this is the CRC-32 of position + remainder + _TAG. map() keeps the loop in C.
-    crcs = map(crc32, repeat(_TAG), map(crc32, remainders, map(crc32, positions)))
+    """Returns the checks of entries in the table `history`. An entry is a record in two parts: the LMDB key is the
+    record's position (its revision and sub-revision), and the LMDB value holds the other fields."""
+    positions, values = zip(*versions)
+    # For each entry, this is the CRC-32 of position + value + _TAG. map() keeps the loop in C.
+    crcs = map(crc32, repeat(_TAG), map(crc32, values, map(crc32, positions)))
     return map(_CHECK.pack, repeat(_TAG[0]), map(_TO_ZERO.__xor__, crcs))
 
 
@@ -85,26 +90,29 @@ def sum_of(items: Iterable[tuple[Buffer, Buffer]]) -> int:
 
 
 def sum_of_newest(items: Iterable[tuple[Buffer, Buffer]], end: int | None = -CHECK_SIZE) -> int:
-    """Returns the checksum sum of entries in the table `keys`, none of which may be a bucket. Tombstones and record
-    headers are left out, because clients cannot see them. `end` is the offset at which each KeyValue ends: by default
-    before the check, or None for records without checks."""
+    """Returns the amount that (LMDB key, record) pairs add to the sum of the table `keys`, which holds the newest
+    version of each key. Each value must be a single record; sum_of_keys() also accepts other values. Tombstones and
+    record headers are left out, because clients cannot see them. `end` is the offset at which each KeyValue ends: by
+    default before the check, or None for records without checks."""
     return sum(
         [adler32(record[KV_AT:end], adler32(db_key)) for db_key, record in items if not record[FLAGS_AT]]
     )
 
 
 def sum_of_keys(items: Sequence[tuple[Buffer, Buffer]]) -> tuple[int, int]:
-    """Returns the checksum sum of entries in the table `keys`, and the number of records that have no check."""
+    """Like sum_of_newest(), for entries exactly as the table `keys` stores them: a record may lack its check, and a
+    value may be a bucket, which holds the records of several long keys (records.py). Also returns the number of records
+    that have no check."""
     has_buckets = any(map(is_bucket, [db_key for db_key, _ in items]))
     if not has_buckets and crc32(b"".join([stored for _, stored in items])) == 0:  # all have valid checks
         return sum_of_newest(items), 0
-    total = unchecked = 0
+    total = unchecked_count = 0
     for db_key, value in items:
         for record in records_in(value) if is_bucket(db_key) else (value,):
             is_checked = has_check(record)
             total += sum_of_newest([(db_key, record)], -CHECK_SIZE if is_checked else None)
-            unchecked += not is_checked
-    return total, unchecked
+            unchecked_count += not is_checked
+    return total, unchecked_count
 
 
 def load_sums(txn: Any, tables: list[Any]) -> list[int]:
@@ -130,8 +138,9 @@ def decode_sums(stored: Buffer) -> tuple[list[int], Buffer]:
 
 
 def all_records_have_checksums(txn: Any, tables: list[Any]) -> bool:
-    """Returns whether the database was last written by a release that adds checks, so that every record has one. 0.1.0
-    advances APPLIED_KEY without updating the copy that is stored with the sums."""
+    """Returns whether the database was last written by a release that adds checks, so that every record has a check. A
+    write by release 0.1.0 can be detected, because that release advances APPLIED_KEY without updating the copy that is
+    stored with the sums."""
     stored = txn.get(SUMS_KEY, db=tables[META])
     applied = txn.get(APPLIED_KEY, default=b"", db=tables[META])
     return stored is not None and decode_sums(stored)[1] == applied

@@ -1,4 +1,4 @@
-"""Sets of keys as unions of ranges, for the permissions of a user. Pure.
+"""Ranges of keys, and unions of ranges such as the keys that a user may access. Pure.
 
 A range is [start, end), and is unbounded if `end` is None. Overlapping and adjacent ranges are merged, so that several
 permissions together can allow a request.
@@ -34,11 +34,13 @@ def overlap(one: KeyRange, other: KeyRange) -> bool:
 
 def prefix_range(prefix: bytes) -> KeyRange:
     """Returns the range of all keys with this prefix."""
-    kept = prefix.rstrip(b"\xff")
-    return prefix, kept[:-1] + bytes((kept[-1] + 1,)) if kept else None
+    stem = prefix.rstrip(b"\xff")
+    return prefix, stem[:-1] + bytes((stem[-1] + 1,)) if stem else None
 
 
 class KeyRanges:
+    """A set of keys, stored as sorted, disjoint ranges."""
+
     __slots__ = ("_ends", "_starts")
 
     def __init__(self, ranges: Iterable[KeyRange]) -> None:

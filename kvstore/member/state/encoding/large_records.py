@@ -1,16 +1,17 @@
 """Stores large records once, and in whole pages. This is what data format 2 adds to format 1.
 
 LMDB rounds an entry above 2 KiB up to whole pages, and a key's newest record is in both `history` and `keys`, so a
-value of 4,100 bytes would take 16 KiB. A large record is therefore split. Its head stays in both tables, with the top
-bit of its depth byte set, and its body is stored once in the table `bodies`
-(docs/explanation/decisions/0010-large-records.md).
+value of 4,100 bytes would take 16 KiB. A large record is therefore split. The first part, its head, stays in both
+tables, and is marked by the top bit of the record's depth byte. The second part, its body, is stored once in the table
+`bodies`. records.py describes the fields of a record, and checksums.py the checks. See
+docs/explanation/decisions/0010-large-records.md.
 
     history: position -> head, without the position
     keys:    key      -> head | check of the whole record | check of the preceding bytes
     bodies:  position -> body
 
-Joining yields exactly the entries of format 1, which the checks and table sums cover. A missing or corrupt body
-therefore fails the same verification as any other corruption. The storage process imports this module.
+Joining a head with its body yields exactly the entries of format 1, which the checks and table sums cover. A missing or
+corrupt body therefore fails the same verification as any other corruption. The storage process imports this module.
 """
 
 from __future__ import annotations
@@ -48,11 +49,12 @@ _PAGE_BYTES, _PAGE_HEADER_BYTES = 4096, 16
 _NUMBERS_BYTES = 40
 """The room for the encoded key length, revisions and version of a KeyValue, which always stay in the head."""
 _EXCESS_BYTES_MAX = 1_000
-"""Up to this many bytes stay in the head if that saves the body a page."""
+"""If the body would spill onto one more page by at most this many bytes, those bytes stay in the head instead."""
 
 
 def _head_size(record: bytes, size: int) -> int:
-    """Returns where to split a record of `size` bytes, or 0 to keep it whole. Records in buckets are never split."""
+    """Returns where to split a record of `size` bytes, or 0 to keep it whole. The records of long keys, which share an
+    LMDB entry (a bucket), are never split."""
     if size <= WHOLE_BYTES_MAX:
         return 0
     key_size = len(key_of(record))
@@ -64,9 +66,9 @@ def _head_size(record: bytes, size: int) -> int:
 
 
 def append_split(txn: Any, tables: list[Any], records: Iterable[bytes], trailer: int = 0) -> tuple[int, int]:
-    """Appends whole records to the history, splitting the large ones. The last `trailer` bytes of each are ignored.
-    Returns the number of records that were added, which excludes any that are out of order, and the bytes that were
-    added to `bodies`."""
+    """Appends whole records to the history, splitting the large ones. The last `trailer` bytes of each record are not
+    stored. Returns the number of records that were added, which excludes any that are out of order, and the bytes that
+    were added to `bodies`."""
     history, bodies = txn.cursor(tables[HISTORY]), txn.cursor(tables[BODIES])
     count = body_bytes = 0
     for record in records:
@@ -151,7 +153,7 @@ def whole_entries(txn: Any, tables: list[Any], table: int, start: bytes = b"") -
 
 def bodies_in(txn: Any, tables: list[Any]) -> Bodies | None:
     """Returns the bodies that a transaction sees, or None in format 1. It checks both the feature version and the
-    table, because a head would pass for a whole record if corruption hid the format."""
+    table, because a corrupt feature version would otherwise cause heads to be read as whole records."""
     is_split = len(tables) > BODIES and (may_split(txn, tables) or txn.stat(tables[BODIES])["entries"])
     return Bodies(txn, tables[BODIES]) if is_split else None
 

@@ -5,8 +5,8 @@ The decoders return None, or raise NotPlain, for any request that is unusual, ma
 caller then falls back to the protobuf library. A request is decoded by the member that receives it, and again by each
 member that applies it.
 
-A "plain" request is one that these decoders support. They decode length prefixes inline, to save a call: if the first
-byte is above 0x7F, they add the second byte shifted by 7 bits and subtract the continuation bit (0x80).
+A "plain" request is one that these decoders support. The decoders read length prefixes inline, to save a call: if the
+first byte is above 0x7F, they add the second byte shifted by 7 bits and subtract the continuation bit (0x80).
 """
 
 from __future__ import annotations
@@ -27,15 +27,15 @@ PLAIN_BYTES_MAX: Final = 512 << 10
 """The size in bytes of the largest transaction that the fast path decodes, which it does in a single step."""
 _PART_BYTES_MAX: Final = 0x3FFF
 """The size in bytes of the largest comparison or operation on the fast path, which reads only two bytes of a length
-prefix. The first two bytes of a longer prefix yield a greater size."""
+prefix. For a prefix of three or more bytes, the fast path computes a size above this limit, and so rejects it."""
 COMPARE: Final = 0x0A
 SUCCESS: Final = 0x12
 FAILURE: Final = 0x1A
-"""The parts of a request, in this order: the tags of TxnRequest's fields."""
+"""COMPARE, SUCCESS and FAILURE are the tags of TxnRequest's fields, which are encoded in this order."""
 GET: Final = 0x0A
 PUT: Final = 0x12
 DELETE: Final = 0x1A
-"""Kinds of operations: the tags of RequestOp's fields 1 to 3."""
+"""GET, PUT and DELETE are the tags of RequestOp's fields 1 to 3, and identify the kind of an operation."""
 _RESULT, _TARGET, _COMPARE_KEY = 0x08, 0x10, 0x1A  # Compare's fields 1 to 3
 _OPERAND_TAGS: Final = b"\x20\x28\x30\x3a\x40"  # the tags of Compare's fields 4 to 8, by target
 _RESULT_MAX: Final = 3  # Compare.NOT_EQUAL
@@ -209,7 +209,7 @@ def plain_operation(payload: bytes, at: int) -> tuple[int, bytes, bytes, int, in
             raise NotPlain
         key, value, lease = put
         return kind, key, value, lease, end
-    get = plain_get(payload[at:end])  # a DeleteRangeRequest begins with its key, too, and has no field 7
+    get = plain_get(payload[at:end])  # also decodes a DeleteRangeRequest that has only a key
     if get is None or kind not in (GET, DELETE):
         raise NotPlain
     return kind, get[0], b"", 0, end

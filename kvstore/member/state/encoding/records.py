@@ -7,9 +7,9 @@ A position identifies one version in the history. The sub-revision numbers the c
 calls the main revision.
 
 `previous` is the position of the key's previous version, twelve zero bytes for the first. `depth` counts versions
-modulo ANCHOR_EVERY, and `anchor` is the position of the nearest earlier version with depth 0. To find the newest
-version at or below a revision, readers go back from anchor to anchor and then along `previous`: at most n/64 + 64
-steps for n versions. `previous` and `anchor` may point to versions that compaction has removed, but readers never
+modulo ANCHOR_EVERY, and `anchor` is a skip pointer: the position of the nearest earlier version with depth 0. To find
+the newest version at or below a revision, readers go back from anchor to anchor and then along `previous`: at most n/64
++ 64 steps for n versions. `previous` and `anchor` may point to versions that compaction has removed, but readers never
 follow these links below the compaction point.
 
 Large records are stored in two parts (large_records.py).
@@ -17,9 +17,9 @@ Large records are stored in two parts (large_records.py).
 A tombstone's KeyValue has only the key and the revision, as in etcd's delete events.
 
 An LMDB key has at most 511 bytes. A key of up to 500 bytes is used as it is. All longer keys with the same first 500
-bytes share a bucket, whose LMDB key is those 500 bytes and a zero byte. This preserves the order of keys: the key that
-consists of exactly these 500 bytes sorts before the bucket, and any other short key differs within the 500 bytes. An
-LMDB key of 501 bytes is always a bucket.
+bytes share one LMDB entry, called a bucket, whose key is those 500 bytes and a zero byte. This preserves the order of
+keys: the key that consists of exactly these 500 bytes sorts before the bucket, and any other short key differs within
+the 500 bytes. An LMDB key of 501 bytes is always a bucket.
 
     bucket := (length u32 | record) *
 """
@@ -54,7 +54,7 @@ DEPTH_AT: Final = 36
 FLAGS_AT: Final = 37
 KV_AT: Final = 38
 TOMBSTONE = 1  # the only flag, so a record is a tombstone if record[FLAGS_AT] is not 0
-ANCHOR_EVERY = 64
+ANCHOR_EVERY = 64  # the number of versions from one anchor to the next
 BATCH_RECORDS = 500
 """The number of records that a child process stores or checks per LMDB call. Larger batches only use more memory."""
 DEPTH_AND_FLAGS = [[bytes((depth, flags)) for flags in (0, TOMBSTONE)] for depth in range(ANCHOR_EVERY)]
@@ -66,7 +66,8 @@ _LENGTH = struct.Struct(">I")
 
 
 def bound(revision: int, last_sub: int = SUB_MAX) -> bytes:
-    """Returns the highest position that a read sees at a revision, or at the part of it up to `last_sub`."""
+    """Returns the highest position that a read sees at a revision. With `last_sub`, the read sees the revision's
+    changes only up to that sub-revision."""
     return REVISION.pack(revision, last_sub)
 
 
@@ -115,9 +116,9 @@ def place_of(key: bytes) -> bytes:
 
 
 def place_of_name(kind: bytes, name: bytes, short_max: int) -> bytes:
-    """Returns the LMDB key for a named object. If `name` is longer than `short_max`, its end is replaced by its hash.
-    The resulting key is longer than the key of any short name, so the two cannot collide. The stored value must contain
-    the full name."""
+    """Returns the LMDB key for a named object. If `name` is longer than `short_max`, the end of the name is replaced by
+    a hash of the entire name. The resulting key is longer than the key of any short name, so the two cannot collide.
+    The stored value must contain the full name."""
     if len(name) <= short_max:
         return kind + name
     import hashlib  # imported lazily, because it loads OpenSSL

@@ -1,9 +1,10 @@
-"""Physical compaction: removes superseded versions in slices, after the logical compaction.
+"""Physical compaction: removes superseded versions in short batches (slices).
 
-Applying a compaction only moves keyspace.compact_revision, which decides what can be read. The removal then goes
-through the committed history up to the target. For each record it drops the version that the record replaced, and it
-drops tombstones below the target together with their keys. A tombstone exactly at the target stays, so that a watch
-from there still gets the delete (etcd 18089, 19179). The current revision does not change (etcd 17780).
+Applying a compaction request (the logical compaction) only moves keyspace.compact_revision, which decides what can be
+read. The removal then goes through the committed history up to the target. For each record, the version that the record
+replaced is removed. Tombstones below the target are removed together with their keys. A tombstone exactly at the target
+stays, so that a watch from there still gets the delete (see etcd bugs 18089 and 19179). The current revision does not
+change (etcd bug 17780).
 
 Progress is stored in the same transaction as the removals. Removals are idempotent, so after a restart the compaction
 resumes at the start of the revision that it had reached. CompactionRate limits its speed, to reduce the impact on
@@ -30,7 +31,8 @@ from kvstore.member.state.storage.reader import Reader
 from kvstore.member.state.storage.write_buffer import MemTable
 
 RECORD_BYTES: Final = 2 << 10
-"""A slice that may visit N records may read N times this many bytes. Bytes are limited because each is checksummed."""
+"""A slice that may visit N records may read N times this many bytes. The limit is needed because verifying the
+checksums takes time for every byte."""
 SLICE_EVERY_S: Final = 0.005
 RATE_FACTOR_MAX: Final = 4
 """A compaction that is falling behind runs at most this many times as fast."""
@@ -47,15 +49,15 @@ class Compaction:
     def __init__(self, *, target: int, progress: int) -> None:
         """`target` is the compaction revision, and `progress` the revision up to which the removals are stored."""
         self.target = target
-        self._position = REVISION.pack(progress, 0)  # of the next record to visit
+        self._position = REVISION.pack(progress, 0)  # the position of the next record to visit
         self.progress = progress
         self.done = progress >= target
         self.removed = 0
         self.hashes = CompactedHashes()
 
     def set_target(self, target: int) -> None:
-        """Sets a later target. Continues at the start of the current revision, because a tombstone exactly at the old
-        target is below the new one."""
+        """Sets a later target. Compaction goes back to the start of the revision that it has reached, because a
+        tombstone exactly at the old target was kept, and must now be removed."""
         assert target > self.target, f"compaction to {target} after one to {self.target}"
         self.hashes.compacted(self.target, target)
         self.target = target
@@ -90,7 +92,8 @@ class Compaction:
             self.done = reachable >= self.target
 
     def _remove(self, versions: list[tuple[bytes, bytes]], into: MemTable) -> None:
-        """Adds the removals for history entries, each given as its position and the remainder of its record."""
+        """Adds the removals for history entries, each given as its position (revision and sub-revision) and the other
+        fields of its record."""
         for position, rest in versions:
             previous = rest[PREVIOUS_AT - POSITION_SIZE : ANCHOR_AT - POSITION_SIZE]
             if previous != NO_REVISION:

@@ -1,10 +1,10 @@
 """Counts the keys in a range without visiting each key, because every page of a listing includes the total count.
 
-The key space is divided by fence keys into segments. The count of a segment is either known or unknown. count() visits
-keys only in segments that are unknown or partly covered, and adds fences so that the next count can skip those keys.
-Writes update known counts. learn() prepares the counts by visiting a limited number of keys at a time: after learn()
-has covered a range, count() is fast. Only ranges that are counted take memory. Nothing is stored, so a restart clears
-everything. Pure.
+The key space is divided into segments. The key at which a segment starts is called its fence. The count of a segment is
+either known or unknown. count() visits keys only in segments that are unknown or partly covered, and adds fences so
+that the next count can skip those keys. Writes update known counts. learn() prepares the counts by visiting a limited
+number of keys at a time: after learn() has covered a range, count() is fast. Only ranges that are counted take memory.
+Nothing is stored, so a restart clears everything. Pure.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ FENCES_MAX: Final = 1 << 16
 """With more fences than this, all counts are discarded to limit memory use."""
 PAST_COUNTS_MAX: Final = 4
 
-Look = Callable[[bytes, bytes | None], Iterable[tuple[bytes, bool]]]
+ScanKeys = Callable[[bytes, bytes | None], Iterable[tuple[bytes, bool]]]
 """Yields every key in a range, with whether that key exists at the counted revision."""
 
 
@@ -57,7 +57,7 @@ class KeyCounts:
         clone._fences, clone._counts = self._fences.copy(), self._counts.copy()
         return clone
 
-    def learn(self, start: bytes, end: bytes | None, look: Look, keys_max: int) -> bytes | None:
+    def learn(self, start: bytes, end: bytes | None, scan_keys: ScanKeys, keys_max: int) -> bytes | None:
         """Visits the next `keys_max` keys outside of known segments. Returns the key at which to continue, or None at
         the end of the range."""
         at, keys_left = start, keys_max
@@ -68,20 +68,24 @@ class KeyCounts:
             if self._fences[segment] in self._counts:
                 segment += 1
             else:
-                visited = list(islice(look(at, stop), keys_left + 1))
-                if len(visited) > keys_left:
-                    stop = visited.pop()[0]
-                keys_left -= len(visited)
-                if len(visited) > 2 * self._segment_keys:  # cache the count even if most keys are deleted
-                    self._count_unknown(at, stop, (key for key, exists in visited if exists), cache_above=-1)
+                scanned_keys = list(islice(scan_keys(at, stop), keys_left + 1))
+                if len(scanned_keys) > keys_left:
+                    stop = scanned_keys.pop()[0]
+                keys_left -= len(scanned_keys)
+                # Cache the count even if most keys are deleted.
+                if len(scanned_keys) > 2 * self._segment_keys:
+                    self._count_unknown(
+                        at, stop, (key for key, exists in scanned_keys if exists), cache_above=-1
+                    )
                 segment = bisect_right(self._fences, stop) - 1 if stop is not None else 0
             if stop is None or stop == end:
                 return None
             at = stop
         return at
 
-    def count(self, start: bytes, end: bytes | None, look: Look) -> int:
-        """Returns the number of keys with start <= key < end. `look` is called for the parts whose count is unknown."""
+    def count(self, start: bytes, end: bytes | None, scan_keys: ScanKeys) -> int:
+        """Returns the number of keys with start <= key < end. `scan_keys` is called for the parts whose count is
+        unknown."""
         if end is not None and start >= end:
             return 0
         if len(self._fences) > self._fences_max:
@@ -97,7 +101,7 @@ class KeyCounts:
                 stop = next_fence
             else:
                 stop = next_fence if end is None or (next_fence is not None and next_fence < end) else end
-                keys = (key for key, exists in look(at, stop) if exists)
+                keys = (key for key, exists in scan_keys(at, stop) if exists)
                 total += self._count_unknown(at, stop, keys, 2 * self._segment_keys)
             if stop is None or stop == end:
                 return total
@@ -114,7 +118,7 @@ class KeyCounts:
         if count <= cache_above:
             return count
         enclosing_fence = self._fences[bisect_right(self._fences, start) - 1]
-        self._counts.pop(enclosing_fence, None)  # the parts on both sides are unknown
+        self._counts.pop(enclosing_fence, None)  # the counts on both sides of the range remain unknown
         if start != enclosing_fence:
             insort(self._fences, start)
         for fence in fences[1:]:
@@ -138,12 +142,13 @@ class PastCounts:
             self._by_revision.move_to_end(revision)
         return self._by_revision.get(revision)
 
-    def derive(self, revision: int, current: KeyCounts, later: list[bytes]) -> KeyCounts:
-        """Derives and caches the counts at `revision`, by copying `current` and undoing the records in `later`."""
+    def derive(self, revision: int, current: KeyCounts, later_records: list[bytes]) -> KeyCounts:
+        """Derives and caches the counts at `revision`, by copying `current` and undoing the records in
+        `later_records`."""
         counts = self._by_revision[revision] = current.copy()
         if len(self._by_revision) > PAST_COUNTS_MAX:
             self._by_revision.popitem(last=False)
-        for record in reversed(later):
+        for record in reversed(later_records):
             kv = KeyValue.FromString(record[KV_AT:])
             if record[FLAGS_AT]:
                 counts.added(kv.key)

@@ -1,8 +1,9 @@
 """The key space: the versions of all keys, the current revision, and reads at any revision that is not compacted. Pure.
 
-Committed versions are read through a Reader, newer ones are in the WriteBuffer. Invariants:
+Versions that are committed to LMDB are read through a Reader; newer versions are in the WriteBuffer. A position is a
+revision and a sub-revision, and identifies one version. A long command is suspended between its steps. Invariants:
   1. `revision` never decreases. It grows by one for each command that changed something, and never otherwise. The
-     changes of one command share a revision and have sub-revisions in their order.
+     changes of one command share a revision and are numbered with consecutive sub-revisions.
   2. A key has at most one version per revision (apply/checks.py rejects requests that would create two).
   3. compact_revision <= revision. Revisions below compact_revision cannot be read.
   4. Only `revision` and `compact_revision` decide which revisions can be read, never the progress of physical
@@ -188,7 +189,8 @@ class Keyspace:
         return min(self.committed_revision, *self.pins) if self.pins else self.committed_revision
 
     def newest(self, keys: list[bytes]) -> list[bytes]:
-        """Returns the newest records of existing keys. If the values are large, it may return only the first few."""
+        """Returns the newest record of each of the `keys`, which must exist. If the values are large, only the records
+        of the first few keys may be returned."""
         by_key = self.write_buffer.latest_of(keys)
         if self.store.has_large_values():
             # Not a generator expression, which mypyc would turn into a list.
@@ -209,15 +211,15 @@ class Keyspace:
 
     def stored_size(self, key: bytes) -> int:
         """Returns the approximate size of a key's newest version in bytes, without reading its value."""
-        buffered = self.write_buffer.latest(key)
-        return self.store.size_of(key) if buffered is None else len(buffered.record)
+        buffered_version = self.write_buffer.latest(key)
+        return self.store.size_of(key) if buffered_version is None else len(buffered_version.record)
 
     def current(self, key: bytes) -> Latest | None:
         """Returns the newest version of a key, which may be a tombstone (version 0), or None if the key has no
         record."""
-        buffered = self.write_buffer.latest(key)
-        if buffered is not None:
-            return buffered
+        buffered_version = self.write_buffer.latest(key)
+        if buffered_version is not None:
+            return buffered_version
         record = self.store.latest(key)
         if record is None:
             return None
@@ -229,8 +231,10 @@ class Keyspace:
         The revision's changes after the sub-revision `last_sub` are not seen."""
         if self._hides_changes and revision is None:
             revision = self.revision
-        buffered = self.write_buffer.latest(key)
-        record: Buffer | None = self.store.latest(key) if buffered is None else buffered.record
+        buffered_version = self.write_buffer.latest(key)
+        record: Buffer | None = (
+            self.store.latest(key) if buffered_version is None else buffered_version.record
+        )
         if record is not None and revision is not None:
             record = version_at(record, bound(revision, last_sub), self.version)
         if record is None or record[FLAGS_AT]:
@@ -254,11 +258,11 @@ class Keyspace:
         cached = self._past_counts.get(revision)
         if cached is not None:
             return cached
-        later, is_too_long = take(
+        later_records, is_too_long = take(
             self.history(revision + 1), self.budget.bulk_items, 2 * self.budget.bytes_max
         )
         return self._past_counts.derive(
-            revision, KeyCounts() if is_too_long else self._counts, [] if is_too_long else later
+            revision, KeyCounts() if is_too_long else self._counts, [] if is_too_long else later_records
         )
 
     def is_newest(self, revision: int) -> bool:
@@ -278,8 +282,8 @@ class Keyspace:
         keys: list[bytes] = []
         records: list[bytes] = []
         size = 0
-        for visited, (key, record) in enumerate(self.newest_in(start, end)):
-            if visited == self.budget.items or size >= self.budget.bytes_max:
+        for visited_count, (key, record) in enumerate(self.newest_in(start, end)):
+            if visited_count == self.budget.items or size >= self.budget.bytes_max:
                 return keys, records, key
             if not record[FLAGS_AT]:
                 keys.append(key)
@@ -292,7 +296,7 @@ class Keyspace:
         newest = self.newest_in(start, end, to_count=True)
         first = islice(newest, bounds.keys_max)
         sizes: Iterator[int] = map(len, map(itemgetter(1), first))
-        if self.store.has_large_values():  # a stored record may be only the head of a large one
+        if self.store.has_large_values():  # `newest` may yield only the first part of a large record
             sizes = (max(len(record), self.store.size_of(key)) for key, record in first)
         return any(size > bounds.bytes_max for size in accumulate(sizes)) or next(newest, None) is not None
 
@@ -352,7 +356,8 @@ class Keyspace:
     def newest_in(
         self, start: bytes, end: bytes | None, *, to_count: bool = False
     ) -> Iterator[tuple[bytes, Buffer]]:
-        """Yields (key, newest record) in order, including tombstones, merged from the write buffer and the store."""
+        """Yields (key, newest record) in order, including tombstones, merged from the write buffer and the store. With
+        `to_count`, the values of large records are not read."""
         buffered = self.write_buffer.items(start, end)
         next_buffered = next(buffered, None)
         stored = self.store.keys(start, end, to_count=to_count)
@@ -362,13 +367,13 @@ class Keyspace:
 def take(records: Iterable[bytes], count_max: int, bytes_max: int) -> tuple[list[bytes], bool]:
     """Returns the leading records, and whether `count_max` or `bytes_max` was reached. The record that reaches the
     limit is included."""
-    taken: list[bytes] = []
+    batch: list[bytes] = []
     for record in records:
-        taken.append(record)
+        batch.append(record)
         bytes_max -= len(record)
-        if bytes_max <= 0 or len(taken) >= count_max:
-            return taken, True
-    return taken, False
+        if bytes_max <= 0 or len(batch) >= count_max:
+            return batch, True
+    return batch, False
 
 
 def _merged(

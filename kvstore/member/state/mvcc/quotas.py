@@ -81,13 +81,13 @@ class Quotas:
         self.rated = 0
         """The number of quotas that limit requests per second."""
         self._by_prefix: dict[bytes, Quota] = {}
-        self._order: list[bytes] = []
-        self._changed: dict[bytes, None] = {}  # prefixes of the quotas changed since the last flush
+        self._sorted_prefixes: list[bytes] = []
+        self._changed_prefixes: dict[bytes, None] = {}  # prefixes of the quotas changed since the last flush
 
     def load(self, store: Tables) -> None:
         """Reads the stored quotas, at start and after a snapshot was installed."""
         self._by_prefix.clear()
-        self._changed.clear()
+        self._changed_prefixes.clear()
         for prefix, value in store.table(QUOTAS):
             record = QuotaRecord.FromString(value)
             self._by_prefix[prefix] = Quota(
@@ -101,22 +101,23 @@ class Quotas:
         self._rebuild_order()
 
     def __len__(self) -> int:
-        return len(self._order)
+        return len(self._sorted_prefixes)
 
     def get(self, prefix: bytes) -> Quota | None:
         return self._by_prefix.get(prefix)
 
     def all(self) -> list[Quota]:
         """All quotas, ordered by prefix."""
-        return [self._by_prefix[prefix] for prefix in self._order]
+        return [self._by_prefix[prefix] for prefix in self._sorted_prefixes]
 
     def innermost(self, key: bytes) -> Quota | None:
-        """The quota with the longest prefix that the key begins with. Follow `outer` for the others.
+        """Returns the quota with the longest prefix that the key begins with. The key's other quotas are linked through
+        `outer`.
 
         It is enough to check the last prefix that sorts at or before the key, and the quotas that enclose it. The
         reason is that if P is a prefix of the key, every string that sorts between P and the key also begins with P."""
-        at = bisect_right(self._order, key)
-        quota = self._by_prefix[self._order[at - 1]] if at else None
+        at = bisect_right(self._sorted_prefixes, key)
+        quota = self._by_prefix[self._sorted_prefixes[at - 1]] if at else None
         while quota is not None and not key.startswith(quota.prefix):
             quota = quota.outer
         return quota
@@ -126,17 +127,17 @@ class Quotas:
     def put_in(self, quota: Quota) -> None:
         """Adds or replaces a quota."""
         self._by_prefix[quota.prefix] = quota
-        self._changed[quota.prefix] = None
+        self._changed_prefixes[quota.prefix] = None
         self._rebuild_order()
 
     def take_out(self, quota: Quota) -> None:
         del self._by_prefix[quota.prefix]
-        self._changed.pop(quota.prefix, None)
+        self._changed_prefixes.pop(quota.prefix, None)
         self._rebuild_order()
 
     def _rebuild_order(self) -> None:
         """Sorts the prefixes, links each quota to the one that encloses it, and recomputes `rated`."""
-        self._order = sorted(self._by_prefix)
+        self._sorted_prefixes = sorted(self._by_prefix)
         self.rated = 0
         outer: Quota | None = None
         for quota in self.all():
@@ -148,8 +149,8 @@ class Quotas:
 
     def take_changed(self) -> Iterator[tuple[bytes, bytes]]:
         """Yields (prefix, encoded record) for each quota whose limits or usage changed since the last call."""
-        changed, self._changed = self._changed, {}
-        for prefix in changed:
+        changed_prefixes, self._changed_prefixes = self._changed_prefixes, {}
+        for prefix in changed_prefixes:
             yield prefix, self._by_prefix[prefix].record().SerializeToString()
 
     # Called by the key space
@@ -157,31 +158,33 @@ class Quotas:
     def put(self, key: bytes, value_size: int, before: Latest | None) -> None:
         quota = self.innermost(key)
         if quota is not None:
-            self._count(quota, *growth(key, value_size, before))
+            self._add_usage(quota, *growth(key, value_size, before))
 
     def delete(self, keys: list[bytes], size_between: Callable[[int, int], int]) -> None:
         """Subtracts the sorted, deleted `keys` from the usage. `size_between(start, stop)` returns the bytes used by
         keys[start:stop]. Keys under the same quotas are counted together."""
         at = 0
         while at < len(keys):
-            quota, next_quota = self.innermost(keys[at]), bisect_right(self._order, keys[at])
+            quota, next_quota = self.innermost(keys[at]), bisect_right(self._sorted_prefixes, keys[at])
             end = (
-                bisect_left(keys, self._order[next_quota], at) if next_quota < len(self._order) else len(keys)
+                bisect_left(keys, self._sorted_prefixes[next_quota], at)
+                if next_quota < len(self._sorted_prefixes)
+                else len(keys)
             )
             if quota is not None:
                 prefix_end = prefix_range(quota.prefix)[1]
                 end = end if prefix_end is None else bisect_left(keys, prefix_end, at, end)
-                self._count(quota, at - end, -size_between(at, end))
+                self._add_usage(quota, at - end, -size_between(at, end))
             at = end
 
-    def _count(self, quota: Quota | None, keys: int, size: int) -> None:
+    def _add_usage(self, quota: Quota | None, keys: int, size: int) -> None:
         """Adds `keys` keys and `size` bytes to the usage of a quota and of all quotas that enclose it."""
         if not keys and not size:
             return
         while quota is not None:
             quota.used_keys += keys
             quota.used_bytes += size
-            self._changed[quota.prefix] = None
+            self._changed_prefixes[quota.prefix] = None
             quota = quota.outer
 
     # Called by commands before they write
@@ -200,28 +203,32 @@ class Quotas:
         """Raises PrefixQuotaExceeded if the transaction would exceed a quota. `steps` contains the name and request of
         each operation. Only the net result counts, so a transaction may free space for its own puts. No two operations
         write the same key, except deletes (apply/checks.py)."""
-        grown: dict[bytes, tuple[int, int]] = {}  # prefix -> (added keys, added bytes)
+        growth_by_prefix: dict[bytes, tuple[int, int]] = {}  # prefix -> (added keys, added bytes)
         for kind, put in steps:
             if kind == "request_put" and not put.ignore_value and self.innermost(put.key):
-                self._grow(grown, put.key, *growth(put.key, len(put.value), keyspace.current(put.key)))
+                self._grow(
+                    growth_by_prefix, put.key, *growth(put.key, len(put.value), keyspace.current(put.key))
+                )
                 if keyspace.budget.should_yield():
                     yield
-        if not any(self._by_prefix[prefix].exceeded(*grown[prefix]) for prefix in grown):
+        if not any(
+            self._by_prefix[prefix].exceeded(*growth_by_prefix[prefix]) for prefix in growth_by_prefix
+        ):
             return
         for keys, records in _keys_to_delete(keyspace, steps):
             for key, record in zip(keys, records, strict=True):
-                self._grow(grown, key, -1, -size_of(record))
+                self._grow(growth_by_prefix, key, -1, -size_of(record))
             yield
-        for prefix in sorted(grown):  # sorted, so that all members report the same error
+        for prefix in sorted(growth_by_prefix):  # sorted, so that all members report the same error
             quota = self._by_prefix[prefix]
-            _refuse(quota, quota.exceeded(*grown[prefix]))
+            _refuse(quota, quota.exceeded(*growth_by_prefix[prefix]))
 
-    def _grow(self, grown: dict[bytes, tuple[int, int]], key: bytes, keys: int, size: int) -> None:
+    def _grow(self, growth_by_prefix: dict[bytes, tuple[int, int]], key: bytes, keys: int, size: int) -> None:
         """Adds a write to the (keys, bytes) by which each quota grows."""
         quota = self.innermost(key)
         while quota is not None:
-            before = grown.get(quota.prefix, (0, 0))
-            grown[quota.prefix] = before[0] + keys, before[1] + size
+            before = growth_by_prefix.get(quota.prefix, (0, 0))
+            growth_by_prefix[quota.prefix] = before[0] + keys, before[1] + size
             quota = quota.outer
 
 
@@ -229,9 +236,11 @@ def _keys_to_delete(
     keyspace: Keyspace, steps: Iterable[tuple[str, Any]]
 ) -> Iterator[tuple[list[bytes], list[bytes]]]:
     """Yields batches of the keys that the steps delete, with their newest records. Each key appears once."""
-    deleted = [key_range(step.key, step.range_end) for kind, step in steps if kind == "request_delete_range"]
+    deleted_ranges = [
+        key_range(step.key, step.range_end) for kind, step in steps if kind == "request_delete_range"
+    ]
     visited_to = b""
-    for start, end in sorted(deleted, key=lambda bounds: bounds[0]):
+    for start, end in sorted(deleted_ranges, key=lambda bounds: bounds[0]):
         at: bytes | None = max(start, visited_to)
         while at is not None and (end is None or at < end):
             keys, records, at = keyspace.existing(at, end)

@@ -2,7 +2,7 @@
 
 The following behavior matches etcd, even where it is surprising (server/etcdserver/txn/range.go):
   - count includes all keys in the range, regardless of limit and revision filters;
-  - a sort target other than KEY without an order sorts ascending, but only the first limit+1 keys in key order;
+  - with a sort target other than KEY and no sort order, only the first limit+1 keys are read, and sorted ascending;
   - with a sort order or a filter all keys are read, then filtered, sorted and limited. `more` then says whether
     the limit cut off pairs that passed the filters.
 A negative revision means the newest revision. In a transaction, it is treated as compacted, except for -1 before
@@ -93,10 +93,10 @@ def read(
             for page in view.pages(start, end, collector.keys_max, bulk=collector.is_bulk):
                 keyspace.meter.response_bytes += collector.add(page)
                 has_more = page.has_more
-                has_enough = 0 < collector.keys_max <= collector.seen
+                has_enough = 0 < collector.keys_max <= collector.read_count
                 if has_more and not has_enough:
                     yield
-            count = (yield from view.count(start, end)) if has_more else collector.seen
+            count = (yield from view.count(start, end)) if has_more else collector.read_count
             return (yield from collector.response(count))
         finally:
             if len(collector.runs) > 1:
@@ -140,11 +140,11 @@ class Collector:
             budget.bulk_items, descending=order == RangeRequest.DESCEND, limit=max(0, limit)
         )
         self.runs = self._sorter.runs
-        """The sorted runs of pairs, which the caller frees in steps."""
+        """The sorted runs (partial results of the merge sort), which the caller frees in steps."""
         self._parts: Parts = []  # the parts of the response; a sorted range fills them only in response()
         self._matched_count = 0  # the number of pairs that have passed the filters
         self._read_bytes = self._sorted_bytes = 0
-        self.seen = 0
+        self.read_count = 0
         """The number of pairs read so far."""
         self.keys_max = 0 if limit <= 0 or must_read_all else (limit + 1 if is_sorted else limit)
         """The number of keys to read, or 0 for all."""
@@ -153,22 +153,22 @@ class Collector:
 
     def add(self, page: Page) -> int:
         """Copies the pairs of a page, and returns an estimate of the bytes of memory that this has added."""
-        self.seen += page.count
+        self.read_count += page.count
         encoded, request, limit = b"".join(page.fields), self._request, self._request.limit
         if self._sort_key is None and not self._is_filtered:
-            self._matched_count = self.seen
+            self._matched_count = self.read_count
             self._parts.append(_without_values(encoded) if request.keys_only else encoded)
             return len(self._parts[-1])
-        matched = list(zip(page.pairs(), page.encoded_pairs, strict=True))
+        matches = list(zip(page.pairs(), page.encoded_pairs, strict=True))
         if self._is_filtered:
-            matched = [(pair, kv) for pair, kv in matched if _passes_filters(request, pair)]
-        matched_before, self._matched_count = self._matched_count, self._matched_count + len(matched)
+            matches = [(pair, kv) for pair, kv in matches if _passes_filters(request, pair)]
+        matched_before, self._matched_count = self._matched_count, self._matched_count + len(matches)
         if self._sort_key is not None:
             sort_key = self._sort_key
-            self._sorter.add([(sort_key(pair), bytes(kv)) for pair, kv in matched])
+            self._sorter.add([(sort_key(pair), bytes(kv)) for pair, kv in matches])
             return self._sorted_growth(len(encoded))
         if limit <= 0 or matched_before < limit:
-            kvs = [kv for _, kv in matched]
+            kvs = [kv for _, kv in matches]
             self._parts.append(self._encode_pairs(kvs if limit <= 0 else kvs[: limit - matched_before]))
             return len(self._parts[-1])
         return 0
@@ -179,7 +179,7 @@ class Collector:
         self._read_bytes += read_bytes
         # When sorting by value, the sort key is a second copy of the value.
         copies = 2 if self._request.sort_target == RangeRequest.VALUE else 1
-        pair_bytes = SORTED_PAIR_BYTES + copies * self._read_bytes // max(1, self.seen)
+        pair_bytes = SORTED_PAIR_BYTES + copies * self._read_bytes // max(1, self.read_count)
         before, self._sorted_bytes = self._sorted_bytes, pair_bytes * sum(map(len, self._sorter.runs))
         return self._sorted_bytes - before
 
@@ -224,8 +224,8 @@ def is_filtered(request: RangeRequest) -> bool:
 
 def _more_and_count(more: bool, count: int) -> bytes:
     """Encodes the fields `more` and `count`, with which a RangeResponse ends."""
-    counted = _COUNT_TAG + varint(count) if count else b""
-    return _MORE + counted if more else counted
+    count_field = _COUNT_TAG + varint(count) if count else b""
+    return _MORE + count_field if more else count_field
 
 
 def _passes_filters(request: RangeRequest, pair: KeyValue) -> bool:

@@ -16,8 +16,8 @@ from kvstore.pb.mvccpb_pb2 import KeyValue
 from kvstore.shared.scheduler import Job
 
 _PAGES_PER_STEP: Final = 8
-"""Every page is charged one eighth of a step's budget, because even an empty page may have visited many deleted
-keys."""
+"""The most pages that one step reads. Every page is charged one eighth of a step's budget, because even an empty page
+may have visited many deleted keys."""
 
 
 class Page:
@@ -59,7 +59,7 @@ class ReadView:
                 yield
     """
 
-    __slots__ = ("_keyspace", "_last_sub", "_pinned", "_was_newest", "revision")
+    __slots__ = ("_keyspace", "_last_sub", "_pinned_revision", "_was_newest", "revision")
 
     def __init__(self, keyspace: Keyspace, revision: int, last_sub: int = SUB_MAX) -> None:
         """The revision must be readable (Keyspace.check_readable), or pinned by another view.
@@ -69,15 +69,15 @@ class ReadView:
         self._keyspace = keyspace
         self._was_newest = revision == keyspace.read_revision
         self._last_sub = last_sub
-        self._pinned = revision if last_sub == SUB_MAX else revision - 1
+        self._pinned_revision = revision if last_sub == SUB_MAX else revision - 1
         self.revision = revision
-        keyspace.pins[self._pinned] = keyspace.pins.get(self._pinned, 0) + 1
+        keyspace.pins[self._pinned_revision] = keyspace.pins.get(self._pinned_revision, 0) + 1
 
     def close(self) -> None:
         pins = self._keyspace.pins
-        pins[self._pinned] -= 1
-        if not pins[self._pinned]:
-            del pins[self._pinned]
+        pins[self._pinned_revision] -= 1
+        if not pins[self._pinned_revision]:
+            del pins[self._pinned_revision]
 
     def __enter__(self) -> ReadView:
         return self
@@ -101,7 +101,7 @@ class ReadView:
 
     def page(self, start: bytes, end: bytes | None, limit: int = 0, *, bulk: bool = False) -> Page:
         """Reads as many pairs as one step allows, but at most `limit` unless `limit` is 0. With `bulk`, the page is
-        larger: it can be copied within a step, but not parsed."""
+        larger: one step is then long enough to copy the page, but not to parse it."""
         budget = self._keyspace.budget
         bounds = Bounds(budget.bulk_items if bulk else budget.items, budget.bytes_max)
         budget.charge(budget.items // _PAGES_PER_STEP)
@@ -117,7 +117,7 @@ class ReadView:
     def _stored_page(self, start: bytes, end: bytes | None, limit: int, bounds: Bounds) -> Page | None:
         """The fast path: copies a page from LMDB and merges in the unflushed changes. Returns None if the range has too
         many unflushed changes."""
-        keyspace, highest = self._keyspace, self._last_visible_position(self.revision)
+        keyspace, highest_position = self._keyspace, self._last_visible_position(self.revision)
         unflushed_max = keyspace.budget.bulk_items // 4
         unflushed: list[tuple[bytes, Buffer]] = list(
             islice(keyspace.write_buffer.items(start, end), unflushed_max + 1)
@@ -128,29 +128,29 @@ class ReadView:
         ):
             keyspace.write_buffer.is_urgent = True  # so that the next reader can use the fast path
             return None
-        if highest is not None:
-            unflushed = [(key, keyspace.as_of(record, highest)) for key, record in unflushed]
-            if self._pinned >= keyspace.committed_revision:
-                highest = None  # LMDB has nothing newer
-        pairs = keyspace.store.first(start, end, limit, bounds, highest, keyspace.as_of)
+        if highest_position is not None:
+            unflushed = [(key, keyspace.as_of(record, highest_position)) for key, record in unflushed]
+            if self._pinned_revision >= keyspace.committed_revision:
+                highest_position = None  # LMDB has nothing newer
+        pairs = keyspace.store.first(start, end, limit, bounds, highest_position, keyspace.as_of)
         pairs.update(unflushed, min(limit or bounds.keys_max, bounds.keys_max))
         return Page(pairs.fields, pairs.rest)
 
     def _merged_page(self, start: bytes, end: bytes | None, limit: int, bounds: Bounds) -> Page:
         """The general path: merges the write buffer with LMDB key by key."""
-        keyspace, highest = self._keyspace, self._last_visible_position(self.revision)
+        keyspace, highest_position = self._keyspace, self._last_visible_position(self.revision)
         fields: list[Buffer] = []
         bytes_left, newest = bounds.bytes_max, keyspace.newest_in(start, end)
         for key, record in islice(newest, bounds.keys_max):
-            version = record if highest is None else keyspace.as_of(record, highest)
+            version = record if highest_position is None else keyspace.as_of(record, highest_position)
             if not version[FLAGS_AT]:
                 kv = version[KV_AT:]
                 fields += PAIR_HEADS[len(kv)], kv
                 bytes_left -= len(kv)
                 if bytes_left <= 0 or len(fields) == 2 * limit:
                     return Page(fields, key + b"\0")
-        following = next(newest, None)
-        return Page(fields, None if following is None else following[0])
+        next_item = next(newest, None)
+        return Page(fields, None if next_item is None else next_item[0])
 
     def count(self, start: bytes, end: bytes | None) -> Job[int]:
         """Counts the keys with start <= key < end."""
@@ -192,9 +192,14 @@ class ReadView:
         self, revision: int, start: bytes, end: bytes | None
     ) -> Iterator[tuple[bytes, bool]]:
         """Yields each key and whether it exists at a revision, without copying large values."""
-        keyspace, highest = self._keyspace, self._last_visible_position(revision)
+        keyspace, highest_position = self._keyspace, self._last_visible_position(revision)
         for key, record in keyspace.newest_in(start, end, to_count=True):
-            yield key, not (record if highest is None else keyspace.as_of(record, highest))[FLAGS_AT]
+            yield (
+                key,
+                not (record if highest_position is None else keyspace.as_of(record, highest_position))[
+                    FLAGS_AT
+                ],
+            )
 
     def _last_visible_position(self, revision: int) -> bytes | None:
         """Returns the last visible position of a revision, or None if every key's newest version is visible."""

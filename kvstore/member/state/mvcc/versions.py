@@ -33,7 +33,7 @@ _VERSION: Final = b"\x20"
 _VALUE: Final = b"\x2a"
 _LEASE: Final = b"\x30"
 _LEASE_AT_END: Final = re.compile(_LEASE + rb"[\x80-\xff]*[\x00-\x7f]\Z").search
-_LEASE_BYTES_MAX: Final = 11
+_LEASE_BYTES_MAX: Final = 11  # the tag and a varint of up to ten bytes
 _TAGS: Final = _KEY + _CREATE_REVISION + _MOD_REVISION  # the tags in Latest.head
 
 
@@ -47,6 +47,8 @@ class VersionEncoder:
     def next_version(
         self, main: int, sub: int, key: bytes, value: bytes, lease: int, before: Latest | None
     ) -> Latest:
+        """Returns the version that a put creates at revision `main` and sub-revision `sub`. `before` is the key's
+        previous version, if any."""
         if main >> 7 != self._high_bits:
             self._high_bits = main >> 7
             self._high_bits_varint = varint(self._high_bits)

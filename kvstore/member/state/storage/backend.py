@@ -1,7 +1,8 @@
 """Two backends that commit frames to LMDB: in a separate process, or synchronously in this one.
 
-Both use commit() from process.py, so they write the same bytes. submit() takes the frames of one transaction. The
-caller must wait for `committed` before it submits the next transaction.
+A frame is an encoded batch of changes. Both backends use commit() from process.py, so they write the same bytes.
+submit() takes the frames of one transaction. The caller must wait for the callback `committed` before it submits the
+next transaction.
 """
 
 from __future__ import annotations
@@ -157,8 +158,8 @@ class ProcessBackend:
         self._frames.put(encode)
 
     def poll(self) -> None:
-        """Reports finished commits. This runs in every turn(), so it checks empty() first to avoid the cost of an
-        exception."""
+        """Reports finished commits. StateMachine.turn() calls this often, so it checks empty() first to avoid the cost
+        of an exception."""
         while not self._closed and not self._replies.empty():  # poll() may be called after close()
             self._report(self._replies.get_nowait())
 
@@ -197,14 +198,15 @@ class ProcessBackend:
             except queue.Empty:
                 if self._process.popen.poll() is None:
                     continue
-                # The process has exited. Sending it an empty frame fails, which reports the error.
+                # The process has exited. Send an empty frame (bytes() returns b""), so that the code below fails and
+                # reports the error.
                 encode = bytes
             if encode is None:
                 return
             try:
                 frame = encode()
                 del encode
-                # If the process has exited, the missing reply reports that.
+                # If the process has exited, _reply() below raises the error.
                 with contextlib.suppress(ConnectionError):
                     self._channel.sendall(SIZE.pack(len(frame)))
                     self._channel.sendall(frame)

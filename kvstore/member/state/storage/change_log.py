@@ -2,12 +2,12 @@
 
     commands of a batch, then Kind.AUTHORS ─► memtable: keys and authors ─► pack() ─► table `changes`, in segments
 
-A put costs only a reference to its key. The remaining work is done when a memtable is stored, outside the event loop.
-Changes that are applied but not stored yet are packed on demand.
+Applying a put only adds a reference to its key to the memtable. The remaining work is done when a memtable is stored,
+outside the event loop. Changes that are applied but not stored yet are packed on demand.
 
 The retention limits are measured from the newest change: age from its timestamp, and size from the total bytes logged
-so far. The limits therefore depend only on the log entries, never on a member's clock. Only entire segments (class
-Piece) are removed, so members may differ in what they retain beyond the limits.
+so far. The limits therefore depend only on the log entries, never on a member's clock. A segment (class Piece) holds
+consecutive changes. Only entire segments are removed, so members may differ in what they retain beyond the limits.
 """
 
 from __future__ import annotations
@@ -29,10 +29,11 @@ PIECE_KEYS: Final = 500
 PIECE_BYTES: Final = 256 << 10
 """The maximum total size of the keys in one segment, unless the segment has only one key."""
 CHANGE_BYTES: Final = 48
-"""Worst-case overhead per change, in bytes: unbatched writes each store their author."""
+"""The overhead per change in bytes, for the worst case: each write is a separate log entry and stores its own
+author."""
 EXCLUDED_RUN: Final = 32
-"""The number of consecutive excluded changes that ends a segment. A shorter run is stored as empty keys, which takes
-less space than a new segment."""
+"""The number of consecutive excluded changes that ends a segment. Fewer excluded changes are stored as empty keys,
+which takes less space than a new segment."""
 UNKNOWN: Final = Author()
 
 
@@ -94,12 +95,12 @@ class ChangeLog:
         if not memtable.authors:
             return
         newest_ms = at_ms_of(memtable.authors[-1])
-        remaining = changes_max
+        changes_left = changes_max
         for position, stored in self.reader.table(CHANGES):
             piece = ChangedKeys.FromString(stored)
-            if remaining <= 0:
+            if changes_left <= 0:
                 return
-            remaining -= len(piece.keys) + EXCLUDED_RUN  # the constant also limits the number of segments
+            changes_left -= len(piece.keys) + EXCLUDED_RUN  # the constant also limits the number of segments
             is_old = max(_times(piece), default=0) < newest_ms - self._limits.retention_ms
             if not is_old and self._logged_bytes - piece.logged_bytes < self._limits.bytes_max:
                 return
@@ -175,6 +176,7 @@ class Piece:
             ]
         if not indexes:
             return
+        # `joined` lists the changes that have the same revision as their predecessor.
         joined, deleted = list(stored.joined), set(stored.deleted)
         subs = [stored.sub, *repeat(0, len(keys) - 1)]  # the sub-revision of each key
         for index in joined:
@@ -226,12 +228,13 @@ def _without_excluded(
         for index, key in enumerate(piece.keys)
         if key
     }
-    # Each omitted run becomes one entry without authors, so that the run is not attributed to the previous author.
-    kept = [
+    # Each series of omitted entries is replaced by one entry without authors, so that its revisions are not attributed
+    # to the previous author.
+    kept_entries = [
         entry for entry in range(len(revisions)) if entry in logged_entries or entry - 1 in logged_entries
     ]
-    return [revisions[at] for at in kept], [
-        authors[at] if at in logged_entries else NO_AUTHORS for at in kept
+    return [revisions[at] for at in kept_entries], [
+        authors[at] if at in logged_entries else NO_AUTHORS for at in kept_entries
     ]
 
 

@@ -25,7 +25,7 @@ def main() -> None:
         os.nice(BACKGROUND_NICENESS)
     try:
         env = open_environment(path, map_bytes=MAP_BYTES, sync=False, read_only=is_in_use)
-        # A copy from 0.1.0 gets its missing tables and checksums here.
+        # A copy from a member that runs release 0.1.0 gets its missing tables and checksums here.
         check_database(env, open_tables(env, create=not is_in_use, is_whole=True))
         env.close()
     except DAMAGE as error:

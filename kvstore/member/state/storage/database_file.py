@@ -67,21 +67,21 @@ class DatabaseFile:
         Blocks, but may be called in a thread, where it does not delay writes."""
         with self._storage.map_lock:
             began = self._meter.clock()
-            written = snapshot.write(self._storage.reader.env, path)
+            applied_position = snapshot.write(self._storage.reader.env, path)
             self._meter.snapshot_seconds.observe(self._meter.clock() - began)
-            return written
+            return applied_position
 
     def open_snapshot(self, path: str) -> Replacement:
-        """Prepares StateMachine.switch_to(): durably replaces the database file with a snapshot, and opens it. Reads
-        may continue, but no entry may be applied until the switch. Blocks, but may be called in a thread. Raises
+        """Prepares for StateMachine.switch_to(): durably replaces the database file with a snapshot, and opens it.
+        Reads may continue, but no entry may be applied until the switch. Blocks, but may be called in a thread. Raises
         BadSnapshot or UnknownState."""
         self._is_being_replaced = True
         return self._storage.replace(path)
 
     def open_defragmented(self, path: str, durable_index: int) -> Replacement:
-        """Prepares StateMachine.switch_to_defragmented(): durably replaces the database file with a copy of itself, and
-        opens that copy. Flushes must have been suspended at `durable_index` before the copy was made; entries may be
-        applied meanwhile. Blocks, but may be called in a thread."""
+        """Prepares for StateMachine.switch_to_defragmented(): durably replaces the database file with a copy of itself,
+        and opens that copy. Flushes must have been suspended at `durable_index` before the copy was made; entries may
+        be applied meanwhile. Blocks, but may be called in a thread."""
         copied_index = snapshot.read_applied(path).entry_index
         assert copied_index == durable_index, f"a copy at {copied_index}, not {durable_index}"
         return self._storage.replace(path, is_copy=False)
@@ -111,5 +111,6 @@ class DatabaseFile:
         return int(self._storage.reader.env.info()["num_readers"])
 
     def release_dead_readers(self) -> None:
-        """Call this after another process that read the database was killed, so that its pages can be reused."""
+        """Call this after another process that read the database was killed, so that LMDB can reuse the pages that the
+        process had pinned."""
         self._storage.reader.env.reader_check()

@@ -38,7 +38,9 @@ def lmdb_errors(folder: str) -> Iterator[None]:
     try:
         yield
     except lmdb.Error as error:
-        full = is_full(folder)
+        error_number = is_full(folder)
         raise OSError(
-            full or getattr(error, "code", 0), os.strerror(full) if full else str(error), folder
+            error_number or getattr(error, "code", 0),
+            os.strerror(error_number) if error_number else str(error),
+            folder,
         ) from None

@@ -1,13 +1,13 @@
 """A checksum of the entire database file, which covers the time from a clean shutdown or a restore to the next start.
 
 At startup, a member verifies every record unless this checksum shows that the file is unchanged. Verifying the checksum
-takes a tenth as long as verifying the records. The checksum is valid for one start. There is no checksum after a crash,
-or after a running member has found corruption.
+takes a tenth as long as verifying the records. The checksum is used for one start and then deleted. There is no
+checksum after a crash, or after a running member has found corruption.
 
 LMDB's first two pages change with each commit. If they are unchanged but other pages differ, nothing was committed and
 the file is corrupt. That holds even if every record is readable: the corruption may be in the list of free pages, which
 determines what the next commits overwrite. If the first two pages have changed, another release of kvstore may have
-written to the file.
+written to the file, so every record is verified instead.
 """
 
 from __future__ import annotations
@@ -43,18 +43,19 @@ def store(path: str) -> None:
 
 
 def is_unchanged(path: str) -> bool:
-    """Returns whether the database is unchanged since store(), and deletes the checksum file. Raises Damaged, and then
-    keeps that file, because the repair may have to wait for another start."""
+    """Returns whether the database is unchanged since store(), and deletes the checksum file. Raises Damaged if the
+    database is corrupt. The checksum file is then kept, so that the next start detects the corruption again if the
+    repair does not finish."""
     try:
         with open(path + SUFFIX) as file:
-            stored = file.read()
-        computed = _checksum_of(path, math.inf)
-        if stored != computed and stored[:_DIGITS] == computed[:_DIGITS]:
+            stored_checksum = file.read()
+        actual_checksum = _checksum_of(path, math.inf)
+        if stored_checksum != actual_checksum and stored_checksum[:_DIGITS] == actual_checksum[:_DIGITS]:
             raise Damaged("the file has changed since the member closed it")
         os.unlink(path + SUFFIX)
     except OSError:
         return False
-    return stored == computed
+    return stored_checksum == actual_checksum
 
 
 def _checksum_of(path: str, limit_s: float) -> str:

@@ -20,7 +20,7 @@ class FlushPolicy:
         wake: Callable[[], None],
         uniform: Callable[[float, float], float],
     ) -> None:
-        """StateMachine describes `now` and `uniform`. `wake` requests a turn of the state machine."""
+        """StateMachine describes `now` and `uniform`. `wake` requests a call of StateMachine.turn()."""
         self._storage = storage
         self._now = now
         self._wake = wake
@@ -28,7 +28,8 @@ class FlushPolicy:
         self._needs_room = False
         """True from make_room() until the next commit."""
         self.compared_index = 0
-        """The index of the entry after which a memtable must end, or 0. See compare_at()."""
+        """The index of the entry at which the members compare their states, or 0. A memtable must end after that entry.
+        See compare_at()."""
         self.on_compared: list[Callable[[int, bytes], None]] = []
         """Called with the index and the checksums that compare_at() has requested."""
 
@@ -60,8 +61,8 @@ class FlushPolicy:
             self._storage.seal()  # otherwise the flush would wait until the changes are old enough
 
     def compare_at(self, index: int) -> None:
-        """Arranges to store the state as of entry `index`, which must not be applied yet, and then to notify
-        `on_compared`. The checksums are equal on all members with the same state."""
+        """Arranges to store the state as of entry `index`, which must not be applied yet, and then to pass the tables'
+        checksums to `on_compared`. These checksums are equal on all members with the same state."""
         self.compared_index = index
 
     def committed(self, memtable: MemTable) -> None:

@@ -25,7 +25,7 @@ from kvstore.member.state.storage.backend import (
     OpenBackend,
 )
 from kvstore.member.state.storage.change_log import PIECE_KEYS, ChangeLog, ChangeLogLimits
-from kvstore.member.state.storage.process import COMMITS_A_MAP, encode_frame
+from kvstore.member.state.storage.process import COMMITS_PER_REMAP, encode_frame
 from kvstore.member.state.storage.tables import attachment
 from kvstore.member.state.storage.write_buffer import FLUSH_SIZE, MemTable, WriteBuffer
 from kvstore.shared.scheduler import Scheduler
@@ -57,8 +57,9 @@ class Storage:
         flush_bytes: int,
         change_log: ChangeLogLimits,
     ) -> None:
-        """`on_seal` adds the position and counters to a memtable before the memtable is sealed. `on_committed` is
-        called after a commit, as soon as reads of the memtable's records go to LMDB."""
+        """`on_seal` adds the applied index and the counters to a memtable before the memtable is sealed (closed to
+        further changes). `on_committed` is called after a commit, as soon as reads of the memtable's records go to
+        LMDB."""
         self._directory = directory
         self._options = options
         self._opener = opener
@@ -107,6 +108,7 @@ class Storage:
         return close_former
 
     def _retire(self, new: Replacement) -> Callable[[], None]:
+        """Stops reading the current database, and returns the function that closes it."""
         former = self.backend
         former.reader.close()
 
@@ -118,10 +120,10 @@ class Storage:
         return close
 
     def _open(self) -> Backend:
-        opened: list[Backend] = []
+        backend_holder: list[Backend] = []
 
         def committed(number: int) -> None:
-            if opened[0] is self.backend:  # ignore the commits of a replaced backend
+            if backend_holder[0] is self.backend:  # ignore the commits of a replaced backend
                 self._committed(number)
 
         backend = self._opener(
@@ -131,7 +133,7 @@ class Storage:
             committed=committed,
             failed=self._failed,
         )
-        opened.append(backend)
+        backend_holder.append(backend)
         return backend
 
     def _begin(self, backend: Backend) -> None:
@@ -169,7 +171,7 @@ class Storage:
 
     def seal(self) -> None:
         """Closes the current memtable and starts another."""
-        # Twice as many changes may expire as a memtable adds, so that the audit log can shrink.
+        # Remove up to twice as many changes from the audit log as a full memtable adds, so that the log can shrink.
         self.change_log.remove_old(self.write_buffer.filling, 2 * FLUSH_SIZE)
         self._on_seal(self.write_buffer.filling)
         self.write_buffer.seal()
@@ -178,13 +180,15 @@ class Storage:
         self.is_committing = False
         self._meter.commit_seconds.observe(self._meter.clock() - self._committing_since)
         self._renew_reader(number)
-        stored = self.write_buffer.drop_first(number)
-        self._on_committed(stored[-1])
-        self._scheduler.free([container for memtable in stored for container in memtable.containers()])
+        committed_memtables = self.write_buffer.drop_first(number)
+        self._on_committed(committed_memtables[-1])
+        self._scheduler.free(
+            [container for memtable in committed_memtables for container in memtable.containers()]
+        )
 
     def _renew_reader(self, number: int) -> None:
         """Renews the read transaction, and periodically releases the memory of the pages that were read."""
-        if number % COMMITS_A_MAP or not self.map_lock.acquire(blocking=False):
+        if number % COMMITS_PER_REMAP or not self.map_lock.acquire(blocking=False):
             self.reader.renew()
         elif mapped_pages.are_many():
             threading.Thread(target=self._unmap, name="unmap", daemon=True).start()

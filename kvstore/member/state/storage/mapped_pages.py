@@ -8,7 +8,8 @@ from typing import Final
 
 MANY_BYTES: Final = 96 << 20
 STEP_BYTES: Final = 64 << 20
-"""The bytes to unmap per system call. If the event loop allocates memory, it may have to wait for one such call."""
+"""The bytes to unmap per system call. The call locks the address space, so the event loop may have to wait for one such
+call when it allocates memory."""
 _MADV_DONTNEED: Final = 4
 
 

@@ -7,13 +7,14 @@ is closed, after the current batch. It keeps the inherited descriptors open, inc
 second member can open the directory before the process has exited.
 
     frame := number u64 | counts 4 x u32 | lengths u32 * | records | drops 12 * | forgets | operations
-    forget    := key length u32 | position 12 | key                removes the key if its record is still there
+    forget    := key length u32 | position 12 | key                removes the key unless it has a newer record
     operation := table u8 | key length u32 | value length u32 (ABSENT: delete) | key | value
     reply := status u8 | number u64 | text length u32 | text
              OK: frame `number` is committed, or the database is open if `number` is 0
              WORKING: the database is being checked, and `number` is the progress in percent
 
-Drops are the positions of the versions that compaction removes, and forgets are the deleted keys that it removes.
+A position is the revision and sub-revision of a version (encoding/records.py). Compaction produces drops and forgets:
+a drop is the position of a version to remove from the history, and a forget is a deleted key to remove entirely.
 
 A batch usually consists of one frame. On the socket, each batch is preceded by its length as a u64. Tests and
 simulations call commit() in their own process (backend.py), so they write the same bytes.
@@ -79,7 +80,7 @@ ABSENT = 0xFFFF_FFFF
 REPLY = struct.Struct(">BQI")
 SIZE = struct.Struct(">Q")
 META_BYTES = 2 * 4096  # the minimum size of LMDB's two meta pages, which hold no data
-COMMITS_A_MAP = 8
+COMMITS_PER_REMAP = 8
 """After this many commits the database file is mapped again, which takes 0.1 ms. Otherwise all pages that were ever
 read stay mapped and count as memory of this process and of the member."""
 LARGE_BATCH_RECORDS = 50
@@ -111,8 +112,8 @@ def open_environment(path: str, *, map_bytes: int, sync: bool, read_only: bool =
 
 
 def _allocate_lock_file(path: str) -> None:
-    """Creates LMDB's lock file with its first page. LMDB would map a sparse file, and on a full disk be killed by
-    SIGBUS, as it is by a corrupt database. Raises OSError."""
+    """Creates LMDB's lock file with its first page. LMDB itself would create and map a sparse file. On a full disk, the
+    process would then be killed by SIGBUS, which would be mistaken for a corrupt database. Raises OSError."""
     try:
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o644)
     except FileExistsError:
@@ -270,14 +271,14 @@ def serve(channel: int, path: str, *, map_bytes: int, sync: bool, is_whole: bool
     """Commits frames until the socket with descriptor `channel` is closed. `is_whole` skips the initial check. An OK
     reply with number 0 reports that the database is open."""
     env = open_environment(path, map_bytes=map_bytes, sync=sync)
-    env.reader_check()  # else the reader entries of a killed member would prevent reuse of pages
+    env.reader_check()  # otherwise the reader entries of a killed member would prevent reuse of pages
 
     def progress(activity: str, percent: int) -> None:
         text = activity.encode()
         _send(channel, REPLY.pack(WORKING, percent, len(text)) + text)
 
     tables = open_tables(env, create=True, is_whole=is_whole, progress=progress)
-    env.set_mapsize(map_bytes)  # releases the pages that the check has read (see COMMITS_A_MAP)
+    env.set_mapsize(map_bytes)  # releases the pages that the check has read (see COMMITS_PER_REMAP)
     sync_directory(os.path.dirname(path))
     _send(channel, REPLY.pack(OK, 0, 0))
     commits = 0
@@ -296,7 +297,7 @@ def serve(channel: int, path: str, *, map_bytes: int, sync: bool, is_whole: bool
             env.sync(True)
         _send(channel, REPLY.pack(OK, number, 0))
         commits += 1
-        if commits % COMMITS_A_MAP == 0:
+        if commits % COMMITS_PER_REMAP == 0:
             env.set_mapsize(map_bytes)
     env.close()
 
@@ -350,11 +351,11 @@ def _store_history(
         records = list(map(b"".join, zip(parts[::2], parts[1::2], batch_checks)))
         latest.update(zip(map(key_of, records), records))
         if splits:
-            added, body_bytes = append_split(txn, tables, records, CHECK_SIZE)
+            added_count, body_bytes = append_split(txn, tables, records, CHECK_SIZE)
             sums[BODIES] += body_bytes
         else:
-            added = history.putmulti(items, append=True)[1]
-        if added:
+            added_count = history.putmulti(items, append=True)[1]
+        if added_count:
             checks.putmulti(zip(parts[::2], batch_checks), append=True)
             sums[HISTORY] += sum_of(items)
             continue
@@ -374,8 +375,10 @@ def store_latest(
     splits: bool = False,
 ) -> int:
     """Stores the newest records, which include their checksums, and removes compacted tombstones. `forgets_by_key` maps
-    their keys to their positions. Returns the amount to add to the table's checksum. `bodies` is required if the
-    database has split records. `splits` says that the history has split the large records in `latest`."""
+    the key of each such tombstone to its position. Returns the amount to add to the table's checksum. `bodies` is
+    required if the database has split records. `splits` means that the large records in `latest` were split when they
+    were added to the history, so only their heads are stored here."""
+    # Long keys with a common prefix share one LMDB entry, a bucket. This holds the changes to each bucket.
     buckets: dict[bytes, dict[bytes, Buffer | None]] = {}
     short_keys: list[bytes] = []
     total = 0
@@ -389,13 +392,14 @@ def store_latest(
     for at in range(0, len(short_keys), BATCH_RECORDS):
         keys = short_keys[at : at + BATCH_RECORDS]
         items = [(key, latest[key]) for key in keys]
-        replaced = cursor.getmulti(keys)
+        old_items = cursor.getmulti(keys)
         total += sum_of_newest(items) - sum_of_newest(
-            replaced if bodies is None else map(bodies.newest, replaced)
+            old_items if bodies is None else map(bodies.newest, old_items)
         )
         if len(items) == BATCH_RECORDS and all(record[FLAGS_AT] for _, record in items):
-            # LMDB merges pages only after a deletion. Tombstones that overwrote their keys would leave every page
-            # nearly empty, and syncing all those pages would delay the syncs of the write-ahead log.
+            # Delete the keys before storing their tombstones, because LMDB merges pages only after a deletion.
+            # Tombstones that overwrote their keys would leave every page nearly empty, and syncing all those pages
+            # would delay the syncs of the write-ahead log.
             for key in keys:
                 txn.delete(key, db=table)
         cursor.putmulti([(key, split_newest(key, stored)) for key, stored in items] if splits else items)

@@ -58,7 +58,7 @@ class RangeCache:
 
     def __init__(self) -> None:
         self._ranges: list[_CachedRange] = []  # the most recently used last
-        self._recent: deque[bytes] = deque(maxlen=RECENT_MAX)
+        self._recent_starts: deque[bytes] = deque(maxlen=RECENT_MAX)
         """The start keys of ranges that were read recently, used to recognize a second read."""
 
     def find(self, start: bytes, end: bytes | None, limit: int, bounds: Bounds) -> Pairs | None:
@@ -78,8 +78,8 @@ class RangeCache:
         `pairs.rest` if that is set."""
         if len(pairs.keys) < RANGE_KEYS_MIN:
             return
-        if start not in self._recent:
-            self._recent.append(start)
+        if start not in self._recent_starts:
+            self._recent_starts.append(start)
             return
         cached = _CachedRange(start, end if pairs.rest is None else pairs.rest, pairs)
         if cached.memory_bytes > CACHE_BYTES:
@@ -92,7 +92,8 @@ class RangeCache:
             del self._ranges[0]
 
     def clear(self) -> None:
-        """Empties the cache, because LMDB has newer data. Recently read ranges are cached again on their next read."""
+        """Empties the cache, because LMDB has newer data. The record of recent reads is kept, so a range that was in
+        use is cached again on its next read."""
         self._ranges.clear()
 
 

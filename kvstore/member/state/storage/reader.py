@@ -3,9 +3,10 @@
 Returned views point into the memory map and are valid until renew(), so callers must copy what they keep. The
 transaction is renewed after every commit, because an old one would prevent LMDB from reusing pages.
 
-Keys and their versions are verified when they are read (encoding/checksums.py). The CRC-32 of intact records with
-their checks is 0. Reading a corrupt record raises Damaged. Large records are joined as they are read
-(encoding/large_records.py).
+Keys and their versions are verified when they are read (encoding/checksums.py). A record's check is a trailing
+checksum, chosen so that the CRC-32 of intact records with their checks is 0. Reading a corrupt record raises Damaged.
+Large records are joined as they are read (encoding/large_records.py). Keys longer than SHORT_MAX are stored in buckets,
+which are LMDB entries that hold several records (encoding/records.py).
 """
 
 from __future__ import annotations
@@ -71,42 +72,42 @@ class Reader:
         self._tables = tables
         self._txn = env.begin(buffers=True)
         # A second transaction that returns bytes, which are cheaper than views for small records. It may see a
-        # different commit than `_txn` does. That is harmless: the write buffer still has the same data and takes
-        # precedence.
-        self._copying = env.begin()
+        # different commit than `_txn` does. That is harmless: the write buffer still holds the changes of the newer
+        # commit, and takes precedence.
+        self._copying_txn = env.begin()
         self._keys = tables[KEYS]
         self._history, self._checks = tables[HISTORY], tables[CHECKS]
         self._key_stat: dict[str, int] | None = None
-        self._cache = RangeCache()  # caches reads of _copying
-        self._gap = b"", b""  # the last two neighboring keys that _check_gap() verified
+        self._cache = RangeCache()  # caches the ranges read through _copying_txn
+        self._verified_gap = b"", b""  # the last two neighboring keys that _check_gap() verified
         self._bodies: Bodies | None = bodies_in(self._txn, tables)
-        self._copying_bodies: Bodies | None = bodies_in(self._copying, tables)
+        self._copying_bodies: Bodies | None = bodies_in(self._copying_txn, tables)
 
     def renew(self, *, map_anew: bool = False) -> None:
         """Makes everything committed so far visible, and invalidates all views. `map_anew` also remaps the file, which
         releases the memory of pages that were read; no other thread may use the environment during that call."""
         self._txn.abort()
-        self._copying.abort()
+        self._copying_txn.abort()
         if map_anew:
             self.env.set_mapsize(self.env.info()["map_size"])
         self._txn = self.env.begin(buffers=True)
-        self._copying = self.env.begin()
+        self._copying_txn = self.env.begin()
         self._bodies = bodies_in(self._txn, self._tables)
-        self._copying_bodies = bodies_in(self._copying, self._tables)
+        self._copying_bodies = bodies_in(self._copying_txn, self._tables)
         self._key_stat = None
-        self._gap = b"", b""
+        self._verified_gap = b"", b""
         self._cache.clear()
 
     def close(self) -> None:
         self._txn.abort()
-        self._copying.abort()
+        self._copying_txn.abort()
 
     def latest(self, key: bytes) -> bytes | None:
         """Returns the key's newest record, which may be a tombstone. Raises Damaged."""
         if len(key) <= SHORT_MAX:
-            stored: bytes | None = self._copying.get(key, None, self._keys)
+            stored: bytes | None = self._copying_txn.get(key, None, self._keys)
             if stored is None:
-                if not self._gap[0] < key < self._gap[1]:
+                if not self._verified_gap[0] < key < self._verified_gap[1]:
                     self._check_gap(key)
                 return None
             if self._copying_bodies is not None:
@@ -129,7 +130,7 @@ class Reader:
 
     def latest_of(self, keys: list[bytes]) -> dict[bytes, bytes]:
         """Returns latest() for each of the keys, which must all exist."""
-        rows: list[tuple[bytes, bytes]] = self._copying.cursor(self._keys).getmulti(
+        rows: list[tuple[bytes, bytes]] = self._copying_txn.cursor(self._keys).getmulti(
             [key for key in keys if len(key) <= SHORT_MAX]
         )
         if self._copying_bodies is not None:
@@ -148,7 +149,7 @@ class Reader:
     def _check_gap(self, key: bytes) -> None:
         """Verifies that a key is really absent, by checking the neighboring keys. If a corrupt page hides the key, its
         neighbors are usually corrupt too."""
-        cursor = self._copying.cursor(self._keys)
+        cursor = self._copying_txn.cursor(self._keys)
         before, after = b"", b"\xff" * SHORT_MAX
         has_next = cursor.set_range(key)
         if has_next:
@@ -157,7 +158,7 @@ class Reader:
             before = _verified_db_key(*cursor.item())
         if not before < key < after:
             raise Damaged(f"the keys around {key!r} are out of order")
-        self._gap = before, after
+        self._verified_gap = before, after
 
     def _verified(self, stored: Buffer) -> Buffer:
         """Verifies a stored record, and returns it without its checksum. Raises Damaged."""
@@ -193,28 +194,29 @@ class Reader:
         self, start: bytes, end: bytes | None, *, to_count: bool = False
     ) -> Iterator[tuple[bytes, Buffer]]:
         """Yields (key, newest record) for start <= key < end in order, including tombstones. An `end` of None means no
-        upper bound. With `to_count`, only the header of a large record is valid, because the rest is not read."""
-        cursor = (self._txn if to_count else self._copying).cursor(self._keys)
+        upper bound. `to_count` is for callers that only count keys: only the header of a large record is then valid,
+        because the rest is not read."""
+        cursor = (self._txn if to_count else self._copying_txn).cursor(self._keys)
         if not cursor.set_range(place_of(start)):
             return
         stored, batch = cursor.iternext() if to_count else self._joined(cursor.iternext()), 1
         # Work in batches, because a range may have a million keys.
         while items := self._batch(stored, batch, _CHECKED_TOGETHER_BYTES):
             size = sum(map(len, map(_RECORD_OF, items)))
-            verified = self._verified_items(items, size, to_count)
+            verified_items = self._verified_items(items, size, to_count)
             if is_bucket(items[0][0]):  # the first bucket may have keys before the start
-                verified = [item for item in verified if item[0] >= start]
-            if end is not None and verified and verified[-1][0] >= end:
-                count = bisect_left(verified, end, key=_KEY_OF)
-                yield from verified[:count]
-                following = place_of(verified[count][0])
-                _verified_db_key(*next(item for item in items if item[0] == following))
+                verified_items = [item for item in verified_items if item[0] >= start]
+            if end is not None and verified_items and verified_items[-1][0] >= end:
+                count = bisect_left(verified_items, end, key=_KEY_OF)
+                yield from verified_items[:count]
+                next_db_key = place_of(verified_items[count][0])
+                _verified_db_key(*next(item for item in items if item[0] == next_db_key))
                 return
-            yield from verified
+            yield from verified_items
             batch = max(1, min(2 * batch, _BATCH_MAX, _CHECKED_TOGETHER_BYTES * len(items) // (size + 1)))
 
     def _joined(self, entries: Entries) -> Entries:
-        """Joins the split records among entries of the key table, which must be read through `_copying`."""
+        """Joins the split records among entries of the key table, which must be read through `_copying_txn`."""
         return entries if self._copying_bodies is None else map(self._copying_bodies.newest, entries)
 
     def _verified_items(
@@ -226,15 +228,15 @@ class Reader:
         is_small = size < _CHECKED_TOGETHER_BYTES and max(map(len, map(_KEY_OF, items))) <= SHORT_MAX
         if is_small and all(records) and not crc32(b"".join(records)):
             return [(bytes(db_key), record[:-CHECK_SIZE]) for db_key, record in items]
-        verified: list[tuple[bytes, Buffer]] = []
+        verified_items: list[tuple[bytes, Buffer]] = []
         for db_key, record in items:
             if is_bucket(db_key):
-                verified += self._records(record).items()
+                verified_items += self._records(record).items()
             elif to_count and len(record) > _LARGE_BYTES:
-                verified.append((bytes(db_key), record[:-CHECK_SIZE]))
+                verified_items.append((bytes(db_key), record[:-CHECK_SIZE]))
             else:
-                verified.append((bytes(db_key), self._verified(record)))
-        return verified
+                verified_items.append((bytes(db_key), self._verified(record)))
+        return verified_items
 
     def first(
         self,
@@ -267,7 +269,7 @@ class Reader:
         as_of: Callable[[Buffer, bytes], Buffer],
     ) -> Pairs:
         pairs = Pairs([], [], None)
-        cursor = self._copying.cursor(self._keys)
+        cursor = self._copying_txn.cursor(self._keys)
         if not cursor.set_range(start):
             return pairs
         visits_left, bytes_left = bounds.keys_max, bounds.bytes_max
@@ -314,8 +316,8 @@ class Reader:
         if limit and len(pairs.keys) == limit:
             pairs.cut(limit)
         else:
-            following = next(stored, None)
-            pairs.rest = None if following is None else following[0]
+            next_item = next(stored, None)
+            pairs.rest = None if next_item is None else next_item[0]
         return pairs
 
     def history(self, position: bytes) -> Iterator[tuple[bytes, bytes]]:
@@ -349,14 +351,14 @@ class Reader:
 
     def _entries_from(self, table: int, start: bytes) -> Entries:
         """Returns the entries of a table, starting at the key `start`."""
-        return whole_entries(self._copying, self._tables, table, start)
+        return whole_entries(self._copying_txn, self._tables, table, start)
 
     def history_records(
         self, position: bytes = b"", *, views: bool = False
     ) -> Iterator[tuple[Buffer, Buffer]]:
         """Like history(), but faster, because it verifies nothing. Call see_one_commit() first. With `views`, it
         returns views into the map instead of bytes, which is cheaper for records above 1 KiB."""
-        return whole_entries(self._txn if views else self._copying, self._tables, HISTORY, position)
+        return whole_entries(self._txn if views else self._copying_txn, self._tables, HISTORY, position)
 
     def history_sizes(self) -> Iterator[int]:
         """Yields the size of each record of history_records(), excluding its position. Does not read large records."""
@@ -367,7 +369,7 @@ class Reader:
 
     def see_one_commit(self) -> None:
         """Renews both transactions until they see the same commit. They can differ while another process writes."""
-        while self._txn.id() != self._copying.id():
+        while self._txn.id() != self._copying_txn.id():
             self.renew()
 
     def verify(self, table: int, computed: int | None = None) -> None:
@@ -400,9 +402,9 @@ class Reader:
 
     def _stat_of_keys(self) -> dict[str, int]:
         if self._key_stat is None:
-            self._key_stat = self._copying.stat(self._keys)
+            self._key_stat = self._copying_txn.stat(self._keys)
             if self._copying_bodies is not None:
-                bodies = self._copying.stat(self._tables[BODIES])
+                bodies = self._copying_txn.stat(self._tables[BODIES])
                 self._key_stat["overflow_pages"] += bodies["overflow_pages"] + bodies["leaf_pages"]
         return self._key_stat
 

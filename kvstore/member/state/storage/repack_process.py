@@ -1,7 +1,8 @@
 """Writes a defragmented copy of a database and verifies it. Runs in a child process, so that it can be canceled.
 
 LMDB's own compacting copy only omits free pages. Appending the entries to a new file also fills the pages that
-deletions have left partly empty. In format 2, the copy also splits the large records that were written before.
+deletions have left partly empty. In format 2, the copy also splits the large records that were written while the
+database was in format 1.
 """
 
 from __future__ import annotations
@@ -24,7 +25,8 @@ from kvstore.member.state.storage.verification import check_database
 
 MAP_BYTES: Final = 1 << 40
 COMMIT_BYTES: Final = 8 << 20
-"""The size of one transaction. Each is synced, because one large sync at the end would delay the write-ahead log."""
+"""The size of one transaction. Each transaction is synced, because one large sync at the end would delay the
+write-ahead log."""
 ENTRY_OVERHEAD_BYTES: Final = 200  # the memory of an entry's key and Python objects
 
 Entry = tuple[bytes, bytes]

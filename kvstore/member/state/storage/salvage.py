@@ -1,9 +1,9 @@
 """Rebuilds an intact database from a corrupt one. Runs in a separate process, because corruption may crash LMDB.
 
 The newest version of each key is stored twice, in the tables `history` and `keys`, so either table can be rebuilt from
-the other. The exception is the body of a split record (encoding/large_records.py), which is stored once: its CRC-32
-can only correct a single byte. The table checksums prove that the result matches what was originally written. The
-result has only whole records.
+the other. The exception is the body of a split record (encoding/large_records.py), which is stored once. Such a body
+can be repaired only if a single byte is corrupt, with the help of its CRC-32. The table checksums prove that the result
+matches what was originally written. In the new database, no record is split.
 """
 
 from __future__ import annotations
@@ -67,46 +67,46 @@ def salvage(damaged: str, target: str, *, may_lose: bool) -> bool:
     dropping the history is equivalent to a compaction. Returns whether anything was dropped. Raises Damaged if other
     data is lost, and another lmdb.Error if the new file cannot be written."""
     source = open_environment(damaged, map_bytes=MAP_BYTES, sync=False, read_only=True)
-    new = open_environment(target, map_bytes=MAP_BYTES, sync=False)
-    tables = open_tables(new, create=True)
+    new_env = open_environment(target, map_bytes=MAP_BYTES, sync=False)
+    tables = open_tables(new_env, create=True)
     damaged_tables = [_open_table_or_none(source, name) for name in TABLES]
     if damaged_tables[BODIES] is None:
         del damaged_tables[BODIES]
     with source.begin() as txn:
-        expected = load_sums(txn, damaged_tables)
+        expected_sums = load_sums(txn, damaged_tables)
         sums = [
             # CHECKS is rebuilt on open, and the bodies are copied as parts of their records.
-            0 if number in (CHECKS, BODIES) else _copy_table(txn, damaged_tables, new, tables, number)
+            0 if number in (CHECKS, BODIES) else _copy_table(txn, damaged_tables, new_env, tables, number)
             for number in range(len(TABLES))
         ]
-    lost = {number for number in range(BODIES) if sums[number] != expected[number]}
-    expendable = REBUILDABLE_TABLES | {CHANGES} if may_lose else REBUILDABLE_TABLES
-    if not lost <= expendable or {HISTORY, KEYS} <= lost:
-        raise Damaged(f"lost: {', '.join(TABLES[number].decode() for number in sorted(lost))}")
-    dropped = {CHANGES} & lost if may_lose else set()
-    if HISTORY in lost:
-        sums[HISTORY] = _add_newest(new, tables)
-        if may_lose and sums[HISTORY] != expected[HISTORY]:
-            dropped.add(HISTORY)
-    if KEYS in lost:
-        _clear(new, tables[KEYS])
-        sums[KEYS] = _for_each_batch(new, tables[HISTORY], partial(_store_newest, tables))
-    if LEASE_KEYS in lost:
-        _clear(new, tables[LEASE_KEYS])
-        sums[LEASE_KEYS] = _for_each_batch(new, tables[KEYS], partial(_attach, tables))
-    if HISTORY in dropped:
-        sums[HISTORY], sums[META] = _compact(new, tables)
-    if CHANGES in dropped:
-        _clear(new, tables[CHANGES])
+    lost_tables = {number for number in range(BODIES) if sums[number] != expected_sums[number]}
+    expendable_tables = REBUILDABLE_TABLES | {CHANGES} if may_lose else REBUILDABLE_TABLES
+    if not lost_tables <= expendable_tables or {HISTORY, KEYS} <= lost_tables:
+        raise Damaged(f"lost: {', '.join(TABLES[number].decode() for number in sorted(lost_tables))}")
+    dropped_tables = {CHANGES} & lost_tables if may_lose else set()
+    if HISTORY in lost_tables:
+        sums[HISTORY] = _add_newest(new_env, tables)
+        if may_lose and sums[HISTORY] != expected_sums[HISTORY]:
+            dropped_tables.add(HISTORY)
+    if KEYS in lost_tables:
+        _clear(new_env, tables[KEYS])
+        sums[KEYS] = _for_each_batch(new_env, tables[HISTORY], partial(_store_newest, tables))
+    if LEASE_KEYS in lost_tables:
+        _clear(new_env, tables[LEASE_KEYS])
+        sums[LEASE_KEYS] = _for_each_batch(new_env, tables[KEYS], partial(_attach, tables))
+    if HISTORY in dropped_tables:
+        sums[HISTORY], sums[META] = _compact(new_env, tables)
+    if CHANGES in dropped_tables:
+        _clear(new_env, tables[CHANGES])
         sums[CHANGES] = 0
-    if any(sums[number] != expected[number] for number in lost - dropped):
+    if any(sums[number] != expected_sums[number] for number in lost_tables - dropped_tables):
         raise Damaged("the recoverable data does not add up to the stored checksums")
-    with new.begin(write=True) as txn:
+    with new_env.begin(write=True) as txn:
         store_sums(txn, tables, sums)
-    new.sync(True)
-    new.close()
+    new_env.sync(True)
+    new_env.close()
     os.unlink(target + "-lock")
-    return bool(dropped)
+    return bool(dropped_tables)
 
 
 def _open_table_or_none(source: Any, name: bytes) -> Any:
@@ -116,7 +116,9 @@ def _open_table_or_none(source: Any, name: bytes) -> Any:
         return None
 
 
-def _copy_table(source_txn: Any, source_tables: list[Any], new: Any, tables: list[Any], number: int) -> int:
+def _copy_table(
+    source_txn: Any, source_tables: list[Any], new_env: Any, tables: list[Any], number: int
+) -> int:
     """Copies the readable part of a table. Returns the table's checksum, or -1 if the table is corrupt."""
     total = 0
     if source_tables[number] is None:
@@ -141,7 +143,7 @@ def _copy_table(source_txn: Any, source_tables: list[Any], new: Any, tables: lis
     entries = items()
     try:
         while batch := _next_batch(entries):
-            with new.begin(write=True) as txn:
+            with new_env.begin(write=True) as txn:
                 if txn.cursor(tables[number]).putmulti(batch, append=True)[1] != len(batch):
                     return -1
     except _UNREADABLE:
@@ -179,8 +181,8 @@ def _clear(env: Any, table: Any) -> None:
 
 
 def corrected(stored: bytes) -> bytes:
-    """Corrects one corrupt byte in a record that ends with its check. Any other corruption stays, or in rare cases is
-    miscorrected, so the caller must still compare the table checksums.
+    """Corrects one corrupt byte in a record that ends with its checksum. Any other corruption stays, or in rare cases
+    is miscorrected, so the caller must still compare the table checksums.
 
     A CRC is linear: the CRC-32 of the corrupt record depends only on the error, and on the number of bytes after it.
     Running the CRC backwards over zero bytes therefore leads to the error itself, at the error's offset."""

@@ -94,7 +94,7 @@ def read_value(path: str, number: int, key: bytes) -> bytes | None:
 
 
 def install(directory: str, path: str, *, is_copy: bool = True) -> None:
-    """Renames the snapshot to the database's name, so that a crash leaves either the old or the new state complete.
+    """Replaces the database with the snapshot. The rename is atomic, so a crash leaves either the old or the new state.
     LMDB's lock file is deleted, and created again when the database is opened. Raises BadSnapshot, UnknownState.
 
     `is_copy` means that the file comes from another member, in which case the database is marked as UNCONFIRMED."""

@@ -7,7 +7,8 @@ from typing import Final
 
 PUT_COST_BYTES: Final = 256
 LEASE_COST_BYTES: Final = 64
-"""The bytes that etcd charges for a put, in addition to its key and value, and for a lease."""
+"""The bytes that etcd charges for a put, in addition to its key and value (PUT_COST_BYTES), and for a lease
+(LEASE_COST_BYTES)."""
 ROOM_SHARE: Final = 0.9
 """When usage falls below this fraction of the quota, the alarm may be disarmed."""
 
@@ -33,9 +34,9 @@ class Space:
         """The size of the data in the database file, and so in a snapshot."""
         self.quota = quota_bytes if 0 < quota_bytes < ceiling_bytes else ceiling_bytes
         self.used = 0
-        self.alarmed = False  # some member has raised NOSPACE: replicated, so it is the same everywhere
-        self._left = self.quota
-        self._refused = False  # a write was rejected since the last forget_refusal()
+        self.alarmed = False  # whether any member has raised NOSPACE; the same on all members
+        self._bytes_left = self.quota
+        self._has_rejected_write = False  # a write was rejected since the last forget_refusal()
 
     def file_measured(self, in_use: int, stored: int) -> None:
         """Records the result of Reader.sizes() after a commit."""
@@ -50,10 +51,10 @@ class Space:
     def measure(self) -> None:
         """Recomputes the usage from the applied writes, and discards the estimates of admit()."""
         unflushed = self._unflushed_bytes()
-        self._left = min(
+        self._bytes_left = min(
             self.quota - self.db_size_in_use - unflushed, self._ceiling - self.stored_bytes - 2 * unflushed
         )
-        self.used = self.quota - self._left
+        self.used = self.quota - self._bytes_left
 
     @property
     def is_over_quota(self) -> bool:
@@ -63,17 +64,17 @@ class Space:
 
     def admit(self, cost: int) -> bool:
         """Reserves bytes for a write until the next measurement, and returns whether there is room for it."""
-        if cost > self._left or self.alarmed:
-            self._refused = True
+        if cost > self._bytes_left or self.alarmed:
+            self._has_rejected_write = True
             return False
-        self._left -= cost
+        self._bytes_left -= cost
         return True
 
     @property
     def is_full(self) -> bool:
         """Whether this member should raise the alarm. A single large write that does not fit is rejected without an
         alarm, as long as there is room for other writes."""
-        return self.used >= self.quota or (self._refused and not self.has_room)
+        return self.used >= self.quota or (self._has_rejected_write and not self.has_room)
 
     @property
     def has_room(self) -> bool:
@@ -81,4 +82,4 @@ class Space:
 
     def forget_refusal(self) -> None:
         """Call this after reading is_full, so that the next read considers only newer rejections."""
-        self._refused = False
+        self._has_rejected_write = False

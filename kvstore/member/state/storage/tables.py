@@ -58,7 +58,8 @@ _MASK: Final = (1 << 64) - 1
 
 
 class Applied(NamedTuple):
-    """The position of the stored state. It starts at revision 1, as in etcd: the first write creates revision 2."""
+    """The log index and the revisions that the stored state has reached. An empty state is at revision 1, as in etcd:
+    the first write creates revision 2."""
 
     entry_index: int = 0  # not `index`, which is a method of tuples
     term: int = 0
@@ -81,13 +82,14 @@ def load_applied(store: Tables) -> Applied:
 
 
 def load_batches(store: Tables) -> dict[int, tuple[int, int]]:
-    """Returns a map from each origin to the (incarnation, sequence) of its last applied batch."""
-    marks: dict[int, tuple[int, int]] = {}
+    """Returns a map from each origin (proposing member) to the (incarnation, sequence) of its last applied batch of
+    commands."""
+    last_batch_ids: dict[int, tuple[int, int]] = {}
     for key, value in store.table(META):
         if key.startswith(BATCHES_PREFIX):
             incarnation, sequence = BATCH_MARK.unpack(value)
-            marks[ID.unpack(key[len(BATCHES_PREFIX) :])[0]] = (incarnation, sequence)
-    return marks
+            last_batch_ids[ID.unpack(key[len(BATCHES_PREFIX) :])[0]] = (incarnation, sequence)
+    return last_batch_ids
 
 
 def load_key_count(store: Tables) -> int:

@@ -1,6 +1,6 @@
 """The tombstones of a large deletion. They are collected while other writes continue (apply/deletions.py), so their
-revision is not known yet. place() assigns it to all of them in one step, and each record is built when it is read.
-Pure."""
+revision is not known yet. place() assigns the revision to all tombstones in one step, and each record is built when it
+is read. Pure."""
 
 from __future__ import annotations
 
@@ -52,7 +52,8 @@ def tombstones_of(keys: list[bytes], links: list[bytes], revision: int, first: i
 
 
 class Block:
-    """A run of consecutive keys, with their links, sizes and leases."""
+    """A run of consecutive keys, with their sizes, their leases and their links. A key's links are the header fields of
+    its tombstone that refer to earlier versions (see links_after())."""
 
     def __init__(self) -> None:
         self.keys: list[bytes] = []
@@ -74,7 +75,7 @@ class Tombstones:
         scheduler step."""
         self._block_keys = block_keys
         self.blocks = [Block()]
-        self._fences = [b""]  # no key of a block is below its fence
+        self._lower_bounds = [b""]  # for each block, a lower bound of its keys
         self._starts: list[int] = []  # how many keys are before each block
         self.count = 0
         self.key_bytes = 0
@@ -87,14 +88,14 @@ class Tombstones:
         which must not be a tombstone."""
         if keys and len(self.blocks[-1].keys) >= self._block_keys:
             self.blocks.append(Block())
-            self._fences.append(keys[0])
+            self._lower_bounds.append(keys[0])
         block = self.blocks[-1]
         for key, record in zip(keys, records):
             self._insert(block, len(block.keys), key, record)
 
     def add(self, key: bytes, record: bytes) -> None:
         """Inserts a key that is not present yet."""
-        block = self.blocks[bisect_right(self._fences, key) - 1]
+        block = self.blocks[bisect_right(self._lower_bounds, key) - 1]
         self._insert(block, bisect_left(block.keys, key), key, record)
 
     def _insert(self, block: Block, at: int, key: bytes, record: bytes) -> None:
@@ -111,7 +112,7 @@ class Tombstones:
             self.lease_counts[lease] = self.lease_counts.get(lease, 0) + 1
 
     def discard(self, key: bytes) -> None:
-        block = self.blocks[bisect_right(self._fences, key) - 1]
+        block = self.blocks[bisect_right(self._lower_bounds, key) - 1]
         at = bisect_left(block.keys, key)
         if at == len(block.keys) or block.keys[at] != key:
             return
@@ -130,12 +131,12 @@ class Tombstones:
         tombstone."""
         self.revision, self.first = revision, first
         self.blocks = [block for block in self.blocks if block.keys]
-        self._fences = [block.keys[0] for block in self.blocks]
+        self._lower_bounds = [block.keys[0] for block in self.blocks]
         self._starts = [0, *accumulate([len(block.keys) for block in self.blocks])]
 
     @property
     def key_range(self) -> KeyRange:
-        return self._fences[0], self.blocks[-1].keys[-1] + b"\0"
+        return self._lower_bounds[0], self.blocks[-1].keys[-1] + b"\0"
 
     @property
     def record_bytes(self) -> int:
@@ -147,7 +148,7 @@ class Tombstones:
         return self.key_bytes + self.count * KEY_OVERHEAD_BYTES
 
     def get(self, key: bytes) -> bytes | None:
-        block_index = bisect_right(self._fences, key) - 1
+        block_index = bisect_right(self._lower_bounds, key) - 1
         if block_index < 0:
             return None
         block = self.blocks[block_index]
@@ -158,7 +159,7 @@ class Tombstones:
         return tombstones_of([key], [block.links[at]], self.revision, sub)[0]
 
     def keys(self, start: bytes, end: bytes | None) -> Iterator[bytes]:
-        for block_index in range(max(0, bisect_right(self._fences, start) - 1), len(self.blocks)):
+        for block_index in range(max(0, bisect_right(self._lower_bounds, start) - 1), len(self.blocks)):
             keys = self.blocks[block_index].keys
             stop = len(keys) if end is None else bisect_left(keys, end)
             for at in range(bisect_left(keys, start), stop):

@@ -1,5 +1,7 @@
-"""Verifies a whole database against its checksums, and adds the checksums that 0.1.0 did not write. The
-storage process imports this module."""
+"""Verifies a whole database against its checksums, and adds the checksums that release 0.1.0 did not write. The
+storage process imports this module.
+
+A check is the checksum of one record, and a sum is the checksum of one table (encoding/checksums.py)."""
 
 from __future__ import annotations
 
@@ -67,7 +69,7 @@ def check_database(env: Any, tables: list[Any], progress: Progress | None = None
             raise Damaged(f"the database cannot be copied: {error}") from None
     with env.begin() as txn:
         try:
-            computed, unchecked, is_checks_table_complete = _sums_of_all(
+            actual_sums, unchecked_count, is_checks_table_complete = _sums_of_all(
                 txn, tables, env.info()["last_pgno"], progress
             )
         except (lmdb.BadValsizeError, IndexError, ValueError, struct.error) as error:
@@ -75,29 +77,34 @@ def check_database(env: Any, tables: list[Any], progress: Progress | None = None
         stored_sums = txn.get(SUMS_KEY, db=tables[META])
         applied = txn.get(APPLIED_KEY, default=b"", db=tables[META])
     if stored_sums is not None:
-        computed[META] -= sum_of([(SUMS_KEY, stored_sums)])
-        expected, applied_at_sums = decode_sums(stored_sums)
-        damaged = _mismatched_tables(computed, expected)
-        if not damaged and not unchecked:
+        actual_sums[META] -= sum_of([(SUMS_KEY, stored_sums)])
+        expected_sums, applied_at_sums = decode_sums(stored_sums)
+        corrupt_tables = _mismatched_tables(actual_sums, expected_sums)
+        if not corrupt_tables and not unchecked_count:
             # Sums are missing if a release with fewer tables wrote them, or if _add_missing_checks() was interrupted.
-            if len(expected) < len(tables):
+            if len(expected_sums) < len(tables):
                 with env.begin(write=True) as txn:
-                    store_sums(txn, tables, computed)
+                    store_sums(txn, tables, actual_sums)
             if not is_checks_table_complete:
                 _rebuild_checks_table(env, tables, progress)
             return
         if applied == applied_at_sums:
             raise Damaged("what is stored differs from what was written")
         applied_difference = sum_of([(APPLIED_KEY, applied)]) - sum_of([(APPLIED_KEY, applied_at_sums)])
-        with_earlier_applied = [*computed[:META], computed[META] - applied_difference, *computed[META + 1 :]]
-        if expected and not _mismatched_tables(with_earlier_applied, expected):
-            # Either only the position is corrupt, or 0.1.0 has applied entries that changed nothing
-            # else. Restore the earlier position: the log still has the entries after it.
-            computed = with_earlier_applied
+        with_earlier_applied = [
+            *actual_sums[:META],
+            actual_sums[META] - applied_difference,
+            *actual_sums[META + 1 :],
+        ]
+        if expected_sums and not _mismatched_tables(with_earlier_applied, expected_sums):
+            # The sums match except for the value of APPLIED_KEY. Either only that value is corrupt, or 0.1.0 has
+            # applied entries that changed nothing else. Restore the earlier value: the log still has the entries after
+            # it.
+            actual_sums = with_earlier_applied
             with env.begin(write=True) as txn:
                 txn.put(APPLIED_KEY, applied_at_sums, db=tables[META])
-    if any(computed):
-        _add_missing_checks(env, tables, computed, progress, may_have_checks=stored_sums is not None)
+    if any(actual_sums):
+        _add_missing_checks(env, tables, actual_sums, progress, may_have_checks=stored_sums is not None)
         _rebuild_checks_table(env, tables, progress)
 
 
@@ -126,7 +133,7 @@ def _sums_of_all(
 ) -> tuple[list[int], int, bool]:
     """Computes the sums of all tables. Also looks up each entry by its key, because a corrupt branch page may misdirect
     lookups. Returns the sums, the number of records without a check, and whether the table `checks` is complete."""
-    sums, unchecked, done = [0] * len(tables), 0, 0
+    sums, unchecked_count, entries_done = [0] * len(tables), 0, 0
     checks = txn.cursor(tables[CHECKS]).iternext()
     is_complete = True
     stats = [txn.stat(table) for table in tables]
@@ -149,7 +156,7 @@ def _sums_of_all(
             if number == KEYS:
                 total, batch_unchecked = sum_of_keys(batch)
                 sums[number] += total
-                unchecked += batch_unchecked
+                unchecked_count += batch_unchecked
             elif number == BODIES:
                 sums[number] += sum([len(body) for _, body in batch])
             elif number != CHECKS:
@@ -158,23 +165,23 @@ def _sums_of_all(
                 positions = [db_key for db_key, _ in batch]
                 is_complete = list(zip(positions, checks_of(batch))) == list(islice(checks, len(batch)))
             remaining -= len(batch)
-            done += len(batch)
+            entries_done += len(batch)
             if remaining < 0 or not all(map(lookup_cursor.set_key, [db_key for db_key, _ in batch])):
                 raise Damaged("entries cannot be found by their keys")
             if monotonic() > report_at:
                 report_at = monotonic() + PROGRESS_EVERY_S
                 if progress is not None:
-                    progress("checking the database", 100 * done // total_entries)
+                    progress("checking the database", 100 * entries_done // total_entries)
         if remaining:
             raise Damaged(f"{remaining} entries are missing")
-    return sums, unchecked, is_complete and next(checks, None) is None
+    return sums, unchecked_count, is_complete and next(checks, None) is None
 
 
 def _rebuild_checks_table(env: Any, tables: list[Any], progress: Progress | None) -> None:
     """Rebuilds the table `checks`, in small transactions to limit memory use."""
     with env.begin(write=True) as txn:
         txn.drop(tables[CHECKS], delete=False)
-    next_position, done = b"", 0
+    next_position, entries_done = b"", 0
     while True:
         with env.begin(write=True) as txn:
             if not txn.cursor(tables[HISTORY]).set_range(next_position):
@@ -185,10 +192,11 @@ def _rebuild_checks_table(env: Any, tables: list[Any], progress: Progress | None
                     positions = [position for position, _ in batch]
                     checks.putmulti(zip(positions, checks_of(batch)), append=True)
                     next_position = positions[-1] + b"\0"
-                    done += len(batch)
+                    entries_done += len(batch)
             if progress is not None:
                 progress(
-                    "adding checksums to the database", 100 * done // txn.stat(tables[HISTORY])["entries"]
+                    "adding checksums to the database",
+                    100 * entries_done // txn.stat(tables[HISTORY])["entries"],
                 )
 
 
@@ -199,14 +207,14 @@ def _add_missing_checks(
     the work resumes at the next start. `may_have_checks` means that some records may already have a check, because
     0.1.0 has written to a database with checks, or an earlier call was interrupted."""
 
-    def checked(record: Buffer) -> Buffer:
+    def ensure_check(record: Buffer) -> Buffer:
         if not has_check(record):
             return with_check(record)
         if not may_have_checks:
             raise Damaged("the sums of the tables are missing")
         return record
 
-    done, report_at, db_key = 0, monotonic() + PROGRESS_EVERY_S, b""
+    entries_done, report_at, db_key = 0, monotonic() + PROGRESS_EVERY_S, b""
     while True:
         with env.begin(write=True) as txn:
             txn.put(SUMS_KEY, b"\0", db=tables[META])  # no sums, so all_records_have_checksums() is false
@@ -218,7 +226,9 @@ def _add_missing_checks(
                     batch.append(
                         (
                             db_key,
-                            joined(map(checked, records_in(stored))) if holds_bucket else checked(stored),
+                            joined(map(ensure_check, records_in(stored)))
+                            if holds_bucket
+                            else ensure_check(stored),
                         )
                     )
                     size += len(stored)
@@ -229,10 +239,11 @@ def _add_missing_checks(
                 return
             cursor.putmulti(batch)
             db_key += b"\0"
-            done += len(batch)
+            entries_done += len(batch)
             if monotonic() > report_at:
                 report_at = monotonic() + PROGRESS_EVERY_S
                 if progress is not None:
                     progress(
-                        "adding checksums to the database", 100 * done // txn.stat(tables[KEYS])["entries"]
+                        "adding checksums to the database",
+                        100 * entries_done // txn.stat(tables[KEYS])["entries"],
                     )

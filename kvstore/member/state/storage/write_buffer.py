@@ -30,8 +30,8 @@ FLUSH_SIZE: Final = 5_000
 """The number of changes that triggers an immediate flush. Encoding that many takes 2 ms."""
 FLUSH_BYTES: Final = 16 << 20
 FLUSH_AFTER_S: Final = 5.0
-"""The maximum delay of a flush, in seconds. The write-ahead log already holds every change, so a few changes may wait.
-Flushing ten times per second would make LMDB's sync delay the log's sync of the next write."""
+"""The maximum delay of a flush, in seconds. Changes can wait safely, because the write-ahead log already holds them.
+With ten flushes per second, LMDB's syncs would often delay the log's sync for the next client write."""
 URGENT_FLUSH_AFTER_S: Final = 0.1
 """The shorter delay that applies when changes are needed in LMDB: for a compaction, a snapshot, a range that is slowed
 by hundreds of unflushed keys, or a membership change. A membership change is urgent because a restarted member consults
@@ -130,21 +130,21 @@ class MemTable:
     def keys(self, start: bytes, end: bytes | None) -> Iterator[bytes] | None:
         """Returns the keys in `latest` with start <= key < end in order, or None if there are none. New keys are sorted
         on demand."""
-        ordered, unsorted = self._sorted, self._unsorted
-        if unsorted:
-            if len(unsorted) <= INSERT_ONE_BY_ONE_MAX:
-                for key in unsorted:
-                    bisect.insort(ordered, key)
+        sorted_keys, new_keys = self._sorted, self._unsorted
+        if new_keys:
+            if len(new_keys) <= INSERT_ONE_BY_ONE_MAX:
+                for key in new_keys:
+                    bisect.insort(sorted_keys, key)
             else:
-                unsorted.sort()
-                stays_sorted = not ordered or ordered[-1] < unsorted[0]
-                ordered += unsorted
+                new_keys.sort()
+                stays_sorted = not sorted_keys or sorted_keys[-1] < new_keys[0]
+                sorted_keys += new_keys
                 if not stays_sorted:
-                    ordered.sort()
+                    sorted_keys.sort()
             self._unsorted = []
-        low = bisect.bisect_left(ordered, start)
-        high = len(ordered) if end is None else bisect.bisect_left(ordered, end)
-        return map(ordered.__getitem__, range(low, high)) if low < high else None
+        low = bisect.bisect_left(sorted_keys, start)
+        high = len(sorted_keys) if end is None else bisect.bisect_left(sorted_keys, end)
+        return map(sorted_keys.__getitem__, range(low, high)) if low < high else None
 
     def version(self, position: bytes) -> bytes | None:
         at = bisect.bisect_left(self.records, position)
@@ -185,7 +185,8 @@ class WriteBuffer:
         self.is_urgent = False  # the memtable that is being filled should be stored soon
         self.jitter = 1.0
         """The fraction of each limit at which a flush is due. All members get the same changes, so without jitter they
-        would sync their databases at the same moment, and a write would find no quorum with idle disks."""
+        would sync their databases at the same moment, and a client write would have to wait for a busy disk in every
+        possible quorum."""
         self.is_partial = False  # the buffer holds part of a log entry, which must not be stored yet
         self.filling = MemTable(1)
         self.memtables: deque[MemTable] = deque([self.filling])
@@ -221,10 +222,10 @@ class WriteBuffer:
     def split(self, records_max: int) -> None:
         """Continues a long log entry in another memtable, if the current memtable has at least `records_max`
         records."""
-        full = self.filling
-        if len(full.records) >= records_max:
-            full.keys(b"", b"")  # sorts the memtable's keys as a side effect
-            self.filling = MemTable(full.number)
+        memtable = self.filling
+        if len(memtable.records) >= records_max:
+            memtable.keys(b"", b"")  # sorts the memtable's keys as a side effect
+            self.filling = MemTable(memtable.number)
             self.memtables.append(self.filling)
 
     def add(self, tombstones: Tombstones) -> None:
@@ -251,7 +252,7 @@ class WriteBuffer:
         return None
 
     def latest_of(self, keys: list[bytes]) -> dict[bytes, bytes]:
-        """Returns the newest records of those keys that are in the write buffer."""
+        """Returns the newest record of each of the `keys` that has a record in the write buffer."""
         records: dict[bytes, bytes] = {}
         for memtable in self.memtables:  # the newest last
             for key in memtable.latest.keys() & keys:
@@ -264,9 +265,9 @@ class WriteBuffer:
         reading the start of a long range does not visit the remainder."""
         sources = [keys for memtable in self.memtables if (keys := memtable.keys(start, end)) is not None]
         sources += [tombstones.keys(start, end) for tombstones in self._tombstones()]
-        ordered: Iterable[bytes] = sources[0] if len(sources) == 1 else heapq.merge(*sources)
+        sorted_keys: Iterable[bytes] = sources[0] if len(sources) == 1 else heapq.merge(*sources)
         previous_key = None
-        for key in ordered:
+        for key in sorted_keys:
             if key != previous_key:
                 previous_key = key
                 latest = self.latest(key)

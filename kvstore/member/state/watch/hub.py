@@ -1,8 +1,10 @@
-"""Delivers events to watchers: each event once, in order, and as fast as the watcher reads.
+"""Delivers events to watchers: each event once, in order, and as fast as the watcher reads. A watcher's sink
+is the stream that receives its events. Watchers with the same range and options form a group. A watcher is in one of
+three states:
 
     live     has received everything up to `revision`; its group collects writes, and deliver() hands them over.
              Delivery to thousands of watchers takes several calls
-    behind   starts in the past, or its sink was full: work_off_backlog() reads the history in shared slices
+    behind   starts in the past, or its sink was full: work_off_backlog() reads one slice of history for many watchers
     parked   behind with a full sink: waits for resume(), and needs no memory except its next revision
 
 Pure. Sinks are called only from deliver() and work_off_backlog(), neither of which may be called while a revision is
@@ -42,7 +44,7 @@ _DELETE = b"\x08\x01"  # Event.type, set to DELETE
 
 class Sink(Protocol):
     def ready(self, watcher: Watcher) -> bool:
-        """Whether the sink has room. If not, the hub asks again after resume()."""
+        """Whether the sink has room. If not, the hub asks again after WatchHub.resume() has been called."""
 
     def events(self, watcher: Watcher, revision: int, parts: list[bytes], count: int) -> None:
         """Delivers complete revisions up to `revision`, in order. Each item of `parts` holds complete `events` fields
@@ -101,7 +103,8 @@ class LargeDeletion:
     on_end: Callable[[], None]  # called when `tombstones` and `replaced_by` are no longer needed
     is_begun: bool = False
     waiting: dict[Group, Events] = field(default_factory=dict)
-    """The groups that have events and wait for this deletion, each with the events of later writes."""
+    """The groups whose delivery waits until this deletion's events have been collected, each with its events from later
+    writes."""
 
 
 class WatchHub:
@@ -125,14 +128,14 @@ class WatchHub:
         self._budget = budget or Budget()
         self._revision_bytes_max = revision_bytes_max
         self._live = WatchIndex()
-        self._touched: dict[Group, None] = {}  # the groups that have new events for deliver()
+        self._groups_with_events: dict[Group, None] = {}  # the groups that have new events for deliver()
         self._deletions: deque[LargeDeletion] = deque()
         """The deletions whose events have not all been collected yet."""
         self._deliveries: deque[_Delivery] = deque()  # the deliveries of live events, oldest first
         self._behind: dict[Watcher, None] = {}
         """The watchers that are behind and not parked, in the order in which they will be served."""
         self._behind_index = WatchIndex()
-        self._catching_up: Job[None] | None = None
+        self._catch_up_job: Job[None] | None = None
         self._last_encoded: _Encoded | None = None
         """The last events that were delivered from history, cached with their encoding."""
         self.event_count = 0
@@ -189,7 +192,7 @@ class WatchHub:
 
     def synced(self, watcher: Watcher) -> bool:
         """Whether the watcher has received everything up to the current revision, and starts at or before that
-        revision. Only then may a progress response carry the current revision (etcd 15220, 20221)."""
+        revision. Only then may a progress response carry the current revision (see etcd bugs 15220 and 20221)."""
         group = watcher.group
         return (
             watcher.alive
@@ -217,8 +220,10 @@ class WatchHub:
     @property
     def pending_count(self) -> int:
         """Events that are not delivered yet, counted once for each watcher."""
-        collected = sum(_count(group.pending) * len(group.watchers) for group in self._touched)
-        return collected + sum(
+        collected_count = sum(
+            _count(group.pending) * len(group.watchers) for group in self._groups_with_events
+        )
+        return collected_count + sum(
             delivery.encoded.count * len(delivery.watchers) for delivery in self._deliveries
         )
 
@@ -232,11 +237,11 @@ class WatchHub:
         """Called for each written version while the hub is listening. `kv` and `prev` are encoded KeyValues."""
         encoded: dict[bool, bytes] = {}
         for group in self._live.groups_of(key):
-            awaited = self._awaited_deletion(group) if self._deletions else None
-            events = group.pending if awaited is None else awaited.waiting.setdefault(group, [])
+            deletion = self._awaited_deletion(group) if self._deletions else None
+            events = group.pending if deletion is None else deletion.waiting.setdefault(group, [])
             self._collect(group, events, revision, kv, prev if group.prev_kv else None, deleted, encoded)
             if group.pending:
-                self._touched[group] = None
+                self._groups_with_events[group] = None
                 self.is_idle = False
 
     def deleted(self, deletion: LargeDeletion) -> None:
@@ -247,11 +252,11 @@ class WatchHub:
     def deliver(self) -> bool:
         """Delivers collected events to one step's worth of live watchers. Returns True if it should be called again
         soon."""
-        touched, self._touched = self._touched, {}
-        for group in touched:
-            awaited = self._awaited_deletion(group) if self._deletions else None
-            if awaited is not None:
-                awaited.waiting.setdefault(group, [])
+        groups, self._groups_with_events = self._groups_with_events, {}
+        for group in groups:
+            deletion = self._awaited_deletion(group) if self._deletions else None
+            if deletion is not None:
+                deletion.waiting.setdefault(group, [])
             elif group.pending:
                 self._deliveries.append(_Delivery(group, self._budget.bytes_max))
         self._budget.renew()
@@ -260,7 +265,7 @@ class WatchHub:
             if not self._deliveries[0].watchers:
                 self._deliveries.popleft()
         self._update_idle()
-        return bool(self._touched or self._deliveries)
+        return bool(self._groups_with_events or self._deliveries)
 
     @property
     def has_backlog(self) -> bool:
@@ -274,29 +279,29 @@ class WatchHub:
             self._collect_deleted(self._deletions[0])
         if self._behind:
             self._budget.renew()
-            self._catching_up = self._catching_up or self._catch_up()
-            if next(self._catching_up, True):  # a running job yields None
-                self._catching_up = None
+            self._catch_up_job = self._catch_up_job or self._catch_up()
+            if next(self._catch_up_job, True):  # a running job yields None
+                self._catch_up_job = None
         self._update_idle()
         return self.has_backlog
 
     def _update_idle(self) -> None:
         if not self._behind:
-            self._catching_up = self._last_encoded = None
-        self.is_idle = not (self._touched or self._deletions or self._deliveries or self._behind)
+            self._catch_up_job = self._last_encoded = None
+        self.is_idle = not (self._groups_with_events or self._deletions or self._deliveries or self._behind)
 
     def replaced(self, history: History, revision_before: int) -> None:
         """Called when a snapshot has replaced the key space with a newer one. Every watcher continues where it was,
         from the new history, or is notified that its revision is compacted. No event is delivered twice, and none from
-        before a watcher's start (etcd 15271, 20221)."""
+        before a watcher's start (see etcd bugs 15271 and 20221)."""
         self._history = history
-        self._catching_up = None
+        self._catch_up_job = None
         undelivered: dict[Watcher, int] = {}
         for delivery in reversed(self._deliveries):
             undelivered.update(dict.fromkeys(delivery.watchers, delivery.first))
         self._deliveries.clear()
         for deletion in self._deletions:
-            self._touched.update(dict.fromkeys(deletion.waiting))
+            self._groups_with_events.update(dict.fromkeys(deletion.waiting))
             revision_before = min(revision_before, deletion.revision - 1)
         self._deletions.clear()
         for watcher in list(self._live.watchers()):
@@ -307,9 +312,9 @@ class WatchHub:
             if start <= history.revision:
                 self._leave(watcher)
                 self._fall_behind(watcher, start)
-        for group in self._touched:
+        for group in self._groups_with_events:
             group.pending.clear()
-        self._touched = {}
+        self._groups_with_events = {}
         if self._behind:
             self._wake()
 
@@ -373,9 +378,9 @@ class WatchHub:
                 if self._budget.should_yield(1, len(prev or b"")):
                     return
         self._deletions.popleft().on_end()
-        for group, later in deletion.waiting.items():
-            group.pending += later
-            self._touched[group] = None
+        for group, later_events in deletion.waiting.items():
+            group.pending += later_events
+            self._groups_with_events[group] = None
         if deletion.waiting:
             self._wake()
 
@@ -415,9 +420,9 @@ class WatchHub:
             self._last_encoded = _Encoded(events, self._budget.bytes_max)
         encoded = self._last_encoded
         if encoded.too_large:
-            earlier = [event for event in events if event[0] < encoded.too_large]
+            earlier_events = [event for event in events if event[0] < encoded.too_large]
             watcher.next_revision = first
-            size = self._deliver(watcher, earlier, encoded.too_large - 1) if earlier else 0
+            size = self._deliver(watcher, earlier_events, encoded.too_large - 1) if earlier_events else 0
             if watcher.alive:
                 self.cancel(watcher)
                 watcher.sink.too_large(watcher, encoded.too_large)
@@ -436,54 +441,58 @@ class WatchHub:
         if first < history.compact_revision:
             self._refuse(watchers[0], history.compact_revision)
             return
-        reading = _Slice(first)
-        while not self._read(reading):
+        history_slice = _Slice(first)
+        while not self._read(history_slice):
             yield
             if first < history.compact_revision:
                 return
         for watcher in watchers:
             # A watcher may have been canceled or parked since.
-            if watcher in self._behind and first <= watcher.next_revision <= reading.last:
-                self._serve(watcher, reading)
+            if watcher in self._behind and first <= watcher.next_revision <= history_slice.last:
+                self._serve(watcher, history_slice)
                 if self._budget.is_exhausted:
                     yield
 
-    def _serve(self, watcher: Watcher, reading: _Slice) -> None:
+    def _serve(self, watcher: Watcher, history_slice: _Slice) -> None:
         """Delivers a slice of history to one watcher. The watcher becomes live if it has caught up."""
         if not watcher.sink.ready(watcher):
             self._park(watcher)
             return
         del self._behind[watcher]
         self._behind[watcher] = None  # moves it to the end of the queue
-        events = reading.events.get(watcher.group) if watcher.group is not None else None
-        self._budget.charge(1, self._deliver(watcher, events, reading.last) if events else 0)
-        watcher.next_revision = reading.last + 1
+        events = history_slice.events.get(watcher.group) if watcher.group is not None else None
+        self._budget.charge(1, self._deliver(watcher, events, history_slice.last) if events else 0)
+        watcher.next_revision = history_slice.last + 1
         if watcher.alive and watcher.next_revision > self._history.revision:
             self._leave(watcher)
             self._go_live(watcher)
 
-    def _read(self, reading: _Slice) -> bool:
+    def _read(self, history_slice: _Slice) -> bool:
         """Reads one step's worth of records, and returns whether the slice is complete."""
         history, budget = self._history, self._budget
-        for record in history.history(*REVISION.unpack(reading.position)):
+        for record in history.history(*REVISION.unpack(history_slice.position)):
             main = main_of(record)
-            if main != reading.last and (
-                reading.records >= budget.bulk_items or reading.size >= budget.bytes_max
+            if main != history_slice.last and (
+                history_slice.records >= budget.bulk_items or history_slice.size >= budget.bytes_max
             ):
                 return True
             if budget.is_exhausted:
-                reading.position = record[:POSITION_SIZE]
+                history_slice.position = record[:POSITION_SIZE]
                 return False
             size = len(record)
             encoded: dict[bool, bytes] = {}
             for group in self._behind_index.groups_of(key_of(record)):
                 prev = history.before(record) if group.prev_kv else None
                 size += len(prev or b"")
-                events = reading.events.setdefault(group, [])
+                events = history_slice.events.setdefault(group, [])
                 self._collect(group, events, main, record[KV_AT:], prev, bool(record[FLAGS_AT]), encoded)
-            reading.last, reading.records, reading.size = main, reading.records + 1, reading.size + size
+            history_slice.last, history_slice.records, history_slice.size = (
+                main,
+                history_slice.records + 1,
+                history_slice.size + size,
+            )
             budget.charge(1, size)
-        reading.last = history.revision
+        history_slice.last = history.revision
         return True
 
     def _refuse(self, watcher: Watcher, compact_revision: int) -> None:
@@ -525,8 +534,8 @@ class WatchHub:
 
 
 class _Encoded:
-    """Events in the form that sinks receive. The events are encoded once for all sinks, so the sinks can also share
-    data that they derive from the encoding."""
+    """Events in the form that sinks receive. All sinks get the same `parts` object, so they can also share any data
+    that they derive from it."""
 
     __slots__ = ("count", "events", "parts", "size", "too_large")
 

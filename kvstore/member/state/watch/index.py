@@ -26,7 +26,7 @@ BLOCK: Final = 32
 """A block is split when it has more than twice this many ranges."""
 Events = list[tuple[int, bytes, int, int]]
 """A list of (revision, encoded `events` fields, event count, bytes of the revision's events so far), in ascending
-order. An item without events stands for a revision that was too large."""
+order. An item without events stands for a revision whose events were discarded because they needed too much memory."""
 
 
 @dataclass(slots=True, eq=False)
@@ -53,16 +53,16 @@ class _Block:
     def __init__(self, ranges: list[tuple[bytes, bytes]]) -> None:
         self.ranges = ranges
         ends = [end for _, end in ranges]
-        self.highest = max(ends) if all(ends) else b""
+        self.highest_end = max(ends) if all(ends) else b""
 
 
 class WatchIndex:
     """Groups watchers by range and options, and finds the groups that match a key."""
 
     def __init__(self) -> None:
-        self._single: dict[bytes, Groups] = {}
+        self._single_keys: dict[bytes, Groups] = {}
         self._prefixes: dict[int, dict[bytes, Groups]] = {}
-        self._lengths: list[int] = []
+        self._prefix_lengths: list[int] = []
         self._ranges: dict[KeyRange, Groups] = {}
         self._blocks: list[_Block] = []
         self.watcher_count = 0
@@ -95,10 +95,10 @@ class WatchIndex:
                 self._changed(table, table_key)
 
     def groups_of(self, key: bytes) -> Iterator[Group]:
-        groups = self._single.get(key)
+        groups = self._single_keys.get(key)
         if groups is not None:
             yield from groups.values()
-        for length in self._lengths:
+        for length in self._prefix_lengths:
             groups = self._prefixes[length].get(key[:length])
             if groups is not None:
                 yield from groups.values()
@@ -106,8 +106,8 @@ class WatchIndex:
             yield from self._ranges_of(key)
 
     def groups(self) -> Iterator[Group]:
-        prefixed = (groups for table in self._prefixes.values() for groups in table.values())
-        for groups in itertools.chain(self._single.values(), prefixed, self._ranges.values()):
+        prefix_groups = (groups for table in self._prefixes.values() for groups in table.values())
+        for groups in itertools.chain(self._single_keys.values(), prefix_groups, self._ranges.values()):
             yield from groups.values()
 
     def watchers(self) -> Iterator[Watcher]:
@@ -118,7 +118,7 @@ class WatchIndex:
         """Returns the table that holds the groups of this watcher's range, and the key of those groups in the table."""
         key, range_end = watcher.key, watcher.range_end
         if not range_end:
-            return self._single, key
+            return self._single_keys, key
         prefix = prefix_of(key, range_end)
         if prefix is None:
             return self._ranges, key_range(key, range_end)
@@ -128,15 +128,15 @@ class WatchIndex:
         """Called after a range was added to or removed from a table."""
         if not isinstance(table_key, bytes):
             self._change_block(table_key)
-        elif table is not self._single and len(table) < 2:  # the first or last prefix of this length
+        elif table is not self._single_keys and len(table) < 2:  # the first or last prefix of this length
             self._prefixes = {length: by_prefix for length, by_prefix in self._prefixes.items() if by_prefix}
-            self._lengths = sorted(self._prefixes)
+            self._prefix_lengths = sorted(self._prefixes)
 
     def _ranges_of(self, key: bytes) -> Iterator[Group]:
         for block in self._blocks:
             if block.ranges[0][0] > key:
                 return
-            if not block.highest or key < block.highest:
+            if not block.highest_end or key < block.highest_end:
                 for start, end in block.ranges:
                     if start <= key and (not end or key < end):
                         yield from self._ranges[start, end or None].values()

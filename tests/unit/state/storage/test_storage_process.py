@@ -19,7 +19,7 @@ from kvstore.member.state.encoding.records import KEYS, NO_REVISION, REVISION
 from kvstore.member.state.storage import backend, mapped_pages
 from kvstore.member.state.storage.backend import DATABASE, DatabaseDamaged, StorageFailed
 from kvstore.member.state.storage.process import (
-    COMMITS_A_MAP,
+    COMMITS_PER_REMAP,
     BadFrame,
     commit,
     encode_frame,
@@ -171,9 +171,9 @@ def test_read_pages_are_unmapped(tmp_path, monkeypatch, many_bytes):
     hash_before = hash_kv(replica.machine)[0]
     assert mapped_kib("self", tmp_path) > 16 << 10
     with replica.machine.storage.map_lock:
-        commits(COMMITS_A_MAP)
+        commits(COMMITS_PER_REMAP)
         assert mapped_kib("self", tmp_path) > 16 << 10
-    commits(COMMITS_A_MAP)
+    commits(COMMITS_PER_REMAP)
     with replica.machine.storage.map_lock:
         assert mapped_kib("self", tmp_path) < 4 << 10
     assert replica.range(b"large7").kvs[0].value == bytes(1 << 20)
