@@ -138,7 +138,7 @@ class _Loader:
             record = QuotaRecord.FromString(value)
             if not 0 < len(prefix) <= PREFIX_BYTES_MAX or record.prefix != prefix:
                 raise BadDatabase(f"invalid quota on {prefix[:64]!r}")
-            quotas.put_in(Quota(prefix, record.bytes_max, record.keys_max, record.qps_max))
+            quotas.add(Quota(prefix, record.bytes_max, record.keys_max, record.qps_max))
         self.loaded.quotas = len(quotas)
         return quotas
 

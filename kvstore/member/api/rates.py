@@ -30,7 +30,7 @@ class RateLimits:
 
     def admit(self, keys: Iterable[bytes]) -> None:
         """Counts one request for these keys. Raises PrefixQuotaExceeded, in which case nothing is counted."""
-        if not self._quotas.rated:  # no quota has a rate limit
+        if not self._quotas.rate_limit_count:  # no quota has a rate limit
             return
         now = self._now()
         quotas = {quota.prefix: quota for key in keys for quota in self._rate_quotas(key)}
@@ -65,8 +65,8 @@ class RateLimits:
         if bucket is not None:
             bucket.set_rate(per_s=per_s, burst=burst, now=now)
             return bucket
-        # `rated` is the number of quotas with a rate limit. Any buckets beyond that number belong to removed quotas.
-        if len(self._buckets) >= self._quotas.rated:
+        # Each quota with a rate limit has at most one bucket, so any further buckets belong to removed quotas.
+        if len(self._buckets) >= self._quotas.rate_limit_count:
             self._buckets = {
                 known_prefix: known_bucket
                 for known_prefix, known_bucket in self._buckets.items()

@@ -99,7 +99,7 @@ class WritePipeline:
         A long-lived stream, such as Announce, passes `identity`, because the token with which it was opened may have
         expired. `enqueue` replaces Driver.enqueue(). Neither argument is supported for transactions or together with
         `prepare`."""
-        if self._machine.quotas.rated:  # some quota has a rate limit
+        if self._machine.quotas.rate_limit_count:  # some quota has a rate limit
             try:
                 self._rates.admit(keys)
             except errors.StoreError as error:

@@ -1,5 +1,4 @@
-"""The driver of the Raft node. It writes, sends and applies what the raft package decides, in passes called turns.
-Pure.
+"""Drives the Raft node: writes, sends and applies what the raft package decides, in passes called turns. Pure.
 
     requests, peers' messages, completed disk writes ─► _turn():
         1. propose the turn's writes as one entry, here or through the leader, and request one read index for its reads
@@ -413,7 +412,7 @@ class Driver:
         successor for as long as the state machine has work."""
         if self._stopped:
             return
-        if self.outbox.filling or self.proposals.forwarded:
+        if self.outbox.next_commands or self.proposals.forwarded:
             self.proposals.send()
         node = self.node
         if self.reads.joining and node.leader_id:

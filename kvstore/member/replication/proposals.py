@@ -262,7 +262,8 @@ class Outbox:
         self._bytes_max = bytes_max
         self._wall_s = wall_s
         self.next_sequence = 1
-        self.filling: list[tuple[int, bytes]] = []  # the (kind, payload) of each command of the next batch
+        # The (kind, payload) of each command of the next batch.
+        self.next_commands: list[tuple[int, bytes]] = []
         self._waiters: list[Done] = []
         self._authors: list[bytes] = []
         self._bytes = 0
@@ -276,7 +277,7 @@ class Outbox:
         if self.commands_pending >= self.commands_max or self.bytes_pending >= self._bytes_max:
             raise errors.TooManyRequests
         size = len(payload) + COMMAND_SIZE
-        self.filling.append((kind, payload))
+        self.next_commands.append((kind, payload))
         self._waiters.append(done)
         self._authors.append(author)
         self._bytes += size
@@ -285,10 +286,10 @@ class Outbox:
 
     def take_batches(self, now: float) -> list[Pending]:
         """Encodes and numbers the turn's commands as one batch, or as several if they exceed batch_bytes_max."""
-        if not self.filling:
+        if not self.next_commands:
             return []
-        commands, waiters, authors, size = self.filling, self._waiters, self._authors, self._bytes
-        self.filling, self._waiters, self._authors, self._bytes = [], [], [], 0
+        commands, waiters, authors, size = self.next_commands, self._waiters, self._authors, self._bytes
+        self.next_commands, self._waiters, self._authors, self._bytes = [], [], [], 0
         if size <= self.batch_bytes_max:
             return [self._add_pending(commands, waiters, authors, now)]
         batches, start, size = [], 0, 0

@@ -79,12 +79,14 @@ class Compactor:
             records_max = self._rate.due(self._now(), compaction.target - compaction.progress, puts)
         if records_max:
             began, removed_before = meter.clock(), compaction.removed
-            compaction.step(keyspace.store, keyspace.removable_revision, write_buffer.filling, records_max)
+            compaction.step(
+                keyspace.store, keyspace.removable_revision, write_buffer.active_memtable, records_max
+            )
             meter.compacting(meter.clock() - began, compaction.removed - removed_before, compaction.done)
         if compaction.done:
             # The space is reported as freed only after a commit, so request a commit even if the last slice removed
             # nothing.
-            write_buffer.filling.applied_index = applied_index
+            write_buffer.active_memtable.applied_index = applied_index
             write_buffer.is_urgent = True
         self._wake()  # the removals may have made a flush due
         if self._call_later is not None and self._is_ready():
@@ -93,7 +95,9 @@ class Compactor:
         return self.is_due
 
     def _is_ready(self) -> bool:
-        return self._compaction.ready(self._keyspace.removable_revision, self._keyspace.write_buffer.filling)
+        return self._compaction.ready(
+            self._keyspace.removable_revision, self._keyspace.write_buffer.active_memtable
+        )
 
     def _slice_due(self) -> None:
         self._is_timer_set = False

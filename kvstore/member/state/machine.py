@@ -216,7 +216,7 @@ class StateMachine:
         # The first batch that does not come from etcd's log marks the takeover from etcd.
         if origin != ETCD_ORIGIN and ETCD_ORIGIN in self._batches:
             del self._batches[ETCD_ORIGIN]
-            self._write_buffer.filling.operations[META, tables.batch_key(ETCD_ORIGIN)] = None
+            self._write_buffer.active_memtable.operations[META, tables.batch_key(ETCD_ORIGIN)] = None
             self._applier.succeed_etcd()
         if self._write_buffer.is_partial:
             self.keyspace.resume()
@@ -234,7 +234,7 @@ class StateMachine:
             self._applier.measured(self._apply_seconds)
             self._apply_seconds = 0.0
             self._batches[origin] = batch_id
-            operations = self._write_buffer.filling.operations
+            operations = self._write_buffer.active_memtable.operations
             operations[META, tables.batch_key(origin)] = tables.BATCH_MARK.pack(*batch_id)
             self._applied(index, term)
         self._broken = False
@@ -251,7 +251,7 @@ class StateMachine:
             raise RuntimeError("the state machine has failed, and applies no further entries")
         self.flushes.store_soon()
         self._record_version_of(added)
-        self.cluster.reconfigure(conf, members, added, self._write_buffer.filling)
+        self.cluster.reconfigure(conf, members, added, self._write_buffer.active_memtable)
         self._applied(index, term)
 
     def _record_version_of(self, records: Iterable[MemberRecord]) -> None:
@@ -453,7 +453,7 @@ class StateMachine:
 
     def _applied(self, index: int, term: int) -> None:
         self.applied_index, self.applied_term = index, term
-        memtable = self._write_buffer.filling
+        memtable = self._write_buffer.active_memtable
         memtable.applied_index = index
         if (
             len(memtable.records) >= SEAL_RECORDS

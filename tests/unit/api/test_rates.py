@@ -23,7 +23,7 @@ class Limits:
 def limits(members=1, **rates):
     quotas = Quotas()
     for prefix, rate in rates.items():
-        quotas.put_in(Quota(prefix.encode(), qps_max=rate))
+        quotas.add(Quota(prefix.encode(), qps_max=rate))
     return Limits(quotas, members), quotas
 
 
@@ -76,14 +76,14 @@ def test_request_counts_once_per_quota_unless_it_is_refused():
 def test_changed_and_removed_quotas():
     rates, quotas = limits(p=10)
     assert admitted_count(rates, b"p", 0.0, 50) == 10
-    quotas.put_in(Quota(b"p", qps_max=2))
+    quotas.add(Quota(b"p", qps_max=2))
     assert admitted_count(rates, b"p", 0.5, 50) == 2
     quota = quotas.get(b"p")
-    quotas.take_out(quota)
-    assert not quotas.rated and admitted_count(rates, b"p", 0.5, 50) == 50
-    quotas.put_in(Quota(b"q", qps_max=1))
+    quotas.remove(quota)
+    assert not quotas.rate_limit_count and admitted_count(rates, b"p", 0.5, 50) == 50
+    quotas.add(Quota(b"q", qps_max=1))
     assert admitted_count(rates, b"q", 0.5, 50) == 1
-    quotas.put_in(Quota(b"p", qps_max=10))
+    quotas.add(Quota(b"p", qps_max=10))
     assert admitted_count(rates, b"p", 0.5, 50) == 10, (
         "a new quota on the same prefix starts with a full bucket"
     )

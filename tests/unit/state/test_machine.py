@@ -126,7 +126,7 @@ def test_snapshot_names_the_feature_version_it_needs(replica, tmp_path):
     replica.machine.flush()
     replica.machine.database.snapshot_to(copies[1])
     assert [read_feature_version(path) for path in copies[:2]] == [0, 1]
-    replica.machine.storage.write_buffer.filling.operations[META, FEATURE_VERSION_KEY] = ID.pack(
+    replica.machine.storage.write_buffer.active_memtable.operations[META, FEATURE_VERSION_KEY] = ID.pack(
         FEATURE_VERSION + 1
     )
     replica.put(b"k", b"2")

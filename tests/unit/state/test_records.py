@@ -29,7 +29,7 @@ def version_chain(count):
     for number in range(count):
         keyspace.put(b"k", b"%d" % number, 0, keyspace.current(b"k"))
         keyspace.end()
-    records = write_buffer.filling.records
+    records = write_buffer.active_memtable.records
     return records, {record[:12]: record for record in records}
 
 

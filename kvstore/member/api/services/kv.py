@@ -92,7 +92,7 @@ class KvService:
 
     def range(self, call: UnaryCall, data: bytes) -> None:
         plain = plain_get(data)
-        if plain is None or self._machine.auth.enabled or self._machine.quotas.rated:
+        if plain is None or self._machine.auth.enabled or self._machine.quotas.rate_limit_count:
             request = decoded(pb.RangeRequest, data)
             checks.check_range(request)
             self._read(call, request, (request.key,), is_serializable=request.serializable)
@@ -103,7 +103,11 @@ class KvService:
 
     def txn(self, call: UnaryCall, data: bytes) -> None:
         done = Reply(self._context, call)
-        cost = None if self._machine.quotas.rated else checks.plain_write_cost(data, self._max_txn_ops)
+        cost = (
+            None
+            if self._machine.quotas.rate_limit_count
+            else checks.plain_write_cost(data, self._max_txn_ops)
+        )
         if cost is not None:
             self._writes.submit(call, Kind.TXN, data, done, (), cost)
             return
@@ -111,7 +115,7 @@ class KvService:
         request.DiscardUnknownFields()  # a client must not supply precomputed compare results
         weight = write_memory.weigh_txn(self._machine, request)  # first, because the checks need memory too
         checks.check_txn(request, self._max_txn_ops)
-        keys = txn_keys(request) if self._machine.quotas.rated else ()
+        keys = txn_keys(request) if self._machine.quotas.rate_limit_count else ()
         if checks.is_read_only(request):
             self._read(call, request, keys, is_serializable=checks.is_serializable(request))
             return

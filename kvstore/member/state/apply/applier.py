@@ -150,7 +150,9 @@ class Applier:
         """Records that the state contains data that members below this feature version would misread."""
         if feature_version > self.feature_version:
             self.feature_version = feature_version
-            self._write_buffer.filling.operations[META, FEATURE_VERSION_KEY] = ID.pack(feature_version)
+            self._write_buffer.active_memtable.operations[META, FEATURE_VERSION_KEY] = ID.pack(
+                feature_version
+            )
 
     def begin(self, commands: list[tuple[int, bytes]], index: int, term: int) -> list[Outcome] | None:
         """Starts applying the commands of the log entry at `index`. Returns their outcomes, or None if proceed() must
@@ -277,11 +279,11 @@ class Applier:
         payload, before, revision = self._authors, self._revision_before, self._keyspace.revision
         if not payload or revision == before:
             return
-        active_memtable = self._write_buffer.filling
+        active_memtable = self._write_buffer.active_memtable
         if payload[AT_MS_BYTES] == AUTHORS_COUNTS_TAG:  # the entry has several authors
             payload = self._count_revisions(payload)
-        elif active_memtable.named_to == before and active_memtable.authors[-1] == payload:
-            active_memtable.named_to = revision  # same author as the previous entry
+        elif active_memtable.last_authored_revision == before and active_memtable.authors[-1] == payload:
+            active_memtable.last_authored_revision = revision  # same author as the previous entry
             return
         if self.feature_version < AUTHORS_VERSION:
             self.record_feature_version(AUTHORS_VERSION)
@@ -340,7 +342,7 @@ class Applier:
             for active in self._alarms
             if request.memberID in (0, active.memberID) and request.alarm in (AlarmType.NONE, active.alarm)
         ]
-        operations = self._write_buffer.filling.operations
+        operations = self._write_buffer.active_memtable.operations
         if request.action == AlarmRequest.ACTIVATE:
             if request.alarm == AlarmType.NONE:
                 return b""

@@ -238,13 +238,13 @@ class AuthCommands:
     def _store_state(self) -> None:
         auth = self._auth
         state = STATE.pack(auth.enabled, auth.revision, auth.ended_revision)
-        self._write_buffer.filling.operations[AUTH, STATE_KEY] = state
+        self._write_buffer.active_memtable.operations[AUTH, STATE_KEY] = state
         auth.forget_accesses()
 
     def _store_user(self, name: str) -> None:
         record = self._auth.users.get(name)
         content = None if record is None else record.SerializeToString()
-        self._write_buffer.filling.operations[AUTH, user_place(name)] = content
+        self._write_buffer.active_memtable.operations[AUTH, user_place(name)] = content
 
     def _user_changed(self, name: str) -> bytes:
         """Stores a changed user, and returns the empty response body."""
@@ -256,7 +256,7 @@ class AuthCommands:
         """Stores a changed role, and returns the empty response body."""
         role = self._auth.roles.get(name)
         content = None if role is None else role.SerializeToString()
-        self._write_buffer.filling.operations[AUTH, role_place(name)] = content
+        self._write_buffer.active_memtable.operations[AUTH, role_place(name)] = content
         self._advance_revision()
         return b""
 

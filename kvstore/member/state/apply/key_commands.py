@@ -163,7 +163,7 @@ class KeyCommands:
 
     def _move_to_lease(self, key: bytes, old_lease: int, lease: int) -> None:
         """Detaches the key from its old lease and attaches it to another one. 0 stands for no lease."""
-        operations = self._write_buffer.filling.operations
+        operations = self._write_buffer.active_memtable.operations
         if old_lease:
             self._lessor.detach(old_lease, key)
             operations[LEASE_KEYS, attachment(old_lease, key)[0]] = None

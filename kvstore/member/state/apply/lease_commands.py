@@ -69,7 +69,9 @@ class LeaseCommands:
         record.grace_ms = lease.grace_ms
         record.remaining_ms = lease.remaining_ms
         record.grant_index = lease.grant_index
-        self._write_buffer.filling.operations[LEASES, lease_place(lease.id)] = record.SerializeToString()
+        self._write_buffer.active_memtable.operations[LEASES, lease_place(lease.id)] = (
+            record.SerializeToString()
+        )
 
     def _revoke(self, payload: bytes) -> Job[bytes]:
         return self._end_lease(pb.LeaseRevokeRequest.FromString(payload).ID)
@@ -119,8 +121,8 @@ class LeaseCommands:
             self._keyspace.delete(keys, records)
             attachments = [(LEASE_KEYS, place_of_name(db_key, key, SHORT_MAX)) for key in keys]
             # A value of None deletes the row.
-            self._write_buffer.filling.operations.update(dict.fromkeys(attachments))
-        self._write_buffer.filling.operations[LEASES, db_key] = None
+            self._write_buffer.active_memtable.operations.update(dict.fromkeys(attachments))
+        self._write_buffer.active_memtable.operations[LEASES, db_key] = None
         self._lessor.revoke(lease_id)
         self._meter.leases_revoked += 1
         return reply

@@ -54,5 +54,5 @@ class MemberCommands:
 
     def _store(self, record: MemberRecord) -> None:
         self._write_buffer.is_urgent = True
-        operations = self._write_buffer.filling.operations
+        operations = self._write_buffer.active_memtable.operations
         operations[MEMBERS, ID.pack(record.member.ID)] = record.SerializeToString()

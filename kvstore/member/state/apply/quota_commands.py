@@ -66,7 +66,7 @@ class QuotaCommands:
     def _set_limits(self, quota: Quota, limits: list[int]) -> bytes:
         quotas = self._quotas
         quota.bytes_max, quota.keys_max, quota.qps_max = limits
-        quotas.put_in(quota)
+        quotas.add(quota)
         self._keyspace.quotas = quotas
         return QuotaSetResponse(quota=quota.message()).SerializeToString()
 
@@ -74,8 +74,8 @@ class QuotaCommands:
         quota = self._quotas.get(QuotaRemoveRequest.FromString(payload).prefix)
         if quota is None:
             raise errors.QuotaNotFound
-        self._quotas.take_out(quota)
-        self._write_buffer.filling.operations[QUOTAS, quota.prefix] = None
+        self._quotas.remove(quota)
+        self._write_buffer.active_memtable.operations[QUOTAS, quota.prefix] = None
         if not self._quotas:
             self._keyspace.quotas = None
         return QuotaRemoveResponse(quota=quota.message()).SerializeToString()

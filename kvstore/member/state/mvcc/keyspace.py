@@ -113,7 +113,7 @@ class Keyspace:
             self.key_count += 1
             if self._counts is not None:
                 self._counts.added(key)
-        self.write_buffer.filling.add(key, latest)
+        self.write_buffer.active_memtable.add(key, latest)
         if self.on_write is not None:
             self.on_write(key)
         if self.listener is not None:
@@ -125,7 +125,7 @@ class Keyspace:
         these records may be a tombstone."""
         main = self.revision + 1
         tombstones = tombstones_of(keys, [links_after(old) for old in records], main, self._sub)
-        self.write_buffer.filling.add_tombstones(keys, tombstones)
+        self.write_buffer.active_memtable.add_tombstones(keys, tombstones)
         self._removed(keys, lambda start, stop: sum(map(size_of, records[start:stop])))
         self.budget.charge(len(keys))
         if self.on_write is not None:

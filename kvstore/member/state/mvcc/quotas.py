@@ -78,7 +78,7 @@ class Quotas:
     """All prefix quotas. Tracks their usage, and checks writes against their limits."""
 
     def __init__(self) -> None:
-        self.rated = 0
+        self.rate_limit_count = 0
         """The number of quotas that limit requests per second."""
         self._by_prefix: dict[bytes, Quota] = {}
         self._sorted_prefixes: list[bytes] = []
@@ -124,28 +124,28 @@ class Quotas:
 
     # Changes of quotas
 
-    def put_in(self, quota: Quota) -> None:
+    def add(self, quota: Quota) -> None:
         """Adds or replaces a quota."""
         self._by_prefix[quota.prefix] = quota
         self._changed_prefixes[quota.prefix] = None
         self._rebuild_order()
 
-    def take_out(self, quota: Quota) -> None:
+    def remove(self, quota: Quota) -> None:
         del self._by_prefix[quota.prefix]
         self._changed_prefixes.pop(quota.prefix, None)
         self._rebuild_order()
 
     def _rebuild_order(self) -> None:
-        """Sorts the prefixes, links each quota to the one that encloses it, and recomputes `rated`."""
+        """Sorts the prefixes, links each quota to the one that encloses it, and recomputes `rate_limit_count`."""
         self._sorted_prefixes = sorted(self._by_prefix)
-        self.rated = 0
+        self.rate_limit_count = 0
         outer: Quota | None = None
         for quota in self.all():
             while outer is not None and not quota.prefix.startswith(outer.prefix):
                 outer = outer.outer
             quota.outer = outer
             outer = quota  # the first candidate to enclose the next quota
-            self.rated += quota.qps_max > 0
+            self.rate_limit_count += quota.qps_max > 0
 
     def take_changed(self) -> Iterator[tuple[bytes, bytes]]:
         """Yields (prefix, encoded record) for each quota whose limits or usage changed since the last call."""

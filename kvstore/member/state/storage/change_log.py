@@ -270,8 +270,8 @@ def packed(memtable: MemTable, start: int, stop: int, excluded: tuple[bytes, ...
     first = max(0, bisect_right(memtable.author_revisions, revision) - 1)
     end = bisect_right(memtable.author_revisions, last_revision)
     revisions, authors = memtable.author_revisions[first:end], memtable.authors[first:end]
-    if memtable.named_to < last_revision:
-        revisions.append(memtable.named_to + 1)
+    if memtable.last_authored_revision < last_revision:
+        revisions.append(memtable.last_authored_revision + 1)
         authors.append(NO_AUTHORS)
     if excluded:
         revisions, authors = _without_excluded(piece, revisions, authors)

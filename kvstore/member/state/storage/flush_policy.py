@@ -77,4 +77,4 @@ class FlushPolicy:
 
     def _has_sealed_memtable(self) -> bool:
         write_buffer = self._storage.write_buffer
-        return write_buffer.memtables[0] is not write_buffer.filling
+        return write_buffer.memtables[0] is not write_buffer.active_memtable

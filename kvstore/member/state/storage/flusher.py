@@ -1,6 +1,6 @@
 """Writes applied changes to LMDB, one memtable of the write buffer at a time.
 
-Keyspace, Lessor, … ─► write_buffer.filling ─ is_due() ─► sealed ─► backend ─► committed ─► reader
+Keyspace, Lessor, … ─► write_buffer.active_memtable ─ is_due() ─► sealed ─► backend ─► committed ─► reader
 """
 
 from __future__ import annotations
@@ -153,8 +153,8 @@ class Storage:
     def is_flushed(self) -> bool:
         """Whether everything applied is in LMDB."""
         write_buffer = self.write_buffer
-        has_one_memtable = write_buffer.memtables[0] is write_buffer.filling
-        return has_one_memtable and write_buffer.filling.empty and not self.is_committing
+        has_one_memtable = write_buffer.memtables[0] is write_buffer.active_memtable
+        return has_one_memtable and write_buffer.active_memtable.empty and not self.is_committing
 
     def flush(self) -> None:
         """Starts to commit the first memtable, unless a commit is under way."""
@@ -162,7 +162,7 @@ class Storage:
             return
         assert not self.is_suspended, "the commit would be missing from the defragmented copy"
         memtables = self.write_buffer.numbered(self.write_buffer.memtables[0].number)
-        if memtables[-1] is self.write_buffer.filling:
+        if memtables[-1] is self.write_buffer.active_memtable:
             self.seal()
         self.write_buffer.waiting_since = None
         self.is_committing = True
@@ -172,8 +172,8 @@ class Storage:
     def seal(self) -> None:
         """Closes the current memtable and starts another."""
         # Remove up to twice as many changes from the audit log as a full memtable adds, so that the log can shrink.
-        self.change_log.remove_old(self.write_buffer.filling, 2 * FLUSH_SIZE)
-        self._on_seal(self.write_buffer.filling)
+        self.change_log.remove_old(self.write_buffer.active_memtable, 2 * FLUSH_SIZE)
+        self._on_seal(self.write_buffer.active_memtable)
         self.write_buffer.seal()
 
     def _committed(self, number: int) -> None:

@@ -80,7 +80,7 @@ class MemTable:
     authors: list[bytes] = field(default_factory=list)
     """The encoded kvstore.internal.Authors of each log entry that has authors."""
     author_revisions: list[int] = field(default_factory=list)  # the first revision of each item in `authors`
-    named_to: int = 0  # the last revision that has an author
+    last_authored_revision: int = 0  # the last revision that has an author
     # What the database contains after the commit. Set when the memtable is sealed.
     applied_index: int = 0
     last_revision: int = 0
@@ -115,17 +115,17 @@ class MemTable:
         keys, records, leases = self.tombstones.between(start, stop)
         part = MemTable(self.number, records=records, changed=keys, deleted=array("I", range(len(keys))))
         part.authors, part.author_revisions = self.authors, self.author_revisions
-        part.named_to = self.named_to
+        part.last_authored_revision = self.last_authored_revision
         return part, leases
 
     def add_authors(self, before: int, revision: int, authors: bytes) -> None:
         """Records the authors of the revisions after `before`, up to and including `revision`."""
-        if self.named_to not in (0, before):  # the revisions in between have no author
-            self.author_revisions.append(self.named_to + 1)
+        if self.last_authored_revision not in (0, before):  # the revisions in between have no author
+            self.author_revisions.append(self.last_authored_revision + 1)
             self.authors.append(NO_AUTHORS)
         self.author_revisions.append(before + 1)
         self.authors.append(authors)
-        self.named_to = revision
+        self.last_authored_revision = revision
 
     def keys(self, start: bytes, end: bytes | None) -> Iterator[bytes] | None:
         """Returns the keys in `latest` with start <= key < end in order, or None if there are none. New keys are sorted
@@ -188,22 +188,22 @@ class WriteBuffer:
         would sync their databases at the same moment, and a client write would have to wait for a busy disk in every
         possible quorum."""
         self.is_partial = False  # the buffer holds part of a log entry, which must not be stored yet
-        self.filling = MemTable(1)
-        self.memtables: deque[MemTable] = deque([self.filling])
+        self.active_memtable = MemTable(1)  # the memtable that receives new changes
+        self.memtables: deque[MemTable] = deque([self.active_memtable])
 
     def is_due(self, now: float | None, urgent: bool = False) -> bool:
         """Returns whether the first memtable is large or old enough to be flushed. `now` is in monotonic seconds; if it
         is None, any change is due immediately."""
-        filling = self.filling
-        if self.memtables[0] is not filling:
-            return not self.is_partial or self.memtables[0].number != filling.number
-        if filling.empty or self.is_partial:
+        active_memtable = self.active_memtable
+        if self.memtables[0] is not active_memtable:
+            return not self.is_partial or self.memtables[0].number != active_memtable.number
+        if active_memtable.empty or self.is_partial:
             return False
         jitter = self.jitter
         if (
             now is None
-            or filling.size >= FLUSH_SIZE * jitter
-            or filling.record_bytes >= self._flush_bytes * jitter
+            or active_memtable.size >= FLUSH_SIZE * jitter
+            or active_memtable.record_bytes >= self._flush_bytes * jitter
         ):
             return True
         if self.waiting_since is None:
@@ -216,22 +216,22 @@ class WriteBuffer:
         """Starts a new memtable."""
         self._last_number += 1
         self.is_urgent = False
-        self.filling = MemTable(self._last_number)
-        self.memtables.append(self.filling)
+        self.active_memtable = MemTable(self._last_number)
+        self.memtables.append(self.active_memtable)
 
     def split(self, records_max: int) -> None:
         """Continues a long log entry in another memtable, if the current memtable has at least `records_max`
         records."""
-        memtable = self.filling
+        memtable = self.active_memtable
         if len(memtable.records) >= records_max:
             memtable.keys(b"", b"")  # sorts the memtable's keys as a side effect
-            self.filling = MemTable(memtable.number)
-            self.memtables.append(self.filling)
+            self.active_memtable = MemTable(memtable.number)
+            self.memtables.append(self.active_memtable)
 
     def add(self, tombstones: Tombstones) -> None:
         """Starts a memtable with the same number for the tombstones of a large deletion."""
-        self.filling = MemTable(self.filling.number, tombstones)
-        self.memtables.append(self.filling)
+        self.active_memtable = MemTable(self.active_memtable.number, tombstones)
+        self.memtables.append(self.active_memtable)
 
     def numbered(self, number: int) -> list[MemTable]:
         """Returns the memtables with this number, which are stored in one transaction."""

@@ -190,7 +190,7 @@ def test_quotas_do_not_prevent_an_instance_from_reconnecting(api, monkeypatch, v
     announce(api, b"s/one")
     apply_last_proposal(api)
     api.replica.machine.space.alarmed = True
-    monkeypatch.setattr(api.replica.machine, "quotas", SimpleNamespace(rated=1))
+    monkeypatch.setattr(api.replica.machine, "quotas", SimpleNamespace(rate_limit_count=1))
     monkeypatch.setattr(api.context.rates, "admit", admit)
     request = AnnounceRequest(announce=Announcement(key=b"s/one", value=value, lease_id=9))
     call = api.begin({}, ANNOUNCE, request)

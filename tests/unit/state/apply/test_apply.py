@@ -210,7 +210,7 @@ def test_older_versions_refuse_a_state_with_a_read_only_member(tmp_path):
     machine.apply_config(1, 1, b"of it", members=(9,), added=[read_only_member])
     assert machine.feature_version == READ_ONLY_VERSION
     machine.flush()
-    machine.storage.write_buffer.filling.operations[META, FEATURE_VERSION_KEY] = None
+    machine.storage.write_buffer.active_memtable.operations[META, FEATURE_VERSION_KEY] = None
     machine.apply_config(2, 1, b"of it", members=(9,), added=[])
     for _ in range(2):
         machine.flush_and_close()

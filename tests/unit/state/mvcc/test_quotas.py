@@ -265,9 +265,9 @@ def test_other_limits_stay_unchanged(replica):
     assert (changed.keys_max, changed.bytes_max, changed.qps_max) == (2, 30, 7)
     lifted = set_quota(replica, b"p", keys_max=0)
     assert (lifted.keys_max, lifted.bytes_max, lifted.qps_max) == (0, 30, 7)
-    assert replica.machine.quotas.rated == 1
+    assert replica.machine.quotas.rate_limit_count == 1
     set_quota(replica, b"p", qps_max=0)
-    assert replica.machine.quotas.rated == 0
+    assert replica.machine.quotas.rate_limit_count == 0
     with pytest.raises(InvalidQuota):
         set_quota(replica, b"p", bytes_max=0)
 

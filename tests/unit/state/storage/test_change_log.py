@@ -56,7 +56,7 @@ def test_consecutive_entries_of_one_client_share_an_author_record(log):
         log.apply((ANN, *put(b"x")), (BOB, *put(b"y")))
     log.put(b"z", named=False)
     log.put(b"z")
-    assert len(log.machine.storage.write_buffer.filling.authors) == 5
+    assert len(log.machine.storage.write_buffer.active_memtable.authors) == 5
     names = [name for *_, name in durable_changes(log)]
     assert names == ["ann", "ann", "ann", "ann", "bob", "ann", "bob", "", "ann"]
 
