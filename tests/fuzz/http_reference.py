@@ -40,7 +40,8 @@ class Reader:
         return self._input.getvalue()[self._input.tell() :]
 
     def request(self, *, allows_spaces=False):
-        """`allows_spaces` tolerates repeated spaces in the request line, as a recipient may (RFC 9112 3)."""
+        """Reads a request. `allows_spaces` tolerates repeated spaces in the request line, as a recipient may (RFC 9112
+        3)."""
         pattern = _REQUEST_LINE.replace(b" ", b" +") if allows_spaces else _REQUEST_LINE
         while self.rest.startswith((b"\r\n", b"\n")):  # RFC 9112 2.2
             self._input.readline()
@@ -70,23 +71,23 @@ class Reader:
             fields.append((field[1].lower(), field[2].strip(b" \t")))
         return fields
 
-    def _exactly(self, count):
+    def _read_exactly(self, count):
         if count > self._size - self._input.tell():
             raise Incomplete
         return self._input.read(count)
 
     def _body(self, message):
-        """Returns None if no header declares a body."""
+        """Reads the body of the message. Returns None if no header declares a body."""
         lengths, codings = message.values(b"content-length"), message.values(b"transfer-encoding")
         if not lengths and not codings:
             return None
         if len(lengths) == 1 and lengths[0].isdigit() and not codings:
-            return self._exactly(int(lengths[0]))
+            return self._read_exactly(int(lengths[0]))
         if lengths or [coding.lower() for coding in codings] != [b"chunked"]:
             raise Malformed(lengths, codings)
         body = b""
         while size := int(self._line(rb"([0-9A-Fa-f]+)(?:;%b)?" % _TEXT)[1], 16):
-            body += self._exactly(size)
+            body += self._read_exactly(size)
             self._line(b"")
         self._fields()
         return body

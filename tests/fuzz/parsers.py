@@ -83,40 +83,40 @@ def mutate(parser, random):
     """Returns a random sample of the parser with random mutations."""
     data = bytearray(random.choice(parser.samples))
     for _ in range(random.choice((1, 1, 2, 3, 8))):
-        at = random.randrange(len(data) + 1)
+        offset = random.randrange(len(data) + 1)
         size = random.choice((1, 2, 4, 8, random.randrange(1, 60)))
         match random.randrange(7):
-            case 0 if at < len(data):
-                data[at] ^= 1 << random.randrange(8)
+            case 0 if offset < len(data):
+                data[offset] ^= 1 << random.randrange(8)
             case 1:
-                del data[at : at + size]
+                del data[offset : offset + size]
             case 2:
-                data[at:at] = data[at : at + size] * random.choice((1, 2, 50))
+                data[offset:offset] = data[offset : offset + size] * random.choice((1, 2, 50))
             case 3:
                 number = random.choice(BOUNDARY_VALUES)
-                data[at : at + len(number)] = number
+                data[offset : offset + len(number)] = number
             case 4:
                 other = random.choice(parser.samples)
                 begin = random.randrange(len(other) + 1)
-                data[at : at + random.choice((0, size))] = other[begin : begin + size]
+                data[offset : offset + random.choice((0, size))] = other[begin : begin + size]
             case 5 if parser.words:
-                data[at : at + random.choice((0, size))] = random.choice(parser.words)
+                data[offset : offset + random.choice((0, size))] = random.choice(parser.words)
             case _:
-                data[at : at + size] = random.randbytes(size)
+                data[offset : offset + size] = random.randbytes(size)
     return bytes(data[:INPUT_BYTES_MAX])
 
 
 def search(parser, random, *, inputs=0, seconds=0.0):
     """Tries `inputs` inputs or, if that is 0, runs for `seconds`. Returns the number of inputs tried, and a dictionary
     that maps the traceback of each bug to an input that causes it."""
-    end, tried = time.monotonic() + seconds, 0
+    end, input_count = time.monotonic() + seconds, 0
     failures = {}
-    while tried < inputs or ((tried % 64 or time.monotonic() < end) and not inputs):
+    while input_count < inputs or ((input_count % 64 or time.monotonic() < end) and not inputs):
         data = mutate(parser, random)
         if problem := parser.try_one(data):
             failures.setdefault(problem, data)
-        tried += 1
-    return tried, failures
+        input_count += 1
+    return input_count, failures
 
 
 def main():
@@ -132,14 +132,14 @@ def main():
     resource.setrlimit(resource.RLIMIT_AS, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
     bugs = 0
     with tempfile.TemporaryDirectory(prefix="kvstore-fuzz-") as folder:
-        chosen = [
+        selected_parsers = [
             parser for parser in parsers(Path(folder)) if not arguments.only or parser.name in arguments.only
         ]
-        for parser in chosen:
-            seconds = 60 * arguments.minutes / len(chosen)
-            tried, failures = search(parser, Random(f"{parser.name} {arguments.seed}"), seconds=seconds)
+        for parser in selected_parsers:
+            seconds = 60 * arguments.minutes / len(selected_parsers)
+            input_count, failures = search(parser, Random(f"{parser.name} {arguments.seed}"), seconds=seconds)
             print(
-                f"{parser.name}: {tried:,} inputs, {len(parser.rejection_sites)} kinds of rejection, "
+                f"{parser.name}: {input_count:,} inputs, {len(parser.rejection_sites)} kinds of rejection, "
                 f"{len(failures)} bugs",
                 flush=True,
             )

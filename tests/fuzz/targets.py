@@ -41,7 +41,7 @@ def parsers(folder):
     """Returns all fuzz targets. The parsers that read files keep them in `folder`."""
     return [
         _http2(),
-        _heads(),
+        _hpack_headers(),
         _log_records(),
         _log_segment(),
         _raft_messages(),
@@ -65,7 +65,7 @@ def _http2():
     return Parser("http2", parse, (), [conversation(Random(seed)) for seed in range(10)], inputs=2_000)
 
 
-def _heads():
+def _hpack_headers():
     fields = [
         (":method", "POST"),
         (":scheme", "http"),
@@ -202,7 +202,7 @@ def _etcd_log(folder):
 
 
 def _json():
-    kinds = (pb.PutRequest, pb.TxnRequest, pb.WatchRequest, pb.LeaseGrantRequest)
+    request_types = (pb.PutRequest, pb.TxnRequest, pb.WatchRequest, pb.LeaseGrantRequest)
     samples = [
         b'{"key": "Zm9v", "value": "YmFy", "lease": "7", "prev_kv": true}',
         b'{"compare": [{"result": "EQUAL", "target": "VERSION", "key": "Zm9v", "version": 1}],'
@@ -216,7 +216,7 @@ def _json():
         for at in range(0, len(data), 50):
             for text in stream.feed(data[at : at + 50]):
                 value = json_mapping.parse(text)
-                for kind in kinds:
+                for kind in request_types:
                     try:
                         encoded = json_mapping.to_message(value, kind).SerializeToString()
                         list(json_mapping.reply_json(kind, [encoded]))

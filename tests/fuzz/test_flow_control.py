@@ -65,6 +65,7 @@ class Client:
             headers = self.peer.headers_of(frame)
             expected_call.is_ended = bool(frame.flags & h2.END_STREAM)
             assert expected_call.is_ended == ("grpc-status" in headers)
+            # The service itself ends a call with OK (0) or ABORTED (10). Any other status cuts the call short.
             if expected_call.is_ended and headers["grpc-status"] in ("0", "10"):
                 assert expected_call.received == expected_call.expected
             elif expected_call.is_ended:
@@ -87,19 +88,20 @@ class Client:
             expected_call.call = self.peer.service.held[-1][0]
 
     def pick_open_call(self):
-        live = [
+        """Returns the stream ID and the ExpectedCall of a random open call, or None if all calls have ended."""
+        open_calls = [
             (number, expected_call)
             for number, expected_call in self.calls.items()
             if not expected_call.is_ended
         ]
-        return self.random.choice(live) if live else None
+        return self.random.choice(open_calls) if open_calls else None
 
     def respond(self):
         """Makes the service send a message on a random open call, or end the call."""
-        chosen = self.pick_open_call()
-        if chosen is None or (call := chosen[1].call) is None or call.cancelled:
+        open_call = self.pick_open_call()
+        if open_call is None or (call := open_call[1].call) is None or call.cancelled:
             return
-        expected_call = chosen[1]
+        expected_call = open_call[1]
         if expected_call.is_unary:
             expected_call.call, message = None, expected_call.expected[5:]
             if self.random.random() < 0.3:
@@ -116,29 +118,31 @@ class Client:
             call.send(message)
 
     def reset(self):
-        chosen = self.pick_open_call()
-        if chosen is not None:
-            chosen[1].is_ended = chosen[1].was_cut_short = True
-            self.peer.send(h2.RST_STREAM, 0, chosen[0], h2.U32.pack(h2.CANCEL))
+        open_call = self.pick_open_call()
+        if open_call is not None:
+            open_call[1].is_ended = open_call[1].was_cut_short = True
+            self.peer.send(h2.RST_STREAM, 0, open_call[0], h2.U32.pack(h2.CANCEL))
 
     def open_window(self):
         increment = self.random.choice((1, 50, 5_000, 100_000))
-        chosen = self.pick_open_call()
-        if chosen is None or self.random.random() < 0.5:
+        open_call = self.pick_open_call()
+        if open_call is None or self.random.random() < 0.5:
             self.window += increment
             self.peer.send(h2.WINDOW_UPDATE, 0, 0, h2.U32.pack(increment))
         else:
-            chosen[1].window += increment
-            self.peer.send(h2.WINDOW_UPDATE, 0, chosen[0], h2.U32.pack(increment))
+            open_call[1].window += increment
+            self.peer.send(h2.WINDOW_UPDATE, 0, open_call[0], h2.U32.pack(increment))
 
     def change_settings(self, value=None):
         """Changes the initial window twice in one frame. The last value counts, for open and for new streams."""
-        new = value if value is not None else self.random.choice((0, 1, 700, 65_535, 200_000))
+        new_window = value if value is not None else self.random.choice((0, 1, 700, 65_535, 200_000))
         for expected_call in self.calls.values():
-            expected_call.window += new - self.initial_window
-        self.initial_window = new
-        both = h2.SETTING.pack(h2.INITIAL_WINDOW_SIZE, 7) + h2.SETTING.pack(h2.INITIAL_WINDOW_SIZE, new)
-        self.peer.send(h2.SETTINGS, 0, 0, both)
+            expected_call.window += new_window - self.initial_window
+        self.initial_window = new_window
+        two_settings = h2.SETTING.pack(h2.INITIAL_WINDOW_SIZE, 7) + h2.SETTING.pack(
+            h2.INITIAL_WINDOW_SIZE, new_window
+        )
+        self.peer.send(h2.SETTINGS, 0, 0, two_settings)
 
     def change_socket_state(self):
         if self.random.random() < 0.5:
@@ -177,10 +181,10 @@ class Client:
 @pytest.mark.parametrize("seed", range(40))
 def test_flow_control_windows_are_respected_and_no_data_is_lost(seed):
     client = Client(seed)
-    common = (client.open, *(client.respond, client.open_window) * 2, client.change_settings)
-    rare = (client.reset, client.change_socket_state, client.advance_time)
+    common_actions = (client.open, *(client.respond, client.open_window) * 2, client.change_settings)
+    rare_actions = (client.reset, client.change_socket_state, client.advance_time)
     for _ in range(150):
-        action = client.random.choice(rare if client.random.random() < 0.2 else common)
+        action = client.random.choice(rare_actions if client.random.random() < 0.2 else common_actions)
         action()
         client.read_frames()
     client.finish_all()

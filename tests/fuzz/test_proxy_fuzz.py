@@ -37,7 +37,7 @@ from tests.support.tcp_server import tcp_server
 from tools.launcher.certificates import Authority, client_context
 
 SEED = os.environ.get("FUZZ_SEED", "0")
-CASE_S = 20  # shorter than every timeout of the proxy, so that waiting for one counts as a hang
+CASE_S = 20  # shorter than every timeout of the proxy, so that waiting for a timeout counts as a hang
 TOKEN = b"t" * 22
 HOSTS = (b"shop.example", b"SHOP.example:80", b"a.apps.example", b"a.apps.example:8080", b"localhost")
 TARGETS = (
@@ -71,8 +71,12 @@ def random_body(random):
 
 
 def fragments(data, random):
-    cuts = sorted(random.randrange(len(data) + 1) for _ in range(random.choice((0, 1, 3, 12))))
-    return [data[start:end] for start, end in zip([0, *cuts], [*cuts, len(data)], strict=True) if start < end]
+    offsets = sorted(random.randrange(len(data) + 1) for _ in range(random.choice((0, 1, 3, 12))))
+    return [
+        data[start:end]
+        for start, end in zip([0, *offsets], [*offsets, len(data)], strict=True)
+        if start < end
+    ]
 
 
 def framed(body, random):
@@ -165,8 +169,8 @@ class Harness:
         if request.start[0] == b"HEAD" or status in (204, 304):
             head, body, rest = b"A: b" if status == 204 else head, b"", b""
         self.response_bodies.append(body)
-        early = random.choice((b"", b"", b"HTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\n"))
-        return early + b"HTTP/1.1 %d Reason\r\n" % status + head + separator + rest
+        early_hints = random.choice((b"", b"", b"HTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\n"))
+        return early_hints + b"HTTP/1.1 %d Reason\r\n" % status + head + separator + rest
 
     async def converse(self, data, random):
         """Sends the bytes and half-closes. Returns all that the proxy sends."""
@@ -263,6 +267,8 @@ async def mutated_responses(harness, random):
 
 
 async def plain_http(harness, random):
+    """Sends mutated requests to the plain HTTP port of a proxy that redirects to HTTPS and serves ACME challenges."""
+
     async def challenge_response(host, token):
         return f"{token}.key" if (host, token) == ("shop.example", TOKEN.decode()) else ""
 
@@ -285,11 +291,13 @@ async def plain_http(harness, random):
 
 
 async def tls_records(harness, random):
-    """Sends requests over TLS in fragments. In some cases, one flight of the client is mutated."""
+    """Sends requests over TLS in fragments. In some cases, one flight (a batch of TLS records that the
+    client sends before it waits for the server) is mutated."""
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
     tls = harness.trust.wrap_bio(incoming, outgoing, server_hostname="localhost")
     data = b"".join(random_request(random) for _ in range(random.randrange(3)))
     data += SMUGGLED.replace(b"\r\n\r\n", b"\r\nConnection: close\r\n\r\n")
+    # `flights_left` counts the intact flights before the mutated flight. With 99, no flight is mutated.
     unsent, output, flights_left = data, b"", random.choice((0, 1, 99, 99))
     reader, writer = await asyncio.open_connection("127.0.0.1", harness.port)
     with contextlib.closing(writer):
@@ -319,7 +327,7 @@ async def tls_records(harness, random):
 
 
 async def run_cases(case, count, folder):
-    harness, tls, pooled_before = Harness(), None, set(idle_connections)
+    harness, tls, idle_at_start = Harness(), None, set(idle_connections)
     if case is tls_records:
         authority = Authority(folder)
         pair, harness.trust = authority.issue("proxy"), client_context(authority.cert)
@@ -343,7 +351,7 @@ async def run_cases(case, count, folder):
                     raise
         finally:
             await listener.stop()
-    assert idle_connections <= pooled_before
+    assert idle_connections <= idle_at_start
     assert asyncio.all_tasks() == {asyncio.current_task()}
 
 

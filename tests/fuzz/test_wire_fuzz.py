@@ -48,14 +48,14 @@ def test_fragmentation_does_not_change_the_result(seed):
     random = Random(seed)
     for _ in range(10):
         data = conversation(random)
-        whole = Peer(SMALL, greet=False)
-        whole.feed(data)
-        expected = [frame for frame in whole.take() if frame.kind != h2.WINDOW_UPDATE]
+        unfragmented = Peer(SMALL, greet=False)
+        unfragmented.feed(data)
+        expected = [frame for frame in unfragmented.take() if frame.kind != h2.WINDOW_UPDATE]
         fragmented = feed_in_pieces(data, random)
         assert [frame for frame in fragmented.received if frame.kind != h2.WINDOW_UPDATE][1:] == expected
-        assert fragmented.service.ends == whole.service.ends
+        assert fragmented.service.ends == unfragmented.service.ends
         assert [message for _, message in fragmented.service.held] == [
-            message for _, message in whole.service.held
+            message for _, message in unfragmented.service.held
         ]
-        for connection in (fragmented.connection, whole.connection):
+        for connection in (fragmented.connection, unfragmented.connection):
             check(connection)

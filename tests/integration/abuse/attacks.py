@@ -1,7 +1,7 @@
 """Well-known denial-of-service attacks on HTTP/2 servers, for use against a member that the test has started.
 
-Each attack has its customary name and stops after a bounded time. kvstore/transport/wire/limits.py defines the limits
-that defend against them."""
+Each attack is named as in the security literature, and stops after a bounded time. kvstore/transport/wire/limits.py
+defines the limits that defend against them."""
 
 import asyncio
 import contextlib
@@ -31,9 +31,9 @@ class HostileConnection:
     """An HTTP/2 connection that sends arbitrary frames and discards the responses."""
 
     def __init__(self, reader, writer, window=h2.DEFAULT_WINDOW, *, reads=True):
-        self._writer, self._encoder, self._next = writer, Encoder(), 1
+        self._writer, self._encoder, self._next_stream = writer, Encoder(), 1
         self._encoder.header_table_size = 0
-        self._reading = asyncio.ensure_future(self._read(reader) if reads else asyncio.sleep(3600))
+        self._read_task = asyncio.ensure_future(self._read(reader) if reads else asyncio.sleep(3600))
         self.write(h2.PREFACE + frame(h2.SETTINGS, 0, 0, h2.SETTING.pack(h2.INITIAL_WINDOW_SIZE, window)))
 
     def write(self, data):
@@ -45,11 +45,11 @@ class HostileConnection:
             async with asyncio.timeout(ATTACK_S):
                 await self._writer.drain()
         await asyncio.sleep(0)
-        return not self._reading.done()
+        return not self._read_task.done()
 
     def new_stream(self):
         """Returns the id of the next stream."""
-        stream, self._next = self._next, self._next + 2
+        stream, self._next_stream = self._next_stream, self._next_stream + 2
         return stream
 
     def head(self, path):
@@ -69,7 +69,7 @@ class HostileConnection:
                 pass
 
     async def close(self):
-        self._reading.cancel()
+        self._read_task.cancel()
         self._writer.close()
         with contextlib.suppress(ConnectionError, TimeoutError):
             async with asyncio.timeout(1):
@@ -91,10 +91,10 @@ def flood(step, count=100):
     The attack reconnects whenever the member closes the connection."""
 
     async def attack(endpoint):
-        until = time.monotonic() + ATTACK_S
-        while time.monotonic() < until:
+        deadline = time.monotonic() + ATTACK_S
+        while time.monotonic() < deadline:
             async with connected(endpoint) as connection:
-                while time.monotonic() < until and await connection.flush():
+                while time.monotonic() < deadline and await connection.flush():
                     for _ in range(count):
                         step(connection)
 
@@ -131,19 +131,25 @@ def hpack_bomb(connection):
     connection.write(frame(h2.HEADERS, h2.END_HEADERS | h2.END_STREAM, stream, insert + b"\xbe" * 12_000))
 
 
-_ENCODED = HuffmanEncoder(REQUEST_CODES, REQUEST_CODES_LENGTH).encode(b"\x01" * 20_000)
+_HUFFMAN_VALUE = HuffmanEncoder(REQUEST_CODES, REQUEST_CODES_LENGTH).encode(b"\x01" * 20_000)
 
 
 def huffman(connection):
     """Sends headers that are as expensive to decode as possible: Huffman-coded, with the longest codes, and all
     different."""
     stream = connection.new_stream()
-    size, rest = len(_ENCODED) - 127, bytearray(b"\xff")
+    size, encoded_length = len(_HUFFMAN_VALUE) - 127, bytearray(b"\xff")
     while size >= 128:
-        rest.append(size & 127 | 128)
+        encoded_length.append(size & 127 | 128)
         size >>= 7
-    rest.append(size)
-    block = connection.head(RANGE) + literal("n", str(stream)) + b"\x00\x01x" + bytes(rest) + _ENCODED
+    encoded_length.append(size)
+    block = (
+        connection.head(RANGE)
+        + literal("n", str(stream))
+        + b"\x00\x01x"
+        + bytes(encoded_length)
+        + _HUFFMAN_VALUE
+    )
     at = h2.MAX_FRAME_BYTES
     connection.write(frame(h2.HEADERS, 0, stream, block[:at]))
     while len(block) - at > h2.MAX_FRAME_BYTES:

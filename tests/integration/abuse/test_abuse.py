@@ -27,9 +27,9 @@ async def member():
         yield cluster.members[0]
 
 
-def peak_mb(process):
+def peak_mb(proc_dir):
     """Returns the peak resident memory of a process in MiB, since the last reset through /proc/PID/clear_refs."""
-    return int(re.search(r"VmHWM:\s+(\d+)", (process / "status").read_text())[1]) / 1024
+    return int(re.search(r"VmHWM:\s+(\d+)", (proc_dir / "status").read_text())[1]) / 1024
 
 
 @pytest.mark.asyncio(loop_scope="module")
@@ -38,17 +38,18 @@ async def test_attacks_use_little_memory_and_other_clients_are_served(name, memb
     other_client = await RawConnection.connect(member.endpoint)
     put = PutRequest(key=b"other client", value=b"v").SerializeToString()
     await other_client.ask(PUT, put)  # waits until the member has recovered from the previous attack
-    process, served = Path("/proc") / str(member.process.pid), 0
-    (process / "clear_refs").write_text("5")
-    before = peak_mb(process)
+    proc_dir, puts_served = Path("/proc") / str(member.process.pid), 0
+    # Writing 5 resets the peak resident memory.
+    (proc_dir / "clear_refs").write_text("5")
+    before = peak_mb(proc_dir)
     # The attack runs in a separate process, so that it does not slow down the other client.
     command = [sys.executable, "-m", "tests.integration.abuse.attacks", name, member.endpoint]
     attack = asyncio.ensure_future((await asyncio.create_subprocess_exec(*command)).wait())
     while not attack.done():
         await other_client.ask(PUT, put)
-        served += 1
+        puts_served += 1
         await asyncio.sleep(0.005)
     other_client.close()
     assert await attack == 0
-    assert served > 20
-    assert peak_mb(process) - before < GROWTH_MAX_MB
+    assert puts_served > 20
+    assert peak_mb(proc_dir) - before < GROWTH_MAX_MB

@@ -30,8 +30,9 @@ both_schemes = pytest.mark.parametrize("scheme", ["http", "https"])
 GREEDY, OTHER = "127.0.0.2", "127.0.0.3"
 SITES = ("a", "b", "c")
 UPGRADE = b"Connection: Upgrade\r\nUpgrade: websocket\r\n"
-FILES = 512
+FILE_LIMIT = 512
 MEMORY_MIB = 64
+# Runs kvctl with the limit on open files and the available memory that its first two arguments specify.
 SMALL_HOST = """
 import resource, runpy, sys
 from kvstore.member.settings import memory
@@ -78,7 +79,7 @@ class Proxy:
     stack: contextlib.AsyncExitStack
 
     async def connect(self, source=GREEDY, *, is_raw=False):
-        """`is_raw` omits the TLS handshake."""
+        """Opens a connection from the address `source`. `is_raw` omits the TLS handshake."""
         raw = socket.socket()
         raw.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
         raw.bind((source, 0))
@@ -137,11 +138,11 @@ async def start(endpoint, tmp_path):
         command = [sys.executable, "-c", SMALL_HOST, str(files), str(memory_mib), "route", "builtin"]
         command += ["--listen=127.0.0.1:0", "--stop-timeout=1ms", *flags]
         program = await programs.start("proxy", command, {"KVCTL_ENDPOINTS": endpoint})
-        started.append(program)
+        started_programs.append(program)
         port = int((await program.wait_line(r"listening on .*:(\d+)"))[1])
         return Proxy(program, port, client_context(authority.cert) if scheme == "https" else None, stack)
 
-    started = []
+    started_programs = []
     async with (
         tcp_server(application) as address,
         Client(endpoint) as client,
@@ -153,7 +154,10 @@ async def start(endpoint, tmp_path):
             await stack.enter_async_context(announce(site, address=address, routes=routes, endpoints=client))
         yield start_proxy
         assert not [
-            line for program in started for line in program.lines if re.search("Traceback|ejected", line)
+            line
+            for program in started_programs
+            for line in program.lines
+            if re.search("Traceback|ejected", line)
         ]
 
 
@@ -187,8 +191,8 @@ async def test_idle_connections_slow_headers_and_slow_handshakes_are_closed(star
         streams = await proxy.connect(is_raw=True)
         cases.append((60, None, asyncio.create_task(until_closed(streams, first, trickle))))
     await proxy.check_other_client()
-    for limit_s, status, closing in cases:
-        assert await closing == (pytest.approx(limit_s + 1, abs=3), status)
+    for limit_s, status, close_task in cases:
+        assert await close_task == (pytest.approx(limit_s + 1, abs=3), status)
 
 
 @both_schemes
@@ -201,8 +205,8 @@ async def test_slow_bodies_get_408(start, scheme):
         (post(b"Transfer-Encoding: chunked") + b"1;", b"x", 408),
         (post(b"Connection: close\r\nContent-Length: 100000"), bytes(10000), 200),
     ]
-    closing = [until_closed(await proxy.connect(), first, trickle) for first, trickle, _ in cases]
-    results = await asyncio.wait_for(asyncio.gather(*closing), 20)
+    close_tasks = [until_closed(await proxy.connect(), first, trickle) for first, trickle, _ in cases]
+    results = await asyncio.wait_for(asyncio.gather(*close_tasks), 20)
     assert [status for _, status in results] == [status for *_, status in cases]
 
 
@@ -253,12 +257,14 @@ async def test_oversized_handshake_is_rejected(start):
 @both_schemes
 @pytest.mark.parametrize("kind", ["silent", "websockets of one site", "websockets of all sites"])
 async def test_one_client_cannot_take_all_descriptors(start, scheme, kind):
-    proxy = await start(scheme, files=FILES)
+    proxy = await start(scheme, files=FILE_LIMIT)
     if kind != "silent":
         sites = SITES if "all" in kind else SITES[:1]
-        statuses = [await proxy.status(get("/", UPGRADE, sites[n % len(sites)])) for n in range(FILES // 2)]
+        statuses = [
+            await proxy.status(get("/", UPGRADE, sites[n % len(sites)])) for n in range(FILE_LIMIT // 2)
+        ]
         assert statuses[:190] == [101] * 190 and statuses[-1] != 101
-    for _ in range(FILES):
+    for _ in range(FILE_LIMIT):
         await proxy.connect(is_raw=True)
     await proxy.program.wait_line("too many open connections")
     await proxy.check_other_client()
@@ -268,13 +274,13 @@ async def test_one_client_cannot_take_all_descriptors(start, scheme, kind):
 async def test_trusted_proxy_may_use_more_descriptors_than_a_client(start, scheme):
     counts = []
     for flags in ((), (f"--trust={GREEDY}",)):
-        proxy = await start(scheme, *flags, files=FILES)
+        proxy = await start(scheme, *flags, files=FILE_LIMIT)
         before = proxy.open_files()
-        for _ in range(FILES):
+        for _ in range(FILE_LIMIT):
             last, _ = await proxy.connect(is_raw=True)
         assert await last.read() == b""
         counts.append(proxy.open_files() - before)
-    assert counts == [pytest.approx((FILES - 32) * 8 / 9, abs=1), FILES - 32]
+    assert counts == [pytest.approx((FILE_LIMIT - 32) * 8 / 9, abs=1), FILE_LIMIT - 32]
 
 
 @pytest.mark.parametrize(

@@ -50,9 +50,10 @@ class Observations:
         finally:
             self.requests.append((started, time.time()))
 
-    def settled_at(self, moment):
+    def writes_ended_at(self, moment):
         """Returns the time at which all writes that were sent before `moment` had ended. A write's timestamp is the
-        time of its proposal, so a restore to `moment` includes a slow write and all writes that overtook it."""
+        time of its proposal. A restore to `moment` therefore includes a slow write that was proposed earlier, and with
+        that write all newer writes that precede it in the log."""
         return max([moment, *(ended for started, ended in self.requests if started <= moment)])
 
 
@@ -94,7 +95,7 @@ def kill_all(members):
         member.wait_exit()
 
 
-def contents(folder, archive, **moment):
+def restore_and_read(folder, archive, **moment):
     """Restores the archive into `folder` at a revision or time. Returns the restored revision and the keys and
     values."""
     config = configuration(
@@ -137,7 +138,8 @@ async def load(cluster, archive, observed, seconds, *, changes_leader):
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-def has_base(archive):
+def open_if_ready(archive):
+    """Returns the result of archive.open(), or None if the archive has no base snapshot yet."""
     try:
         return archive.open()
     except NotArchived:
@@ -153,53 +155,53 @@ def put_into_segment(member, archive, key, value):
     """Puts a key after the first base snapshot, and waits until it is in an archived log segment.
 
     A new archiver continues a history only if a segment proves that the history matches the log."""
-    wait_for(lambda: has_base(archive), "a first base snapshot")
+    wait_for(lambda: open_if_ready(archive), "a first base snapshot")
     revision = member.calls.put(key, value).header.revision
 
     def is_in_segment():
-        (only,) = archive.open()[1].values()
-        return any(segment.revision == revision for segment in only.history.segments)
+        (archived_history,) = archive.open()[1].values()
+        return any(segment.revision == revision for segment in archived_history.history.segments)
 
     wait_for(is_in_segment, "a log segment with the put")
 
 
-def run(folder, seed, moments):
-    """Kills a cluster under load, and checks restores of the newest state, of `moments` random revisions, and of
-    `moments` random times."""
+def run(folder, seed, restore_count):
+    """Kills a cluster under load, and checks restores of the newest state, of `restore_count` random revisions, and of
+    `restore_count` random times."""
     rng, observed = random.Random(seed), Observations()
     archive = Archive(f"file://{folder}/archive")
     flags = [*QUICK_ELECTIONS, "--archive-url", archive.url]
     with running_cluster(size=3, flags=flags, directory=folder) as cluster:
-        wait_for(lambda: has_base(archive), "a first base snapshot")
+        wait_for(lambda: open_if_ready(archive), "a first base snapshot")
         killed = asyncio.run(
             load(cluster, archive, observed, rng.uniform(1.5, 5), changes_leader=bool(seed % 2))
         )
     histories, problems = verify(archive, lambda done, total: None)
     assert problems == []
     (span,) = histories[-1].history.spans()
-    revision, newest = contents(folder / "newest", archive)
+    revision, newest = restore_and_read(folder / "newest", archive)
     missing = [at for key, at in observed.acknowledged.items() if key not in newest]
     first_missing = min(missing, default=killed)
     behind_s = killed - first_missing
     after_gap = [key for key in newest if observed.sent.get(key, 0) > first_missing]
     assert not after_gap, f"restored although an earlier write is missing: {after_gap[:3]}"
     first = span.base.revision
-    for wanted in rng.sample(
-        [candidate for candidate in observed.states if first <= candidate <= revision], moments
+    for target_revision in rng.sample(
+        [candidate for candidate in observed.states if first <= candidate <= revision], restore_count
     ):
-        restored = contents(folder / f"revision-{wanted}", archive, revision=wanted)
-        assert restored == (wanted, observed.states[wanted]), f"revision {wanted}"
-    for number in range(moments):
+        restored = restore_and_read(folder / f"revision-{target_revision}", archive, revision=target_revision)
+        assert restored == (target_revision, observed.states[target_revision]), f"revision {target_revision}"
+    for number in range(restore_count):
         at = rng.randint(span.base.time_ms, span.end.time_ms) / 1000
-        state = contents(folder / f"time-{number}", archive, at_ms=round(at * 1000))[1]
-        latest = observed.settled_at(at + TIME_STEP_S) + TICK_S + 0.001
-        early = [key for key in state if observed.sent.get(key, 0) > latest]
-        assert not early, f"written after {at}: {early[:3]}"
-        late = [key for key, acked in observed.acknowledged.items() if acked < at and key not in state]
-        assert not late, f"written before {at}: {late[:3]}"
+        state = restore_and_read(folder / f"time-{number}", archive, at_ms=round(at * 1000))[1]
+        latest = observed.writes_ended_at(at + TIME_STEP_S) + TICK_S + 0.001
+        too_new = [key for key in state if observed.sent.get(key, 0) > latest]
+        assert not too_new, f"written after {at}: {too_new[:3]}"
+        lost = [key for key, acked in observed.acknowledged.items() if acked < at and key not in state]
+        assert not lost, f"written before {at}: {lost[:3]}"
     print(
         f"seed {seed}: {len(observed.acknowledged)} acknowledged, {len(missing)} of the last {behind_s:.2f} s missing, "
-        f"{2 * moments} moments compared"
+        f"{2 * restore_count} moments compared"
     )
 
 
@@ -215,8 +217,8 @@ def test_restore_from_an_archive_in_an_s3_bucket(tmp_path):
             member.stop()
             assert member.has_logged("closed kvstore member")
         assert verify(archive, lambda done, total: None)[1] == []
-        assert contents(tmp_path / "newest", archive) == (4, {b"a": b"after"})
-        assert contents(tmp_path / "before", archive, revision=2) == (2, {b"a": b"before"})
+        assert restore_and_read(tmp_path / "newest", archive) == (4, {b"a": b"after"})
+        assert restore_and_read(tmp_path / "before", archive, revision=2) == (2, {b"a": b"before"})
 
 
 def test_an_outage_is_logged_once_and_caught_up_by_the_next_leader(tmp_path):
@@ -232,20 +234,20 @@ def test_an_outage_is_logged_once_and_caught_up_by_the_next_leader(tmp_path):
             leader.calls.put(b"large", bytes(1 << 20))
         leader.calls.put_all((b"k%d" % (number % 9), b"") for number in range(8_000))
         leader = cluster.leader()  # on a busy host, the leader may have changed
-        wait_for(lambda: problems(leader), "the reason is logged")
+        wait_for(lambda: archive_warnings(leader), "the reason is logged")
         leader.calls.put(b"a", b"meanwhile")
         leader.kill()
-        (problem,) = problems(leader)
+        (problem,) = archive_warnings(leader)
         assert problem["error"].startswith(str(folder))
         folder.unlink()
         (tmp_path / "away").rename(folder)
         next_leader = cluster.leader()
         next_leader.calls.put(b"a", b"after")
         wait_for(lambda: is_archived(next_leader))
-    (only,) = archive.open()[1].values()
-    assert len(only.history.spans()) == 1, "the archive has a gap"
-    assert contents(tmp_path / "newest", archive)[1][b"a"] == b"after"
-    assert contents(tmp_path / "meanwhile", archive, revision=4_000)[1][b"a"] == b"before"
+    (archived_history,) = archive.open()[1].values()
+    assert len(archived_history.history.spans()) == 1, "the archive has a gap"
+    assert restore_and_read(tmp_path / "newest", archive)[1][b"a"] == b"after"
+    assert restore_and_read(tmp_path / "meanwhile", archive, revision=4_000)[1][b"a"] == b"before"
 
 
 def is_archived(member):
@@ -262,10 +264,10 @@ def test_an_archiving_process_that_was_killed_is_started_again(tmp_path):
         ]
         os.kill(pid, signal.SIGKILL)
         member.calls.put(b"a", b"meanwhile")
-        wait_for(lambda: problems(member))
+        wait_for(lambda: archive_warnings(member))
         wait_for(lambda: is_archived(member))
         member.kill()
-    assert contents(tmp_path / "newest", archive) == (3, {b"a": b"meanwhile"})
+    assert restore_and_read(tmp_path / "newest", archive) == (3, {b"a": b"meanwhile"})
     assert len(archive.open()[1]) == 1
 
 
@@ -277,14 +279,14 @@ def test_every_member_reports_whether_the_archive_is_up_to_date(tmp_path):
         wait_for(lambda: all(map(is_archived, cluster.members)))
         (tmp_path / "archive").rename(tmp_path / "away")
         leader.calls.put(b"a", b"2")
-        wait_for(lambda: problems(cluster.leader()))
+        wait_for(lambda: archive_warnings(cluster.leader()))
         assert not any(map(is_archived, cluster.members))
         (tmp_path / "away").rename(tmp_path / "archive")
         for base in (tmp_path / "archive").glob("*/*.base"):
             base.unlink()
         wait_for(lambda: [*(tmp_path / "archive").glob("*/*.base")], "a new base snapshot")
         wait_for(lambda: all(map(is_archived, cluster.members)))
-    assert contents(tmp_path / "newest", Archive(f"file://{tmp_path}/archive"))[1] == {b"a": b"2"}
+    assert restore_and_read(tmp_path / "newest", Archive(f"file://{tmp_path}/archive"))[1] == {b"a": b"2"}
 
 
 def children(member):
@@ -292,13 +294,13 @@ def children(member):
     return map(int, Path(f"/proc/{pid}/task/{pid}/children").read_text().split())
 
 
-def problems(member):
+def archive_warnings(member):
     """Returns the warnings about the archive that the member has logged."""
     return [line for line in member.log_lines() if line["level"] == "warn" and "archive" in line["msg"]]
 
 
 def test_a_killed_cluster_is_restored_from_its_archive(tmp_path):
-    run(tmp_path, 1, moments=3)
+    run(tmp_path, 1, restore_count=3)
 
 
 @pytest.mark.deep
@@ -306,4 +308,4 @@ def test_a_killed_cluster_is_restored_from_its_archive(tmp_path):
 def test_the_archive_has_no_gap_whenever_the_cluster_is_killed(tmp_path):
     for seed in range(scaled(17)):
         (tmp_path / str(seed)).mkdir()
-        run(tmp_path / str(seed), seed, moments=2)
+        run(tmp_path / str(seed), seed, restore_count=2)

@@ -35,7 +35,7 @@ def database_of(member):
 
 
 @contextlib.contextmanager
-def opened(member):
+def open_database(member):
     """Opens the database of a stopped member, and yields a write transaction and the tables."""
     env = open_environment(str(database_of(member)), map_bytes=1 << 30, sync=True)
     tables = open_tables(env, create=True)
@@ -48,17 +48,17 @@ def damage(member, before, after):
     """Overwrites every occurrence of `before` in the database file with `after`, in place. The member may be
     running."""
     database = database_of(member)
-    copies = [match.start() for match in re.finditer(before, database.read_bytes())]
-    assert copies and len(before) == len(after)
+    offsets = [match.start() for match in re.finditer(before, database.read_bytes())]
+    assert offsets and len(before) == len(after)
     with database.open("r+b") as file:
-        for at in copies:
+        for at in offsets:
             file.seek(at)
             file.write(after)
 
 
 def alter(member, key, before, after):
     """Changes the value of a key in the database of a stopped member, and updates the checksums to match."""
-    with opened(member) as (txn, tables):
+    with open_database(member) as (txn, tables):
         record = txn.get(key, db=tables[KEYS])[:-CHECK_SIZE]
         sums = load_sums(txn, tables)
         changed = {key: with_check(record.replace(before, after))}
@@ -134,15 +134,20 @@ def test_a_missing_truncated_or_stale_database_is_replaced(tmp_path):
         victim = next(member for member in cluster.members if member is not leader)
         victim.stop()
         database = database_of(victim)
-        stale = database.read_bytes()
+        stale_database = database.read_bytes()
         victim.serve()
         leader.calls.put(b"k", b"good value")
         put_until_trimmed(victim)
-        for count, spoil in enumerate(
-            (database.unlink, lambda: os.truncate(database, 3 * 4096), lambda: database.write_bytes(stale)), 1
+        for count, damage_database in enumerate(
+            (
+                database.unlink,
+                lambda: os.truncate(database, 3 * 4096),
+                lambda: database.write_bytes(stale_database),
+            ),
+            1,
         ):
             victim.stop()
-            spoil()
+            damage_database()
             victim.serve()
             cluster.wait_equal()
             assert read_local(victim, b"k") == b"good value"
@@ -240,7 +245,7 @@ def test_a_repair_reports_a_full_disk_and_loses_nothing_once_there_is_room(tmp_p
         member.calls.put_all((b"large/%d" % number, bytes(100_000)) for number in range(100))
         put_until_trimmed(member)
         member.stop()
-        with opened(member) as (txn, tables):
+        with open_database(member) as (txn, tables):
             txn.put(b"key", txn.get(b"key", db=tables[KEYS]).replace(b"new", b"bad"), db=tables[KEYS])
         directory = database_of(member).parent
         shutil.move(directory, tmp_path / "db")
@@ -259,7 +264,7 @@ def test_a_repair_reports_a_full_disk_and_loses_nothing_once_there_is_room(tmp_p
             subprocess.run(["umount", "--lazy", directory], check=True)
 
 
-def copy_again(cluster, prepare):
+def force_database_copy(cluster, prepare):
     """Stops a member, marks its database as different from the others, and checks that it fetches a copy on restart.
     `prepare` is called with the stopped member."""
     victim, other, _ = cluster.members
@@ -275,25 +280,25 @@ def copy_again(cluster, prepare):
 
 @pytest.mark.parametrize("offset", ["16", "8202"], ids=["copy cannot be sent", "corruption is found later"])
 def test_another_copy_is_taken_if_the_first_is_damaged(tmp_path, monkeypatch, offset):
-    flip_next = tmp_path / "flip"
-    monkeypatch.setenv("FLIP", str(flip_next))
+    flip_file = tmp_path / "flip"
+    monkeypatch.setenv("FLIP", str(flip_file))
     program = (sys.executable, "-m", "tests.integration.crash.flipped_copies")
     with running_cluster(size=3, prepare=lambda member: setattr(member, "program", program)) as cluster:
-        copy_again(cluster, lambda victim: flip_next.write_text(offset))
-        assert not flip_next.exists()
+        force_database_copy(cluster, lambda victim: flip_file.write_text(offset))
+        assert not flip_file.exists()
 
 
 def test_a_copy_is_fetched_although_the_database_lists_outdated_members():
-    def rename_others(victim):
+    def change_other_member_ids(victim):
         (victim.data_dir / "member/members").unlink()  # the file is also missing after an upgrade
-        with opened(victim) as (txn, tables):
-            for key, stored in list(txn.cursor(tables[MEMBERS])):
-                record = MemberRecord.FromString(stored)
+        with open_database(victim) as (txn, tables):
+            for key, encoded_record in list(txn.cursor(tables[MEMBERS])):
+                record = MemberRecord.FromString(encoded_record)
                 record.member.ID += record.member.name != victim.name
                 txn.put(key, record.SerializeToString(), db=tables[MEMBERS])
 
     with running_cluster(size=3) as cluster:
-        copy_again(cluster, rename_others)
+        force_database_copy(cluster, change_other_member_ids)
 
 
 def test_damage_to_a_running_member_is_not_served():
@@ -332,16 +337,16 @@ def test_member_that_differs_takes_a_copy():
         assert read_local(victim, b"k") == b"good value"
         cluster.wait_equal()
         assert all(member.is_running for member in cluster.members)
-        (logged,) = [
+        (log_line,) = [
             line for line in leader.log_lines() if line["msg"] == "a member's data differ from the others'"
         ]
-        assert logged["member"] == f"{victim.status().header.member_id:x}"
+        assert log_line["member"] == f"{victim.status().header.member_id:x}"
 
 
-def flip(member):
+def flip_history_bit(member):
     """Flips one bit of the last record in the history of a stopped member, and updates the table's checksum to
     match."""
-    with opened(member) as (txn, tables):
+    with open_database(member) as (txn, tables):
         cursor = txn.cursor(tables[HISTORY])
         assert cursor.last()
         position, record = bytes(cursor.key()), bytearray(cursor.value())
@@ -367,17 +372,17 @@ def test_leader_reports_the_corrupt_member_and_the_initial_check_refuses_it():
         victim = next(member for member in cluster.members if member is not leader)
         status = victim.status()
         victim.stop()
-        flip(victim)
+        flip_history_bit(victim)
         victim.start()
         expected = [(status.header.member_id, pb.AlarmType.CORRUPT)]
         wait_for(
             lambda: [(alarm.memberID, alarm.alarm) for alarm in alarms(cluster.leader())] == expected,
             "the alarm of the member that differs",
         )
-        with pytest.raises(grpc.RpcError) as refused:
+        with pytest.raises(grpc.RpcError) as rejection:
             leader.calls.put(b"k", b"more")
-        assert refused.value.details() == "etcdserver: corrupt cluster"
-        assert refused.value.code() == grpc.StatusCode.DATA_LOSS
+        assert rejection.value.details() == "etcdserver: corrupt cluster"
+        assert rejection.value.code() == grpc.StatusCode.DATA_LOSS
         victim.stop()
         victim.start("--experimental-initial-corrupt-check")
         assert victim.wait_exit() == 1

@@ -27,6 +27,7 @@ from tools.launcher.programs import BIN, KVCTL
 from tools.launcher.waiting import wait_for
 
 HOSTS = ("127.0.0.1", "127.0.0.2", "127.0.0.3")
+# Shell scripts that stand in for the commands that the guide runs.
 PROGRAMS = {
     "copy-certs": """
 for host in $(ls certs/members); do
@@ -62,6 +63,7 @@ try:
 except Exception as error:
     print("ended:", error)
 """
+# Markdown blocks that run after the guide, to check the recovered cluster.
 CHECKS = """
 ```sh
 for endpoint in $(echo $KVCTL_ENDPOINTS | tr , ' '); do
@@ -95,7 +97,7 @@ done
 """
 
 
-class Original:
+class OriginalCluster:
     """The cluster before the disaster. `directory` is the workstation, and holds a directory for each host."""
 
     def __init__(self, directory, archive_url):
@@ -162,7 +164,7 @@ def histories(url):
 def test_the_guide_recovers_a_cluster_with_tls_and_authentication(tmp_path):
     with running_bucket_server(tmp_path / "buckets") as url_of, contextlib.ExitStack() as stack:
         url = url_of("backup/production")
-        original = Original(tmp_path, url)
+        original = OriginalCluster(tmp_path, url)
 
         def start(process):
             process.start()
@@ -197,19 +199,19 @@ def test_the_guide_recovers_a_cluster_with_tls_and_authentication(tmp_path):
         wait_for(original.is_archived, "the last write is archived")
         original.kill()
 
-        [lost] = histories(url)
-        replaced = {
+        [lost_history] = histories(url)
+        replacements = {
             "YOUR_KEY_ID": KEY,
             "YOUR_SECRET": SECRET,
             "APP_PASSWORD": PASSWORD,
-            "HISTORY=9f3c2a7be01d4c55": f"HISTORY={lost['archive']}",
+            "HISTORY=9f3c2a7be01d4c55": f"HISTORY={lost_history['archive']}",
             "s3://backup/production?region=eu-central-1": "$TEST_BUCKET",
             "'$TEST_BUCKET'": '"$TEST_BUCKET"',  # pages.run() would replace the port of a URL in the page.
         }
         *_, drill, keys, time_to_live, _, _, _ = pages.run(
             "docs/how-to/disaster-recovery.md",
             tmp_path,
-            replaced=replaced,
+            replaced=replacements,
             more=CHECKS.format(lease=lease),
             endpoints=original.endpoints,
             variables={"TEST_BUCKET": url, "KVCTL_CERTS_DIR": f"{tmp_path}/certs/clients/root"},
@@ -225,13 +227,18 @@ def test_the_guide_recovers_a_cluster_with_tls_and_authentication(tmp_path):
         assert "it was restored or replaced" in watcher.log_tail()
         assert drill.endswith("config/release\nv42\n")
 
-        # The drill has added no history, and the new cluster's own writes can be restored.
-        [new] = [history for history in histories(url) if history["archive"] != lost["archive"]]
-        assert new["parent"] == lost["archive"]
+        # A history is the part of an archive that one cluster wrote. The guide's recovery drill has added no history,
+        # and the new cluster's own writes can be restored.
+        [new_history] = [
+            history for history in histories(url) if history["archive"] != lost_history["archive"]
+        ]
+        assert new_history["parent"] == lost_history["archive"]
         source = (
             f"--archive={url}",
-            f"--history={new['archive']}",
+            f"--history={new_history['archive']}",
             f"--archive-key-file={tmp_path}/archive.key",
         )
-        restored = kvctl("snapshot", "restore", *source, f"--data-dir={tmp_path}/again")
-        assert int(re.search(r"revision (\d+), last changed", restored)[1]) > after["header"]["revision"]
+        restore_output = kvctl("snapshot", "restore", *source, f"--data-dir={tmp_path}/again")
+        assert (
+            int(re.search(r"revision (\d+), last changed", restore_output)[1]) > after["header"]["revision"]
+        )

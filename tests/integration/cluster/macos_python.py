@@ -1,7 +1,7 @@
 """Stands in for the Python interpreter of macOS: hides what only Linux has, then runs `-c CODE` or `-m MODULE`.
 
-Child processes use it too. Each sync appends "full INODE" or "plain INODE" to the file $SYNCS, and F_FULLFSYNC fails
-while the file $SYNCS.fail exists. On macOS itself, only the recording and the failure are added.
+Child processes use this wrapper too. Each sync appends "full INODE" or "plain INODE" to the file $SYNCS, and
+F_FULLFSYNC fails while the file $SYNCS.fail exists. On macOS itself, nothing is hidden.
 """
 
 import errno

@@ -28,16 +28,16 @@ async def add_users(root, *permission, **options):
         await root.user_grant_role(user, role)
 
 
-async def write(client, who, seen, stop):
-    """Puts keys until the event `stop` is set. Adds (who, whether the put was allowed) to `seen`."""
+async def write(client, user_name, outcomes, stop):
+    """Puts keys until the event `stop` is set. Adds (user name, whether the put was allowed) to `outcomes`."""
     number = 0
     while not stop.is_set():
         number += 1
         try:
-            await client.put(f"k/{who}/{number}", "v")
-            seen.add((who, True))
+            await client.put(f"k/{user_name}/{number}", "v")
+            outcomes.add((user_name, True))
         except (errors.InvalidRequest, errors.PermissionDenied, errors.Unauthenticated):
-            seen.add((who, False))
+            outcomes.add((user_name, False))
 
 
 async def change_auth_settings(root):
@@ -55,7 +55,7 @@ async def change_auth_settings(root):
         await asyncio.sleep(0.02)
 
 
-def stored(cluster):
+def stop_and_read_states(cluster):
     """Stops the members, and returns what each has stored: users and roles, a hash of the keys, and the revisions."""
     states = []
     for member in cluster.members:
@@ -69,22 +69,25 @@ def stored(cluster):
 
 async def test_members_stay_equal_when_authentication_is_enabled_under_load():
     with running_cluster(size=3, flags=FLAGS) as cluster:
-        seen, stop = set(), asyncio.Event()
+        outcomes, stop = set(), asyncio.Event()
         async with AsyncExitStack() as stack, Client(cluster.endpoints, user="root", password="p") as root:
             await add_users(root, "write", "k/", prefix=True)
-            writing = []
+            writer_tasks = []
             for endpoint in cluster.endpoints:
-                for who in ("nobody", "u", "root"):
-                    credentials = {} if who == "nobody" else {"user": who, "password": "p"}
+                for user_name in ("nobody", "u", "root"):
+                    credentials = {} if user_name == "nobody" else {"user": user_name, "password": "p"}
                     client = await stack.enter_async_context(Client(endpoint, **credentials))
-                    writing.append(asyncio.ensure_future(write(client, who, seen, stop)))
+                    writer_tasks.append(asyncio.ensure_future(write(client, user_name, outcomes, stop)))
             await change_auth_settings(root)
-            assert not any(task.done() for task in writing)
-            stop.set()  # a cancelled put could still commit after stored() has stopped the first member
-            await asyncio.gather(*writing)
-        assert seen == {(who, True) for who in ("nobody", "u", "root")} | {("nobody", False), ("u", False)}
+            assert not any(task.done() for task in writer_tasks)
+            stop.set()  # a cancelled put could still commit after the first member has been stopped
+            await asyncio.gather(*writer_tasks)
+        assert outcomes == {(user_name, True) for user_name in ("nobody", "u", "root")} | {
+            ("nobody", False),
+            ("u", False),
+        }
         cluster.wait_equal()
-        first, *others = stored(cluster)
+        first, *others = stop_and_read_states(cluster)
         assert others == [first, first]
         # the auth state, root and u, one user per round, and a role
         assert len(first[0]) == 1 + 2 + ROUNDS + 1
@@ -94,10 +97,10 @@ async def test_members_stay_equal_when_authentication_is_enabled_under_load():
 async def paused(follower):
     """Pauses the follower during the block, and yields a list for requests to it. The requests are among the first
     input that the follower reads when it resumes."""
-    sent = []
+    requests = []
     follower.pause()
     try:
-        yield sent
+        yield requests
         await asyncio.sleep(0.05)  # lets the requests reach the socket; the test is valid even if they do not
     finally:
         follower.resume()
@@ -117,17 +120,17 @@ async def test_member_with_outdated_permissions_admits_no_write():
             await add_users(root, "readwrite", "k")
             for _ in range(4):
                 await anonymous.put("k", "while it is off")
-                async with paused(follower) as sent:
+                async with paused(follower) as requests:
                     await root.auth_enable()
-                    sent += [asyncio.ensure_future(anonymous.put("k", "forbidden")) for _ in range(5)]
-                for put in sent:
+                    requests += [asyncio.ensure_future(anonymous.put("k", "forbidden")) for _ in range(5)]
+                for put in requests:
                     with pytest.raises(errors.NoUserName):
                         await put
                 await user.put("k", "as u")
-                async with paused(follower) as sent:
+                async with paused(follower) as requests:
                     await root.role_revoke_permission("writer", "k")
-                    sent += [asyncio.ensure_future(user.put("k", "forbidden")) for _ in range(5)]
-                for put in sent:
+                    requests += [asyncio.ensure_future(user.put("k", "forbidden")) for _ in range(5)]
+                for put in requests:
                     with pytest.raises(errors.PermissionDenied):
                         await put
                 assert (await root.get("k")).kvs[0].value == b"as u"

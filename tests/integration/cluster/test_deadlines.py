@@ -12,7 +12,8 @@ SIZES = [10**4] * 5 + [10**5, 10**6]
 
 
 async def test_a_write_that_timed_out_without_a_leader_is_not_made_later():
-    """No write is applied twice either, although etcd's Go client retries a write that a member fails too early."""
+    """If a member fails a write before the client's deadline, etcd's Go client retries the write. The test imitates
+    that client, and checks that no attempt is applied."""
     with running_cluster(size=3, flags=QUICK_ELECTIONS) as cluster:
         member, *others = cluster.members
         for other in others:

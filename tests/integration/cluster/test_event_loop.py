@@ -12,7 +12,7 @@ from tools.launcher.cluster import running_cluster
 from tools.launcher.programs import require_program
 from tools.launcher.waiting import wait_for
 
-BLOCKING = (
+BLOCKING_SYSCALLS = (
     "unlink,unlinkat,rename,renameat,renameat2,link,linkat,truncate,ftruncate,fallocate,"
     "sync,syncfs,fsync,fdatasync,sync_file_range,copy_file_range,sendfile"
 )
@@ -21,7 +21,7 @@ BLOCKING = (
 @contextlib.contextmanager
 def traced(member, path):
     """Writes the blocking calls of all threads to a file."""
-    options = ["-fy", f"--output={path}", f"--trace={BLOCKING}", f"--attach={member.process.pid}"]
+    options = ["-fy", f"--output={path}", f"--trace={BLOCKING_SYSCALLS}", f"--attach={member.process.pid}"]
     with subprocess.Popen([require_program("strace"), *options], stderr=subprocess.PIPE) as tracer:
         tracer.stderr.readline()  # "attached"
         try:

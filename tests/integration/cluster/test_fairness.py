@@ -7,7 +7,7 @@ from benchmarks.harness.raw_client import RawConnection
 from tools.launcher.cluster import new_cluster
 from tools.launcher.process import Programs
 
-ROWS = (
+CALL_NAMES = (
     "range: ten, sorted by value",
     "range: all, sorted by value",
     "range: keys only",
@@ -24,6 +24,7 @@ async def test_long_requests_are_spread_over_iterations_of_the_event_loop(tmp_pa
     meters = fairness.Meters(tmp_path)
 
     async def longest_fraction(work):
+        """Runs `work`, and returns the fraction of the member's CPU time that the longest iteration took."""
         meters.reset()
         cpu_before_s = own_cpu_s(cluster.members[0].pid)
         await work(scene)
@@ -37,6 +38,6 @@ async def test_long_requests_are_spread_over_iterations_of_the_event_loop(tmp_pa
         await fairness_calls.fill_keys(connection, SIZES.keys)
         await grant_leases([connection], 1, SIZES.leases, fairness_calls.LEASE_TTL_S)
         calls = {call.name: call.work for call in fairness_calls.CALLS}
-        fractions = {row: await longest_fraction(calls[row]) for row in ROWS}
+        fractions = {name: await longest_fraction(calls[name]) for name in CALL_NAMES}
         connection.close()
     assert all(0 < fraction < 0.5 for fraction in fractions.values()), fractions

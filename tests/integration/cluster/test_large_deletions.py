@@ -26,7 +26,8 @@ def cluster():
 
 @pytest.mark.parametrize("name", CALLS)
 async def test_writes_continue_until_the_deletion_is_applied(cluster, name):
-    """The writes go to the range that is being deleted, so a range deletion must also remove those that precede it."""
+    """The writes go to the range that is being deleted, so a range deletion must also remove the keys that were written
+    at an earlier revision than its own."""
     follower = next(member for member in cluster.members if member is not cluster.leader())
     connection = await RawConnection.connect(follower.endpoint)
     lease = LEASE * (name == "lease")
@@ -35,17 +36,17 @@ async def test_writes_continue_until_the_deletion_is_applied(cluster, name):
     puts = (pb.PutRequest(key=b"k/%d" % number, value=b"v", lease=lease) for number in range(KEYS))
     await pipeline([connection], TXN, group_in_txns(puts, 100), 4)
     path, request, response_type = CALLS[name]
-    deleting = asyncio.ensure_future(connection.ask("/etcdserverpb." + path, request.SerializeToString()))
-    written = {}
-    while not deleting.done():
-        put = pb.PutRequest(key=b"k/%d" % (len(written) * 7919), value=b"v")
+    deletion = asyncio.ensure_future(connection.ask("/etcdserverpb." + path, request.SerializeToString()))
+    put_revisions = {}
+    while not deletion.done():
+        put = pb.PutRequest(key=b"k/%d" % (len(put_revisions) * 7919), value=b"v")
         response = pb.PutResponse.FromString(await connection.ask(PUT, put.SerializeToString()))
-        written[put.key] = response.header.revision
-    deleted_at = response_type.FromString(deleting.result()).header.revision
+        put_revisions[put.key] = response.header.revision
+    deleted_at = response_type.FromString(deletion.result()).header.revision
     connection.close()
-    assert sum(revision < deleted_at for revision in written.values()) > 2
-    remaining = {key for key, revision in written.items() if revision > deleted_at or lease}
+    assert sum(revision < deleted_at for revision in put_revisions.values()) > 2
+    remaining_keys = {key for key, revision in put_revisions.items() if revision > deleted_at or lease}
     for member in cluster.members:
-        assert {kv.key for kv in member.calls.range(**ALL).kvs} == remaining
+        assert {kv.key for kv in member.calls.range(**ALL).kvs} == remaining_keys
     assert len(cluster.hashes()) == 1
     follower.calls.delete(**ALL)

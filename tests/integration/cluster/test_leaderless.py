@@ -56,11 +56,11 @@ def test_calls_that_require_a_leader_fail_without_one(tmp_path):
         calls("Lease/LeaseGrant", pb.LeaseGrantRequest(ID=7, TTL=600))
         calls.put(b"n/1", b"leads", lease=7)
         watch, keep_alive = "/etcdserverpb.Watch/Watch", "/etcdserverpb.Lease/LeaseKeepAlive"
-        open_before = [
+        existing_streams = [
             calls.stream(path, request_of(path), metadata=REQUIRE_LEADER)
             for path in (keep_alive, "/v3electionpb.Election/Observe", watch)
         ]
-        for stream in open_before:
+        for stream in existing_streams:
             assert next(stream.responses)
         wait_for(lambda: all(peer.clientURLs for peer in calls.members()), "published addresses")
         for other in others:
@@ -94,7 +94,7 @@ def test_calls_that_require_a_leader_fail_without_one(tmp_path):
                 request_of(path), timeout=20, metadata=REQUIRE_LEADER
             )
             assert (call.code(), call.details()) == NO_LEADER, path
-        assert [final_status(stream) for stream in open_before] == [NO_LEADER] * 3
+        assert [final_status(stream) for stream in existing_streams] == [NO_LEADER] * 3
         assert member.calls.range(b"n/1", serializable=True).count == 1
 
 
@@ -128,6 +128,6 @@ def test_acknowledged_writes_are_in_the_log_with_the_highest_term_not_in_the_lon
             member.kill()
         ends = {member.name: log_end(member) for member in cluster.members}
         assert max(cluster.members, key=lambda member: ends[member.name][1]) is former_leader, ends
-        latest = max(cluster.members, key=lambda member: ends[member.name])
-        latest.serve("--force-new-cluster")
-        assert latest.calls.range(b"kept").kvs[0].value == b"x"
+        most_up_to_date_member = max(cluster.members, key=lambda member: ends[member.name])
+        most_up_to_date_member.serve("--force-new-cluster")
+        assert most_up_to_date_member.calls.range(b"kept").kvs[0].value == b"x"

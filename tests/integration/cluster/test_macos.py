@@ -1,4 +1,4 @@
-"""A member and the pytest fixture on macOS. On Linux, macos_python.py imitates it."""
+"""A member and the pytest fixture on macOS. On Linux, macos_python.py imitates macOS."""
 
 import os
 import shlex

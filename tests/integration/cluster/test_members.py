@@ -86,8 +86,8 @@ def test_invalid_flags_are_reported_and_change_no_data(tmp_path, flags, status, 
 
 
 def test_port_in_use_is_reported(tmp_path):
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        port = taken.getsockname()[1]
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        port = listener.getsockname()[1]
         result = run_kvstore(
             "--data-dir", str(tmp_path / "d"), f"--listen-client-urls=http://127.0.0.1:{port}"
         )
@@ -159,8 +159,8 @@ def test_etcds_version_lines_and_help():
 def test_flag_without_effect_is_logged_once():
     with running_cluster(flags=["--logger=zap", "--max-wals", "9"]) as cluster:
         lines = cluster.members[0].log_lines()
-        warned = [line["setting"] for line in lines if line["msg"] == "setting has no effect here"]
-        assert warned == ["--max-wals"]
+        warned_settings = [line["setting"] for line in lines if line["msg"] == "setting has no effect here"]
+        assert warned_settings == ["--max-wals"]
 
 
 def test_separate_http_port():

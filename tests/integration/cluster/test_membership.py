@@ -38,11 +38,11 @@ def retry_etcdctl(cluster, *words):
 
 def add(cluster, member, *flags, url="", state="existing"):
     """Adds a member as described in etcd's guide, without starting it. Returns the output of etcdctl."""
-    printed = retry_etcdctl(
+    output = retry_etcdctl(
         cluster, "member", "add", member.name, f"--peer-urls={url or member.peer_url}", *flags
     )
-    member.join(printed, state)
-    return printed
+    member.join(output, state)
+    return output
 
 
 def grow(cluster, member):
@@ -53,8 +53,8 @@ def grow(cluster, member):
         member.start()
         time.sleep(after_s)
         member.kill()
-    refused = etcdctl(cluster, "member", "promote", member_id)
-    assert refused.returncode != 0 or member.has_logged("ready to serve client requests")
+    result = etcdctl(cluster, "member", "promote", member_id)
+    assert result.returncode != 0 or member.has_logged("ready to serve client requests")
     member.start()
     retry_etcdctl(cluster, "member", "promote", member_id)
     if len(cluster.members) > 2:  # a cluster of two voters cannot tolerate a failure
@@ -63,14 +63,14 @@ def grow(cluster, member):
     wait_for(member.is_voter, f"{member.name} votes")
 
 
-def listed(cluster):
+def members_by_url(cluster):
     """Returns the member list as a map from peer URL to (ID, name, is learner)."""
     members = cluster.running[0].calls.members()
     return {member.peerURLs[0]: (f"{member.ID:x}", member.name, member.isLearner) for member in members}
 
 
 def voters(cluster):
-    members = listed(cluster).values()
+    members = members_by_url(cluster).values()
     assert not any(is_learner for _, _, is_learner in members)
     return {name for _, name, _ in members}
 
@@ -78,19 +78,19 @@ def voters(cluster):
 @pytest.mark.deep
 def test_cluster_grows_and_shrinks_under_load(tmp_path):
     """No write is lost, and no read is stale."""
-    joining = [new_member(name, tmp_path) for name in ("m2", "m3", "m4", "m5")]
+    new_members = [new_member(name, tmp_path) for name in ("m2", "m3", "m4", "m5")]
     with running_cluster() as cluster:
-        founder, leader = cluster.members[0], joining[1]
-        endpoints = [*cluster.endpoints, *(member.endpoint for member in joining)]
+        founder, leader = cluster.members[0], new_members[1]
+        endpoints = [*cluster.endpoints, *(member.endpoint for member in new_members)]
         with checking_guarantees(endpoints, "--for=30s") as checker:
-            for member in joining:
+            for member in new_members:
                 grow(cluster, member)
                 assert voters(cluster) == {member.name for member in cluster.members}
             if cluster.leader() is not leader:
-                retry_etcdctl(cluster, "move-leader", listed(cluster)[leader.peer_url][0])
+                retry_etcdctl(cluster, "move-leader", members_by_url(cluster)[leader.peer_url][0])
             assert cluster.leader() is leader
             for member in (leader, founder):
-                retry_etcdctl(cluster, "member", "remove", listed(cluster)[member.peer_url][0])
+                retry_etcdctl(cluster, "member", "remove", members_by_url(cluster)[member.peer_url][0])
                 assert member.wait_exit() == 0
                 assert member.has_logged("server error")
                 cluster.members.remove(member)
@@ -113,13 +113,13 @@ def test_reconfiguration_steps_of_etcds_guide(tmp_path):
             retry_etcdctl(cluster, "put", "k", " ".join(words))
 
         def id_of(member):
-            return listed(cluster)[member.peer_url][0]
+            return members_by_url(cluster)[member.peer_url][0]
 
         # Add a member with an unreachable peer URL, and remove it.
         second, third, fourth = (new_member(name, tmp_path) for name in ("m2", "m3", "m4"))
         add(cluster, second, url="http://127.0.0.1:1")
         retry_etcdctl(cluster, "put", "k", "nobody is waited for")
-        member_id, name, is_learner = listed(cluster)["http://127.0.0.1:1"]
+        member_id, name, is_learner = members_by_url(cluster)["http://127.0.0.1:1"]
         assert (name, is_learner) == ("", False)  # etcd lists an unstarted member this way
         step("member", "remove", member_id)
         # Add two members, and start them in reverse order. One has --initial-cluster-state=new.
@@ -166,8 +166,8 @@ def test_reconfiguration_steps_of_etcds_guide(tmp_path):
             assert leader.wait_exit() == 0
             cluster.members.remove(leader)
         (last,) = cluster.members
-        refused = etcdctl(cluster, "member", "remove", id_of(last))
-        assert "not enough started members" in refused.stderr
+        result = etcdctl(cluster, "member", "remove", id_of(last))
+        assert "not enough started members" in result.stderr
         retry_etcdctl(cluster, "put", "k", "v")
 
 
@@ -214,19 +214,19 @@ def test_promotion_of_an_unresponsive_learner_fails_until_it_resumes(tmp_path):
         member.start()
         wait_for(lambda: member.has_logged("ready to serve client requests"), "m2 is ready")
         member.pause()
-        refused = etcdctl(cluster, "member", "promote", member_id)
+        result = etcdctl(cluster, "member", "promote", member_id)
         member.resume()
-        assert refused.returncode != 0
+        assert result.returncode != 0
         retry_etcdctl(cluster, "member", "promote", member_id)
         wait_for(member.is_voter, "m2 votes")
 
 
-def add_reader(cluster, reader):
+def add_read_only_member(cluster, reader):
     """Adds a read-only member. It is not started yet."""
     words = ["member", "add", reader.name, f"--peer-urls={reader.peer_url}", "--read-only"]
-    status, printed, _ = run_kvctl([f"--endpoints={cluster.endpoints[0]}", *words])
+    status, output, _ = run_kvctl([f"--endpoints={cluster.endpoints[0]}", *words])
     assert status == 0
-    reader.join(printed.decode())
+    reader.join(output.decode())
     cluster.members.append(reader)
 
 
@@ -243,20 +243,20 @@ def test_a_read_only_member_shares_the_port_of_another(tmp_path):
     """The read-only member accepts some of the connections, and returns the same results as the voter."""
     with running_cluster(flags=["--socket-reuse-port"]) as cluster:
         voter, reader = cluster.members[0], new_member("r1", tmp_path, ["--socket-reuse-port"])
-        add_reader(cluster, reader)
+        add_read_only_member(cluster, reader)
         for flag in ("listen-client-urls", "advertise-client-urls"):
             reader.set_flag(flag, voter.flag(flag))
         reader.start()
         wait_for(lambda: reader.has_logged("ready to serve client requests"), "the reader serves")
-        answered_by = set()
+        responder_ids = set()
         for number in range(100):
             with SyncClient(voter.endpoint) as client:
                 client.put("k", str(number))
             with SyncClient(voter.endpoint) as client:
                 response = client.get("k")
             assert response.kvs[0].value == str(number).encode()
-            answered_by.add(response.header.member_id)
-        assert len(answered_by) == 2
+            responder_ids.add(response.header.member_id)
+        assert len(responder_ids) == 2
 
 
 async def test_read_only_members_serve_without_the_cluster(tmp_path):
@@ -265,7 +265,7 @@ async def test_read_only_members_serve_without_the_cluster(tmp_path):
         voter.calls.put(b"k", b"old")
         first, second = (new_member(name, tmp_path) for name in ("r1", "r2"))
         for member in (first, second):
-            await asyncio.to_thread(add_reader, cluster, member)
+            await asyncio.to_thread(add_read_only_member, cluster, member)
             member.start()
             wait_for(lambda: is_ready(member), f"{member.name} is ready")  # noqa: B023
         async with Client([first.endpoint]) as client, client.watch("k") as watch:
@@ -288,12 +288,13 @@ async def test_read_only_members_serve_without_the_cluster(tmp_path):
 def test_founder_that_lost_its_disk_rejoins_with_the_same_flags():
     """In Kubernetes, the flags of a pod cannot be changed for a single start.
 
-    The member first starts while no other member is running to reject it. etcd checks only at startup, whereas
+    The member first starts while no other member is running to reject it. etcd looks for lost data only at startup,
+    whereas
     kvstore members also check on every peer connection."""
     with running_cluster(size=3) as cluster:
         retry_etcdctl(cluster, "put", "k", "v")
         *others, lost = cluster.members
-        member_id, _, _ = listed(cluster)[lost.peer_url]
+        member_id, _, _ = members_by_url(cluster)[lost.peer_url]
         for member in cluster.members:
             wait_for(lambda: is_ready(member), f"{member.name} is ready")  # noqa: B023
         cluster.wait_equal()

@@ -39,10 +39,10 @@ def limited_cluster(size, limited=("m1", "m2", "m3")):
         with running_cluster(size=size, prepare=limit) as cluster:
             yield cluster
     finally:
-        killed = [name for name, group in groups.items() if group.oom_kills]
+        killed_members = [name for name, group in groups.items() if group.oom_kills]
         for group in groups.values():
             group.remove()
-        assert not killed, f"out of memory: {killed}"
+        assert not killed_members, f"out of memory: {killed_members}"
 
 
 def write(endpoints, writers, keys_per_writer, value_bytes):
@@ -82,17 +82,17 @@ def test_commands_that_read_many_large_values(tmp_path):
     with limited_cluster(1) as cluster, running_cluster() as target:
 
         def kvctl(*words, endpoint=cluster.endpoints[0]):
-            status, printed, errors = run_kvctl(
+            status, output, errors = run_kvctl(
                 [f"--endpoints={endpoint}", "--command-timeout=60s", *map(str, words)]
             )
             assert status == 0, (words, errors)
-            return printed, errors
+            return output, errors
 
         async def scan():
             async with Client(cluster.endpoints, timeout_s=60) as client:
                 return [len(kv.value) async for kv in client.scan("k/")]
 
-        # The small values come first, so that the pages have grown when they reach the large values.
+        # The small values come first, so that paginated reads use a large page size when they reach the large values.
         values = {f"k/a{number:03}": "small" for number in range(200)}
         values |= {f"k/b{number:03}": "x" * MB for number in range(70)}
         original, exported = tmp_path / "original.json", tmp_path / "exported.json"
@@ -193,14 +193,14 @@ def test_small_requests_that_would_write_a_lot():
         assert "watch without prev_kv" in next(stream.responses).cancel_reason
         stream.close()
 
-        def gets(*widths):
+        def nested_gets(*widths):
             operations = [get(b"a", b"b")] * widths[0]
             for width in widths[1:]:
                 operations = [nested(*operations)] * width
             return pb.TxnRequest(success=operations)
 
-        assert outcome(member, gets(42, 42, 42)) == "kvstore: the transaction has"
-        assert set(pool.map(outcome, [member] * 8, [gets(25, 25, 25)] * 8)) == {"ok"}
+        assert outcome(member, nested_gets(42, 42, 42)) == "kvstore: the transaction has"
+        assert set(pool.map(outcome, [member] * 8, [nested_gets(25, 25, 25)] * 8)) == {"ok"}
 
         for number in range(100):
             member.calls.put(b"long/%03d" % number + bytes(MB // 2), b"")

@@ -43,7 +43,7 @@ def assert_serves_only_probes(member):
 
 
 def test_a_member_that_starts_late_waits_for_the_data_and_then_needs_no_quorum(tmp_path):
-    members = first, second, late = [new_member(name, tmp_path, QUICK_ELECTIONS) for name in "abc"]
+    members = first, second, late_member = [new_member(name, tmp_path, QUICK_ELECTIONS) for name in "abc"]
     try:
         for member in members:
             member.set_flag("initial-cluster", ",".join(f"{peer.name}={peer.peer_url}" for peer in members))
@@ -53,23 +53,23 @@ def test_a_member_that_starts_late_waits_for_the_data_and_then_needs_no_quorum(t
         first.kill()
         second.kill()
 
-        late.start()
-        assert_serves_only_probes(late)
-        late.close()
-        late.start()  # it has a log now, but still no data
-        assert_serves_only_probes(late)
+        late_member.start()
+        assert_serves_only_probes(late_member)
+        late_member.close()
+        late_member.start()  # it has a log now, but still no data
+        assert_serves_only_probes(late_member)
 
         request = pb.RangeRequest(key=b"k", serializable=True)
-        waiting = late.calls.method("unary_unary", "KV/Range").future(request, timeout=30)
+        pending_read = late_member.calls.method("unary_unary", "KV/Range").future(request, timeout=30)
         second.start()
-        assert [kv.value for kv in waiting.result().kvs] == [b"v"]
+        assert [kv.value for kv in pending_read.result().kvs] == [b"v"]
 
-        wait_for(lambda: late.has_logged("ready to serve client requests"), "the member is ready")
+        wait_for(lambda: late_member.has_logged("ready to serve client requests"), "the member is ready")
         second.kill()
-        late.stop()
-        late.start()
-        wait_for(late.status, "the member has started")
-        assert [kv.value for kv in late.calls.range(b"k", serializable=True).kvs] == [b"v"]
+        late_member.stop()
+        late_member.start()
+        wait_for(late_member.status, "the member has started")
+        assert [kv.value for kv in late_member.calls.range(b"k", serializable=True).kvs] == [b"v"]
     finally:
         for member in members:
             member.close()

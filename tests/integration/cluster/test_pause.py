@@ -18,25 +18,27 @@ def test_paused_leader_returns_no_stale_read():
     input that the old leader sees when it resumes, before it learns that it has lost its leadership."""
     with running_cluster(size=3) as cluster, ThreadPoolExecutor(READS) as pool:
         for number in range(3):
-            paused = cluster.leader()
-            others = [member for member in cluster.members if member is not paused]
+            old_leader = cluster.leader()
+            others = [member for member in cluster.members if member is not old_leader]
             cluster.members[number].calls.put(b"k", b"old %d" % number)
-            assert paused.calls.range(b"k").kvs[0].value == b"old %d" % number  # also opens the connection
-            paused.pause()
+            assert (
+                old_leader.calls.range(b"k").kvs[0].value == b"old %d" % number
+            )  # also opens the connection
+            old_leader.pause()
             try:
                 wait_for(lambda: try_put(others, b"new %d" % number), "a new leader")  # noqa: B023
-                reads = [pool.submit(paused.calls.range, b"k", 20.0) for _ in range(READS)]
+                reads = [pool.submit(old_leader.calls.range, b"k", 20.0) for _ in range(READS)]
                 wait_for(
-                    lambda p=paused: unread_bytes(port_of(p.endpoint)) >= READS * READ_BYTES, "the reads"
+                    lambda p=old_leader: unread_bytes(port_of(p.endpoint)) >= READS * READ_BYTES, "the reads"
                 )
             finally:
-                paused.resume()
+                old_leader.resume()
             values = {read.result().kvs[0].value for read in reads if read.exception() is None}
             assert values <= {b"new %d" % number}, values
             errors = [read.exception() for read in reads if read.exception() is not None]
             assert all(isinstance(error, grpc.RpcError) for error in errors), errors
             cluster.wait_ready()
-            assert paused.calls.range(b"k").kvs[0].value == b"new %d" % number
+            assert old_leader.calls.range(b"k").kvs[0].value == b"new %d" % number
 
 
 def try_put(others, value):

@@ -42,10 +42,13 @@ def kvctl(endpoint, *lines):
 
 def test_instances_are_listed_and_filtered(endpoint):
     assert targets(endpoint) == (200, [])
-    many = [Instance("web2", f"i{number}", "127.0.0.1:2") for number in range(PAGE_KEYS + 100)]
+    web2_instances = [Instance("web2", f"i{number}", "127.0.0.1:2") for number in range(PAGE_KEYS + 100)]
     with Client(endpoint) as client:
-        for first in range(0, len(many), 100):
-            client.txn([], [Op.put(instance.key, encode(instance)) for instance in many[first : first + 100]])
+        for first in range(0, len(web2_instances), 100):
+            client.txn(
+                [],
+                [Op.put(instance.key, encode(instance)) for instance in web2_instances[first : first + 100]],
+            )
         client.put(WEB.key, encode(WEB))
         client.put(drain_key(WEB.key), b"{}")
         client.put(WEB.key + b"-invalid", b"not JSON")
@@ -53,8 +56,8 @@ def test_instances_are_listed_and_filtered(endpoint):
     labels |= {"__meta_kvstore_state": "draining", "__meta_kvstore_protocol": "http"}
     assert targets(endpoint, "?service=web") == (200, [{"targets": [WEB.address], "labels": labels}])
     for query in ("", "?service=web&service=web2&service=web"):
-        listed = [group["labels"]["instance"] for group in targets(endpoint, query)[1]]
-        assert sorted(listed) == sorted(instance.id for instance in (WEB, *many))
+        instance_ids = [group["labels"]["instance"] for group in targets(endpoint, query)[1]]
+        assert sorted(instance_ids) == sorted(instance.id for instance in (WEB, *web2_instances))
     assert [targets(endpoint, query)[0] for query in ("?service=a/b", "?service=", "?servce=web")] == [
         400
     ] * 3
@@ -100,12 +103,14 @@ async def test_prometheus_follows_the_start_and_exit_of_an_instance(endpoint, tm
     setup = ("user add root:r", "user grant-role root root", "auth enable")
     await asyncio.to_thread(kvctl, endpoint, *setup)
     expected = {"job": "services", "service": "web", "instance": "a", "zone": "z1", "tags": ",v2,"}
-    with running_prometheus(tmp_path, endpoint, basic_auth={"username": "root", "password": "r"}) as active:
+    with running_prometheus(
+        tmp_path, endpoint, basic_auth={"username": "root", "password": "r"}
+    ) as active_targets:
         async with environment("web", endpoint) as env:
             announcer = await env.announce("a", "--zone=z1", "--tag=v2", "--user=root:r")
-            await asyncio.to_thread(wait_for, lambda: active() == [expected], "the new target")
+            await asyncio.to_thread(wait_for, lambda: active_targets() == [expected], "the new target")
             await announcer.stop()
-            await asyncio.to_thread(wait_for, lambda: active() == [], "the removal of the target")
+            await asyncio.to_thread(wait_for, lambda: active_targets() == [], "the removal of the target")
 
 
 @pytest.mark.deep
@@ -114,13 +119,13 @@ def test_prometheus_behind_a_gateway_drops_an_instance_after_a_member_is_lost(tm
     with (
         running_cluster(size=3) as cluster,
         contextlib.closing(Gateway(tmp_path, *cluster.endpoints)) as gateway,
-        running_prometheus(tmp_path, gateway.endpoint) as active,
+        running_prometheus(tmp_path, gateway.endpoint) as active_targets,
     ):
         for member in cluster.members:
             cluster.leader().calls.put(WEB.key, encode(WEB))
-            wait_for(active, "the new target", 30.0)
+            wait_for(active_targets, "the new target", 30.0)
             member.kill()
             cluster.wait_ready()
             cluster.leader().calls.delete(WEB.key)
-            wait_for(lambda: active() == [], "the removal of the target", 30.0)
+            wait_for(lambda: active_targets() == [], "the removal of the target", 30.0)
             member.serve()

@@ -32,26 +32,26 @@ def test_members_agree_after_a_crash_and_a_snapshot():
             with pytest.raises(QuotaNotFound):
                 client.quota("q")
             first.calls.put_all((b"p/%d" % number, b"") for number in range(30))
-            with pytest.raises(QuotaExceeded) as refused:
+            with pytest.raises(QuotaExceeded) as rejection:
                 client.put("p/30", "")
-            assert refused.value.definite and refused.value.code is Status.RESOURCE_EXHAUSTED
+            assert rejection.value.definite and rejection.value.code is Status.RESOURCE_EXHAUSTED
         for count in (60, 8000):
             third.kill()
             first.calls.put_all((b"p/%d" % (number % 30), b"x" * (number % 7)) for number in range(count))
             third.serve()
             (quota,) = {quota_at(member) for member in cluster.members}
         wait_for(lambda: third.has_logged("installed a snapshot"), "a snapshot")
-        listed = first.calls.range(b"p/", range_end=b"p0").kvs
-        assert quota.used_keys == len(listed) == 30
-        assert quota.used_bytes == sum(len(kv.key) + len(kv.value) for kv in listed)
+        kvs = first.calls.range(b"p/", range_end=b"p0").kvs
+        assert quota.used_keys == len(kvs) == 30
+        assert quota.used_bytes == sum(len(kv.key) + len(kv.value) for kv in kvs)
 
 
 def test_request_limit_is_divided_among_members():
     with running_cluster(size=3) as cluster:
         member = cluster.members[1]
         quota_command = ["--endpoints", member.endpoint, "quota"]
-        limited = run_kvctl([*quota_command, "set", "p/", "--qps", "6"])
-        assert limited == (0, b"p/, bytes 0/-, keys 0/-, qps 6\n", b"")
+        result = run_kvctl([*quota_command, "set", "p/", "--qps", "6"])
+        assert result == (0, b"p/, bytes 0/-, keys 0/-, qps 6\n", b"")
 
         def try_read():
             """Sends one read. Returns the error message if the quota rejects it, and "" otherwise."""

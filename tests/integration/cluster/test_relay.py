@@ -1,4 +1,7 @@
-"""`kvstore grpc-proxy start` with real members: watches, reads and leases when a member or the relay fails."""
+"""`kvstore grpc-proxy start` with real members: watches, reads and leases when a member or the relay fails.
+
+The relay is the process that this command starts.
+A hint is an early notification about an instance, sent before its key is committed."""
 
 import asyncio
 import contextlib
@@ -24,23 +27,23 @@ LIMIT_S = 30.0
 async def hints(announcer, listeners):
     """Announces an instance once all listeners are connected, and yields the keys of the hints that they received."""
     received = []
-    listening = [
+    listener_tasks = [
         asyncio.create_task(receive_hints(client, b"s/", lambda hint: received.append(hint.key)))
         for client in listeners
     ]
     endpoint = announcer.caller.choice.pinned
     await announcer.caller.connect(endpoint, LIMIT_S)
-    announcing = announcer.caller.open_stream(endpoint, ANNOUNCE)
+    announce_stream = announcer.caller.open_stream(endpoint, ANNOUNCE)
     async with asyncio.timeout(LIMIT_S):
         while len(received) < len(listeners):
             received.clear()
-            await announcing.write(AnnounceRequest(announce=Announcement(key=b"s/a", lease_id=1)))
-            await announcing.read(LIMIT_S)
+            await announce_stream.write(AnnounceRequest(announce=Announcement(key=b"s/a", lease_id=1)))
+            await announce_stream.read(LIMIT_S)
             await asyncio.sleep(0.1)
     yield received
-    for task in listening:
+    for task in listener_tasks:
         task.cancel()
-    await announcing.close()
+    await announce_stream.close()
 
 
 @pytest.fixture
@@ -51,12 +54,12 @@ def cluster():
 
 async def test_watches_share_one_upstream_watch_and_survive_the_leader(cluster, tmp_path):
     relay = Relay(tmp_path, cluster.endpoints)
-    async with Client(relay.endpoint) as client, Client(cluster.endpoints) as direct:
+    async with Client(relay.endpoint) as client, Client(cluster.endpoints) as direct_client:
         watches = [client.watch("k", prefix=True) for _ in range(50)]
         for watch in watches:
             await watch.created()
-        await direct.put("before", "")
-        first = (await direct.put("k0", "0")).revision
+        await direct_client.put("before", "")
+        first = (await direct_client.put("k0", "0")).revision
         assert relay.metric("watchers") == 50
         assert relay.metric("watch_sources") == 1
 
@@ -67,9 +70,9 @@ async def test_watches_share_one_upstream_watch_and_survive_the_leader(cluster, 
         ) as survivors:
             for number in range(1, 30):
                 await survivors.put(f"k{number}", str(number))
-        late = client.watch("k", prefix=True, start_revision=first)
+        late_watch = client.watch("k", prefix=True, start_revision=first)
         expected = [str(number).encode() for number in range(30)]
-        for watch in (*watches, late):
+        for watch in (*watches, late_watch):
             values = []
             async with asyncio.timeout(20):
                 while len(values) < 30:
@@ -108,17 +111,17 @@ async def test_serializable_reads_continue_without_the_cluster(cluster, tmp_path
 async def test_leases_namespaces_and_the_list_of_relays(cluster, tmp_path):
     flags = ("--namespace=team/", "--resolver-prefix=relays", "--resolver-ttl=10")
     relays = [Relay(tmp_path, cluster.endpoints, *flags) for _ in range(2)]
-    async with Client(relays[0].endpoint) as client, Client(cluster.endpoints) as direct:
+    async with Client(relays[0].endpoint) as client, Client(cluster.endpoints) as direct_client:
         async with client.lease(2) as lease, client.watch("k") as watch:
             await watch.created()
             await client.put("k", "v", lease=lease.id)
-            assert (await direct.get("team/k")).kvs[0].lease == lease.id
+            assert (await direct_client.get("team/k")).kvs[0].lease == lease.id
             assert (await anext(watch)).events[0].kv.key == b"k"
             await asyncio.sleep(3)
             assert not lease.lost.is_set()
-        assert not (await direct.get("team/k")).kvs
+        assert not (await direct_client.get("team/k")).kvs
         async with hints(client, [client]) as received:
-            assert received[0] == b"s/a" and (await direct.get("team/s/a")).kvs
+            assert received[0] == b"s/a" and (await direct_client.get("team/s/a")).kvs
         urls = {url for member in await client.members() for url in member.client_urls}
         assert urls == {relay.endpoint for relay in relays}
     for relay in relays:
@@ -128,15 +131,15 @@ async def test_leases_namespaces_and_the_list_of_relays(cluster, tmp_path):
 async def test_watches_and_reads_survive_every_fault_of_their_relay(tmp_path):
     """The relay reaches the cluster through a gateway, which must skip an unreachable endpoint."""
     with running_cluster() as cluster:
-        link = Gateway(tmp_path, f"127.0.0.1:{free_ports(1)[0]}", f"http://{cluster.endpoints[0]}")
-        relay = Relay(tmp_path, [link.endpoint])
+        gateway = Gateway(tmp_path, f"127.0.0.1:{free_ports(1)[0]}", f"http://{cluster.endpoints[0]}")
+        relay = Relay(tmp_path, [gateway.endpoint])
         async with (
             Client(relay.endpoint, timeout_s=LIMIT_S) as client,
-            Client(cluster.endpoints, timeout_s=LIMIT_S) as direct,
+            Client(cluster.endpoints, timeout_s=LIMIT_S) as direct_client,
         ):
 
             async def write(*keys):
-                return [(await direct.put(key, "")).revision for key in keys][-1]
+                return [(await direct_client.put(key, "")).revision for key in keys][-1]
 
             async def read():
                 response = await client.get("k", prefix=True, serializable=True)
@@ -161,11 +164,11 @@ async def test_watches_and_reads_survive_every_fault_of_their_relay(tmp_path):
             assert await next_keys(1) == ["k1"]
             await until(is_cached)
 
-            link.kill()
+            gateway.kill()
             await write("k2", "k3")
             await until(reports_stale_reads)
             assert await read() == ["k1"]
-            link.start()
+            gateway.start()
             assert await next_keys(2) == ["k2", "k3"]
             assert await read() == ["k1", "k2", "k3"]
 
@@ -176,15 +179,15 @@ async def test_watches_and_reads_survive_every_fault_of_their_relay(tmp_path):
             assert await next_keys(2) == ["k4", "k5"]
             await until(is_cached)
 
-            link.kill()
-            await direct.compact(await write("k6", "k7"))
+            gateway.kill()
+            await direct_client.compact(await write("k6", "k7"))
             await write("k8")
-            link.start()
+            gateway.start()
             with pytest.raises(Compacted):
                 await next_keys(1)
             assert await read() == [f"k{number}" for number in range(1, 9)]
-        assert link.stop() == 0  # the gateway stops although the relay is still connected
-        assert "Traceback" not in link.log_tail()
+        assert gateway.stop() == 0  # the gateway stops although the relay is still connected
+        assert "Traceback" not in gateway.log_tail()
         relay.close()
 
 
@@ -193,8 +196,8 @@ async def test_clients_share_one_stream_of_hints(tmp_path):
         relay = Relay(tmp_path, cluster.endpoints)
         async with (
             Client(relay.endpoint) as client,
-            Client(cluster.endpoints) as direct,
-            hints(direct, [client] * 3) as received,
+            Client(cluster.endpoints) as direct_client,
+            hints(direct_client, [client] * 3) as received,
         ):
             assert received == [b"s/a"] * 3
             _, page = await asyncio.to_thread(fetch, f"http://{cluster.endpoints[0]}/metrics")

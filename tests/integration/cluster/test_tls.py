@@ -39,16 +39,16 @@ def test_cluster_with_peer_tls_survives_a_kill(authority):
         leader = cluster.leader()
         leader.calls.put(b"before", b"1")
         leader.kill()
-        rest = [member for member in cluster.members if member is not leader]
+        survivors = [member for member in cluster.members if member is not leader]
         for number in range(60):
-            rest[number % 2].calls.put(b"during", b"%d" % number)
+            survivors[number % 2].calls.put(b"during", b"%d" % number)
         leader.serve()
         cluster.wait_equal()
         assert leader.calls.range(b"during", serializable=True).kvs[0].value == b"59"
         assert len(cluster.hashes()) == 1
-        lines = rest[0].log_lines()
-        refused = [line for line in lines if line["msg"].startswith("rejected")]
-        assert not refused, "a member rejected a connection from a peer"
+        lines = survivors[0].log_lines()
+        rejections = [line for line in lines if line["msg"].startswith("rejected")]
+        assert not rejections, "a member rejected a connection from a peer"
         with socket.create_connection(("127.0.0.1", port_of(leader.peer_url))) as stranger:
             stranger.sendall(b"not a member" * 20)
             wait_for(
@@ -72,20 +72,25 @@ def test_members_switch_to_tls_one_by_one(authority):
             member.serve(f"--listen-peer-urls={url}", *flags)
             member.calls.put(b"moved", member.name.encode())
         [unused_port] = free_ports(1)
-        lost = cluster.members[2]
-        update_peer_url(cluster, lost, f"https://127.0.0.1:{unused_port}")
-        lost.stop()
-        lost.serve(f"--listen-peer-urls={lost.peer_url.replace('http:', 'https:')}", *flags)
+        misconfigured_member = cluster.members[2]
+        update_peer_url(cluster, misconfigured_member, f"https://127.0.0.1:{unused_port}")
+        misconfigured_member.stop()
+        misconfigured_member.serve(
+            f"--listen-peer-urls={misconfigured_member.peer_url.replace('http:', 'https:')}", *flags
+        )
         cluster.members[0].kill()  # a quorum requires both remaining members
-        lost.calls.put(b"moved", b"all")
+        misconfigured_member.calls.put(b"moved", b"all")
         assert cluster.members[1].calls.range(b"moved").kvs[0].value == b"all"
 
 
 def test_expiry_is_reported_and_follows_a_renewal_without_a_handshake(tmp_path):
-    long_lived, expiring = Authority(tmp_path, "lasting", days=90), Authority(tmp_path, "ending", days=10)
-    server, peer = long_lived.issue("server", cn="m1", expired=True), long_lived.issue("peer")
+    long_lived_ca, expiring_ca = (
+        Authority(tmp_path, "lasting", days=90),
+        Authority(tmp_path, "ending", days=10),
+    )
+    server, peer = long_lived_ca.issue("server", cn="m1", expired=True), long_lived_ca.issue("peer")
     bundle = tmp_path / "bundle.pem"
-    bundle.write_bytes(long_lived.cert.read_bytes() + expiring.cert.read_bytes())
+    bundle.write_bytes(long_lived_ca.cert.read_bytes() + expiring_ca.cert.read_bytes())
     flags = [*server.flags(), *peer.flags("peer-"), f"--peer-trusted-ca-file={bundle}"]
     with running_cluster(flags=flags, scheme="https", prepare=Member.add_tls_port) as cluster:
         (member,) = cluster.members
@@ -103,7 +108,7 @@ def test_expiry_is_reported_and_follows_a_renewal_without_a_handshake(tmp_path):
             ("error", "TLS certificate has expired", str(server.cert), "m1"),
             ("warn", "trusted CA certificate expires soon", str(bundle), "ending"),
         ]
-        bundle.write_bytes(long_lived.cert.read_bytes())
+        bundle.write_bytes(long_lived_ca.cert.read_bytes())
         server.cert.write_bytes(peer.cert.read_bytes())  # does not match the key, so it is not loaded
         wait_for(lambda: days_left("peer", "ca", bundle) == 90, "the new date of the CA")
         assert days_left("client", "certificate", server.cert) == -1
@@ -180,8 +185,8 @@ async def test_a_password_takes_precedence_over_a_certificate(authority):
             with pytest.raises(PermissionDenied):
                 await guest.delete("k")
             await root.put("k", "w")
-            seen = [(await anext(watch)).events[0].kv.value for _ in range(2)]
-        assert seen == [b"v", b"w"]
+            values = [(await anext(watch)).events[0].kv.value for _ in range(2)]
+        assert values == [b"v", b"w"]
 
 
 async def test_auto_tls():
@@ -190,12 +195,12 @@ async def test_auto_tls():
     with running_cluster(flags=flags, scheme="https", prepare=Member.add_tls_port) as cluster:
         (member,) = cluster.members
         tls_port = member.tls_port
-        pinned = Tls(str(member.data_dir / "fixtures" / "client" / "cert.pem"))
-        async with Client(f"https://localhost:{tls_port}", tls=pinned) as client:
+        pinned_tls = Tls(str(member.data_dir / "fixtures" / "client" / "cert.pem"))
+        async with Client(f"https://localhost:{tls_port}", tls=pinned_tls) as client:
             await client.put("k", "v")
-        trusted = client_context(pinned.ca_file)
+        tls_context = client_context(pinned_tls.ca_file)
         url = f"https://localhost:{metrics}/metrics"
-        page = await asyncio.to_thread(urllib.request.urlopen, url, timeout=10, context=trusted)
+        page = await asyncio.to_thread(urllib.request.urlopen, url, timeout=10, context=tls_context)
         assert b"etcd_server_has_leader 1" in page.read()
         serials = served_serial(tls_port), served_serial(port_of(member.peer_url))
         member.stop()

@@ -38,8 +38,8 @@ async def test_trace_has_every_stage_of_every_put(tmp_path):
     traced_puts = trace.combine(members)
     assert len(traced_puts) == PUTS
     for put in traced_puts:
-        stamps = [put[stage] for stage in trace.STAGES]
-        assert stamps == sorted(stamps)
+        timestamps = [put[stage] for stage in trace.STAGES]
+        assert timestamps == sorted(timestamps)
         assert put["synced"] > put["appended"]
     # The event of the last put may still be in flight when the watcher closes.
     assert sum("watched" in put for put in traced_puts) >= PUTS - 1

@@ -35,10 +35,10 @@ def test_member_stops_at_an_unknown_command_at_every_start():
         for _ in range(2):
             member.start()
             assert member.wait_exit() == 1
-            last = member.log_path.read_text().splitlines()[-1]
-            assert f"holds a command of kind {UNKNOWN_KIND}, which kvstore" in last, last
-            assert "Start this member with the version that the others run" in last, last
-            assert "traceback" not in last
+            last_line = member.log_path.read_text().splitlines()[-1]
+            assert f"holds a command of kind {UNKNOWN_KIND}, which kvstore" in last_line, last_line
+            assert "Start this member with the version that the others run" in last_line, last_line
+            assert "traceback" not in last_line
 
 
 def test_new_commands_are_allowed_when_the_last_member_is_upgraded():
@@ -51,9 +51,9 @@ def test_new_commands_are_allowed_when_the_last_member_is_upgraded():
             upgraded.program = KVSTORE
             upgraded.serve()
             assert author_of_put(upgraded) == "" or upgraded is cluster.members[-1]
-            older = [peer for peer in cluster.members if peer.program == OLDER]
-            if older:
-                expected = upgrade_first_message([ids[peer] for peer in older])
+            older_members = [peer for peer in cluster.members if peer.program == OLDER]
+            if older_members:
+                expected = upgrade_first_message([ids[peer] for peer in older_members])
                 wait_for(lambda: quota_set_error(upgraded) == expected, "the error")  # noqa: B023
         for member in cluster.members:
             wait_for(lambda: quota_set_error(member) == "", f"a quota by {member.name}")  # noqa: B023
@@ -74,8 +74,8 @@ def test_older_member_refuses_a_cluster_with_unknown_state():
         victim.program = OLDER
         victim.start()
         assert victim.wait_exit() == 1
-        last = victim.log_path.read_text().splitlines()[-1]
-        assert "the cluster holds data of feature version" in last, last
+        last_line = victim.log_path.read_text().splitlines()[-1]
+        assert "the cluster holds data of feature version" in last_line, last_line
         victim.program = KVSTORE
         victim.serve()
         cluster.wait_equal()
@@ -88,16 +88,16 @@ def test_older_member_does_not_run_alongside_a_read_only_one():
     with running_cluster(size=3) as cluster:
         up_to_date, lagging = [peer for peer in cluster.members if peer is not cluster.leader()]
         lagging.kill()
-        added = MemberAddRequest(peerURLs=["http://127.0.0.1:1"])
-        cluster.leader().calls("/kvstore.Cluster/MemberAddReadOnly", added, MemberAddResponse)
+        add_request = MemberAddRequest(peerURLs=["http://127.0.0.1:1"])
+        cluster.leader().calls("/kvstore.Cluster/MemberAddReadOnly", add_request, MemberAddResponse)
         cluster.wait_equal()
         up_to_date.stop()
         for member in (up_to_date, lagging):
             member.program = OLDER
             member.start()
             assert member.wait_exit() == 1
-            last = member.log_path.read_text().splitlines()[-1]
-            assert "of feature version 3, which kvstore" in last, last
+            last_line = member.log_path.read_text().splitlines()[-1]
+            assert "of feature version 3, which kvstore" in last_line, last_line
 
 
 def author_of_put(member):
@@ -118,8 +118,8 @@ def quota_set_error(member):
 
 
 def upgrade_first_message(member_ids):
-    older = ", ".join(f"{member_id:x}" for member_id in sorted(member_ids))
-    return f"kvstore: upgrade all members first: {older} runs a version that does not know this"
+    older_ids = ", ".join(f"{member_id:x}" for member_id in sorted(member_ids))
+    return f"kvstore: upgrade all members first: {older_ids} runs a version that does not know this"
 
 
 def append_entry(data_dir, data):

@@ -36,9 +36,9 @@ def main(directory):
         calls.put_all(sample_shop.routes())
         report_routes(cluster.members[0])
         add_users(cluster.members[0])
-        earlier = json.dumps({"text": "Winter sale", "until": None}).encode()
+        previous_banner = json.dumps({"text": "Winter sale", "until": None}).encode()
         # This put comes after the other setup, because by then the cluster records the author of each change.
-        calls.put(b"/shop/config/storefront/banner", earlier)
+        calls.put(b"/shop/config/storefront/banner", previous_banner)
         calls.put_all(sample_shop.settings())
         with chromium() as browser:
             browser.open(f"http://{cluster.endpoints[0]}/console")
@@ -46,7 +46,7 @@ def main(directory):
 
 
 def report_routes(member):
-    """Reports ready-to-routed times for the 60 newest instances, as three proxies would."""
+    """Reports for the 60 newest instances how long it took from ready to the first routing, as three proxies would."""
     random = Random(3)
     response = member.calls.range(ROOT.encode(), range_end=b"/kvstore/services0")
     instances = [
@@ -55,7 +55,7 @@ def report_routes(member):
         if drained_key(kv.key) is None and sharing_service(kv.key) is None
     ]
     for _ in range(3):
-        routed = [
+        routed_instances = [
             {
                 "key": base64.b64encode(instance.key).decode(),
                 "since_ms": instance.since_ms,
@@ -63,7 +63,7 @@ def report_routes(member):
             }
             for instance in sorted(instances, key=lambda instance: instance.since_ms)[-60:]
         ]
-        report = json.dumps({"router": "proxy", "instances": routed}).encode()
+        report = json.dumps({"router": "proxy", "instances": routed_instances}).encode()
         assert fetch(f"http://{member.endpoint}/v3/overview/routed", report)[0] == 200
 
 
@@ -76,8 +76,8 @@ def add_users(member):
     for user, roles in sample_shop.USERS.items():
         commands.append(["user", "add", f"{user}:made up"])
         commands += [["user", "grant-role", user, role] for role in roles]
-    for expected_text in commands:
-        assert run_kvctl([f"--endpoints={member.endpoint}", *expected_text])[0] == 0, expected_text
+    for command in commands:
+        assert run_kvctl([f"--endpoints={member.endpoint}", *command])[0] == 0, command
 
 
 def take_all(browser, directory):

@@ -19,7 +19,7 @@ from tools.launcher.ports import free_ports, port_of
 from tools.launcher.programs import KVCTL, require_program
 from tools.launcher.waiting import wait_for
 
-HOSTILE = "<img src=x onerror=document.title='owned'>"
+HTML_INJECTION = "<img src=x onerror=document.title='owned'>"
 FOREIGN_PAGE = """<!doctype html><title>foreign</title><script>
 async function attempts(target) {
   const put = JSON.stringify({key: btoa("stolen"), value: btoa("1")});
@@ -57,12 +57,14 @@ def kvctl(endpoint, *words):
 def test_console_shows_services_and_members_while_the_leader_dies():
     with running_cluster(size=3) as cluster, chromium() as browser:
         key = announce(cluster, "web", "10.0.0.5:8080")
-        cluster.members[0].calls.put(b"/kvstore/services/web/" + HOSTILE.encode(), HOSTILE.encode())
+        cluster.members[0].calls.put(
+            b"/kvstore/services/web/" + HTML_INJECTION.encode(), HTML_INJECTION.encode()
+        )
         leader = cluster.leader()
         others = [member for member in cluster.members if member is not leader]
         browser.open(f"http://{leader.endpoint}/")  # the member redirects browsers to the console
         browser.see("1 of 2 instances ready in 1 service")
-        browser.see(HOSTILE)
+        browser.see(HTML_INJECTION)
 
         announce(cluster, "cart", "10.0.0.6:8080")
         browser.see("2 of 3 instances ready in 2 services")
@@ -214,9 +216,9 @@ def test_console_switches_from_a_hanging_member():
 @pytest.mark.timeout(180)
 def test_pages_of_other_sites_cannot_write(tmp_path):
     """A page can write neither across origins nor through a host name that resolves to the member (DNS rebinding)."""
-    rebound = "--host-resolver-rules=MAP evil.example 127.0.0.1"
+    rebinding_flag = "--host-resolver-rules=MAP evil.example 127.0.0.1"
     (tmp_path / "index.html").write_text(FOREIGN_PAGE)
-    with running_cluster() as cluster, serving(tmp_path) as site, chromium([rebound]) as browser:
+    with running_cluster() as cluster, serving(tmp_path) as site, chromium([rebinding_flag]) as browser:
         member = cluster.members[0]
         browser.open(site)
         assert browser.run("return attempts(arguments[0])", member.endpoint) == ["sent", "refused", "refused"]

@@ -10,7 +10,7 @@ from tests.support.programs import run_kvctl
 from tools.launcher.cluster import running_cluster
 from tools.launcher.waiting import wait_for
 
-HOSTILE = b"/odd/<img src=x onerror=document.title='run'>"
+HTML_INJECTION = b"/odd/<img src=x onerror=document.title='run'>"
 ENTER, DOWN, RIGHT = "\ue007", "\ue015", "\ue014"
 
 
@@ -56,7 +56,7 @@ TREE_NODE_BY_NAME = (
 )
 
 
-def in_tree(browser, name, *, click=False):
+def wait_for_tree_node(browser, name, *, click=False):
     """Waits until the key tree shows a node with this name, and optionally clicks it."""
     browser.until(f"Boolean({TREE_NODE_BY_NAME})", name)
     if click:
@@ -89,23 +89,23 @@ def fill_in_login(browser, name, password):
 def test_key_tree_loads_only_visible_keys(browser, calls):
     calls.put_all((b"/many/%02d/%04d" % (at // 1000, at % 1000), b"x") for at in range(10_000))
     browser.run("location.reload()")
-    in_tree(browser, "/many/")
+    wait_for_tree_node(browser, "/many/")
     browser.see("10,0")
     ranges = "performance.getEntriesByType('resource').filter(each => each.name.endsWith('/v3/kv/range'))"
     assert browser.run(f"return {ranges}.reduce((sum, each) => sum + each.transferSize, 0)") < 100_000
-    in_tree(browser, "/many/", click=True)
-    in_tree(browser, "09/", click=True)
-    in_tree(browser, "0000")
-    to_the_end = "const tree = document.querySelector('.tree'); tree.scrollTop = tree.scrollHeight"
+    wait_for_tree_node(browser, "/many/", click=True)
+    wait_for_tree_node(browser, "09/", click=True)
+    wait_for_tree_node(browser, "0000")
+    scroll_to_end = "const tree = document.querySelector('.tree'); tree.scrollTop = tree.scrollHeight"
     wait_for(  # scrolling loads more keys
-        lambda: browser.run(f"{to_the_end}; return Boolean({TREE_NODE_BY_NAME})", "0999"), "the last key"
+        lambda: browser.run(f"{scroll_to_end}; return Boolean({TREE_NODE_BY_NAME})", "0999"), "the last key"
     )
     assert browser.run("return document.querySelectorAll('.tree-row').length") < 100
     browser.fill("Search by prefix", "/many/07/012")
     browser.see("10 keys found")
-    in_tree(browser, "/many/07/0129")
+    wait_for_tree_node(browser, "/many/07/0129")
     browser.fill("Search by prefix", "")
-    in_tree(browser, "09/")
+    wait_for_tree_node(browser, "09/")
     calls.delete(b"/many/", b"/many0")  # too many changes for the page to apply individually
     browser.until(f"!{TREE_NODE_BY_NAME}", "/many/")
     browser.see("Live")
@@ -113,10 +113,10 @@ def test_key_tree_loads_only_visible_keys(browser, calls):
 
 def test_key_tree_follows_other_clients(browser, calls):
     calls.put(b"/live/first", b"1")
-    in_tree(browser, "/live/", click=True)
-    in_tree(browser, "first")
+    wait_for_tree_node(browser, "/live/", click=True)
+    wait_for_tree_node(browser, "first")
     calls.put(b"/live/second/deep", b"2")
-    in_tree(browser, "second/")
+    wait_for_tree_node(browser, "second/")
     browser.see("/live/second/deep")  # appears in the list of changes
     calls.delete(b"/live/", b"/live0")
     browser.until("![...document.querySelectorAll('.tree-name')].some(each => each.textContent === '/live/')")
@@ -141,8 +141,8 @@ def test_concurrent_edit_shows_both_values(browser, calls):
     browser.fill("value", "mine")
     browser.click("Save")
     browser.see("Another client has changed this key")
-    shown = browser.run("return document.querySelector('.conflict').innerText")
-    assert all(value in shown for value in ("one", "theirs", "mine"))
+    conflict_text = browser.run("return document.querySelector('.conflict').innerText")
+    assert all(value in conflict_text for value in ("one", "theirs", "mine"))
     assert calls.range(b"/edit/me").kvs[0].value == b"theirs"
     browser.click("Save")
     browser.see("Saved")
@@ -187,8 +187,8 @@ def test_history_includes_deletes_since_the_compaction(browser, calls):
     assert "127.0.0.1 · Put" in browser.run(f"return {author}")
     browser.run("document.querySelectorAll('.version details')[1].open = true")
     browser.until("document.querySelector('.diff')?.innerText.includes('second')")
-    marks = "[...document.querySelectorAll('.diff-line')].map(each => each.dataset.mark).join('')"
-    assert browser.run(f"return {marks}") == "-++"
+    diff_signs = "[...document.querySelectorAll('.diff-line')].map(each => each.dataset.mark).join('')"
+    assert browser.run(f"return {diff_signs}") == "-++"
     browser.click("Restore this value")
     browser.click("Save")
     browser.see("Saved")
@@ -206,11 +206,13 @@ def test_remaining_ttl_counts_down(browser, calls):
 
 
 def test_html_in_names_and_values_is_escaped(browser, calls):
-    calls.put(HOSTILE, HOSTILE)
-    in_tree(browser, "/odd/")
-    browser.see(HOSTILE.decode())  # appears in the list of changes
-    open_key(browser, HOSTILE.decode())
-    browser.until("document.querySelector('.key-value pre').textContent === arguments[0]", HOSTILE.decode())
+    calls.put(HTML_INJECTION, HTML_INJECTION)
+    wait_for_tree_node(browser, "/odd/")
+    browser.see(HTML_INJECTION.decode())  # appears in the list of changes
+    open_key(browser, HTML_INJECTION.decode())
+    browser.until(
+        "document.querySelector('.key-value pre').textContent === arguments[0]", HTML_INJECTION.decode()
+    )
     assert browser.run("return [document.title, document.querySelectorAll('main img').length]") == [
         "Keys · kvstore",
         0,
@@ -219,10 +221,10 @@ def test_html_in_names_and_values_is_escaped(browser, calls):
 
 def test_key_tree_works_with_the_keyboard(browser, calls):
     calls.put(b" first/key", b"found")
-    in_tree(browser, " first/")
+    wait_for_tree_node(browser, " first/")
     browser.run("document.querySelector('.tree').focus()")
     browser.press(RIGHT)
-    in_tree(browser, "key")
+    wait_for_tree_node(browser, "key")
     browser.press(DOWN)
     browser.press(ENTER)
     browser.see("found")
@@ -316,7 +318,7 @@ def test_authentication_is_turned_on_and_off(browser, calls):
     browser.see("You are <b>ann</b>")
     browser.run("location.hash = '#/keys'")
     browser.see("1 key")
-    in_tree(browser, "/shop/price")
+    wait_for_tree_node(browser, "/shop/price")
     assert "secret" not in browser.run("return document.body.innerText")
 
     browser.run("document.querySelector('[title=\"Log out\"]').click()")

@@ -27,14 +27,14 @@ HOSTS = (
     "10.0.0.256",
     "1.2.3.4.5",
 )
-INVALID = (
+INVALID_FIELDS = (
     {"not_after": "soon"},
     {"error": 1},
     {"chain": 1},
     {"updated": "2026-01-01T00:00:00"},
     {"outages": -1},
 )
-STATUSES = """
+STATUSES_SCRIPT = """
 const [cases, hosts] = arguments;
 return import("/console/certificates.js").then(({ Certificates }) => cases.map(({ events, now }) => {
   const certificates = new Certificates();
@@ -61,7 +61,7 @@ def random_event(generator):
     else:
         record = Certificate(chain=pick(("", "c", "c")), not_after_ms=times[0], obtained_ms=times[1])
     value = encode(record).decode()
-    invalid = json.dumps(json.loads(value) | pick(INVALID))
+    invalid = json.dumps(json.loads(value) | pick(INVALID_FIELDS))
     return ROOT + key, pick((*[value] * 5, invalid, pick(("{", "[]", "null", '{"chain":"c"}')), None))
 
 
@@ -93,7 +93,7 @@ def test_the_console_follows_the_same_rules_as_kvctl():
     ]
     with running_cluster() as cluster, chromium() as browser:
         browser.open(f"http://{cluster.members[0].endpoint}/console")
-        results = browser.run(STATUSES, cases, HOSTS)
+        results = browser.run(STATUSES_SCRIPT, cases, HOSTS)
     for case, result in zip(cases, results, strict=True):
         assert result == expected_statuses(**case), case
 

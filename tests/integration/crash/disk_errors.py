@@ -1,8 +1,8 @@
 """Makes each write and each sync of a real member fail, one at a time, and checks how the member reacts.
 
 A member starts on an empty directory, serves puts, and compacts. When a system call that changes its files fails, the
-member must exit with an error that names the file and says what to do. It is then restarted on a working disk, and
-must have every put that it acknowledged.
+member must exit with an error that names the file and says what to do. The member is then restarted on a working disk,
+and must have every put that it acknowledged.
 
   python -m tests.integration.crash.disk_errors                       (all calls; takes minutes)
   python -m tests.integration.crash.disk_errors --kind sync --every 5
@@ -25,7 +25,11 @@ from tests.support.forked import preload, start_forked
 from tests.support.programs import argument_parser
 from tools.launcher.cluster import new_member
 
-KINDS = {"full": "No space left on device", "write": "Input/output error", "sync": "Input/output error"}
+ERROR_MESSAGES = {
+    "full": "No space left on device",
+    "write": "Input/output error",
+    "sync": "Input/output error",
+}
 """Maps each kind of fault in failing_disk.c to the operating system's error message."""
 PUTS = 12
 START_LIMIT_S, STOP_LIMIT_S = 60.0, 5.0
@@ -36,8 +40,8 @@ class Trials:
 
     def __init__(self, member, folder):
         self._member = member
-        self._count = folder / "count"
-        self._acknowledged = self._calls_served = self._fail_at = 0
+        self._count_file = folder / "count"
+        self._acknowledged = self._syscalls_after_puts = self._fail_at = 0
 
     def run(self, kind, fail_at):
         """Runs one trial in which system call number `fail_at` fails (0 for no failure).
@@ -46,25 +50,25 @@ class Trials:
         the member's output."""
         data = self._member.data_dir
         shutil.rmtree(data, ignore_errors=True)
-        self._count.write_bytes(bytes(8))
-        self._acknowledged, self._calls_served, self._fail_at = 0, 0, fail_at
+        self._count_file.write_bytes(bytes(8))
+        self._acknowledged, self._syscalls_after_puts, self._fail_at = 0, 0, fail_at
         status, output, _ = self._run_member(
             self._write,
-            FAIL_COUNT=str(self._count),
+            FAIL_COUNT=str(self._count_file),
             FAIL_FOLDER=str(data),
             FAIL_KIND=kind,
             FAIL_AT=str(fail_at),
         )
-        calls, acknowledged, problem = self._calls(), self._acknowledged, ""
+        calls, acknowledged, problem = self._syscall_count(), self._acknowledged, ""
         if not fail_at or calls < fail_at:
             return calls, "" if acknowledged == PUTS and status is None else "failure without a fault", output
         if status is not None:
             problem = self._check_exit(status, output, kind)
-        elif self._calls_served >= fail_at:
+        elif self._syscalls_after_puts >= fail_at:
             problem = "the member kept running"  # acknowledged writes could be lost in a power failure
-        status, restart_output, recovered = self._run_member(self._read)
-        if status is not None or recovered is None or recovered < acknowledged:
-            return calls, f"{recovered} of {acknowledged} puts survived the restart", restart_output
+        status, restart_output, recovered_puts = self._run_member(self._read)
+        if status is not None or recovered_puts is None or recovered_puts < acknowledged:
+            return calls, f"{recovered_puts} of {acknowledged} puts survived the restart", restart_output
         return calls, problem, output
 
     def _run_member(self, work, **environment):
@@ -88,7 +92,7 @@ class Trials:
             return "the member did not exit with status 1"
         if "Traceback" in output or "internal error" in output:
             return "the member logged a traceback"
-        if KINDS[kind] not in fatal_line:
+        if ERROR_MESSAGES[kind] not in fatal_line:
             return "the fatal log line lacks the operating system's error"
         if str(self._member.data_dir) not in fatal_line:
             return "the fatal log line does not name the file"
@@ -103,15 +107,15 @@ class Trials:
                 self._acknowledged += 1
                 if number == PUTS // 2:
                     calls.compact(3)  # also writes the changes to the database
-            self._calls_served = self._calls()
+            self._syscalls_after_puts = self._syscall_count()
             end = time.monotonic() + STOP_LIMIT_S
-            while self._calls_served >= self._fail_at > 0 and time.monotonic() < end:
+            while self._syscalls_after_puts >= self._fail_at > 0 and time.monotonic() < end:
                 calls.put(b"more", b"")  # keeps writing until the member exits
         return self._acknowledged
 
-    def _calls(self):
+    def _syscall_count(self):
         """Returns the number of system calls so far that could have failed."""
-        return int.from_bytes(self._count.read_bytes(), sys.byteorder)
+        return int.from_bytes(self._count_file.read_bytes(), sys.byteorder)
 
     def _read(self, calls):
         """Returns the number of consecutive puts, starting with the first, that the member has."""
@@ -132,7 +136,7 @@ def build(folder):
 
 def search(kinds, first, every, verbose):
     """Returns the number of injected failures and the number of violations."""
-    tried = violations = 0
+    failure_count = violations = 0
     with tempfile.TemporaryDirectory(prefix="kvstore-disk-") as name:
         folder = Path(name)
         member = new_member("default", folder)
@@ -144,22 +148,22 @@ def search(kinds, first, every, verbose):
         for kind in kinds:
             number = first
             while True:
-                calls, problem, output = trials.run(kind, number)
-                if calls < number:
-                    print(f"{kind}: {calls} calls", flush=True)
+                syscall_count, problem, output = trials.run(kind, number)
+                if syscall_count < number:
+                    print(f"{kind}: {syscall_count} calls", flush=True)
                     break
-                tried += 1
+                failure_count += 1
                 violations += bool(problem)
                 if problem or verbose:
-                    last = output.strip().rpartition("\n")[2][:900]
-                    print(f"{kind} {number}: {problem or 'right'}\n  {last}", flush=True)
+                    last_line = output.strip().rpartition("\n")[2][:900]
+                    print(f"{kind} {number}: {problem or 'right'}\n  {last_line}", flush=True)
                 number += every
-    return tried, violations
+    return failure_count, violations
 
 
 def main():
     parser = argument_parser(__doc__)
-    parser.add_argument("--kind", nargs="+", choices=list(KINDS), default=list(KINDS))
+    parser.add_argument("--kind", nargs="+", choices=list(ERROR_MESSAGES), default=list(ERROR_MESSAGES))
     parser.add_argument("--first", type=int, default=1, metavar="N", help="the first call that fails")
     parser.add_argument(
         "--every", type=int, default=1, metavar="N", help="only every Nth call (default: each)"
@@ -167,8 +171,8 @@ def main():
     parser.add_argument("--verbose", action="store_true", help="also print successful trials")
     options = parser.parse_args()
     started = time.monotonic()
-    tried, violations = search(options.kind, options.first, options.every, options.verbose)
-    print(f"{tried} calls failed, {violations} violations in {time.monotonic() - started:.0f} s")
+    failure_count, violations = search(options.kind, options.first, options.every, options.verbose)
+    print(f"{failure_count} calls failed, {violations} violations in {time.monotonic() - started:.0f} s")
     return 1 if violations else 0
 
 

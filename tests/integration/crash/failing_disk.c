@@ -1,13 +1,12 @@
-/* Makes a disk fail, for one program and the programs it starts. Loaded with LD_PRELOAD, it stands in front of the C
-   library's functions that change files below FAIL_FOLDER, counts them, and lets one of them fail:
+/* Injects disk errors into a program and its child processes. Loaded with LD_PRELOAD, this library wraps the C
+   library's functions that change files below FAIL_FOLDER, counts the calls, and makes call number FAIL_AT fail:
 
-     FAIL_KIND=full    from call FAIL_AT on, everything that needs space fails with ENOSPC; if that call is a write,
-                       half of it is written first, as Linux does
-     FAIL_KIND=write   write FAIL_AT fails with EIO, and nothing of it is written
-     FAIL_KIND=sync    sync FAIL_AT fails with EIO, and what it should have synced is not: as Linux does, the next
-                       one succeeds
+     FAIL_KIND=full    From call FAIL_AT on, every call that needs space fails with ENOSPC. If call FAIL_AT is a write,
+                       it writes half of its data instead, like a short write on Linux.
+     FAIL_KIND=write   Write number FAIL_AT fails with EIO and writes nothing.
+     FAIL_KIND=sync    Sync number FAIL_AT fails with EIO and syncs nothing. As on Linux, the next sync succeeds.
 
-   FAIL_COUNT names a file of 8 bytes with the count, which all the processes share. */
+   FAIL_COUNT names an 8-byte file that holds the call count, which all processes share. */
 
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -29,7 +28,7 @@ static const char *folder;
 static unsigned long *count;
 static unsigned long fail_at;
 static int kind;
-static __thread int first;  /* the last failure of this thread was call FAIL_AT */
+static __thread int first;  /* whether this thread's last failure was call FAIL_AT itself */
 
 #define REAL(name) ((__typeof__(&name))dlsym(RTLD_NEXT, #name))
 
@@ -49,7 +48,7 @@ static int ready(void) {
     return 1;
 }
 
-/* Whether this call, of one or more kinds, fails. errno is set. */
+/* Returns whether this call must fail, and sets errno if so. `kinds` is the mask of faults that apply to the call. */
 static int fails_at(const char *path, int kinds) {
     if (!ready() || !(kinds & kind) || strncmp(path, folder, strlen(folder))) return 0;
     unsigned long number = __sync_add_and_fetch(count, 1);
@@ -74,7 +73,7 @@ static int writes(int fd, int flags) {
     return FULL | WRITE | (flags & RWF_DSYNC || fcntl(fd, F_GETFL) & O_DSYNC ? SYNC : 0);
 }
 
-/* Begins a function that writes. half: the call that writes only half of the first part. */
+/* The first statement of each write wrapper. `half` is the call that writes only half of the first buffer. */
 #define MAY_FAIL(flags, half) \
     if (fails(fd, writes(fd, flags))) return kind == FULL && first ? half : -1
 #define HALF(part) (&(struct iovec){(part)->iov_base, (part)->iov_len / 2})

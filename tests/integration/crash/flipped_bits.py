@@ -1,12 +1,13 @@
-"""Flips bits in the files of real members, one at a time, while the others serve.
+"""Flips bits in the files of real members, one at a time, while the other members serve clients.
 
 There are three kinds of flips:
 - database: in the database of a stopped member.
 - log: in the write-ahead log of a stopped member. Half of these flips hit a field of the log format.
 - snapshot: in the copy of the database that a member fetches from another member.
 
-Every response must be correct, and the member must recover all data automatically. If its log is corrupt, it may
-instead exit with the advice to replace it, and the script does so. A single member has its log restored instead.
+Every response must be correct, and the member must recover all data automatically. A member whose log is
+corrupt may instead exit with the advice to replace the member, and the script follows that advice. In a cluster of one
+member, the script undoes the flip instead.
 
   python -m tests.integration.crash.flipped_bits 1000 --clusters 4
   python -m tests.integration.crash.flipped_bits 100 --members 1 --kinds log
@@ -58,8 +59,11 @@ def fields_of_log(log):
         frames.append(at)
         at += frame_size(HEADER.unpack(head)[1])
     for start in {frames[0], frames[len(frames) // 2], frames[-1]} if frames else ():
-        parts = {"magic": 1, "length": 7, "number": 15, "chain": 17, "CRC": 21}
-        offsets |= {f"{part} of the frame at {start}": start + offset for part, offset in parts.items()}
+        # The chain field holds a checksum that links the frame to the previous frame.
+        field_offsets = {"magic": 1, "length": 7, "number": 15, "chain": 17, "CRC": 21}
+        offsets |= {
+            f"{part} of the frame at {start}": start + offset for part, offset in field_offsets.items()
+        }
         length, record = HEADER.unpack_from(log, start)[1], start + HEADER.size
         while record + 5 <= min(start + HEADER.size + length, len(log)):
             size = int.from_bytes(log[record + 1 : record + 5], "big")
@@ -77,13 +81,13 @@ def fields_of_log(log):
     return {name: offset for name, offset in offsets.items() if offset < len(log)}
 
 
-class Search:
+class FlipSearch:
     """Flips bits in the members of one cluster, and counts the outcomes."""
 
-    def __init__(self, cluster, flip_next, random):
-        """`flip_next` is the trigger file that flipped_copies.py reads from $FLIP."""
+    def __init__(self, cluster, trigger_file, random):
+        """`trigger_file` is the trigger file that flipped_copies.py reads from $FLIP."""
         self._cluster = cluster
-        self._flip_next = flip_next
+        self._trigger_file = trigger_file
         self._random = random
         self.outcomes = Counter()
         self.longest_s = 0.0
@@ -94,7 +98,7 @@ class Search:
         """Flips one bit of the given kind in a random member, restarts that member, and records the outcome."""
         victim, *others = self._random.sample(self._cluster.members, len(self._cluster.members))
         other = others[0] if others else victim
-        last = b"%d" % number
+        last_value = b"%d" % number
         for member in self._cluster.members:
             if not member.is_running:  # a corrupt copy can make LMDB read beyond the end of the file
                 assert member.process.poll() == -signal.SIGBUS, f"{member.name} ended: {member.log_tail()}"
@@ -104,15 +108,15 @@ class Search:
             lambda: all(member.is_voter() for member in self._cluster.members),
             "the last replacement to become a voter",
         )
-        wait_for(lambda: _put(other, last), "a leader")
+        wait_for(lambda: _put(other, last_value), "a leader")
         # A single member is never killed, because it cannot tell a write torn by the kill from a flip in its last
         # entries.
         shut_down = self._random.choice([victim.kill, victim.stop]) if others else victim.stop
         shut_down()
         log_size = victim.log_path.stat().st_size
-        undo = getattr(self, f"_flip_{kind}")(victim)
+        restore_segment = getattr(self, f"_flip_{kind}")(victim)
         started = time.monotonic()
-        outcome = self._start(victim, last)
+        outcome = self._start(victim, last_value)
         output = victim.log_path.read_text()[log_size:]
         repairs = output.count("replaced the damaged") + output.count("rebuilt from the log")
         if (
@@ -121,13 +125,13 @@ class Search:
             and any(all(map(output.__contains__, texts)) for texts in CORRUPT_LOG_MESSAGES)
         ):
             if other is victim:
-                undo()
+                restore_segment()
             else:
-                self._replace(victim, other, last)
-            outcome = self._start(victim, last) + ", replaced"
+                self._replace(victim, other, last_value)
+            outcome = self._start(victim, last_value) + ", replaced"
         elif repairs > (kind == "snapshot"):  # fetching the snapshot counts as one repair
             outcome += ", mended"
-        if self._flip_next.exists():
+        if self._trigger_file.exists():
             outcome = "no snapshot"
         self.outcomes[f"{kind}: {outcome}"] += 1
         if outcome.startswith("right"):
@@ -135,8 +139,8 @@ class Search:
         else:
             print(f"{kind} {number}, after {shut_down.__name__}(): {outcome}\n{output[-2000:]}", flush=True)
             victim.close()  # replace the member, so that the search can continue
-            self._replace(victim, other, last)
-            assert self._start(victim, last) == "right", "the replacement did not receive all data"
+            self._replace(victim, other, last_value)
+            assert self._start(victim, last_value) == "right", "the replacement did not receive all data"
 
     def _flip_database(self, victim):
         (database,) = victim.data_dir.rglob("state.mdb")
@@ -157,20 +161,20 @@ class Search:
         """Makes the victim fetch a copy of another member's database, and has a bit flipped in that copy."""
         (database,) = victim.data_dir.rglob("state.mdb")
         mark(str(database), DIFFERENT)
-        self._flip_next.touch()
+        self._trigger_file.touch()
 
-    def _replace(self, victim, other, last):
+    def _replace(self, victim, other, last_value):
         """Replaces the victim with a new member that has the same address and an empty data directory."""
-        wait_for(lambda: _put(other, last), "a leader")
-        listed = other.calls("Cluster/MemberList", pb.MemberListRequest()).members
-        (member_id,) = [member.ID for member in listed if victim.peer_url in member.peerURLs]
+        wait_for(lambda: _put(other, last_value), "a leader")
+        members = other.calls("Cluster/MemberList", pb.MemberListRequest()).members
+        (member_id,) = [member.ID for member in members if victim.peer_url in member.peerURLs]
         other.calls("Cluster/MemberRemove", pb.MemberRemoveRequest(ID=member_id))
         other.calls("Cluster/MemberAdd", pb.MemberAddRequest(peerURLs=[victim.peer_url]))
         shutil.rmtree(victim.data_dir)
         if "existing" not in victim.command:
             victim.join(victim.flag("initial-cluster"))
 
-    def _start(self, victim, last):
+    def _start(self, victim, last_value):
         """Starts the victim and checks its data. Returns "right", "wrong", "ended" (it exited) or "late" (timeout)."""
         victim.start()
         deadline = time.monotonic() + LIMIT_S
@@ -178,21 +182,25 @@ class Search:
             if not victim.is_running:
                 return "ended"
             try:
-                local = _read(victim, serializable=True)
-                newest = victim.calls.range(b"last", timeout_s=1.0).kvs
-                linearizable = _read(victim)
+                local_values = _read(victim, serializable=True)
+                last_kvs = victim.calls.range(b"last", timeout_s=1.0).kvs
+                linearizable_values = _read(victim)
             except grpc.RpcError:
                 time.sleep(POLL_INTERVAL_S)
                 continue
-            is_right = local.items() <= VALUES.items() and linearizable == VALUES and newest[0].value == last
+            is_right = (
+                local_values.items() <= VALUES.items()
+                and linearizable_values == VALUES
+                and last_kvs[0].value == last_value
+            )
             return "right" if is_right else "wrong"
         return "late"
 
 
-def _put(member, last):
+def _put(member, last_value):
     """Writes `last` to the key "last". Returns the response, or None if the put failed."""
     try:
-        return member.calls.put(b"last", last)
+        return member.calls.put(b"last", last_value)
     except grpc.RpcError:  # no leader has been elected since the previous one was killed
         return None
 
@@ -207,10 +215,12 @@ def search(jobs, size, seed):
 
     Returns the counts of the outcomes, and the longest recovery time in seconds."""
     with tempfile.TemporaryDirectory(prefix="kvstore-flip-") as name:
-        flip_next = Path(name, "flip")
-        prepare = partial(start_forked, program="tests.integration.crash.flipped_copies", FLIP=str(flip_next))
+        trigger_file = Path(name, "flip")
+        prepare = partial(
+            start_forked, program="tests.integration.crash.flipped_copies", FLIP=str(trigger_file)
+        )
         with running_cluster(size=size, prepare=prepare, flags=QUICK_ELECTIONS) as cluster:
-            runner = Search(cluster, flip_next, Random(seed))
+            runner = FlipSearch(cluster, trigger_file, Random(seed))
             while job := jobs.pop():
                 runner.run(*job)
                 if not len(jobs) % 100:

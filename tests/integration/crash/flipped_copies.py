@@ -14,11 +14,11 @@ from kvstore.member.state.storage import snapshot
 
 
 def flip(path, offset, bit):
-    with path.open("r+b") as damaged:
-        damaged.seek(offset)
-        byte = damaged.read(1)[0]
-        damaged.seek(offset)
-        damaged.write(bytes((byte ^ 1 << bit,)))
+    with path.open("r+b") as file:
+        file.seek(offset)
+        byte = file.read(1)[0]
+        file.seek(offset)
+        file.write(bytes((byte ^ 1 << bit,)))
 
 
 def write(env, path, original_write=snapshot.write):

@@ -19,20 +19,20 @@ STEPS = 25
 
 
 def cut_everywhere(seed, on_line=None):
-    """Repeats one run with a crash at each of its steps."""
+    """Repeats one run with a power cut (a crash) at each of its steps, and returns the Outcome."""
     steps = plan(seed, STEPS)
     complete_run = SimulatedDisk()
     execute(complete_run, steps, [])
-    states = 0
-    for cut in range(1, complete_run.steps + 1):
+    state_count = 0
+    for crash_step in range(1, complete_run.steps + 1):
         for attempt, mode in enumerate(MODES):
-            disk, promised, rng = (
-                SimulatedDisk(crash_at=cut),
+            disk, acknowledged_states, rng = (
+                SimulatedDisk(crash_at=crash_step),
                 list[Model](),
-                Random(f"{seed} {cut} {attempt}"),
+                Random(f"{seed} {crash_step} {attempt}"),
             )
             with contextlib.suppress(PowerCut):
-                execute(disk, steps, promised)
+                execute(disk, steps, acknowledged_states)
             disk.crash(rng, mode)
             if rng.random() < 0.2:
                 disk.crash_at = disk.steps + rng.randint(1, 6)
@@ -40,12 +40,12 @@ def cut_everywhere(seed, on_line=None):
                     if Wal.exists(DIRECTORY, disk):
                         Wal.open(DIRECTORY, disk, 4096)
                 disk.crash(rng)
-                states += 1
+                state_count += 1
             disk.crash_at = None
-            where = f"seed {seed}, cut {cut}, {mode} ({attempt})"
+            where = f"seed {seed}, cut {crash_step}, {mode} ({attempt})"
             try:
-                recover_and_check(disk, promised, where)
+                recover_and_check(disk, acknowledged_states, where)
             except Exception as problem:  # any exception that keeps a log from opening is a violation
-                return Outcome(seed, f"{where}: {problem!r}", Counter(states=states))
-            states += 1
-    return Outcome(seed, "", Counter(states=states))
+                return Outcome(seed, f"{where}: {problem!r}", Counter(states=state_count))
+            state_count += 1
+    return Outcome(seed, "", Counter(states=state_count))

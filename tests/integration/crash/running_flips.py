@@ -1,4 +1,4 @@
-"""Flips bits in a database, one at a time, and reads all of it through the code of a member, without starting one.
+"""Flips bits in a database, one at a time, and reads the database with a member's code, without starting a member.
 
 Every read must return the right result or an error. The documented exception is a corrupt pointer that leads to another
 plausible page (docs/how-to/recovery.md). Such flips must be rare, and the next check of all records must detect them.
@@ -27,9 +27,9 @@ from kvstore.member.state.storage.write_buffer import WriteBuffer
 from tests.unit.state.harness import MAP_BYTES, Replica, read_page, scan
 
 PAGE_BYTES = 4096
-KINDS = {0x01: "branch page", 0x02: "leaf page", 0x04: "overflow page", 0x08: "meta page"}
+PAGE_KINDS = {0x01: "branch page", 0x02: "leaf page", 0x04: "overflow page", 0x08: "meta page"}
 KEYS = [b"k%04d" % (2 * number) for number in range(600)]
-MISSING = [b"k%04d" % (2 * number + 1) for number in range(0, 600, 3)]
+MISSING_KEYS = [b"k%04d" % (2 * number + 1) for number in range(0, 600, 3)]
 LATE_FRACTION_MAX = 0.01
 """The maximum fraction of flips with the outcome "late": a read is wrong, but the next check detects the flip. The
 measured fraction in LMDB's structure is 0.002."""
@@ -38,21 +38,21 @@ measured fraction in LMDB's structure is 0.002."""
 def fill(folder):
     """Creates a database with two versions of each key, and returns the newest revision."""
     replica = Replica(str(folder))
-    for turn in range(2):
+    for version in range(2):
         for number, key in enumerate(KEYS):
-            replica.put(key, b"%d of %d " % (turn, number) * (1 + number % 20))
+            replica.put(key, b"%d of %d " % (version, number) * (1 + number % 20))
     replica.machine.flush_and_close()
     return replica.machine.revision
 
 
 def queries(revision):
     """Returns the queries for a member, as functions of the key space."""
-    past = revision - len(KEYS) // 2
+    past_revision = revision - len(KEYS) // 2
     return [
-        *(lambda keyspace, key=key: bytes(keyspace.get(key) or b"") for key in KEYS + MISSING),
-        *(lambda keyspace, key=key: bytes(keyspace.get(key, past) or b"") for key in KEYS[::5]),
+        *(lambda keyspace, key=key: bytes(keyspace.get(key) or b"") for key in KEYS + MISSING_KEYS),
+        *(lambda keyspace, key=key: bytes(keyspace.get(key, past_revision) or b"") for key in KEYS[::5]),
         lambda keyspace: b"".join(read_page(keyspace, b"k", b"l").fields),
-        lambda keyspace: b"".join(read_page(keyspace, b"k", b"l", past).fields),
+        lambda keyspace: b"".join(read_page(keyspace, b"k", b"l", past_revision).fields),
         lambda keyspace: b"".join(bytes(record) for _, record in scan(keyspace, b"k", b"l")),
         lambda keyspace: b"".join(keyspace.history(2)),
     ]
@@ -68,19 +68,19 @@ def _run_query(query, keyspace, reader):
 
 def kind_of(page, offset):
     """Returns the part of the page that contains the offset."""
-    kind = KINDS.get(int.from_bytes(page[10:12], "little") & 0x0F, "unused page")
-    lower = int.from_bytes(page[12:14], "little")
+    kind = PAGE_KINDS.get(int.from_bytes(page[10:12], "little") & 0x0F, "unused page")
+    header_end = int.from_bytes(page[12:14], "little")
     is_node = kind in ("branch page", "leaf page")
-    return f"{kind}, its {'header' if offset < (lower if is_node else 16) else 'content'}"
+    return f"{kind}, its {'header' if offset < (header_end if is_node else 16) else 'content'}"
 
 
-def structure(data):
+def structure_offsets(data):
     """Yields the offsets of all bytes that LMDB uses to find entries: page headers, node headers and keys."""
     for page in range(2 * PAGE_BYTES, len(data), PAGE_BYTES):
         if int.from_bytes(data[page + 10 : page + 12], "little") & 3:
-            lower = int.from_bytes(data[page + 12 : page + 14], "little")
-            yield from range(page, page + lower)
-            for at in range(page + 16, page + lower, 2):
+            header_end = int.from_bytes(data[page + 12 : page + 14], "little")
+            yield from range(page, page + header_end)
+            for at in range(page + 16, page + header_end, 2):
                 node = page + int.from_bytes(data[at : at + 2], "little")
                 yield from range(node, node + 8 + int.from_bytes(data[node + 6 : node + 8], "little"))
 
@@ -93,17 +93,17 @@ def search(folder, jobs):
     path, outcomes = Path(folder) / DATABASE, Counter()
     data = path.read_bytes()
     assert not is_rejected(data)
-    jobs, pointers = list(jobs(data)), set(structure(data))
+    jobs, structural_bytes = list(jobs(data)), set(structure_offsets(data))
     while jobs:
-        reading, writing = os.pipe()
+        read_fd, write_fd = os.pipe()
         child = os.fork()
         if not child:
             try:
-                _flip_all(path, data, revision, jobs, writing)
+                _flip_all(path, data, revision, jobs, write_fd)
             finally:
                 os._exit(0)
-        os.close(writing)
-        with open(reading) as pipe:
+        os.close(write_fd)
+        with open(read_fd) as pipe:
             lines = pipe.read().splitlines()
         os.waitpid(child, 0)
         path.write_bytes(data)
@@ -113,8 +113,8 @@ def search(folder, jobs):
             kind = kind_of(data[page : page + PAGE_BYTES], offset - page)
             if outcome.startswith("wrong"):
                 print(f"bit {bit} at {offset}, {kind}: {outcome}", flush=True)
-                flipped = data[:offset] + bytes((data[offset] ^ 1 << bit,)) + data[offset + 1 :]
-                outcome = "late" if offset in pointers and is_rejected(flipped) else "wrong"
+                corrupt_data = data[:offset] + bytes((data[offset] ^ 1 << bit,)) + data[offset + 1 :]
+                outcome = "late" if offset in structural_bytes and is_rejected(corrupt_data) else "wrong"
             outcomes[kind, outcome] += 1
         del jobs[: len(results)]
     return outcomes
@@ -146,12 +146,12 @@ def _flip_all(path, data, revision, jobs, pipe):
             expected = results
             continue
         os.pwrite(file, data[offset : offset + 1], offset)
-        wrong = [
+        wrong_queries = [
             n
             for n, (result, correct) in enumerate(zip(results, expected))
             if result is not None and result != correct
         ]
-        outcome = f"wrong: {wrong[:5]}" if wrong else "error" if None in results else "right"
+        outcome = f"wrong: {wrong_queries[:5]}" if wrong_queries else "error" if None in results else "right"
         os.write(pipe, outcome.encode() + b"\n")
 
 
@@ -168,15 +168,17 @@ def main():
     random = Random(options.seed)
 
     def jobs(data):
-        places = list(structure(data)) if options.structure else range(2 * PAGE_BYTES, len(data))
-        return [(random.choice(places), random.randrange(8)) for _ in range(options.count)]
+        offsets = list(structure_offsets(data)) if options.structure else range(2 * PAGE_BYTES, len(data))
+        return [(random.choice(offsets), random.randrange(8)) for _ in range(options.count)]
 
     with tempfile.TemporaryDirectory(prefix="kvstore-flip-") as name:
         outcomes = search(name, jobs)
     for (kind, outcome), count in sorted(outcomes.items()):
         print(f"{count:6} {outcome:6} {kind}")
-    late = sum(count for (_, outcome), count in outcomes.items() if outcome == "late")
-    return late > LATE_FRACTION_MAX * options.count or any(outcome == "wrong" for _, outcome in outcomes)
+    late_count = sum(count for (_, outcome), count in outcomes.items() if outcome == "late")
+    return late_count > LATE_FRACTION_MAX * options.count or any(
+        outcome == "wrong" for _, outcome in outcomes
+    )
 
 
 if __name__ == "__main__":

@@ -35,7 +35,7 @@ class Announcer:
         self._calls.close()
 
 
-def stored(member, key):
+def read_kv(member, key):
     response = member.calls.range(key)
     return response.kvs[0] if response.kvs else None
 
@@ -45,12 +45,12 @@ def test_instance_is_announced_renewed_and_withdrawn(cluster):
     response = announcer.announce(key, 101, grace_ms=500)
     assert (response.kind, response.lease_id, response.ttl_ms) == (ANNOUNCED, 101, LONG_MS)
     for member in cluster.members:
-        kv = stored(member, key)
+        kv = read_kv(member, key)
         assert (kv.mod_revision, kv.lease, kv.value) == (response.header.revision, 101, b"v")
     assert announcer.ask(AnnounceRequest(keep_alive=KeepAlive())).kind == RENEWED
     withdrawal = announcer.ask(AnnounceRequest(withdraw=Withdraw()))
     assert (withdrawal.kind, withdrawal.header.revision) == (WITHDRAWN, response.header.revision + 1)
-    assert stored(cluster.members[2], key) is None
+    assert read_kv(cluster.members[2], key) is None
     announcer.disconnect()
 
 
@@ -62,10 +62,10 @@ def test_instance_of_a_broken_stream_is_withdrawn_after_its_grace_period(cluster
     without_grace.announce(b"at once", 202, grace_ms=0)
     announcer.disconnect()
     without_grace.disconnect()
-    wait_for(lambda: stored(member, b"at once") is None, "the withdrawal without a grace period")
-    assert stored(member, b"graceful") is not None
+    wait_for(lambda: read_kv(member, b"at once") is None, "the withdrawal without a grace period")
+    assert read_kv(member, b"graceful") is not None
     leader.kill()
-    wait_for(lambda: stored(member, b"graceful") is None, "the withdrawal by the new leader", 10.0)
+    wait_for(lambda: read_kv(member, b"graceful") is None, "the withdrawal by the new leader", 10.0)
     leader.serve()
 
 
@@ -77,7 +77,7 @@ def test_announcer_that_reconnects_in_time_keeps_its_instance(cluster):
     announcer.disconnect()
     response = Announcer(second).announce(b"moving", 301, grace_ms=500)
     assert response.header.revision == revision, "the reconnect caused a write"
-    kv = stored(third, b"moving")
+    kv = read_kv(third, b"moving")
     assert kv is not None and kv.mod_revision == revision
     first.serve()
 
@@ -98,6 +98,6 @@ def test_announcer_that_reconnects_in_time_keeps_its_instance(cluster):
     ],
 )
 def test_invalid_announcements_are_refused(cluster, invalid, text):
-    with pytest.raises(grpc.RpcError) as refused:
+    with pytest.raises(grpc.RpcError) as rejection:
         Announcer(cluster.members[0]).ask(AnnounceRequest(announce=invalid))
-    assert (refused.value.code(), refused.value.details()) == (grpc.StatusCode.INVALID_ARGUMENT, text)
+    assert (rejection.value.code(), rejection.value.details()) == (grpc.StatusCode.INVALID_ARGUMENT, text)

@@ -52,13 +52,14 @@ class Store:
     def revision(self):
         return self.client.get("any").revision
 
-    def archived(self):
+    def archived_revision(self):
         """Waits until the archive has the current revision, and returns that revision."""
         revision = self.revision()
         wait_for(lambda: "no archived key" in self.recover("none", revision, "--dry-run")[2], "the archive")
         return revision
 
     def state(self, prefix):
+        """Returns the pair (value, lease ID) of each key under the prefix. The lease ID is 0 for a permanent key."""
         return {kv.key: (kv.value, kv.lease) for kv in self.client.get(prefix, prefix=True).kvs}
 
     def fill(self, prefix, count):
@@ -83,19 +84,19 @@ def store(tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def original(store):
+def original_revision(store):
     """Returns an archived revision at which lost/ has 300 keys and few/ has three."""
     store.fill("lost/", 300)
     store.fill("few/", 3)
-    return store.archived()
+    return store.archived_revision()
 
 
 @pytest.fixture
-def lost(store, original):
+def revision_before_loss(store, original_revision):
     """Deletes the keys under lost/ and few/, and returns the archived revision that still has them."""
     store.client.delete("lost/", prefix=True)
     store.client.delete("few/", prefix=True)
-    return original
+    return original_revision
 
 
 @pytest.fixture
@@ -114,9 +115,9 @@ def no_replay(monkeypatch):
     monkeypatch.setattr(point_in_time, "replayed", lambda *_: pytest.fail("the archive was replayed"))
 
 
-def undo_arguments(printed):
+def undo_arguments(output):
     """Returns the arguments of the printed undo command, as a shell parses them."""
-    command = printed.partition("To undo the recovery: kvctl ")[2].splitlines()[0]
+    command = output.partition("To undo the recovery: kvctl ")[2].splitlines()[0]
     parsed = subprocess.run(["bash", "-c", f"printf '%s\\0' {command}"], capture_output=True, check=True)
     return [os.fsdecode(word) for word in parsed.stdout.split(b"\0")[:-1]]
 
@@ -130,15 +131,17 @@ def mutate(client, generator, keys, leases):
             client.put(key, value, lease=generator.choice([0, 0, *leases]))
 
 
-def expected_state(archived, live, expired, flags):
+def expected_state(archived_state, live_state, expired_lease, flags):
     """Returns the expected state of the selected keys, according to the table in docs/how-to/recover-keys.md."""
     state = {
-        key: pair for key, pair in live.items() if key in archived or pair[1] or "--delete-extra" not in flags
+        key: pair
+        for key, pair in live_state.items()
+        if key in archived_state or pair[1] or "--delete-extra" not in flags
     }
-    for key, (value, lease) in archived.items():
-        if lease != expired:
+    for key, (value, lease) in archived_state.items():
+        if lease != expired_lease:
             state[key] = (value, lease)
-        elif "--make-permanent" in flags and not live.get(key, (b"", 0))[1]:
+        elif "--make-permanent" in flags and not live_state.get(key, (b"", 0))[1]:
             state[key] = (value, 0)
     return state
 
@@ -160,42 +163,49 @@ def test_generated_recoveries(new_store, first_seed, monkeypatch):
         parts = [b"", b"\0", b"a", b"\xff", b"k" * 600, b"k" * 2000]
         keys = sorted({prefix + b"".join(generator.choices(parts, k=3)) for _ in range(25)})
         keys += [root, root + b"a", root[:-1] + b"0"]  # neighbors that are not selected
-        surviving, expired, new = (client.lease_grant(600).id for _ in range(3))
-        mutate(client, generator, keys, [surviving, expired])
+        surviving_lease, expired_lease, new_lease = (client.lease_grant(600).id for _ in range(3))
+        mutate(client, generator, keys, [surviving_lease, expired_lease])
         client.put(prefix + b"permanent", "1")
-        revision, archived = store.revision(), store.state(prefix)
-        client.lease_revoke(expired)
-        mutate(client, generator, keys, [surviving, new])
+        revision, archived_state = store.revision(), store.state(prefix)
+        client.lease_revoke(expired_lease)
+        mutate(client, generator, keys, [surviving_lease, new_lease])
         client.delete(prefix + b"permanent")
         flags = [flag for bit, flag in ((1, "--delete-extra"), (2, "--make-permanent")) if seed & bit]
-        cases.append((seed, prefix, revision, archived, expired, flags))
-    client.compact(store.archived())
+        cases.append((seed, prefix, revision, archived_state, expired_lease, flags))
+    client.compact(store.archived_revision())
 
-    for seed, prefix, revision, archived, expired, flags in cases:
+    for seed, prefix, revision, archived_state, expired_lease, flags in cases:
         scope = b"generated/%d" % seed
-        before, live, start = store.state(scope), store.state(prefix), store.revision()
-        wanted = expected_state(archived, live, expired, flags)
+        before, live_state, start = store.state(scope), store.state(prefix), store.revision()
+        expected = expected_state(archived_state, live_state, expired_lease, flags)
         command = (os.fsdecode(prefix), revision, "--prefix", "-w", "json", *flags)
         dry_status, dry_out, _ = store.recover(*command, "--dry-run", "--yes")
         assert (dry_status, store.revision()) == (0, start), seed
 
         status, out, err = store.recover(*command, "--yes")
         assert status == 0, (seed, err)
-        outside = {key: pair for key, pair in before.items() if key not in live}
-        assert store.state(scope) == outside | wanted, seed
+        unselected_pairs = {key: pair for key, pair in before.items() if key not in live_state}
+        assert store.state(scope) == unselected_pairs | expected, seed
         plan, result = map(json.loads, out.splitlines())
         assert plan == json.loads(dry_out), seed
-        differing = sorted(key for key in {*live, *wanted} if live.get(key) != wanted.get(key))
-        assert [base64.b64decode(change["key"]) for change in plan["changes"]] == differing, seed
-        assert {base64.b64decode(key) for key in plan["kept"]} == wanted.keys() - archived.keys(), seed
-        missed = {key for key, (value, _) in archived.items() if wanted.get(key, [None])[0] != value}
-        assert {base64.b64decode(key) for key in plan["expired"]} == missed, seed
-        rewritten = {kv.key for kv in client.get(scope, prefix=True).kvs if kv.mod_revision > start}
-        assert rewritten == wanted.keys() & differing, seed
-        end = store.revision()
-        assert (result["written"], result["revisions"]) == (len(differing), [*range(start + 1, end + 1)]), (
+        changed_keys = sorted(
+            key for key in {*live_state, *expected} if live_state.get(key) != expected.get(key)
+        )
+        assert [base64.b64decode(change["key"]) for change in plan["changes"]] == changed_keys, seed
+        assert {base64.b64decode(key) for key in plan["kept"]} == expected.keys() - archived_state.keys(), (
             seed
         )
+        unrecovered_keys = {
+            key for key, (value, _) in archived_state.items() if expected.get(key, [None])[0] != value
+        }
+        assert {base64.b64decode(key) for key in plan["expired"]} == unrecovered_keys, seed
+        rewritten_keys = {kv.key for kv in client.get(scope, prefix=True).kvs if kv.mod_revision > start}
+        assert rewritten_keys == expected.keys() & changed_keys, seed
+        end = store.revision()
+        assert (result["written"], result["revisions"]) == (
+            len(changed_keys),
+            [*range(start + 1, end + 1)],
+        ), seed
 
         assert (store.recover(*command, "--yes")[0], store.revision()) == (0, end), seed
         assert store.kvctl(*undo_arguments(err), "--yes")[0] == 0, seed
@@ -205,7 +215,7 @@ def test_generated_recoveries(new_store, first_seed, monkeypatch):
 def test_single_key_does_not_select_longer_keys(store):
     store.client.put("one", "1")
     store.client.put("one/more", "2")
-    revision = store.archived()
+    revision = store.archived_revision()
     store.client.delete("one", prefix=True)
     store.client.put("one/new", "3")
     assert store.recover("one", revision, "--yes", "--delete-extra")[:2] == (0, "+ one  1\n")
@@ -214,41 +224,48 @@ def test_single_key_does_not_select_longer_keys(store):
 
 def test_undo_command_spares_writes_between_the_transactions(store, monkeypatch):
     store.fill("between/", 3 * MAX_TXN_OPS)
-    revision = store.archived()
+    revision = store.archived_revision()
     store.client.delete("between/", prefix=True)
     commit, others = guarded_writes._commit, {}
 
-    async def interleaved(*arguments):
+    async def commit_after_other_write(*arguments):
         key = b"between/other%d" % len(others)
         others[key] = (b"1", 0)
         await arguments[0].put(key, "1")
         return await commit(*arguments)
 
     with monkeypatch.context() as patch:
-        patch.setattr(guarded_writes, "_commit", interleaved)
+        patch.setattr(guarded_writes, "_commit", commit_after_other_write)
         status, _, err = store.recover("between/", revision, "--prefix", "--yes")
     assert status == 0, err
     assert store.kvctl(*undo_arguments(err), "--yes")[0] == 0
     assert store.state("between/") == others
 
 
-def test_concurrent_changes_are_not_overwritten(store, lost, on_prompt):
+def test_concurrent_changes_are_not_overwritten(store, revision_before_loss, on_prompt):
     store.client.put("lost/007", "wrong")
     store.client.put("lost/extra", "wrong")
-    concurrent = {b"lost/007": (b"theirs", 0), b"lost/200": (b"theirs", 0), b"lost/extra": (b"theirs", 0)}
-    on_prompt(lambda: [store.client.put(key, "theirs") for key in concurrent])
-    status, _, err = store.recover("lost/", lost, "--prefix", "--delete-extra")
+    concurrent_writes = {
+        b"lost/007": (b"theirs", 0),
+        b"lost/200": (b"theirs", 0),
+        b"lost/extra": (b"theirs", 0),
+    }
+    on_prompt(lambda: [store.client.put(key, "theirs") for key in concurrent_writes])
+    status, _, err = store.recover("lost/", revision_before_loss, "--prefix", "--delete-extra")
     assert status == 1
     assert "Skipped 3 keys because of a concurrent change:\n  lost/007\n  lost/extra\n  lost/200\n" in err
     assert "Wrote 298 of 301 keys" in err
-    assert store.state("lost/") == {b"lost/%03d" % number: (b"v", 0) for number in range(300)} | concurrent
+    assert (
+        store.state("lost/")
+        == {b"lost/%03d" % number: (b"v", 0) for number in range(300)} | concurrent_writes
+    )
 
 
 def test_leases_that_expire_never_leave_permanent_keys(store, on_prompt):
     lease = store.client.lease_grant(600).id
     store.client.put("leased/lock", "holder", lease=lease)
     store.client.put("leased/plain", "1")
-    revision = store.archived()
+    revision = store.archived_revision()
     store.client.delete("leased/", prefix=True)
     on_prompt(lambda: store.client.lease_revoke(lease))
     status, out, err = store.recover("leased/", revision, "--prefix")
@@ -263,7 +280,7 @@ def test_leases_that_expire_never_leave_permanent_keys(store, on_prompt):
 def test_key_that_is_too_large_to_guard_is_reported(store):
     store.client.put(b"large/" + b"k" * (MAX_REQUEST_BYTES * 2 // 3), "1")
     store.client.put("large/value", b"v" * (MAX_REQUEST_BYTES - 200))
-    revision = store.archived()
+    revision = store.archived_revision()
     store.client.delete("large/", prefix=True)
     status, out, err = store.recover("large/", revision, "--prefix", "--yes")
     assert status == 1
@@ -274,10 +291,10 @@ def test_key_that_is_too_large_to_guard_is_reported(store):
 
 
 @pytest.mark.parametrize("fault", ["SIGINT", "SIGTERM", "lost response"])
-def test_second_run_finishes_an_interrupted_recovery(store, lost, monkeypatch, fault):
+def test_second_run_finishes_an_interrupted_recovery(store, revision_before_loss, monkeypatch, fault):
     txn, commits = aio.Client.txn, []
 
-    async def failing(client, *arguments, **keywords):
+    async def failing_txn(client, *arguments, **keywords):
         result = await txn(client, *arguments, **keywords)
         commits.extend([result] * result.succeeded)
         if len(commits) == 2:
@@ -287,21 +304,21 @@ def test_second_run_finishes_an_interrupted_recovery(store, lost, monkeypatch, f
         return result
 
     with monkeypatch.context() as patch:
-        patch.setattr(aio.Client, "txn", failing)
-        status, out, err = store.recover("lost/", lost, "--prefix", "--yes", "-w", "json")
-    result, present = json.loads(out.splitlines()[1]), len(store.state("lost/"))
+        patch.setattr(aio.Client, "txn", failing_txn)
+        status, out, err = store.recover("lost/", revision_before_loss, "--prefix", "--yes", "-w", "json")
+    result, present_count = json.loads(out.splitlines()[1]), len(store.state("lost/"))
     assert status == {"SIGINT": 130, "SIGTERM": 143, "lost response": 1}[fault]
-    assert 0 < result["written"] + result["unknown"] == present < 300
+    assert 0 < result["written"] + result["unknown"] == present_count < 300
     assert bool(result["unknown"]) == ("may have been committed" in err) == (fault == "lost response")
-    status, _, err = store.recover("lost/", lost, "--prefix", "--yes")
+    status, _, err = store.recover("lost/", revision_before_loss, "--prefix", "--yes")
     assert (status, len(store.state("lost/"))) == (0, 300)
-    assert f"Wrote {300 - present} of {300 - present} keys" in err
+    assert f"Wrote {300 - present_count} of {300 - present_count} keys" in err
 
 
-def test_quotas(store, lost):
+def test_quotas(store, revision_before_loss):
     try:
         store.kvctl("quota", "set", "lost/", "--keys", 100)
-        status, _, err = store.recover("lost/", lost, "--prefix", "--yes")
+        status, _, err = store.recover("lost/", revision_before_loss, "--prefix", "--yes")
         assert status == 1
         assert f"Wrote {len(store.state('lost/'))} of 300 keys" in err
         assert "kvctl quota set" in err
@@ -310,16 +327,16 @@ def test_quotas(store, lost):
         store.client.delete("lost/", prefix=True)
         store.kvctl("quota", "set", "lost/", "--keys", 300)
         store.fill("lost/extra", 300)
-        status, _, err = store.recover("lost/", lost, "--prefix", "--yes", "--delete-extra")
+        status, _, err = store.recover("lost/", revision_before_loss, "--prefix", "--yes", "--delete-extra")
         assert status == 0, err
     finally:
         store.kvctl("quota", "remove", "lost/")
     assert list(store.state("lost/")) == [b"lost/%03d" % number for number in range(300)]
 
 
-def test_rate_quota_only_slows_the_recovery(store, lost):
+def test_rate_quota_only_slows_the_recovery(store, revision_before_loss):
     assert store.kvctl("quota", "set", "few/", "--qps", 2)[0] == 0
-    status, _, err = store.recover("few/", lost, "--prefix", "--yes")
+    status, _, err = store.recover("few/", revision_before_loss, "--prefix", "--yes")
     store.kvctl("quota", "remove", "few/")
     assert (status, len(store.state("few/"))) == (0, 3), err
 
@@ -327,7 +344,7 @@ def test_rate_quota_only_slows_the_recovery(store, lost):
 def test_full_database(tmp_path):
     with running_store(tmp_path, "--quota-backend-bytes=1000000") as store:
         store.client.put("key", "1")
-        revision = store.archived()
+        revision = store.archived_revision()
         store.client.delete("key")
         with pytest.raises(aio.NoSpace):
             for _ in range(100):
@@ -342,10 +359,10 @@ def test_user_with_permissions_on_one_prefix(store, request):
     lease = store.client.lease_grant(600).id
     store.client.put("team/key", "1", lease=lease)
     store.client.put("readable/key", "1")
-    shared = store.client.lease_grant(600).id
-    store.client.put("team/shared", "1", lease=shared)
-    store.client.put("other/shared", "1", lease=shared)
-    revision = store.archived()
+    shared_lease = store.client.lease_grant(600).id
+    store.client.put("team/shared", "1", lease=shared_lease)
+    store.client.put("other/shared", "1", lease=shared_lease)
+    revision = store.archived_revision()
     store.client.delete("team/", prefix=True)
     for command in (
         *("user add root:secret", "user grant-role root root", "user add ada:secret", "role add team"),
@@ -382,63 +399,70 @@ def test_failures_before_the_replay(store, no_replay):
     assert store.recover("", 1, "--yes")[0] == 128
     assert store.recover("key", 1, "--yes", "-w", "table")[0] == 4
     assert "does not exist" in store.recover("key", 1, "--yes", "--temp-dir", "/no/such/directory")[2]
-    absent = Store(f"127.0.0.1:{free_port()}", store.url, None)
-    status, _, err = absent.recover("key", 1, "--yes", "--command-timeout=100ms")
+    unreachable_store = Store(f"127.0.0.1:{free_port()}", store.url, None)
+    status, _, err = unreachable_store.recover("key", 1, "--yes", "--command-timeout=100ms")
     assert (status, "cannot reach" in err) == (1, True)
 
 
-def test_no_match_is_an_error(store, lost):
+def test_no_match_is_an_error(store, revision_before_loss):
     for key, flags, hint in (("few/", (), "pass --prefix"), ("typo/", ("--prefix",), "an earlier state")):
-        status, out, err = store.recover(key, lost, "--yes", *flags)
+        status, out, err = store.recover(key, revision_before_loss, "--yes", *flags)
         assert (status, out) == (1, "")
         assert hint in err
-    status, _, err = store.recover("few/", lost + 1_000_000, "--prefix", "--yes")
+    status, _, err = store.recover("few/", revision_before_loss + 1_000_000, "--prefix", "--yes")
     assert (status, err.startswith("Error: ")) == (1, True)
 
 
-def test_empty_prefix_selects_all_keys(store, lost):
+def test_empty_prefix_selects_all_keys(store, revision_before_loss):
     revision = store.revision()
-    status, out, _ = store.recover("", lost, "--prefix", "--dry-run")
+    status, out, _ = store.recover("", revision_before_loss, "--prefix", "--dry-run")
     assert status == 0
     assert {"+ few/000  v", "+ lost/299  v"} <= set(out.splitlines())
     assert store.revision() == revision
 
 
-def test_declining_writes_nothing_and_leaves_no_temporary_files(store, lost, on_prompt, tmp_path):
+def test_declining_writes_nothing_and_leaves_no_temporary_files(
+    store, revision_before_loss, on_prompt, tmp_path
+):
     during_prompt = []
     on_prompt(lambda: during_prompt.append(os.listdir(tmp_path)), answer=False)
-    status, _, err = store.recover("few/", lost, "--prefix", "--temp-dir", tmp_path)
+    status, _, err = store.recover("few/", revision_before_loss, "--prefix", "--temp-dir", tmp_path)
     assert (status, during_prompt, store.state("few/")) == (1, [[]], {})
     assert "canceled" in err
 
 
-def test_sigterm_removes_the_temporary_copy(store, lost, monkeypatch, tmp_path):
-    def terminated(*_, **__):
+def test_sigterm_removes_the_temporary_copy(store, revision_before_loss, monkeypatch, tmp_path):
+    def raise_sigterm(*_, **__):
         assert os.listdir(tmp_path)
         signal.raise_signal(signal.SIGTERM)
 
-    monkeypatch.setattr(recover_keys, "archived_pairs", terminated)
-    assert store.recover("few/", lost, "--prefix", "--yes", "--temp-dir", tmp_path)[0] == 143
+    monkeypatch.setattr(recover_keys, "archived_pairs", raise_sigterm)
+    assert store.recover("few/", revision_before_loss, "--prefix", "--yes", "--temp-dir", tmp_path)[0] == 143
     assert os.listdir(tmp_path) == []
 
 
-def test_full_temporary_directory(store, lost, monkeypatch):
-    def full(*_):
+def test_full_temporary_directory(store, revision_before_loss, monkeypatch):
+    def raise_disk_full(*_):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    monkeypatch.setattr(point_in_time, "replayed", full)
-    status, _, err = store.recover("few/", lost, "--prefix", "--yes")
+    monkeypatch.setattr(point_in_time, "replayed", raise_disk_full)
+    status, _, err = store.recover("few/", revision_before_loss, "--prefix", "--yes")
     assert (status, "choose another directory with --temp-dir" in err) == (1, True)
 
 
-def test_closed_pipe_writes_nothing(store, lost):
+def test_closed_pipe_writes_nothing(store, revision_before_loss):
     reader, writer = os.pipe()
     os.close(reader)
     command = [sys.executable, "-m", "kvstore.cli", f"--endpoints={store.endpoint}", "archive", "recover"]
-    command += [store.url, "few/", "--prefix", f"--revision={lost}", "--yes"]
-    with open(writer, "wb") as closed:
+    command += [store.url, "few/", "--prefix", f"--revision={revision_before_loss}", "--yes"]
+    with open(writer, "wb") as closed_pipe:
         result = subprocess.run(
-            command, stdout=closed, stderr=subprocess.PIPE, text=True, env=clean_environment(), check=False
+            command,
+            stdout=closed_pipe,
+            stderr=subprocess.PIPE,
+            text=True,
+            env=clean_environment(),
+            check=False,
         )
     assert (result.returncode, store.state("few/")) == (1, {})
     assert result.stderr.splitlines()[-1].startswith("Nothing was written")

@@ -23,7 +23,7 @@ def install(directory, authority, pair):
     return directory
 
 
-def value(client):
+def try_read(client):
     with contextlib.suppress(ClientError):  # The client backs off after the failed connection.
         return client.value("a")
 
@@ -52,7 +52,7 @@ def test_kvctl_and_python_connect_and_use_renewed_files(tmp_path):
             with pytest.raises(ClientError, match="certificate"):
                 client.value("a")
             install(directory, authority, authority.issue("new", cn="alice"))
-            assert wait_for(lambda: value(client), "a read with the renewed certificate") == b"1"
+            assert wait_for(lambda: try_read(client), "a read with the renewed certificate") == b"1"
     finally:
         member.close()
 
@@ -63,8 +63,8 @@ def test_kvctl_and_python_connect_and_use_renewed_files(tmp_path):
 def test_a_missing_file_or_a_conflict_is_one_line(tmp_path, command):
     (tmp_path / "ca.crt").touch()
     words = [*command.split(), "--endpoints=127.0.0.1:1", f"--certs-dir={tmp_path}"]
-    for more, message in ([], b"has no client.crt"), (["--cert=x"], b"cannot be combined with --cert"):
-        status, _, err = run_kvctl(words + more)
+    for extra_flags, message in ([], b"has no client.crt"), (["--cert=x"], b"cannot be combined with --cert"):
+        status, _, err = run_kvctl(words + extra_flags)
         assert status != 0 and message in err and err.count(b"\n") == 1
 
 

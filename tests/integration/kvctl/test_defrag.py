@@ -27,11 +27,14 @@ def test_files_shrink_while_a_client_writes():
             calls.put(b"large", b"%d" % number * 50_000)
         calls.compact(calls.put(b"large", b"last").header.revision)
         cluster.wait_equal()
-        running, written = pool.submit(defrag, cluster.members[0], "--cluster"), {b"large": b"last"}
-        for number in itertools.takewhile(lambda _: not running.done(), range(2_000)):
-            written[b"%06d" % number] = b"x"
+        defragmentation, expected_values = (
+            pool.submit(defrag, cluster.members[0], "--cluster"),
+            {b"large": b"last"},
+        )
+        for number in itertools.takewhile(lambda _: not defragmentation.done(), range(2_000)):
+            expected_values[b"%06d" % number] = b"x"
             calls.put(b"%06d" % number, b"x")
-        assert (running.result().returncode, running.result().stderr) == (0, "")
+        assert (defragmentation.result().returncode, defragmentation.result().stderr) == (0, "")
         cluster.wait_equal()
         for member in cluster.members:
             assert file_bytes(member) < 3 << 20  # the overwritten values took 9 MiB
@@ -39,7 +42,7 @@ def test_files_shrink_while_a_client_writes():
             assert metric(member.endpoint, "etcd_disk_defrag_inflight") == 0
             member.kill()
         cluster.revive()
-        assert {kv.key: kv.value for kv in cluster.members[0].calls.range_all().kvs} == written
+        assert {kv.key: kv.value for kv in cluster.members[0].calls.range_all().kvs} == expected_values
 
 
 def test_member_that_is_killed_during_a_defragmentation_loses_nothing():
@@ -47,12 +50,12 @@ def test_member_that_is_killed_during_a_defragmentation_loses_nothing():
         [member] = cluster.members
         for number in range(100):
             member.calls.put(b"%d" % number, bytes(100_000))
-        running = pool.submit(defrag, member)
+        defragmentation = pool.submit(defrag, member)
         wait_for(lambda: member.has_logged("defragmenting the database"), "the start of the copy")
         revision = member.calls.put(b"during", b"the copy").header.revision
         member.kill()
-        running.result()
+        defragmentation.result()
         cluster.revive()
-        stored = member.calls.range(b"\0", range_end=b"\0", count_only=True)
-        assert (stored.count, stored.header.revision) == (101, revision)
+        response = member.calls.range(b"\0", range_end=b"\0", count_only=True)
+        assert (response.count, response.header.revision) == (101, revision)
         assert defrag(member).returncode == 0

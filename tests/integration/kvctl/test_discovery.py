@@ -10,21 +10,21 @@ from tools.launcher.waiting import wait_for
 
 
 @contextmanager
-def key_service():
+def v3_service():
     with running_cluster() as service:
         service.members[0].calls.put(b"/_etcd/registry/blue/_config/size", b"3")
         yield [f"--discovery-endpoints=http://{service.endpoints[0]}", "--discovery-token=blue"]
 
 
 @contextmanager
-def http_service():
+def v2_service():
     with running_cluster("etcd", flags=["--enable-v2"]) as service:
         token = f"http://{service.endpoints[0]}/v2/keys/discovery/blue"
         assert fetch(f"{token}/_config/size", b"value=3", method="PUT")[0] == 201
         yield [f"--discovery={token}"]
 
 
-@pytest.mark.parametrize("service", [key_service, http_service])
+@pytest.mark.parametrize("service", [v3_service, v2_service])
 def test_discovery_forms_a_cluster_and_refuses_further_members(tmp_path, service):
     with ExitStack() as stack:
         with service() as flags:

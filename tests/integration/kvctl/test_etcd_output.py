@@ -16,8 +16,8 @@ from tools.launcher.waiting import wait_for
 def test_hash_and_counters_of_a_new_store():
     with running_cluster() as cluster:
         (member,) = cluster.members
-        empty = member.calls("Maintenance/HashKV", pb.HashKVRequest())
-        assert (empty.hash, empty.compact_revision) == (1084519789, -1)  # as in etcd 3.5.30
+        initial_hash = member.calls("Maintenance/HashKV", pb.HashKVRequest())
+        assert (initial_hash.hash, initial_hash.compact_revision) == (1084519789, -1)  # as in etcd 3.5.30
         member.calls.put(b"a")
         member.calls.compact(2)
         member.calls.put(b"b")
@@ -29,21 +29,21 @@ def test_hash_and_counters_of_a_new_store():
 
 def test_a_terminal_shows_that_the_member_is_ready(tmp_path):
     controller, terminal = pty.openpty()
-    shown = bytearray()
+    terminal_output = bytearray()
 
     def is_ready():
         if select.select([controller], [], [], 0)[0]:
-            shown.extend(os.read(controller, 4096))
-        return b"ready to serve client requests" in shown
+            terminal_output.extend(os.read(controller, 4096))
+        return b"ready to serve client requests" in terminal_output
 
     with subprocess.Popen(
         new_member("m1", tmp_path).command, stderr=terminal, env=clean_environment()
     ) as member:
         try:
-            wait_for(is_ready, lambda: f"the line, after {shown.decode()}")
+            wait_for(is_ready, lambda: f"the line, after {terminal_output.decode()}")
         finally:
             member.terminate()
             member.wait()
             os.close(controller)
             os.close(terminal)
-    assert b'"level"' not in shown, "a terminal gets no JSON"
+    assert b'"level"' not in terminal_output, "a terminal gets no JSON"

@@ -1,6 +1,6 @@
 """Every kvctl command runs against an empty store, no match, an unreachable store, a restricted user and a closed pipe.
 
-Invariant: no command prints a traceback, and one that fails says why, unless its reader has gone away.
+Invariant: no command prints a traceback, and a command that fails says why, unless its stdout is a closed pipe.
 """
 
 import itertools
@@ -22,7 +22,7 @@ from tools.launcher.programs import KVCTL, clean_environment
 
 RUNS_FOR_S = 2.5
 """A command that is still running after this time is interrupted."""
-NOWHERE = "127.0.0.1:1"
+UNREACHABLE_ADDRESS = "127.0.0.1:1"
 INVOCATIONS = {
     **EXAMPLES,
     **{name: shlex.split(f"{name} {flags}") for name, flags in LONG_RUNNING.items()},
@@ -35,14 +35,14 @@ INVOCATIONS = {
             "archive list": "file://{dir}/archive",
             "archive verify": "file://{dir}/archive --restore",
             "archive recover": "file://{dir}/archive app/ --prefix --yes",
-            "migrate": f"--from {NOWHERE}",
-            "make-mirror": NOWHERE,
+            "migrate": f"--from {UNREACHABLE_ADDRESS}",
+            "make-mirror": UNREACHABLE_ADDRESS,
             "announce docker": "--engine unix://{dir}/none.sock",
             "announce folder": "{dir}/archive",
             "up": "--dir {dir}/up --engine none --listen 127.0.0.1:0",
             "undo": "--revision 2 --yes",
             "diff": "--revision 1",
-            "route xds-bootstrap": f"grpc --server {NOWHERE}",
+            "route xds-bootstrap": f"grpc --server {UNREACHABLE_ADDRESS}",
             "completion": "bash",
             "certs init": "127.0.0.1",
             "certs create-ca": "",
@@ -56,7 +56,7 @@ INVOCATIONS = {
             "host add": "127.0.0.2",
             **{f"host {verb}": "127.0.0.1 127.0.0.2" for verb in ("replace", "move")},
             "context list": "",
-            "context set": f"a --endpoints {NOWHERE}",
+            "context set": f"a --endpoints {UNREACHABLE_ADDRESS}",
             "context use": "a",
             "context delete": "a",
             "version": "",
@@ -76,7 +76,7 @@ def test_no_command_is_left_out():
 def store(situation):
     """Yields the flags that put a command into a situation."""
     if situation == "unreachable store":
-        yield [f"--endpoints={NOWHERE}", "--command-timeout=200ms"]
+        yield [f"--endpoints={UNREACHABLE_ADDRESS}", "--command-timeout=200ms"]
         return
     with running_cluster(flags=("--bcrypt-cost", "4")) as cluster:
         flags = [f"--endpoints={cluster.endpoints[0]}"]

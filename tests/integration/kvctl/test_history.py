@@ -32,10 +32,10 @@ from tools.launcher.cluster import Member, running_cluster
 from tools.launcher.programs import clean_environment
 from tools.launcher.waiting import wait_for
 
-WRITES = {"root": ("",), "ann": ("a/", "c/"), "bob": ("b/",)}
-READS = {**WRITES, "ann": ("a/", "c/", "r/")}
+WRITABLE_PREFIXES = {"root": ("",), "ann": ("a/", "c/"), "bob": ("b/",)}
+READABLE_PREFIXES = {**WRITABLE_PREFIXES, "ann": ("a/", "c/", "r/")}
 KEYS = [f"{prefix}{name}" for prefix in ("a/", "b/", "c/", "r/") for name in ("1", "2", "noisy")]
-EXCLUDED = ("a/noisy", "b/noisy")
+UNLOGGED_KEYS = ("a/noisy", "b/noisy")
 
 
 class Change(NamedTuple):
@@ -52,17 +52,17 @@ class World:
         self.member, self.is_logging = member, True
         self.states, self.changes, self.compacted = {1: {}}, [], 1
         with Client(member.endpoint) as client:
-            for user in WRITES:
+            for user in WRITABLE_PREFIXES:
                 client.user_add(user, "secret")
                 client.role_add(user)
                 client.user_grant_role(user, user)
-                for prefix in filter(None, READS[user]):
-                    kind = "readwrite" if prefix in WRITES[user] else "read"
+                for prefix in filter(None, READABLE_PREFIXES[user]):
+                    kind = "readwrite" if prefix in WRITABLE_PREFIXES[user] else "read"
                     client.role_grant_permission(user, kind, prefix, prefix=True)
             client.auth_enable()
         self.clients = {
             user: stack.enter_context(Client(member.endpoint, user=user, password="secret"))
-            for user in WRITES
+            for user in WRITABLE_PREFIXES
         }
         self.root = self.clients["root"]
         self.leases = {prefix: self.root.lease_grant(600).id for prefix in ("a/", "b/", "c/", "r/")}
@@ -76,8 +76,8 @@ class World:
         status, out, err = run_kvctl(
             [f"--endpoints={self.member.endpoint}", f"--user={user}:secret", *map(str, words)]
         )
-        hidden = [key for key in KEYS if not key.startswith(READS[user])]
-        assert not any(key.encode() in out + err for key in hidden)
+        hidden_keys = [key for key in KEYS if not key.startswith(READABLE_PREFIXES[user])]
+        assert not any(key.encode() in out + err for key in hidden_keys)
         assert user != "ann" or b"bob" not in out + err
         return status, out.decode(), err.decode()
 
@@ -91,13 +91,15 @@ class World:
 
     def record(self, user, revision, keys):
         self.states[revision] = self.state()
-        self.changes += [Change(revision, key, user, self.is_logging and key not in EXCLUDED) for key in keys]
+        self.changes += [
+            Change(revision, key, user, self.is_logging and key not in UNLOGGED_KEYS) for key in keys
+        ]
 
     def write(self, generator, count):
         for _ in range(count):
-            user = generator.choice(list(WRITES))
+            user = generator.choice(list(WRITABLE_PREFIXES))
             keys = generator.sample(
-                [key for key in KEYS if key.startswith(WRITES[user])], generator.randint(1, 3)
+                [key for key in KEYS if key.startswith(WRITABLE_PREFIXES[user])], generator.randint(1, 3)
             )
             operations = [
                 aio.Op.delete(key)
@@ -121,15 +123,20 @@ class World:
         self.compacted = self.revision
         self.root.compact(self.compacted, physical=True)
 
-    def next_time(self):
-        """Waits until a new change gets a later time than all previous ones."""
+    def wait_for_next_timestamp(self):
+        """Waits until a new change gets a later time than all previous changes."""
         later = time.time() + 2 * TIME_STEP_S
         wait_for(lambda: time.time() > later, "the clock")
 
 
 @contextlib.contextmanager
 def running_world():
-    flags = ("--bcrypt-cost=4", "--change-log-size", "1000000", f"--change-log-exclude={','.join(EXCLUDED)}")
+    flags = (
+        "--bcrypt-cost=4",
+        "--change-log-size",
+        "1000000",
+        f"--change-log-exclude={','.join(UNLOGGED_KEYS)}",
+    )
     with running_cluster(flags=flags) as cluster, contextlib.ExitStack() as stack:
         yield World(cluster.members[0], stack)
 
@@ -150,17 +157,17 @@ def world(request):
         yield history
 
 
-def decoded(text):
+def decode_base64(text):
     return base64.b64decode(text).decode()
 
 
 def summary(change):
-    return change["revision"], decoded(change["key"]), change.get("user", "")
+    return change["revision"], decode_base64(change["key"]), change.get("user", "")
 
 
 def differences(world, user, first, last, prefix=""):
     old, new = world.states[first], world.states[last]
-    keys = [key for key in sorted(KEYS) if key.startswith(READS[user]) and key.startswith(prefix)]
+    keys = [key for key in sorted(KEYS) if key.startswith(READABLE_PREFIXES[user]) and key.startswith(prefix)]
     return [(key, old.get(key), new.get(key)) for key in keys if old.get(key) != new.get(key)]
 
 
@@ -168,23 +175,25 @@ def printed_differences(records):
     def pair(record, name):
         return record[name] and (base64.b64decode(record[name]), record.get(f"{name}_lease", 0))
 
-    return [(decoded(record["key"]), pair(record, "before"), pair(record, "after")) for record in records]
+    return [
+        (decode_base64(record["key"]), pair(record, "before"), pair(record, "after")) for record in records
+    ]
 
 
 def test_log_lists_the_matching_changes(world):
     generator = world.generator
     for _ in range(40):
-        user = generator.choice(list(READS))
+        user = generator.choice(list(READABLE_PREFIXES))
         prefix, author = (
-            generator.choice(["", *READS[user], READS[user][0][:1]]),
-            generator.choice(["", *WRITES]),
+            generator.choice(["", *READABLE_PREFIXES[user], READABLE_PREFIXES[user][0][:1]]),
+            generator.choice(["", *WRITABLE_PREFIXES]),
         )
         start, limit = generator.randint(1, world.revision), generator.choice([0, 1, 7])
         expected = [
             change[:3]
             for change in world.changes
             if change.is_logged and change.revision >= start and author in ("", change.user)
-            if change.key.startswith(READS[user]) and change.key.startswith(prefix)
+            if change.key.startswith(READABLE_PREFIXES[user]) and change.key.startswith(prefix)
         ]
         words = (
             "log",
@@ -208,21 +217,23 @@ def test_log_lists_the_matching_changes(world):
 def test_history_names_the_right_author_or_none(world):
     for key in KEYS:
         user = "bob" if key.startswith("b/") else "ann"
-        reported = [
+        reported_changes = [
             summary(version["change"]) for version in world.json(user, "history", key).get("versions", [])
         ]
         changes = [change for change in world.changes if change.key == key]
-        known = [(change.revision, key, change.user * change.is_logged) for change in changes]
-        required = {
+        expected_changes = [(change.revision, key, change.user * change.is_logged) for change in changes]
+        required_revisions = {
             change.revision for change in changes if change.is_logged or change.revision > world.compacted
         }
-        listed = {revision for revision, *_ in reported}
-        assert reported == [row for row in known if row[0] in listed | required]
+        listed_revisions = {revision for revision, *_ in reported_changes}
+        assert reported_changes == [
+            row for row in expected_changes if row[0] in listed_revisions | required_revisions
+        ]
 
 
 def test_diff_shows_the_differences(world):
     for _ in range(20):
-        user = world.generator.choice(list(READS))
+        user = world.generator.choice(list(READABLE_PREFIXES))
         first, last = sorted(world.generator.choices(range(world.compacted, world.revision + 1), k=2))
         records = world.json(user, "diff", "--revision", first, "--revision", last)
         assert printed_differences(records) == differences(world, user, first, last)
@@ -232,13 +243,13 @@ def test_printed_times_select_their_changes(world):
     rows = [
         line.split() for line in world.kvctl("root", "log", "--revision", world.compacted)[1].splitlines()[1:]
     ]
-    for printed in world.generator.sample([row[1] for row in rows], 6):
-        same = [row for row in rows if row[1] == printed]
-        words = ("log", "--revision", world.compacted, "--since", printed, "--until", printed)
-        assert [line.split() for line in world.kvctl("root", *words)[1].splitlines()[1:]] == same
-        records = world.json("ann", "diff", "--at", printed, "--prefix", "c/")
+    for printed_time in world.generator.sample([row[1] for row in rows], 6):
+        rows_at_time = [row for row in rows if row[1] == printed_time]
+        words = ("log", "--revision", world.compacted, "--since", printed_time, "--until", printed_time)
+        assert [line.split() for line in world.kvctl("root", *words)[1].splitlines()[1:]] == rows_at_time
+        records = world.json("ann", "diff", "--at", printed_time, "--prefix", "c/")
         assert printed_differences(records) == differences(
-            world, "ann", int(same[-1][0]), world.revision, "c/"
+            world, "ann", int(rows_at_time[-1][0]), world.revision, "c/"
         )
 
 
@@ -246,38 +257,45 @@ def test_undo_writes_only_the_keys_of_the_named_revisions(world):
     generator = world.generator
     for _ in range(25):
         world.write(generator, 2)
-        user, end = generator.choice(list(READS)), world.revision
-        named = generator.sample(range(end - 5, end + 1), generator.randint(1, 3))
+        user, end = generator.choice(list(READABLE_PREFIXES)), world.revision
+        undone_revisions = generator.sample(range(end - 5, end + 1), generator.randint(1, 3))
         first_revision = {
-            change.key: change.revision for change in reversed(world.changes) if change.revision in named
+            change.key: change.revision
+            for change in reversed(world.changes)
+            if change.revision in undone_revisions
         }
-        current, readable = world.states[end], [key for key in first_revision if key.startswith(READS[user])]
-        old = {key: world.states[first_revision[key] - 1].get(key) for key in readable}
-        wanted = {key: pair for key, pair in old.items() if pair != current.get(key)}
-        denied = {key for key in wanted if not key.startswith(WRITES[user])}
+        current, readable_keys = (
+            world.states[end],
+            [key for key in first_revision if key.startswith(READABLE_PREFIXES[user])],
+        )
+        old = {key: world.states[first_revision[key] - 1].get(key) for key in readable_keys}
+        restored_pairs = {key: pair for key, pair in old.items() if pair != current.get(key)}
+        denied_keys = {key for key in restored_pairs if not key.startswith(WRITABLE_PREFIXES[user])}
         conflicts = {
             change.key
             for change in world.changes
-            if change.key in wanted.keys() - denied
+            if change.key in restored_pairs.keys() - denied_keys
             and change.revision > first_revision[change.key]
-            and change.revision not in named
+            and change.revision not in undone_revisions
         }
-        words = ["--revision", ",".join(map(str, named))]
+        words = ["--revision", ",".join(map(str, undone_revisions))]
         status, _, err = world.kvctl(user, "undo", *words, "--yes")
         if conflicts:
             assert (status, world.state()) == (1, current)
             overwrite, skip = err.partition("To undo that, too: ")[2].split("; to keep later changes: ")
             words = shlex.split(generator.choice([overwrite, skip]))
             status, _, err = world.kvctl(user, "undo", *words, "--yes")
-        written = wanted.keys() - denied - (conflicts if "--skip-changed" in words else set())
-        expected = current | {key: wanted[key] for key in written}
+        written_keys = (
+            restored_pairs.keys() - denied_keys - (conflicts if "--skip-changed" in words else set())
+        )
+        expected = current | {key: restored_pairs[key] for key in written_keys}
         assert world.state() == {key: pair for key, pair in expected.items() if pair}, err
-        assert status == (not readable or bool(denied and not written)), err
-        assert all(f"  {key}\n" in err for key in denied)
+        assert status == (not readable_keys or bool(denied_keys and not written_keys)), err
+        assert all(f"  {key}\n" in err for key in denied_keys)
         world.kvctl(user, "undo", *words, "--yes")
-        assert world.root.get("any").revision == end + bool(written), "a second run writes nothing"
-        if written:
-            world.record(user, end + 1, sorted(written))
+        assert world.root.get("any").revision == end + bool(written_keys), "a second run writes nothing"
+        if written_keys:
+            world.record(user, end + 1, sorted(written_keys))
 
 
 @pytest.fixture(scope="module")
@@ -313,11 +331,11 @@ def test_filters_accept_what_people_type(plain_world):
     with Client(plain_world.member.endpoint, user=name, password="secret") as client:
         client.put("typed", "x")
     quoted = '"system:node\\x1b[2K"'
-    matching = [("--user", word) for word in (name, quoted, "127.0.0.1", f"{quoted} 127.0.0.1")]
-    matching += [
+    matching_filters = [("--user", word) for word in (name, quoted, "127.0.0.1", f"{quoted} 127.0.0.1")]
+    matching_filters += [
         ("--address", word) for word in ("127.0.0.1:5", "localhost", "127.0.0.0/8", "[::ffff:127.0.0.1]")
     ]
-    for words in matching:
+    for words in matching_filters:
         assert f"  {quoted} 127.0.0.1  " in plain_world.kvctl("root", "log", "--prefix=typed", *words)[1], (
             words
         )
@@ -350,9 +368,9 @@ def test_follow_covers_all_readable_prefixes_once(plain_world):
 def test_time_without_a_logged_revision_is_not_guessed(plain_world):
     plain_world.root.put("c/quiet", "old")
     plain_world.clients["ann"].put("a/noisy", "1")
-    plain_world.next_time()
+    plain_world.wait_for_next_timestamp()
     at = format_time(time.time_ns() // 10**6)
-    plain_world.next_time()
+    plain_world.wait_for_next_timestamp()
     revision = plain_world.clients["ann"].put("a/noisy", "2").revision
     plain_world.root.put("c/quiet", "new")
     for is_compacted in (False, True):

@@ -93,9 +93,9 @@ def test_an_interrupted_init_is_completed(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     init = ["certs", "init", "10.0.0.1", "10.0.0.2"]
     assert run_kvctl(init)[0] == 0
-    complete = settings.members(Directory(tmp_path / "certs"))
+    complete_settings = settings.members(Directory(tmp_path / "certs"))
     shutil.rmtree("certs/members/10.0.0.2")
     assert run_kvctl([*init, "10.0.0.3"])[0] == 1
     assert run_kvctl(init)[0] == 0
-    assert settings.members(Directory(tmp_path / "certs")) == complete
+    assert settings.members(Directory(tmp_path / "certs")) == complete_settings
     assert run_kvctl(init)[0] == 1

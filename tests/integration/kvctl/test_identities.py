@@ -1,4 +1,6 @@
-"""Each preset suffices for its job and allows nothing else, and client certificates identify HTTP users."""
+"""Each preset suffices for its job and allows nothing else, and client certificates identify HTTP users.
+
+A preset is a predefined role that `kvctl user add --preset` grants."""
 
 import http.client
 import json
@@ -20,7 +22,7 @@ from tools.launcher.programs import program_path, require_program
 from tools.launcher.waiting import wait_for
 
 pytestmark = pytest.mark.deep
-USERS = {
+PRESETS_BY_USER = {
     "app": ["application=app/"],
     "announcer": ["announcer"],
     "web": ["announcer=web"],
@@ -29,7 +31,7 @@ USERS = {
     "prometheus": ["prometheus"],
     "backup": ["backup"],
 }
-KEYS = {
+ACCESS_BY_KEY = {
     "app/a": ("app backup", "app"),
     "apple": ("backup", ""),
     "/kvstore/services/web/x": ("announcer web router traefik prometheus backup", "announcer web"),
@@ -79,7 +81,7 @@ def store(tmp_path_factory):
         patch.chdir(directory)
         for words in (
             "init n1=127.0.0.1",
-            *(f"create-client {user}" for user in (*USERS, "reader", "stranger")),
+            *(f"create-client {user}" for user in (*PRESETS_BY_USER, "reader", "stranger")),
         ):
             assert run_kvctl(["certs", *words.split()])[0] == 0
     port, peer_port = free_ports(2)
@@ -92,7 +94,7 @@ def store(tmp_path_factory):
         process.wait_output("ready to serve client requests")
         store.output("root", "user add root --no-password")
         store.output("root", "auth enable")
-        for user, presets in USERS.items():
+        for user, presets in PRESETS_BY_USER.items():
             store.output("root", f"user add {user} --no-password --preset {' --preset '.join(presets)}")
         yield store
     finally:
@@ -111,9 +113,9 @@ def start(store, tmp_path, request):
     return start
 
 
-@pytest.mark.parametrize("user", USERS)
+@pytest.mark.parametrize("user", PRESETS_BY_USER)
 def test_preset_allows_only_its_keys(store, user, tmp_path):
-    for key, (readers, writers) in KEYS.items():
+    for key, (readers, writers) in ACCESS_BY_KEY.items():
         assert (store.run(user, f"get {key}")[0] == 0) == (user in readers.split()), key
         assert (store.run(user, f"del {key}")[0] == 0) == (user in writers.split()), key
     for words in ("user list", f"user grant-role {user} root", "auth disable", "compaction 1", "defrag"):

@@ -1,4 +1,6 @@
-"""`kvctl certs revoke` and `kvctl certs status` against running members."""
+"""`kvctl certs revoke` and `kvctl certs status` against running members.
+
+A holder is the directory with the certificate and key of one user or member."""
 
 import asyncio
 import json
@@ -21,24 +23,24 @@ from tools.launcher.programs import KVSTORE, clean_environment, program_path
 from tools.launcher.waiting import wait_for
 
 pytestmark = pytest.mark.deep
-FIRST, SECOND = "127.0.0.1", "127.0.0.2"
+FIRST_HOST, SECOND_HOST = "127.0.0.1", "127.0.0.2"
 
 
 class Site:
-    """A cluster with authentication, whose members read their own copies of their directories."""
+    """A cluster with authentication. Each member reads a copy of its certificate directory, as on a separate host."""
 
     def __init__(self, request):
         self._request = request
         self.directory = Directory(Path("certs"))
         self.port, self.peer_port = free_ports(2)
         self.members = {}
-        init = f"certs init {FIRST} --client-port={self.port} --peer-port={self.peer_port}"
+        init = f"certs init {FIRST_HOST} --client-port={self.port} --peer-port={self.peer_port}"
         assert run_kvctl(init.split())[0] == 0
-        self.start(FIRST)
+        self.start(FIRST_HOST)
         self.kvctl("user add root --no-password")
         self.kvctl("auth enable")
 
-    def kvctl(self, line, status=0, *, holder="certs/clients/root", host=FIRST):
+    def kvctl(self, line, status=0, *, holder="certs/clients/root", host=FIRST_HOST):
         """Returns stdout followed by stderr. Any exit status is accepted if `status` is None."""
         is_local = line.startswith("certs") and line.split()[1] not in ("revoke", "status")
         connection = [] if is_local else [f"--endpoints={host}:{self.port}", f"--certs-dir={holder}"]
@@ -73,7 +75,9 @@ class Site:
     def connect(self, holder, port, kind="client"):
         context = ssl.create_default_context(cafile="certs/ca.crt")
         context.load_cert_chain(f"{holder}/{kind}.crt", f"{holder}/{kind}.key")
-        connection = context.wrap_socket(socket.create_connection((FIRST, port), 30), server_hostname=FIRST)
+        connection = context.wrap_socket(
+            socket.create_connection((FIRST_HOST, port), 30), server_hostname=FIRST_HOST
+        )
         self._request.addfinalizer(connection.close)
         return connection
 
@@ -122,14 +126,14 @@ def test_other_clients_learn_of_the_revocation(site):
     site.add_user("web")
 
     async def watch():
-        async with aio.Client(f"https://{FIRST}:{site.port}", certs_dir="web") as client:
+        async with aio.Client(f"https://{FIRST_HOST}:{site.port}", certs_dir="web") as client:
             await client.put("a", "b")
             async for _ in client.watch("a", start_revision=1):
                 await asyncio.to_thread(site.kvctl, "certs revoke web")
 
     with pytest.raises(aio.ClientError, match="revoked"):
         asyncio.run(asyncio.wait_for(watch(), 30))
-    url = f"https://{FIRST}:{site.port}"
+    url = f"https://{FIRST_HOST}:{site.port}"
     files = ["--cacert", "web/ca.crt", "--cert", "web/client.crt", "--key", "web/client.key"]
     for command in (
         [program_path("etcdctl"), f"--endpoints={url}", *files, "get", "a"],
@@ -142,7 +146,7 @@ def test_other_clients_learn_of_the_revocation(site):
 def test_a_lost_root_key_is_revoked_without_a_lockout(site):
     shutil.copytree("certs/clients/root", "laptop")
     assert "would lock you out" in site.kvctl("certs revoke root", 1)
-    assert "is a current member" in site.kvctl(f"certs revoke members/{FIRST}", 1)
+    assert "is a current member" in site.kvctl(f"certs revoke members/{FIRST_HOST}", 1)
     assert 'no record of a certificate named "wbe"' in site.kvctl("certs revoke wbe", 1)
     site.kvctl("certs init 127.0.0.8 --dir other")
     assert "no member at these endpoints trusts" in site.kvctl("certs revoke 127.0.0.8 --dir other", 1)
@@ -168,39 +172,39 @@ def test_a_revocation_reaches_new_members_and_survives_restarts_and_rotations(si
     site.kvctl("certs revoke web members/127.0.0.3")
     assert not response(peer) and not response(site.connect("old-host", site.peer_port, "member"))
 
-    site.members[FIRST].stop()
-    site.start(FIRST)
-    site.start(SECOND)
-    for host in (FIRST, SECOND):
+    site.members[FIRST_HOST].stop()
+    site.start(FIRST_HOST)
+    site.start(SECOND_HOST)
+    for host in (FIRST_HOST, SECOND_HOST):
         assert "revoked" in site.kvctl("get a", 1, holder="web", host=host)
 
     for stage, summary in (("start", "stage `start`"), ("reissue", "stage `reissue`"), ("finish", "agree")):
         site.kvctl(f"certs rotate-ca {stage}")
-        site.copy(FIRST)
+        site.copy(FIRST_HOST)
         errors = [line for line in site.kvctl("certs status", 1).splitlines() if line.startswith("Error")]
-        assert errors and all(SECOND in line for line in errors)
+        assert errors and all(SECOND_HOST in line for line in errors)
         if stage == "reissue":  # The member keeps its old pair until both files have arrived.
-            shutil.copy(f"certs/members/{SECOND}/member.key", f"hosts/{SECOND}")
+            shutil.copy(f"certs/members/{SECOND_HOST}/member.key", f"hosts/{SECOND_HOST}")
             assert "cannot use its changed files" in site.kvctl("certs status", 1)
-            site.kvctl("put a b", host=SECOND)
-        site.copy(SECOND)
-        assert summary in (printed := site.kvctl("certs status")) and printed.count("clients/web") == 2
+            site.kvctl("put a b", host=SECOND_HOST)
+        site.copy(SECOND_HOST)
+        assert summary in (output := site.kvctl("certs status")) and output.count("clients/web") == 2
 
-    site.members[SECOND].stop()
-    assert SECOND in site.kvctl("certs status --command-timeout=2s", 1)
+    site.members[SECOND_HOST].stop()
+    assert SECOND_HOST in site.kvctl("certs status --command-timeout=2s", 1)
 
 
 def test_a_revocation_that_a_member_has_not_confirmed_is_not_reported_as_done(site):
-    for host in (SECOND, "127.0.0.3"):
+    for host in (SECOND_HOST, "127.0.0.3"):
         site.kvctl(f"host add {host}")
         site.start(host)
         wait_for(lambda: "true" not in site.kvctl("member list"), "the promotion", 60)
     site.add_user("web")
-    site.members[SECOND].stop()
+    site.members[SECOND_HOST].stop()
     text = site.kvctl("certs revoke web --command-timeout=3s", 1)
-    assert "not every member has confirmed" in text and SECOND in text
-    site.start(SECOND)
-    assert "revoked" in site.kvctl("get a", 1, holder="web", host=SECOND)
+    assert "not every member has confirmed" in text and SECOND_HOST in text
+    site.start(SECOND_HOST)
+    assert "revoked" in site.kvctl("get a", 1, holder="web", host=SECOND_HOST)
 
 
 def test_status_names_the_repair_after_a_restore(site):
@@ -209,7 +213,7 @@ def test_status_names_the_repair_after_a_restore(site):
     site.kvctl("certs revoke web")
     assert "clients/web is revoked" in site.kvctl("certs status --dir backup", 1)
     site.kvctl("certs create-client web")
-    # A backup from before the revocation lacks the role.
+    # A backup from before the revocation lacks the role in which the cluster stores the revocation.
     site.kvctl("role delete " + next(line for line in site.kvctl("role list").split() if "revoked" in line))
     assert "run `kvctl certs revoke --reapply`" in site.kvctl("certs status", 1)
     site.kvctl("certs revoke --reapply")
@@ -230,4 +234,4 @@ def test_an_expired_user_is_named_by_status_and_in_the_log(site):
     assert "certs/clients/temp: expired" in site.kvctl("certs status", 1)
     assert "has no CA" in site.kvctl("certs status --dir typo", 1)
     site.kvctl("get a", 1, holder="certs/clients/temp")
-    site.members[FIRST].wait_output('certificate has expired (common name \\"temp\\")')
+    site.members[FIRST_HOST].wait_output('certificate has expired (common name \\"temp\\")')

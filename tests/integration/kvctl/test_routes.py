@@ -1,4 +1,6 @@
-"""Setting routes with `kvctl announce`, and showing and releasing them with `kvctl services`."""
+"""Setting routes with `kvctl announce`, and showing and releasing them with `kvctl services`.
+
+A service claims a route by writing a key. If several services claim a route, the oldest claim owns it."""
 
 import asyncio
 import json
@@ -45,14 +47,14 @@ def test_conflict_is_shown_and_released(endpoint):
     ]
     assert "no service claims the route shop.example;" in kvctl(endpoint, "services release shop.example", 1)
 
-    released = kvctl(endpoint, "services release SHOP.example/api/")
-    assert released == f"{ROUTE}: released by old\n{ROUTE}: now owned by new\n"
+    output = kvctl(endpoint, "services release SHOP.example/api/")
+    assert output == f"{ROUTE}: released by old\n{ROUTE}: now owned by new\n"
     assert "owned by" not in kvctl(endpoint, "services")
     assert ROUTE in kvctl(endpoint, "services routes")
 
-    released = kvctl(endpoint, f"services release {ROUTE}")
-    assert "no service owns it now" in released
-    assert "running instances of new list the route and will claim it again" in released
+    output = kvctl(endpoint, f"services release {ROUTE}")
+    assert "no service owns it now" in output
+    assert "running instances of new list the route and will claim it again" in output
     assert f"{ROUTE} (not claimed)" in kvctl(endpoint, "services")
     assert kvctl(endpoint, "services routes") == "no route is claimed\n"
 
@@ -70,13 +72,13 @@ def test_certificates_are_shown_to_users_who_may_read_them(endpoint):
         }.items():
             client.put(records.ROOT + key, records.encode(record))
 
-    table, shown = kvctl(endpoint, "services routes"), kvctl(endpoint, "services routes -w json")
+    table, json_output = kvctl(endpoint, "services routes"), kvctl(endpoint, "services routes -w json")
     assert re.search(
         r"old.example .* expired 2000-01-01 .*\n.*/api .* expires 2100-01-01 .*\n.*typo.* none", table
     )
     assert table.endswith("certificate for typo.example (next attempt in 1h30m): dns: [2J [b]no A\n")
-    assert "PRIVATE" not in table + shown
-    routes = json.loads(shown)
+    assert "PRIVATE" not in table + json_output
+    routes = json.loads(json_output)
     local, old, shop, typo = (route_record.pop("certificate") for route_record in routes)
     assert routes == json.loads(without_certificates[1])
     assert (local, old["source"], typo["expires"], typo["error"][:4]) == (None, "supplied", None, "dns:")
@@ -123,16 +125,16 @@ async def test_user_who_may_read_only_the_services(endpoint):
         await asyncio.to_thread(kvctl, endpoint, line)
     (record,) = json.loads(await asyncio.to_thread(kvctl, endpoint, "--user=app:a services list -w json"))
     assert (record["routes"], record["route_owners"]) == ([ROUTE], None)
-    denied = await asyncio.to_thread(kvctl, endpoint, "--user=app:a services routes", 1)
-    assert "needs read permission on /kvstore/routes/" in denied
+    error_output = await asyncio.to_thread(kvctl, endpoint, "--user=app:a services routes", 1)
+    assert "needs read permission on /kvstore/routes/" in error_output
     async with environment("web", endpoint) as env:
         watch = await env.kvctl("watch", "--user=app:a", "services", "watch")
         await watch.wait_line(rf"new a .* ready \[{ROUTE}\]$")
 
     grant = "--user=root:r role grant-permission app read /kvstore/routes/ --prefix"
     await asyncio.to_thread(kvctl, endpoint, grant)
-    denied = await asyncio.to_thread(kvctl, endpoint, f"--user=app:a services release {ROUTE}", 1)
-    assert f"may not write /kvstore/routes/old/{ROUTE}/" in denied
+    error_output = await asyncio.to_thread(kvctl, endpoint, f"--user=app:a services release {ROUTE}", 1)
+    assert f"may not write /kvstore/routes/old/{ROUTE}/" in error_output
 
 
 def test_invalid_route_is_rejected(tmp_path):
@@ -154,6 +156,6 @@ def test_a_route_moves_only_to_a_service_that_claims_it_and_is_ready(endpoint):
             client.put(claim_key(service, parse_route(ROUTE)), CLAIM_VALUE)
     assert "typo does not claim the route" in kvctl(endpoint, f"services release {ROUTE} --to typo", 1)
     assert "stopped has no ready instance" in kvctl(endpoint, f"services release {ROUTE} --to stopped", 1)
-    moved = kvctl(endpoint, f"services release {ROUTE} --to new")
-    assert moved == f"{ROUTE}: released by old, stopped\n{ROUTE}: now owned by new\n"
+    output = kvctl(endpoint, f"services release {ROUTE} --to new")
+    assert output == f"{ROUTE}: released by old, stopped\n{ROUTE}: now owned by new\n"
     assert kvctl(endpoint, f"services release {ROUTE} --to new") == f"{ROUTE}: already owned by new\n"

@@ -50,9 +50,9 @@ def test_a_prefix_round_trips_and_a_second_import_changes_nothing(store, tmp_pat
     assert (status, diff.count(b"\n"), client.get("a0").revision) == (0, len(pairs), before)
     assert kvctl("import", path, "--prefix=b/")[0] == 0
     assert contents(client, b"b/") == dict(pairs)
-    imported = client.get("a0").revision
+    revision_after_import = client.get("a0").revision
     assert f"0 created, 0 updated, {len(pairs)} unchanged".encode() in kvctl("import", path, "--prefix=b/")[2]
-    assert client.get("a0").revision == imported
+    assert client.get("a0").revision == revision_after_import
 
 
 def test_any_import_can_be_exported_and_imported_again(store):
@@ -64,11 +64,11 @@ def test_any_import_can_be_exported_and_imported_again(store):
         pairs = {
             name.encode(): rng.choice([b"", rng.randbytes(9), rng.choice(parts).encode()]) for name in names
         }
-        consul = [
+        consul_export = [
             {"key": source + key.decode(), "value": base64.b64encode(value).decode()}
             for key, value in pairs.items()
         ]
-        assert kvctl("import", "-", stdin=json.dumps(consul).encode())[0] == 0
+        assert kvctl("import", "-", stdin=json.dumps(consul_export).encode())[0] == 0
         status, exported, _ = kvctl("export", source, "--relative", "--format", ("json", "yaml")[seed % 2])
         assert (status, kvctl("import", "-", "--prefix", copy, stdin=exported)[0]) == (0, 0), seed
         assert contents(client, copy.encode()) == pairs, seed
@@ -79,9 +79,9 @@ def test_a_quota_is_checked_before_anything_is_written(store, unit, limit):
     client, kvctl = store
     client.put("q/a", "old value")
     client.quota_set("q/", **{f"{unit}_max": limit})
-    too_much = b"q/a: 1\nq/b: 2\nq/c: 3\nq/d: 4\nother: 5\n"
+    oversized_import = b"q/a: 1\nq/b: 2\nq/c: 3\nq/d: 4\nother: 5\n"
     for flags in ["--dry-run"], []:
-        status, _, errors = kvctl("import", "-", *flags, stdin=too_much)
+        status, _, errors = kvctl("import", "-", *flags, stdin=oversized_import)
         assert status == 1 and f"quota on q/: {limit} {unit} allowed".encode() in errors, errors
     assert contents(client, b"") == {b"q/a": b"old value"}
     assert kvctl("import", "-", stdin=b"q/a: 1\nq/b: 2\nother: 5\n")[0] == 0
@@ -91,8 +91,8 @@ def test_leased_keys_are_skipped_on_export_and_keep_their_lease_on_import(store)
     client, kvctl = store
     lease = client.lease_grant(600).id
     client.put("k", "old", lease=lease)
-    status, printed, notice = kvctl("export", "")
-    assert (status, printed, b"Skipped 1 key with a lease" in notice) == (0, b"{}\n", True)
+    status, output, notice = kvctl("export", "")
+    assert (status, output, b"Skipped 1 key with a lease" in notice) == (0, b"{}\n", True)
     assert b'"k": "old"' in kvctl("export", "", "--leased")[1]
     assert kvctl("import", "-", stdin=b"k: new")[0] == 0
     assert [(kv.value, kv.lease) for kv in client.get("k").kvs] == [(b"new", lease)]
@@ -140,9 +140,9 @@ def test_a_terminal_shows_progress_and_a_pipe_gets_only_the_export(store):
     controller, terminal = pty.openpty()
     command = [*KVCTL, "--endpoints", client.endpoints[0], "export", ""]
     environment = {**clean_environment(), "TERM": "xterm"}
-    printed = subprocess.check_output(command, stderr=terminal, env=environment, timeout=60)
-    shown = os.read(controller, 1 << 16)
+    output = subprocess.check_output(command, stderr=terminal, env=environment, timeout=60)
+    terminal_output = os.read(controller, 1 << 16)
     os.close(controller)
     os.close(terminal)
-    assert json.loads(printed) == {"k": "v"}
-    assert b"exporting" in shown and b"1/1" in shown
+    assert json.loads(output) == {"k": "v"}
+    assert b"exporting" in terminal_output and b"1/1" in terminal_output

@@ -61,8 +61,8 @@ def test_mistake_is_undone(member, kvctl, write):
     write(changed="1", deleted="2", same="3")
     revision, prefix = write(changed="9", deleted=None, same="3", created="4")
     write(later="5")
-    status, printed = kvctl("undo", "--revision", revision, "--prefix", prefix, "--yes")
-    assert (status, printed[:-1]) == (
+    status, output_lines = kvctl("undo", "--revision", revision, "--prefix", prefix, "--yes")
+    assert (status, output_lines[:-1]) == (
         0,
         [f"- {prefix}changed  9", f"+ {prefix}changed  1", f"- {prefix}created  4", f"+ {prefix}deleted  2"],
     )
@@ -73,9 +73,9 @@ def test_later_changes_are_not_overwritten(member, kvctl, write):
     write(a="1", b="1")
     first, prefix = write(a=None, b=None)
     last, _ = write(a="new")
-    status, printed = kvctl("undo", "--revision", first, "--yes")
+    status, output_lines = kvctl("undo", "--revision", first, "--yes")
     assert status == 1
-    assert printed == [
+    assert output_lines == [
         f"Error: {prefix}a was changed again in revision {last}, so nothing was written. To undo that, too: "
         f"--revision {first} --overwrite; to keep later changes: --revision {first} --skip-changed"
     ]
@@ -88,8 +88,8 @@ def test_a_change_during_the_prompt_aborts_the_undo(member, kvctl, write, monkey
     write(a="1", b="1")
     revision, prefix = write(a=None, b=None)
     monkeypatch.setattr(review, "is_confirmed", lambda: write(b="new"))
-    status, printed = kvctl("undo", "--revision", revision)
-    assert (status, printed[-1]) == (
+    status, output_lines = kvctl("undo", "--revision", revision)
+    assert (status, output_lines[-1]) == (
         1,
         "Error: cannot write a key because of a concurrent change; nothing was written. Repeating the command is safe",
     )
@@ -99,9 +99,9 @@ def test_a_change_during_the_prompt_aborts_the_undo(member, kvctl, write, monkey
 def test_nothing_is_written_without_confirmation(member, kvctl, write):
     write(a="1")
     revision, prefix = write(a=None)
-    status, printed = kvctl("undo", "--revision", revision)
-    assert (status, printed[0]) == (1, f"+ {prefix}a  1")
-    assert "--yes" in printed[-1]
+    status, output_lines = kvctl("undo", "--revision", revision)
+    assert (status, output_lines[0]) == (1, f"+ {prefix}a  1")
+    assert "--yes" in output_lines[-1]
     assert values(member, prefix) == {}
 
 
@@ -124,28 +124,28 @@ def test_keys_of_expired_leases_are_not_restored(member, kvctl, write):
     (pair,) = member.calls.range(key).kvs
     assert pair.lease == lease
     revoked_at = member.calls("Lease/LeaseRevoke", pb.LeaseRevokeRequest(ID=lease)).header.revision
-    status, printed = kvctl("undo", "--revision", revoked_at, "--yes")
+    status, output_lines = kvctl("undo", "--revision", revoked_at, "--yes")
     assert status == 1
-    assert printed[:2] == ["Skipping 1 key whose previous lease has expired:", f"  {key.decode()}"]
+    assert output_lines[:2] == ["Skipping 1 key whose previous lease has expired:", f"  {key.decode()}"]
 
 
 def test_states_are_compared(member, kvctl, write):
     first, prefix = write(a="1", b="2")
     second, _ = write(a="3", b=None, c="4")
     third, _ = write(a="1", c="5")
-    compare = ("diff", "--prefix", prefix, "--revision", first)
+    diff_command = ("diff", "--prefix", prefix, "--revision", first)
     after_second = [f"- {prefix}a  1", f"+ {prefix}a  3", f"- {prefix}b  2", f"+ {prefix}c  4"]
-    assert kvctl(*compare, "--revision", second) == (0, after_second)
-    assert kvctl(*compare) == (0, [f"- {prefix}b  2", f"+ {prefix}c  5"])
-    assert kvctl(*compare, "--revision", first) == (0, [])
-    rows = json.loads(kvctl(*compare, "-w", "json")[1][0])
+    assert kvctl(*diff_command, "--revision", second) == (0, after_second)
+    assert kvctl(*diff_command) == (0, [f"- {prefix}b  2", f"+ {prefix}c  5"])
+    assert kvctl(*diff_command, "--revision", first) == (0, [])
+    rows = json.loads(kvctl(*diff_command, "-w", "json")[1][0])
     assert rows[0] == {
         "key": base64.b64encode(f"{prefix}b".encode()).decode(),
         "before": "Mg==",
         "after": None,
     }
-    status, printed = kvctl(*compare, "--revision", third + 100)
-    assert (status, printed) == (
+    status, output_lines = kvctl(*diff_command, "--revision", third + 100)
+    assert (status, output_lines) == (
         1,
         [f"Error: revision {third + 100} does not exist yet: the newest is {third}"],
     )
@@ -153,15 +153,15 @@ def test_states_are_compared(member, kvctl, write):
 
 def test_times_are_compared(kvctl, write):
     _, prefix = write(a="1")
-    (written,) = json.loads(kvctl("log", "--prefix", prefix, "-w", "json")[1][0])["changes"]
-    at = datetime.fromtimestamp((written["at_ms"] + 1) / 1000, UTC).isoformat()
-    next_ms = written["at_ms"] + 1000 * TIME_STEP_S + 2
+    (change,) = json.loads(kvctl("log", "--prefix", prefix, "-w", "json")[1][0])["changes"]
+    at = datetime.fromtimestamp((change["at_ms"] + 1) / 1000, UTC).isoformat()
+    next_ms = change["at_ms"] + 1000 * TIME_STEP_S + 2
     wait_for(lambda: time.time() * 1000 > next_ms, "a later timestamp")
     write(a="2")
-    status, printed = kvctl("diff", "--prefix", prefix, "--at", at)
-    assert (status, printed) == (0, [f"- {prefix}a  1", f"+ {prefix}a  2"])
-    status, printed = kvctl("diff", "--prefix", prefix, "--at", "24h")
-    assert (status, printed) == (0, [f"+ {prefix}a  2"])
+    status, output_lines = kvctl("diff", "--prefix", prefix, "--at", at)
+    assert (status, output_lines) == (0, [f"- {prefix}a  1", f"+ {prefix}a  2"])
+    status, output_lines = kvctl("diff", "--prefix", prefix, "--at", "24h")
+    assert (status, output_lines) == (0, [f"+ {prefix}a  2"])
 
 
 def test_text_with_several_lines_gets_a_line_diff(kvctl, write):
@@ -182,9 +182,9 @@ def test_text_with_several_lines_gets_a_line_diff(kvctl, write):
     ["", "--revision 1", "--revision 3,x", "--revision -3", "--revision 3,5 --revision 7", "--revision 3-"],
 )
 def test_invalid_revisions_are_rejected(kvctl, words):
-    status, printed = kvctl("undo", "--yes", *words.split())
+    status, output_lines = kvctl("undo", "--yes", *words.split())
     assert status != 0
-    assert "7,9-12" in "".join(printed)
+    assert "7,9-12" in "".join(output_lines)
 
 
 def test_compacted_state_is_reported(member, kvctl, write):
@@ -192,8 +192,8 @@ def test_compacted_state_is_reported(member, kvctl, write):
     revision, _ = write(a=None)
     member.calls.compact(revision)
     for command in (("undo", "--yes"), ("diff", "--revision", revision - 1)):
-        status, printed = kvctl(*command, "--revision", revision)
-        assert (status, len(printed)) == (1, 1)
-        assert f"the values before revision {revision} are compacted" in printed[0]
-    status, printed = kvctl("history", "test_compacted_state_is_reported/a")
-    assert [line.split()[-1] for line in printed[1:]] == ["(compacted)", "(deleted)"]
+        status, output_lines = kvctl(*command, "--revision", revision)
+        assert (status, len(output_lines)) == (1, 1)
+        assert f"the values before revision {revision} are compacted" in output_lines[0]
+    status, output_lines = kvctl("history", "test_compacted_state_is_reported/a")
+    assert [line.split()[-1] for line in output_lines[1:]] == ["(compacted)", "(deleted)"]

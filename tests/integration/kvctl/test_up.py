@@ -1,4 +1,6 @@
-"""kvctl up on loopback, with plain HTTP and without Docker. tests/system covers HTTPS, Docker, systemd and growth."""
+"""kvctl up on loopback, with plain HTTP and without Docker. tests/system covers HTTPS, Docker, systemd and growth.
+
+The "parts" of `kvctl up` are the child processes that it supervises: the member, the announcer and the proxy."""
 
 import contextlib
 import os
@@ -92,7 +94,7 @@ def is_alive(pid):
     return False
 
 
-def failure(up):
+def wait_for_failure(up):
     """Waits for `kvctl up` to fail, checks that it left no process and no traceback, and returns its output."""
     assert up.wait_exit() == 1
     assert not any(map(is_alive, pids(up).values())) and "Traceback" not in up.log_tail(10**6)
@@ -101,8 +103,8 @@ def failure(up):
 
 def test_the_first_start_creates_a_secure_store_and_stops_in_order(host):
     # the container image sets this variable
-    exposed = {"KVSTORE_DEFAULT_LISTEN_CLIENT_URLS": f"http://127.0.0.1:{host.web_port}"}
-    up = host.up(**exposed)
+    insecure_default = {"KVSTORE_DEFAULT_LISTEN_CLIENT_URLS": f"http://127.0.0.1:{host.web_port}"}
+    up = host.up(**insecure_default)
     up.wait_output(READY)
     assert b"Status: true" in host.kvctl("auth", "status")[1]
     for user in ("announcer", "proxy"):
@@ -110,11 +112,11 @@ def test_the_first_start_creates_a_secure_store_and_stops_in_order(host):
             b"permission"
             in host.kvctl(f"--certs-dir={host.directory}/certs/clients/{user}", "put", "a", "b")[2]
         )
-    anonymous = [
+    anonymous_flags = [
         f"--endpoints=https://127.0.0.1:{host.client_port}",
         f"--cacert={host.directory}/certs/ca.crt",
     ]
-    assert run_kvctl([*anonymous, "--command-timeout=200ms", "get", "a"])[0] == 1
+    assert run_kvctl([*anonymous_flags, "--command-timeout=200ms", "get", "a"])[0] == 1
     with pytest.raises(ConnectionRefusedError):
         socket.create_connection(("127.0.0.1", host.web_port))
     assert up.stop() == 0
@@ -144,11 +146,13 @@ def test_the_proxy_serves_its_saved_sites_if_the_member_cannot_start(host):
     up = host.up()
     up.wait_output(READY)
     host.announce()
-    assert "another `kvctl up` is using" in failure(host.up())
-    saved = host.directory / "proxy/directory.json"
-    wait_for(lambda: saved.exists() and "shop.example" in saved.read_text(), "the proxy saves the site")
+    assert "another `kvctl up` is using" in wait_for_failure(host.up())
+    saved_state = host.directory / "proxy/directory.json"
+    wait_for(
+        lambda: saved_state.exists() and "shop.example" in saved_state.read_text(), "the proxy saves the site"
+    )
     assert up.stop() == 0
-    assert "has a member, which would not run" in failure(host.up("--endpoints=127.0.0.1:1"))
+    assert "has a member, which would not run" in wait_for_failure(host.up("--endpoints=127.0.0.1:1"))
     with socket.create_server(("127.0.0.1", host.peer_port)):
         up = host.up()
         wait_for(host.is_served, up.log_tail)
@@ -160,10 +164,12 @@ def test_the_proxy_serves_its_saved_sites_if_the_member_cannot_start(host):
 @pytest.mark.deep
 def test_a_failed_first_start_gives_the_reason_and_can_be_repeated(host):
     with socket.create_server(("127.0.0.1", host.client_port)):
-        assert f"cannot listen on port {host.client_port}: Address already in use" in failure(host.up())
-    assert "much" in failure(host.up(KVSTORE_QUOTA_BACKEND_BYTES="much"))
+        assert f"cannot listen on port {host.client_port}: Address already in use" in wait_for_failure(
+            host.up()
+        )
+    assert "much" in wait_for_failure(host.up(KVSTORE_QUOTA_BACKEND_BYTES="much"))
     with socket.create_server(("127.0.0.1", host.http_port)):
-        assert "cannot listen on 127.0.0.1" in failure(host.up())
+        assert "cannot listen on 127.0.0.1" in wait_for_failure(host.up())
     (host.directory / "setup-pending").touch()  # as if the setup had been interrupted at its end
     host.up().wait_output(READY)
     assert b"Status: true" in host.kvctl("auth", "status")[1]
@@ -179,16 +185,16 @@ def test_a_host_with_another_secret_or_none_does_not_start(host):
     for user in ("announcer", "proxy"):
         shutil.copytree(host.directory / "certs/clients" / user, other / "certs/clients" / user)
 
-    def second():
+    def start_second_host():
         return host.start(
             "up", f"--dir={other}", "--engine=none", "--listen-https=127.0.0.1:0", "--listen=127.0.0.1:0"
         )
 
-    assert "proxy.secret: No such file" in failure(second())
+    assert "proxy.secret: No such file" in wait_for_failure(start_second_host())
     (other / "certs/proxy.secret").write_text("0" * 64)
-    assert "cannot serve HTTPS with this proxy's secret" in failure(second())
+    assert "cannot serve HTTPS with this proxy's secret" in wait_for_failure(start_second_host())
     shutil.copy(host.directory / "certs/proxy.secret", other / "certs")
-    up = second()
+    up = start_second_host()
     up.wait_output(READY)
     assert pids(up).keys() == {"proxy"}
 
@@ -246,12 +252,12 @@ def test_a_host_runs_only_a_member_that_has_its_address(tmp_path, monkeypatch):
 
 
 def test_the_context_of_up_applies_only_without_another_file(tmp_path, monkeypatch):
-    shared, user_file = tmp_path / "kvctl.yaml", tmp_path / "kvctl/config.yaml"
-    monkeypatch.setattr(context_file, "UP_FILE", str(shared))
+    up_file, user_file = tmp_path / "kvctl.yaml", tmp_path / "kvctl/config.yaml"
+    monkeypatch.setattr(context_file, "UP_FILE", str(up_file))
     variables = {"XDG_CONFIG_HOME": str(tmp_path)}
     assert context_file.location(variables) == str(user_file)
-    shared.touch()
-    assert context_file.location(variables) == str(shared)
+    up_file.touch()
+    assert context_file.location(variables) == str(up_file)
     assert context_file.location({"KVCTL_CONFIG": os.devnull}) == os.devnull
     user_file.parent.mkdir()
     user_file.touch()

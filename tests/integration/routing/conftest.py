@@ -39,7 +39,7 @@ async def backends(env):
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items):
-    """Marks all tests as deep, except one for each proxy with kvstore, which `make test` runs too."""
+    """Marks all tests as deep, except each proxy's smoke test against kvstore, which `make test` runs too."""
     for item in items:
         is_smoke = item.get_closest_marker("smoke") and "[etcd]" not in item.name
         if Path(__file__).parent in item.path.parents and not is_smoke:

@@ -59,13 +59,13 @@ async def test_command_that_survives_sigquit_is_announced_again(env):
     SIGKILL."""
     script = "trap 'echo threads' QUIT; trap 'exit 3' TERM"
     announcer = await announced_script(env, script, "--stop-timeout=200ms")
-    seen = len(announcer.lines)
+    line_count = len(announcer.lines)
     announcer.signal(signal.SIGQUIT)
     await announcer.wait_line("^threads")
     await announcer.wait_line(
         "the command is still running after SIGQUIT: announcing it again; use --stop-signal TERM"
     )
-    await announcer.wait_line("announced ", start=seen)
+    await announcer.wait_line("announced ", start=line_count)
     assert await announcer.stop() == 3
 
 
@@ -88,7 +88,7 @@ async def test_instance_whose_key_was_deleted_by_hand_is_announced_again(env):
     await until_stored(env, "a")
 
 
-FAST = ("--interval=20ms", "--fall=1")
+FAST_CHECK_FLAGS = ("--interval=20ms", "--fall=1")
 
 
 async def until_state(env, state):
@@ -101,17 +101,17 @@ async def until_state(env, state):
 @pytest.mark.smoke
 async def test_instance_that_is_not_ready_is_shown_with_the_reason(env, tmp_path):
     marker = tmp_path / "ready"
-    words = ["announce", env.service, "--address=:1", f"--check=file:{marker}", *FAST]
+    words = ["announce", env.service, "--address=:1", f"--check=file:{marker}", *FAST_CHECK_FLAGS]
     announcer = await env.kvctl("a", *words)
-    hidden = await env.kvctl("b", *words, "--id=b", "--show-unready=false")
+    hidden_announcer = await env.kvctl("b", *words, "--id=b", "--show-unready=false")
     await until_state(env, "starting")
     marker.touch()
     await until_stored(env, "127.0.0.1:1", "b")
     marker.unlink()
     await until_state(env, "failed")
-    shown = await env.kvctl("services", "services", "list", env.service)
-    await shown.wait_line(f"failed .* there is no file {marker}")
-    assert await announcer.stop() == await hidden.stop() == 0
+    list_command = await env.kvctl("services", "services", "list", env.service)
+    await list_command.wait_line(f"failed .* there is no file {marker}")
+    assert await announcer.stop() == await hidden_announcer.stop() == 0
     assert await stored(env) == {}
 
 
@@ -120,7 +120,7 @@ async def test_ready_instance_takes_the_name_of_one_that_is_not(env, tmp_path):
     markers = [tmp_path / "first", tmp_path / "second"]
     for number, marker in enumerate(markers, start=1):
         words = ["announce", env.service, "--id=a", f"--address=10.0.0.{number}:80", f"--check=file:{marker}"]
-        await env.kvctl(marker.name, *words, *FAST)
+        await env.kvctl(marker.name, *words, *FAST_CHECK_FLAGS)
 
     async def until_served_by(number):
         async def is_only_ready():
@@ -215,10 +215,13 @@ async def test_with_a_lease_each_change_of_state_takes_one_transaction(env, monk
         monkeypatch.setattr(client, "txn", txn)
         terms = Terms(2000, 500, False, connected, lambda lease_id, instance: None, lambda: None)
         registration = LeaseRegistration(client, terms)
-        running = asyncio.create_task(registration.run())
+        registration_task = asyncio.create_task(registration.run())
         for state in (State.STARTING, State.READY, State.FAILED, State.READY):
-            registration.hold(wanted := replace(instance, state=state))
-            await until(lambda wanted=wanted: registration.announced == wanted, f"the state {state}")
-        running.cancel()
-        await asyncio.wait([running])
+            registration.hold(desired_instance := replace(instance, state=state))
+            await until(
+                lambda desired_instance=desired_instance: registration.announced == desired_instance,
+                f"the state {state}",
+            )
+        registration_task.cancel()
+        await asyncio.wait([registration_task])
     assert [result.succeeded for result in results] == [True] * 4

@@ -27,18 +27,19 @@ class FakeDocker:
         ]
 
     async def respond(self, request):
-        *_, parent, last = request.path.split("/")
-        if last == "events":
+        *_, parent_segment, last_segment = request.path.split("/")
+        if last_segment == "events":
             await web.StreamResponse().prepare(request)
             await asyncio.sleep(60)
-        if last == "json":
+        if last_segment == "json":
             return web.json_response(
                 next(
-                    (container for container in self.containers if container["Id"] == parent), self.containers
+                    (container for container in self.containers if container["Id"] == parent_segment),
+                    self.containers,
                 )
             )
         info = {"ApiVersion": "1.41", "Name": "alpha", "SystemTime": "2026-01-31T12:00:00+00:00"}
-        return web.json_response([] if last == "networks" else info)
+        return web.json_response([] if last_segment == "networks" else info)
 
     async def announcer(self, *options):
         words = ["announce", "docker", f"--engine=tcp://{self.address}", "--linger=5m", *options]
@@ -52,8 +53,8 @@ class FakeDocker:
         response = await self.client.get(self.root, prefix=True)
         return {kv.key.removeprefix(self.root).decode(): kv for kv in response.kvs}
 
-    async def created(self):
-        """Returns the revision in which each key was created. It changes if the key is deleted even briefly."""
+    async def create_revisions(self):
+        """Returns each key's create revision, which changes if the key is deleted even briefly."""
         return {name: kv.create_revision for name, kv in (await self.stored()).items()}
 
 
@@ -68,13 +69,13 @@ async def docker(env):
 @pytest.mark.parametrize("overlaps", [False, True])
 async def test_instances_outlive_a_restart(docker, overlaps):
     first = await docker.announcer("--grace=0")
-    before = await docker.created()
+    before = await docker.create_revisions()
     assert list(before) == ["alpha:a", "alpha:b"]
     if not overlaps:
         assert await first.stop() == 0
     second = await docker.announcer()
     assert await first.stop() == 0
-    assert await docker.created() == before
+    assert await docker.create_revisions() == before
     assert not any(LINGERING.encode() in kv.value for kv in (await docker.stored()).values())
     os.kill(second.pid, signal.SIGINT)
     await second.wait_line("SIGINT received: withdrawing")
@@ -110,25 +111,25 @@ async def test_container_keeps_the_id_under_which_an_earlier_version_drained_it(
 
 async def test_every_service_of_a_container_survives_a_restart_and_is_drained(docker):
     service = f"{docker.env.service}-admin"
-    admin = prefix(service) + b"alpha:a"
+    admin_key = prefix(service) + b"alpha:a"
     docker.containers[0]["Config"]["Labels"] |= {"kvstore.port": "80", f"kvstore.{service}.port": "81"}
     docker.containers[0]["NetworkSettings"]["Ports"]["81/tcp"] = [{"HostIp": "0.0.0.0", "HostPort": "8003"}]
 
     async def announcer():
-        started = await docker.announcer()
-        await started.wait_line("announced .*:8003 ")
-        return started
+        program = await docker.announcer()
+        await program.wait_line("announced .*:8003 ")
+        return program
 
     await (await announcer()).stop()
-    (before,) = (await docker.client.get(admin)).kvs
+    (before,) = (await docker.client.get(admin_key)).kvs
     second = await announcer()
-    assert (await docker.client.get(admin)).kvs[0].create_revision == before.create_revision
+    assert (await docker.client.get(admin_key)).kvs[0].create_revision == before.create_revision
 
     await (await docker.env.kvctl("drain", "drain", "a")).wait_line(f"{service}/alpha:a: drains")
     assert "alpha:a/drain" in await docker.stored()
-    assert (await docker.client.get(drain_key(admin))).kvs
+    assert (await docker.client.get(drain_key(admin_key))).kvs
 
     await second.stop()
     docker.containers.pop(0)
     await docker.announcer()
-    assert not (await docker.client.get(admin)).kvs
+    assert not (await docker.client.get(admin_key)).kvs

@@ -62,10 +62,10 @@ async def test_instances_outlast_a_leader_that_hangs(monkeypatch):
             others = [member.endpoint for member in cluster.members if member is not leader]
             client = await stack.enter_async_context(Client(others))
 
-            async def announced():
+            async def revisions_if_all_announced():
                 return len(before := await create_revisions(client)) == 3 and before
 
-            before = await until(announced, "all are announced")
+            before = await until(revisions_if_all_announced, "all are announced")
             leader.pause()
             try:
                 await until_a_lease_expires(client)
@@ -77,11 +77,12 @@ async def test_instances_outlast_a_leader_that_hangs(monkeypatch):
 
 
 def has_hint_stream(member):
-    started = scrape(member.endpoint).samples("grpc_server_started_total")
-    return any(labels["grpc_method"] == "Hints" and count for labels, count in started)
+    samples = scrape(member.endpoint).samples("grpc_server_started_total")
+    return any(labels["grpc_method"] == "Hints" and count for labels, count in samples)
 
 
 async def test_hinted_instance_gets_requests_before_its_announcement_is_applied():
+    """A hint is an early notification that tells routers about an instance before its key is committed."""
     updates, instance = [], Instance(service="web", id="one", address="127.0.0.1:80")
     with running_cluster(size=3) as cluster:
         async with Client(cluster.endpoints) as client:
@@ -90,7 +91,7 @@ async def test_hinted_instance_gets_requests_before_its_announcement_is_applied(
             watcher = DirectoryWatcher(
                 client, lambda directory, _: updates.append(directory.instances), ["web"]
             )
-            watching = asyncio.create_task(watcher.run())
+            watcher_task = asyncio.create_task(watcher.run())
             await watcher.listed.wait()
             await client.prefer_leader(timeout_s=10)
             endpoint = client.caller.choice.pinned
@@ -112,4 +113,4 @@ async def test_hinted_instance_gets_requests_before_its_announcement_is_applied(
             assert (await stream.read(10.0)).kind == AnnounceResponse.ANNOUNCED
             await asyncio.sleep(1.5 * HINT_TTL_S)  # Only the stored instance outlasts the hint.
             assert updates == [[], [instance]]
-            watching.cancel()
+            watcher_task.cancel()

@@ -43,9 +43,9 @@ class Machine:
             iptables -A INPUT -p tcp -m multiport --ports $ports -j DROP"""
         )
 
-    async def created(self, service):
-        """Returns the create revision of the service's instance. It changes if the instance was deleted even
-        briefly."""
+    async def create_revision(self, service):
+        """Returns the create revision of the service's instance. The revision changes if the instance was deleted
+        even briefly."""
         words = ["get", "--prefix", f"/kvstore/services/{service}/", "-w", "fields"]
         return (await (await self.run("get", *KVCTL, *words)).wait_line(r'"CreateRevision" : (\d+)'))[1]
 
@@ -54,14 +54,14 @@ class Machine:
 def network():
     """Creates a network namespace, and yields its path."""
     require_namespaces()
-    holder = subprocess.Popen(["unshare", "--net", "sleep", "infinity"])
+    namespace_process = subprocess.Popen(["unshare", "--net", "sleep", "infinity"])
     try:
-        while os.readlink(f"/proc/{holder.pid}/ns/net") == os.readlink("/proc/self/ns/net"):
+        while os.readlink(f"/proc/{namespace_process.pid}/ns/net") == os.readlink("/proc/self/ns/net"):
             time.sleep(0.002)
-        yield f"/proc/{holder.pid}/ns/net"
+        yield f"/proc/{namespace_process.pid}/ns/net"
     finally:
-        holder.kill()
-        holder.wait()
+        namespace_process.kill()
+        namespace_process.wait()
 
 
 @pytest.fixture
@@ -82,7 +82,7 @@ async def machine(enter, tmp_path):
         yield host
 
 
-IN_PYTHON = """
+PYTHON_ANNOUNCER = """
 import os, signal
 from kvstore.discovery import announce
 with announce("python", port=82, endpoints=os.environ["KVCTL_ENDPOINTS"], ttl_s=2) as announced:
@@ -96,7 +96,7 @@ async def test_port_alone_is_announced_at_an_address_that_others_reach(machine, 
     announcer = await machine.run("one", *KVCTL, "announce", "one", "--address=:80", "--check=none")
     (tmp_path / "a.yaml").write_text("service: folder\naddress: :81\ncheck: none")
     folder = await machine.run("folder", *KVCTL, "announce", "folder", str(tmp_path))
-    python = await machine.run("python", sys.executable, "-c", IN_PYTHON)
+    python = await machine.run("python", sys.executable, "-c", PYTHON_ANNOUNCER)
     loopback = await machine.run("own", *KVCTL, "announce", "own", "--address=127.0.0.1:83", "--check=none")
     await announcer.wait_line(f"announced one/{ADDRESS}:80 at {ADDRESS}:80")
     await folder.wait_line(f"announced folder/{ADDRESS}:81 at {ADDRESS}:81")
@@ -110,10 +110,10 @@ async def test_instance_outlasts_a_connection_that_the_network_has_lost(machine)
     """Packets of existing connections are dropped while new connections work, as after a firewall reload."""
     announcer = await machine.run("web", *KVCTL, "announce", "web", "--address=:80", "--check=none")
     await announcer.wait_line("announced ")
-    before = await machine.created("web")
+    before = await machine.create_revision("web")
     machine.lose_connections()
     await announcer.wait_line("the store is available again after")
-    assert await machine.created("web") == before
+    assert await machine.create_revision("web") == before
     machine.lose_connections()
     assert await announcer.stop() == 0
     assert announcer.lines[-1].endswith(" withdrawn")
@@ -133,9 +133,9 @@ async def test_instances_follow_the_address_of_their_machine(machine, tmp_path):
         await laptop.run("server", sys.executable, "-m", "http.server", "80")
         await laptop.run("one", *KVCTL, "announce", "one", "--address=:80")
         await laptop.run("folder", *KVCTL, "announce", "folder", str(tmp_path))
-        await laptop.run("python", sys.executable, "-c", IN_PYTHON)
+        await laptop.run("python", sys.executable, "-c", PYTHON_ANNOUNCER)
 
-        async def announced_at(host):
+        async def until_announced_at(host):
             async def has_addresses():
                 services = await machine.run("services", *KVCTL, "services", "-w", "json")
                 await services.wait_exit()
@@ -144,12 +144,12 @@ async def test_instances_follow_the_address_of_their_machine(machine, tmp_path):
 
             await until(has_addresses, f"everything is announced at {host}")
 
-        await announced_at("10.78.0.1")
+        await until_announced_at("10.78.0.1")
         laptop.shell("ip addr del 10.78.0.1/24 dev eth0; ip addr add 10.78.0.2/24 dev eth0")
-        await announced_at("10.78.0.2")
+        await until_announced_at("10.78.0.2")
 
 
-IN_A_NAMESPACE = ["--pid", "--fork", "--mount-proc", "--kill-child=SIGKILL"]
+PID_NAMESPACE_FLAGS = ["--pid", "--fork", "--mount-proc", "--kill-child=SIGKILL"]
 # This script creates a short-lived orphan, prints the number of zombies on SIGUSR1, and exits with 3 on SIGTERM.
 COMMAND = """
 trap 'exit 3' TERM
@@ -169,31 +169,40 @@ def unshare():
 async def start(env, unshare, *command):
     """Starts an announcer as PID 1 of a new PID namespace. Returns the unshare process and the announcer's outer
     PID."""
-    words = [unshare, *IN_A_NAMESPACE, *KVCTL, "announce", env.service, "--address=:1", "--check=none", "--"]
-    outer = await env.programs.start("one", [*words, *command], {"KVCTL_ENDPOINTS": env.endpoint})
-    await outer.wait_line("announced ")
-    children = Path(f"/proc/{outer.pid}/task/{outer.pid}/children").read_text().split()
-    return outer, int(children[0])
+    words = [
+        unshare,
+        *PID_NAMESPACE_FLAGS,
+        *KVCTL,
+        "announce",
+        env.service,
+        "--address=:1",
+        "--check=none",
+        "--",
+    ]
+    unshare_process = await env.programs.start("one", [*words, *command], {"KVCTL_ENDPOINTS": env.endpoint})
+    await unshare_process.wait_line("announced ")
+    children = Path(f"/proc/{unshare_process.pid}/task/{unshare_process.pid}/children").read_text().split()
+    return unshare_process, int(children[0])
 
 
 async def test_announcer_as_pid_1_reaps_and_forwards_signals(env, unshare):
-    outer, announcer_pid = await start(env, unshare, "sh", "-c", COMMAND)
-    await outer.wait_line("^running")
+    unshare_process, announcer_pid = await start(env, unshare, "sh", "-c", COMMAND)
+    await unshare_process.wait_line("^running")
 
     async def has_no_zombies():
-        seen = len(outer.lines)
+        line_count = len(unshare_process.lines)
         os.kill(announcer_pid, signal.SIGUSR1)
-        await outer.wait_line("^counted", start=seen)
-        return "0" in outer.lines[seen:]
+        await unshare_process.wait_line("^counted", start=line_count)
+        return "0" in unshare_process.lines[line_count:]
 
     await until(has_no_zombies, "the orphan is reaped")
     os.kill(announcer_pid, signal.SIGTERM)
-    assert await outer.wait_exit() == 3
+    assert await unshare_process.wait_exit() == 3
     assert await stored(env) == {}
 
 
 async def test_exit_status_after_a_signal_is_128_plus_its_number(env, unshare):
-    outer, announcer_pid = await start(env, unshare, "sh", "-c", "while :; do sleep 0.01; done")
+    unshare_process, announcer_pid = await start(env, unshare, "sh", "-c", "while :; do sleep 0.01; done")
     os.kill(announcer_pid, signal.SIGHUP)
-    assert await outer.wait_exit() == 128 + signal.SIGHUP
+    assert await unshare_process.wait_exit() == 128 + signal.SIGHUP
     assert await stored(env) == {}

@@ -33,7 +33,7 @@ from tools.launcher.programs import KVCTL, require_program
 from tools.launcher.routing import http_server
 from tools.launcher.waiting import until
 
-DEAD = "127.0.0.1:1"  # nothing listens on this port
+DEAD_ADDRESS = "127.0.0.1:1"  # nothing listens on this port
 LONG_EJECTION = EjectionPolicy(consecutive_failures=3, base_s=60.0, max_s=600.0)
 
 
@@ -47,7 +47,9 @@ async def test_requests_with_side_effects_are_not_retried():
 
 
 async def test_instance_that_refuses_connections_is_tried_once():
-    async with local_proxy(name_responder("a"), DEAD, DEAD, DEAD, ejection=LONG_EJECTION) as local:
+    async with local_proxy(
+        name_responder("a"), DEAD_ADDRESS, DEAD_ADDRESS, DEAD_ADDRESS, ejection=LONG_EJECTION
+    ) as local:
         assert await count_responses(local.url, 20, "POST") == {"a": 20}
         assert [faults(local, name)[Fault.CONNECT_FAILED] for name in "bcd"] == [1, 1, 1]
         local.withdraw("a")  # all remaining instances are ejected, so all are tried
@@ -60,12 +62,12 @@ async def test_instance_that_refuses_connections_is_tried_once():
     [(b"nonsense\r\n", False, 502), (b"", True, 502), (None, True, 503)],
 )
 async def test_error_response_has_the_right_status_and_no_address(response, is_other_dead, status, caplog):
-    async with local_proxy(DEAD if response is None else raw_responder(response)) as local:
+    async with local_proxy(DEAD_ADDRESS if response is None else raw_responder(response)) as local:
         address = local.instances["a"].address
         local.withdraw("a")
         local.announce(address, address)  # the default ID is the address
         if is_other_dead:
-            local.announce("dead", DEAD)
+            local.announce("dead", DEAD_ADDRESS)
         async with local.client.get("/") as reply:
             assert reply.status == status
             assert "127.0.0.1" not in await reply.text()
@@ -81,9 +83,9 @@ async def test_gateway_errors_eject_an_instance():
 
 
 async def test_without_retry_budget_the_client_gets_the_error():
-    never, budget = EjectionPolicy(consecutive_failures=0), RetryBudget(share=0.0, min_per_s=0.2)
+    no_ejection, budget = EjectionPolicy(consecutive_failures=0), RetryBudget(share=0.0, min_per_s=0.2)
     async with local_proxy(
-        name_responder("a"), close_immediately, ejection=never, retry_budget=budget
+        name_responder("a"), close_immediately, ejection=no_ejection, retry_budget=budget
     ) as local:
         assert await count_responses(local.url, 20) == {"a": 12, "502": 8}  # two of ten failures were retried
         assert (
@@ -103,13 +105,13 @@ async def test_least_requests_avoids_slow_instances():
         http_server(name_responder("b")) as second,
         local_proxy(slow, algorithm=Algorithm.LEAST_REQUESTS) as local,
     ):
-        waiting = asyncio.ensure_future(count_responses(local.url, 1))
+        slow_request = asyncio.ensure_future(count_responses(local.url, 1))
 
         await until(lambda: len(local.proxy.busy_connections) == 1, "a request to reach the slow instance")
         local.announce("b", second)
         assert await count_responses(local.url, 10) == {"b": 10}
         may_finish.set()
-        assert await waiting == {"slow": 1}
+        assert await slow_request == {"slow": 1}
 
 
 async def test_stop_finishes_requests_and_closes_idle_connections():
@@ -123,41 +125,41 @@ async def test_stop_finishes_requests_and_closes_idle_connections():
         return response
 
     async with local_proxy(slow, stop_timeout_s=30.0, idle_grace_s=1.0) as local:
-        idle, idle_writer = await local.connect()
-        last, last_writer = await local.connect()
-        busy, busy_writer = await local.connect()
+        idle_reader, idle_writer = await local.connect()
+        late_reader, late_writer = await local.connect()
+        busy_reader, busy_writer = await local.connect()
         busy_writer.write(b"POST /slow HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n")
-        await read_head(busy)
-        for reader, writer in ((idle, idle_writer), (last, last_writer)):
+        await read_head(busy_reader)
+        for reader, writer in ((idle_reader, idle_writer), (late_reader, late_writer)):
             writer.write(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
             assert b"Connection: close" not in await read_head(reader)
             assert await reader.readexactly(4) == b"fast"
-        stopping = asyncio.ensure_future(local.listener.stop())
+        stop_task = asyncio.ensure_future(local.listener.stop())
 
         await until(lambda: local.proxy.is_stopping, "the shutdown to begin")
-        last_writer.write(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")  # simulates a request that was in transit
-        assert b"Connection: close" in await read_head(last)
-        assert await last.read() == b"fast"
-        assert await idle.read() == b""
+        late_writer.write(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")  # simulates a request that was in transit
+        assert b"Connection: close" in await read_head(late_reader)
+        assert await late_reader.read() == b"fast"
+        assert await idle_reader.read() == b""
         with pytest.raises(OSError):
             await local.connect()
-        assert not stopping.done()
+        assert not stop_task.done()
         busy_writer.write(b"4\r\ndone\r\n0\r\n\r\n")
-        assert (await asyncio.wait_for(busy.read(), 10)).endswith(b"begun, \r\n4\r\ndone\r\n0\r\n\r\n")
-        await asyncio.wait_for(stopping, 10)
-        for writer in (idle_writer, last_writer, busy_writer):
+        assert (await asyncio.wait_for(busy_reader.read(), 10)).endswith(b"begun, \r\n4\r\ndone\r\n0\r\n\r\n")
+        await asyncio.wait_for(stop_task, 10)
+        for writer in (idle_writer, late_writer, busy_writer):
             writer.close()
 
 
 async def test_the_status_page():
-    async with http_server(name_responder("a")) as good, local_proxy(ejection=LONG_EJECTION) as local:
+    async with http_server(name_responder("a")) as good_address, local_proxy(ejection=LONG_EJECTION) as local:
         status = StatusServer(local.proxy, "127.0.0.1", 0)
         await status.start()
         async with aiohttp.ClientSession(f"http://{status.address}") as client:
             async with client.get("/ready") as response:
                 assert response.status == 503
-            local.announce("a", good, zone="eu-1")
-            local.announce("b", DEAD)
+            local.announce("a", good_address, zone="eu-1")
+            local.announce("b", DEAD_ADDRESS)
             await count_responses(local.url, 4)
             async with client.get("/ready") as response:
                 assert response.status == 200
@@ -175,10 +177,15 @@ async def test_the_status_page():
                 "answers": {},
                 "faults": {},
             }
-            assert a == defaults | {"instance": "a", "address": good, "zone": "eu-1", "answers": {"2xx": 4}}
+            assert a == defaults | {
+                "instance": "a",
+                "address": good_address,
+                "zone": "eu-1",
+                "answers": {"2xx": 4},
+            }
             assert b == defaults | {
                 "instance": "b",
-                "address": DEAD,
+                "address": DEAD_ADDRESS,
                 "zone": "",
                 "faults": {"not connected": 1},
             }
@@ -248,8 +255,8 @@ async def test_websockets_of_one_site_do_not_exhaust_the_limit_on_open_files(env
         websockets = []
         with pytest.raises(aiohttp.WSServerHandshakeError, match="503"):
             for _ in range(128):
-                connecting = session.ws_connect(url, headers={"Host": "chat.example"})
-                websockets.append(await stack.enter_async_context(connecting))
+                handshake = session.ws_connect(url, headers={"Host": "chat.example"})
+                websockets.append(await stack.enter_async_context(handshake))
         assert len(websockets) > 80
         responders = [sites.responder(session, url, "shop.example", "/") for _ in range(10)]
         assert await asyncio.gather(*responders) == ["shop"] * 10

@@ -35,28 +35,28 @@ async def until_stalled(count):
 
 
 async def test_response_is_streamed_at_the_speed_of_the_client():
-    sent = [0]
+    sent_bytes = [0]
 
     async def download(request):
         response = web.StreamResponse()
         await response.prepare(request)
         for _ in range(1024):
             await response.write(CHUNK)
-            sent[0] += len(CHUNK)
+            sent_bytes[0] += len(CHUNK)
         return response
 
     async with local_proxy(download) as local:
         async with local.client.get("/") as reply:
-            assert await until_stalled(sent) < LIMIT_BYTES
-            received = 0
+            assert await until_stalled(sent_bytes) < LIMIT_BYTES
+            received_bytes = 0
             async for chunk in reply.content.iter_any():
-                received += len(chunk)
-        assert received == sent[0] == 1024 * len(CHUNK)
+                received_bytes += len(chunk)
+        assert received_bytes == sent_bytes[0] == 1024 * len(CHUNK)
 
 
 @pytest.mark.parametrize("length", [None, 1024 * len(CHUNK)])
 async def test_request_body_is_streamed_at_the_speed_of_the_instance(length):
-    sent, may_read = [0], asyncio.Event()
+    sent_bytes, may_read = [0], asyncio.Event()
 
     async def upload(request):
         await may_read.wait()
@@ -67,15 +67,15 @@ async def test_request_body_is_streamed_at_the_speed_of_the_instance(length):
 
     async def body():
         for _ in range(1024):
-            sent[0] += len(CHUNK)
+            sent_bytes[0] += len(CHUNK)
             yield CHUNK
 
     async with local_proxy(upload) as local:
         headers = {} if length is None else {"Content-Length": str(length)}
-        posting = asyncio.ensure_future(local.client.post("/", data=body(), headers=headers))
-        assert await until_stalled(sent) < LIMIT_BYTES
+        post_task = asyncio.ensure_future(local.client.post("/", data=body(), headers=headers))
+        assert await until_stalled(sent_bytes) < LIMIT_BYTES
         may_read.set()
-        async with await posting as response:
+        async with await post_task as response:
             expected = hashlib.sha256(CHUNK * 1024).hexdigest()
             assert await response.text() == f"{expected} {length}"
 
@@ -83,9 +83,9 @@ async def test_request_body_is_streamed_at_the_speed_of_the_instance(length):
 async def test_expect_100_continue():
     async with http_server(name_responder("a")) as address, local_proxy() as local:
         request = b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 4\r\nExpect: 100-continue\r\n\r\n"
-        refused = await local.exchange(request)  # the proxy closes the connection, as a body may follow
-        assert refused.startswith(b"HTTP/1.1 503 ")
-        assert b"100 Continue" not in refused
+        rejection = await local.exchange(request)  # the proxy closes the connection, as a body may follow
+        assert rejection.startswith(b"HTTP/1.1 503 ")
+        assert b"100 Continue" not in rejection
         local.announce("a", address)
         for length, body in ((b"4", b"body"), (b"100000", b"x" * 100_000)):
             reader, writer = await local.connect()
@@ -117,12 +117,19 @@ FORWARDED |= {
 async def test_hop_by_hop_headers_are_removed_and_forwarded_headers_added():
     hop_by_hop = {"Connection": "X-Secret, keep-alive", "X-Secret": "1", "TE": "trailers", "Upgrade": "h2c"}
     hop_by_hop |= {"Keep-Alive": "timeout=5", "Proxy-Authorization": "Basic eA=="}
-    forged = {**FORWARDED, "Forwarded": "for=1.2.3.4", "X_Forwarded_For": "1.2.3.4", "x_real_ip": "1.2.3.4"}
+    forged_headers = {
+        **FORWARDED,
+        "Forwarded": "for=1.2.3.4",
+        "X_Forwarded_For": "1.2.3.4",
+        "x_real_ip": "1.2.3.4",
+    }
     async with local_proxy(seen_by_instance) as local:
-        seen = await headers_seen(local, {**hop_by_hop, **forged, "X-Kept": "1", "Host": "web.example"})
+        headers = await headers_seen(
+            local, {**hop_by_hop, **forged_headers, "X-Kept": "1", "Host": "web.example"}
+        )
         for name in ("Accept", "Accept-Encoding", "User-Agent"):
-            seen.pop(name)
-        assert seen == {
+            headers.pop(name)
+        assert headers == {
             "Host": "web.example",
             "X-Forwarded-For": "127.0.0.1",
             "X-Forwarded-Proto": "http",
@@ -133,9 +140,9 @@ async def test_hop_by_hop_headers_are_removed_and_forwarded_headers_added():
 
 async def test_forwarded_headers_of_a_trusted_proxy_are_kept():
     async with local_proxy(seen_by_instance, trusted=TrustedProxies(["127.0.0.0/8"])) as local:
-        seen = await headers_seen(local, FORWARDED)
+        headers = await headers_seen(local, FORWARDED)
         assert FORWARDED | {"X-Forwarded-For": "1.2.3.4, 127.0.0.1"} == {
-            name: seen[name] for name in FORWARDED
+            name: headers[name] for name in FORWARDED
         }
 
 
@@ -174,7 +181,7 @@ async def test_no_content_type_is_added(size):
 
 
 @pytest.mark.parametrize(
-    ("asked", "seen"),
+    ("request_target", "rewritten_path"),
     [
         ("/a/../b/./c", None),
         ("//double//slash", None),
@@ -184,14 +191,14 @@ async def test_no_content_type_is_added(size):
         ("http://other.example/path?q", "/path?q"),
     ],
 )
-async def test_path_is_not_normalized(asked, seen):
+async def test_path_is_not_normalized(request_target, rewritten_path):
     async with local_proxy(seen_by_instance) as local:
-        request = f"GET {asked} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n".encode("latin-1")
+        request = f"GET {request_target} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n".encode("latin-1")
         response = await local.exchange(request)
         assert response.startswith(b"HTTP/1.1 200 "), response
         method, path, headers = json.loads(response.partition(b"\r\n\r\n")[2])
-        assert (method, path) == ("GET", seen or asked.encode("latin-1").decode())
-        assert dict(headers)["Host"] == ("other.example" if seen else "x")
+        assert (method, path) == ("GET", rewritten_path or request_target.encode("latin-1").decode())
+        assert dict(headers)["Host"] == ("other.example" if rewritten_path else "x")
 
 
 async def test_responses_without_a_body():
@@ -249,11 +256,11 @@ SMUGGLED = b"GET /hidden HTTP/1.1\r\nHost: x\r\n\r\n"
     ],
 )
 async def test_ambiguous_requests_are_refused(request_bytes):
-    forwarded = []
-    async with local_proxy(name_responder("a", forwarded)) as local:
+    forwarded_requests = []
+    async with local_proxy(name_responder("a", forwarded_requests)) as local:
         response = await local.exchange(request_bytes)
         assert set(re.findall(rb"HTTP/1\.\d (\d+)", response)) == {b"400"}, response
-        assert forwarded == []
+        assert forwarded_requests == []
 
 
 async def test_malformed_body_is_refused():
@@ -283,11 +290,11 @@ async def test_too_long_header_is_refused():
             assert (await local.exchange(request)).split()[1] == status
 
 
-@pytest.mark.parametrize(("begins", "status"), [(False, 504), (True, None)])
-async def test_instance_without_a_response_times_out(begins, status):
+@pytest.mark.parametrize(("starts_response", "status"), [(False, 504), (True, None)])
+async def test_instance_without_a_response_times_out(starts_response, status):
     async def silent(request):
         response = web.StreamResponse()
-        if begins:
+        if starts_response:
             await response.prepare(request)
             await response.write(b"x")
         await asyncio.Event().wait()

@@ -1,4 +1,6 @@
-"""The built-in proxy without --service, and the life cycle of route claims."""
+"""The built-in proxy without --service, and the life cycle of route claims.
+
+A claim is a key with which a service asks for a route. If several services claim a route, the oldest claim owns it."""
 
 import asyncio
 import json
@@ -21,9 +23,9 @@ from tools.launcher.waiting import until
 
 @pytest.fixture
 async def client(store):
-    async with Client(store.endpoint) as connected:
-        await connected.delete("/kvstore/", prefix=True)
-        yield connected
+    async with Client(store.endpoint) as store_client:
+        await store_client.delete("/kvstore/", prefix=True)
+        yield store_client
 
 
 async def start_proxy(env, *options):
@@ -33,12 +35,12 @@ async def start_proxy(env, *options):
 
 @pytest.mark.smoke
 async def test_requests_are_routed_by_host_and_path(env, client):
-    _, early = await start_proxy(env)
+    _, early_proxy_url = await start_proxy(env)
     async with sites.all_sites(env.endpoint):
-        _, late = await start_proxy(env)
-        await sites.check_matching(early)
-        await sites.check_matching(late)
-        await sites.check_adding_a_site(client, early)
+        _, late_proxy_url = await start_proxy(env)
+        await sites.check_matching(early_proxy_url)
+        await sites.check_matching(late_proxy_url)
+        await sites.check_adding_a_site(client, early_proxy_url)
 
 
 async def test_the_established_service_keeps_its_route_while_all_its_instances_are_replaced(env, client):
@@ -71,15 +73,15 @@ async def test_a_claim_is_renewed_and_restored_while_an_instance_lists_it(client
     key = f"{ROUTES_ROOT}shop/shop.example/"
     await client.put(instance.key, encode(instance))
     await client.put(key, CLAIM_VALUE, lease=(await client.lease_grant(2)).id)
-    created = (await client.get(key)).kvs[0].create_revision
+    create_revision = (await client.get(key)).kvs[0].create_revision
     keeper = RouteClaims(client)
     keeper.set_instance(instance)
-    running = asyncio.create_task(keeper.run())
+    keeper_task = asyncio.create_task(keeper.run())
     await asyncio.sleep(3)  # longer than the lease
-    assert (await client.get(key)).kvs[0].create_revision == created
+    assert (await client.get(key)).kvs[0].create_revision == create_revision
     await client.delete(key)
     await until(lambda: client.value(key))
-    running.cancel()
+    keeper_task.cancel()
 
 
 async def test_an_invalid_claim_is_ignored_and_logged(env, client):
@@ -98,15 +100,15 @@ async def test_the_access_log_has_a_line_per_request_and_follows_a_rotation(env,
         path.rename(tmp_path / "access.log.1")
         await sites.check_matching(url, [("unknown.example", "/", 404)])
     await until(path.exists)
-    served, unknown = (json.loads(file.read_text()) for file in (tmp_path / "access.log.1", path))
-    assert [served[name] for name in ("host", "target", "status", "service")] == [
+    served_entry, unknown_entry = (json.loads(file.read_text()) for file in (tmp_path / "access.log.1", path))
+    assert [served_entry[name] for name in ("host", "target", "status", "service")] == [
         "shop.example",
         "/cart?id=1",
         200,
         "shop",
     ]
-    assert served["instance"].startswith("127.0.0.1:")
-    assert (unknown["status"], unknown["service"]) == (404, "")
+    assert served_entry["instance"].startswith("127.0.0.1:")
+    assert (unknown_entry["status"], unknown_entry["service"]) == (404, "")
 
 
 async def test_a_full_disk_under_the_access_log_fails_no_request(env, client):

@@ -41,7 +41,7 @@ class Echo:
 
 
 @asynccontextmanager
-async def echoing(**options):
+async def proxy_with_echo(**options):
     echo = Echo()
     async with local_proxy(echo, **options) as local:
         yield local, echo
@@ -53,7 +53,7 @@ async def until_closed(echo, code):
 
 @pytest.mark.parametrize("compress", [0, 15])
 async def test_websocket_messages_of_any_size(compress):
-    async with echoing() as (local, echo):
+    async with proxy_with_echo() as (local, echo):
         async with local.client.ws_connect("/", compress=compress, max_msg_size=0) as socket:
             # the client and the instance negotiate compression end to end
             assert bool(socket.compress) == bool(compress)
@@ -67,7 +67,7 @@ async def test_websocket_messages_of_any_size(compress):
 
 
 async def test_subprotocols_pings_and_close_codes_are_forwarded():
-    async with echoing() as (local, echo):
+    async with proxy_with_echo() as (local, echo):
         async with local.client.ws_connect("/", protocols=("x", "chat.v1"), autoping=False) as socket:
             assert socket.protocol == "chat.v1"
             await socket.ping(b"p")
@@ -85,7 +85,7 @@ async def test_subprotocols_pings_and_close_codes_are_forwarded():
 
 
 async def test_refused_handshake_is_forwarded():
-    async with echoing() as (local, _):
+    async with proxy_with_echo() as (local, _):
         headers = {"Connection": "Upgrade", "Upgrade": "websocket", "Sec-WebSocket-Version": "13"}
         headers["Sec-WebSocket-Key"] = "dGhlIHNhbXBsZSBub25jZQ=="
         async with local.client.get("/refused", headers=headers) as response:
@@ -95,7 +95,7 @@ async def test_refused_handshake_is_forwarded():
 
 
 async def test_end_of_one_side_closes_the_other():
-    async with echoing() as (local, echo):
+    async with proxy_with_echo() as (local, echo):
         async with local.client.ws_connect("/") as socket:
             await socket.send_str("die")
             message = await socket.receive()
@@ -111,26 +111,29 @@ async def test_end_of_one_side_closes_the_other():
         await until(lambda: local.proxy.busy_connections == set(), "the proxy releases the connection")
 
 
-@pytest.mark.parametrize("way", ["drain", "withdraw", "stop"])
-async def test_both_ends_get_code_1001_at_the_limit(way):
+@pytest.mark.parametrize("action", ["drain", "withdraw", "stop"])
+async def test_both_ends_get_code_1001_at_the_limit(action):
     """The WebSocket keeps working until the drain or stop timeout expires."""
-    async with echoing(timeouts=Timeouts(drain_s=0.8), stop_timeout_s=0.8) as (local, echo):
+    async with proxy_with_echo(timeouts=Timeouts(drain_s=0.8), stop_timeout_s=0.8) as (local, echo):
         async with local.client.ws_connect("/") as socket:
-            if way == "stop":
-                stopping = asyncio.ensure_future(local.listener.stop())
+            if action == "stop":
+                stop_task = asyncio.ensure_future(local.listener.stop())
             else:
-                getattr(local, way)("a")
+                getattr(local, action)("a")
             await socket.send_str("still here")
             assert await socket.receive_str() == "still here"
             message = await socket.receive()
             assert (message.type, message.data) == (WSMsgType.CLOSE, 1001)
         await until_closed(echo, 1001)
-        if way == "stop":
-            await stopping
+        if action == "stop":
+            await stop_task
 
 
 async def test_cancelled_drain_closes_no_websocket():
-    async with echoing(timeouts=Timeouts(drain_s=0.8)) as (local, _), local.client.ws_connect("/") as socket:
+    async with (
+        proxy_with_echo(timeouts=Timeouts(drain_s=0.8)) as (local, _),
+        local.client.ws_connect("/") as socket,
+    ):
         local.drain("a")
         local.announce("a", local.instances["a"].address)
         await asyncio.sleep(1.0)  # longer than the drain timeout
@@ -139,7 +142,7 @@ async def test_cancelled_drain_closes_no_websocket():
 
 
 async def test_close_frame_is_sent_between_fragments():
-    """The close frame is sent between two frames of a message. A client that does not read does not delay that."""
+    """The close frame is sent between two frames of a message. A client that does not read does not delay the close."""
 
     async def flood(request):
         socket = web.WebSocketResponse()

@@ -35,10 +35,10 @@ async def test_restarted_caddy_gets_its_upstreams_again(env, caddy):
     router = await caddy.route()
     await router.wait_line(f"warning: Caddy at {caddy.admin} cannot be reached: .*; trying again")
     for _ in range(2):
-        running = await caddy.start()
+        caddy_process = await caddy.start()
         async with sending_requests(caddy.url) as traffic:
             await traffic.until_served_by("a")
-        await running.kill()
+        await caddy_process.kill()
     await router.wait_line("Caddy can be updated again")
 
 

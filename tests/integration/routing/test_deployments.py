@@ -43,7 +43,7 @@ class Load:
     def __init__(self, url, *, keep_alive):
         self._url, self._keep_alive = url, keep_alive
         self.failures = []
-        self.done = dict.fromkeys((self.download, self.upload, self.talk), 0)
+        self.success_counts = dict.fromkeys((self.download, self.upload, self.talk), 0)
 
     async def download(self, session):
         async with session.get(f"{self._url}long") as response:
@@ -73,7 +73,7 @@ class Load:
             while True:
                 try:
                     await kind(session)
-                    self.done[kind] += 1
+                    self.success_counts[kind] += 1
                 except (aiohttp.ClientError, OSError, AssertionError, TypeError) as problem:
                     self.failures.append(f"{kind.__name__}: {problem!r}")
                 await asyncio.sleep(0.01)
@@ -117,10 +117,10 @@ class Deployer:
             self._file(backend).unlink()
         async with Client(self.env.endpoint) as client:
 
-            async def withdrawn():
+            async def is_withdrawn():
                 return not any([(await client.get(backend.instance.key)).kvs for backend in backends])
 
-            await until(withdrawn, f"{version} is withdrawn")
+            await until(is_withdrawn, f"{version} is withdrawn")
         await asyncio.sleep(DRAIN_S)
         for backend in backends:
             await backend.stop()
@@ -131,10 +131,10 @@ class Deployer:
         If the version becomes ready in time, it replaces `old`. Otherwise it is stopped, and the generator does not
         yield."""
         await self.shift(f"--tag={version}", "--share=0%")
-        behaving = await self.start(version, behaviour)
+        behaviour_tasks = await self.start(version, behaviour)
         words = [f"--ready={INSTANCES}", f"--tag={version}", f"--stable={STABLE_S}s"]
         is_ready = await self.services("wait", *words, f"--timeout={20 if behaviour is good else 3}s") == 0
-        await asyncio.gather(*behaving)
+        await asyncio.gather(*behaviour_tasks)
         assert is_ready is (behaviour is good), self.stderr.decode()
         if is_ready:
             await self.shift(f"--tag={version}", "--share=20%")
@@ -159,43 +159,50 @@ async def run_deployments(kind, env, folder, behaviours):
         sending_requests(proxy.url, keeps_connection=False) as one_shot_client,
         asyncio.TaskGroup() as group,
     ):
-        clients, current = [*keep_alive_clients, one_shot_client], "v0"
+        clients, current_version = [*keep_alive_clients, one_shot_client], "v0"
         await until(lambda: all(client.names for client in clients), "requests are answered")
         for client in clients:
             client.failures.clear()
-        # A reload of nginx closes idle connections, and a client does not repeat a POST that races with that.
+        # A reload of nginx closes idle connections, and a client does not retry a POST that races with the close.
         load = Load(proxy.url, keep_alive=kind != "nginx")
-        loading = [group.create_task(load.run(session_kind)) for session_kind in load.done]
+        load_tasks = [group.create_task(load.run(session_kind)) for session_kind in load.success_counts]
         for number, behaviour in enumerate(behaviours, start=1):
             version = f"v{number}"
-            starts = [len(client.names) for client in clients]
-            async for _ in deployer.deploy(version, current, behaviour):
-                await has_share(clients, version, 0.2)
+            start_offsets = [len(client.names) for client in clients]
+            async for _ in deployer.deploy(version, current_version, behaviour):
+                await until_share(clients, version, 0.2)
                 if number == len(behaviours) // 2 + 1:
                     await proxy.reload()
             if behaviour is good:
-                current = version
+                current_version = version
                 continue
             responders = {
-                name for client, first in zip(clients, starts, strict=True) for name in client.names[first:]
+                name
+                for client, first in zip(clients, start_offsets, strict=True)
+                for name in client.names[first:]
             }
             assert not any(name.startswith(f"{version}-") for name in responders), responders
-        done = dict(load.done)
-        await until(lambda: all(load.done[name] > count for name, count in done.items()), "more of each load")
-        for task in loading:
+        success_counts = dict(load.success_counts)
+        await until(
+            lambda: all(load.success_counts[name] > count for name, count in success_counts.items()),
+            "more of each load",
+        )
+        for task in load_tasks:
             task.cancel()
     assert [client.failures for client in clients if client.failures] == []
-    lost = [text for text in load.failures if not (proxy.reload_ends_websockets and text.startswith("talk"))]
-    assert lost == []
-    await deployer.stop(current)
+    unexpected_failures = [
+        text for text in load.failures if not (proxy.reload_ends_websockets and text.startswith("talk"))
+    ]
+    assert unexpected_failures == []
+    await deployer.stop(current_version)
 
 
-async def has_share(clients, version, share):
+async def until_share(clients, version, share):
     """Waits until about the fraction `share` of the recent responses comes from this version."""
 
     def fraction():
-        last = [name for client in clients for name in client.names[-50:]]
-        return sum(name.startswith(f"{version}-") for name in last) / len(last)
+        recent_responders = [name for client in clients for name in client.names[-50:]]
+        return sum(name.startswith(f"{version}-") for name in recent_responders) / len(recent_responders)
 
     await until(lambda: share / 2 <= fraction() <= 1.5 * share, lambda: f"{share}, not {fraction()}")
 

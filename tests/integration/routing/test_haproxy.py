@@ -1,4 +1,6 @@
-"""Real HAProxy, updated without reloads: server slots, dynamic servers, error reports, and the latency of updates."""
+"""Real HAProxy, updated without reloads: server slots, dynamic servers, error reports, and the latency of updates.
+
+A slot is a server that HAProxy's configuration predefines. A dynamic server is added at run time."""
 
 import asyncio
 import socket
@@ -28,16 +30,16 @@ async def test_unavailable_haproxy_is_logged_once_and_gets_its_servers_again(env
     haproxy = Haproxy(env, tmp_path, servers="server-template kv 1-2 0.0.0.0:0 disabled")
     router = await haproxy.route()
     await router.wait_line(r"warning: .*\.sock: No such file or directory; trying again")
-    running = await haproxy.start()
+    haproxy_process = await haproxy.start()
     await ask(haproxy.socket, ["add server web/by-hand 127.0.0.1:1"])
     await env.announce("a")
     async with sending_requests(haproxy.url) as traffic:
         await traffic.until_served_by("a")
-        await running.kill()
+        await haproxy_process.kill()
         await router.wait_line(r"warning: .*\.sock: Connection refused; trying again")
-        b, seen = await env.announce("b"), len(router.lines)
+        b, line_count = await env.announce("b"), len(router.lines)
         await haproxy.start()
-        await router.wait_line("HAProxy is reachable again after", start=seen)
+        await router.wait_line("HAProxy is reachable again after", start=line_count)
         await traffic.until_served_by("a", "b")
         assert len([line for line in router.lines if "refused; trying again" in line]) == 1
         await router.kill()
@@ -50,30 +52,30 @@ async def test_unavailable_haproxy_is_logged_once_and_gets_its_servers_again(env
 
 
 async def test_preferred_zone_gets_all_requests_while_it_has_instances(env, tmp_path):
-    """The instance in the preferred zone returns immediately each time, before HAProxy has deleted its server."""
+    """The instance in the preferred zone is announced again before HAProxy has deleted its server."""
     haproxy = Haproxy(env, tmp_path)
     await haproxy.start()
     await ask(haproxy.socket, ["add server web/by-hand 127.0.0.1:1"])
     await haproxy.route("--zone=z1")
-    far, near = free_ports(2)
-    await env.announce("far", port=far)
+    far_port, near_port = free_ports(2)
+    await env.announce("far", port=far_port)
     async with sending_requests(haproxy.url) as traffic:
         await traffic.until_served_by("far")
         traffic.failures.clear()
         for _ in range(3):
-            first = await env.announce("near", "--zone=z1", port=near)
+            first = await env.announce("near", "--zone=z1", port=near_port)
             await traffic.until_served_by("near")
             await first.stop()
         await traffic.until_served_by("far")
         assert traffic.failures == []
 
     async def is_cleaned_up():
-        return await haproxy.servers() == ["by-hand", f"kv:127.0.0.1:{far}"]
+        return await haproxy.servers() == ["by-hand", f"kv:127.0.0.1:{far_port}"]
 
     await until(is_cleaned_up, "the server is deleted, and the one made by hand is left alone")
 
 
-def enabled_now(haproxy):
+def enabled_addresses(haproxy):
     """Returns the addresses of HAProxy's enabled servers. It blocks, so that the event loop cannot run meanwhile."""
     with socket.socket(socket.AF_UNIX) as connection:
         connection.connect(haproxy.socket)
@@ -86,17 +88,22 @@ async def test_haproxy_is_updated_without_waiting_for_the_event_loop(env, tmp_pa
     haproxy = Haproxy(env, tmp_path)
     await haproxy.start()
     updater = BackendUpdater(haproxy.socket, "web")
-    running = asyncio.create_task(updater.run())
+    updater_task = asyncio.create_task(updater.run())
     a, b, c = (instance(name, f"127.0.0.1:{port}") for port, name in enumerate("abc", 1))
 
     set_instances(updater, [a])
     for instances in ([a, b], [b], [b, c]):
         await until(lambda: updater.is_settled, "HAProxy has the wanted servers")
         set_instances(updater, instances)
-        wanted, deadline = {wanted_instance.address for wanted_instance in instances}, time.monotonic() + 5
-        while enabled_now(haproxy) != wanted:
-            assert time.monotonic() < deadline, f"HAProxy has {enabled_now(haproxy)}, not {wanted}"
-    running.cancel()
+        expected_addresses, deadline = (
+            {wanted_instance.address for wanted_instance in instances},
+            time.monotonic() + 5,
+        )
+        while enabled_addresses(haproxy) != expected_addresses:
+            assert time.monotonic() < deadline, (
+                f"HAProxy has {enabled_addresses(haproxy)}, not {expected_addresses}"
+            )
+    updater_task.cancel()
 
 
 async def test_a_websocket_outlives_silence_and_its_instance_and_checks_are_made(env, tmp_path):
@@ -105,7 +112,7 @@ async def test_a_websocket_outlives_silence_and_its_instance_and_checks_are_made
     haproxy = Haproxy(env, tmp_path, timeout="1s")
     await haproxy.start()
     updater = BackendUpdater(haproxy.socket, "web", server_options="check inter 100ms")
-    running = asyncio.create_task(updater.run())
+    updater_task = asyncio.create_task(updater.run())
 
     async def is_down():
         (text,) = await ask(haproxy.socket, ["show stat"])
@@ -125,7 +132,7 @@ async def test_a_websocket_outlives_silence_and_its_instance_and_checks_are_made
             await websocket.send_str("still here")
             assert (await websocket.receive(timeout=10)).data == "still here"
         await until(is_deleted, "the server is deleted when its last connection has gone")
-    running.cancel()
+    updater_task.cancel()
 
 
 async def test_errors_of_haproxy_are_reported(env, tmp_path):
@@ -167,5 +174,5 @@ async def test_withdrawn_instance_gets_no_request_after_the_switch(env, backends
             assert [client.failures for client in clients if client.failures] == []
             delete_previous = [Op.delete(new.key)]
     await asyncio.gather(*(web.stop() for web in webs))
-    used = {name for name in await haproxy.servers() if not name.startswith("kv:")}
-    assert len(used) == slots
+    used_slots = {name for name in await haproxy.servers() if not name.startswith("kv:")}
+    assert len(used_slots) == slots

@@ -35,7 +35,7 @@ def test_commands_print_what_the_page_shows(page, programs, tmp_path):
     run(path_of(page), tmp_path, replaced={"/run/haproxy": str(tmp_path)} if "haproxy" in page else None)
 
 
-UNBOUND = """
+UNBOUND_STEPS = """
 ```sh
 cat >>unbound.conf <<'END'
 server:
@@ -55,7 +55,7 @@ until dig @127.0.0.1 -p 5354 web.kv.internal | grep 127.0.0.1$; do sleep 0.1; do
 """
 
 
-OVER_TCP = """
+TCP_QUERY_STEPS = """
 ```sh
 dig @127.0.0.1 -p 5353 +tcp web.kv.internal | grep 127.0.0.1$
 ```
@@ -63,7 +63,8 @@ dig @127.0.0.1 -p 5353 +tcp web.kv.internal | grep 127.0.0.1$
 
 
 @pytest.mark.parametrize(
-    ("program", "more"), [pytest.param("dig", OVER_TCP, marks=pytest.mark.smoke), ("unbound", UNBOUND)]
+    ("program", "more"),
+    [pytest.param("dig", TCP_QUERY_STEPS, marks=pytest.mark.smoke), ("unbound", UNBOUND_STEPS)],
 )
 def test_dns(program, more, tmp_path):
     """Unbound validates responses with the root zone's key, as a packaged Unbound does."""
@@ -94,7 +95,7 @@ run)
 esac
 """
 SERVER = "#!/bin/sh\nexec python3 -m kvstore.demo.webserver version $1\n"
-DEPLOYED = """
+DEPLOY_STEPS = """
 ```sh
 for port in 9001 9002 9003; do
     echo VERSION=v1 >$port.env
@@ -141,7 +142,7 @@ def test_deploy_script(tmp_path: Path) -> None:
         "--address :%i": "--address 127.0.0.1:%i",
     }
     replaced |= {"--timeout 30s": "--timeout 8s", "--stable 2s": "--stable 100ms"}
-    run("docs/tutorials/deploy.md", tmp_path, replaced=replaced, only=DEPLOYED)
+    run("docs/tutorials/deploy.md", tmp_path, replaced=replaced, only=DEPLOY_STEPS)
 
 
 @contextlib.contextmanager
@@ -149,10 +150,10 @@ def nginx(folder):
     """Puts a wrapper named nginx in `folder`, which keeps nginx's files there. Only root may write to the packaged
     nginx's default paths."""
     program = require_program("nginx")
-    temporary = " ".join(
+    temp_path_settings = " ".join(
         f"{name}_temp_path {folder};" for name in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
     )
-    settings = f"s|http {{|http {{ {temporary} access_log off;|"
+    settings = f"s|http {{|http {{ {temp_path_settings} access_log off;|"
     wrapper = folder / "nginx"
     wrapper.write_text(
         f"#!/bin/sh\nsed '{settings}' {folder}/nginx.conf >{folder}/$$.conf && mv {folder}/$$.conf {folder}/own.conf\n"
@@ -172,8 +173,10 @@ def nginx(folder):
     [("route-haproxy", "haproxy.cfg"), ("route-haproxy", "haproxy-sites.cfg"), ("route-caddy", "caddy.json")],
 )
 def test_the_configuration_on_the_page_is_that_of_deploy(page, example):
-    (shown,) = (block.text for block in blocks((ROOT / path_of(page)).read_text()) if block.label == example)
+    (page_config,) = (
+        block.text for block in blocks((ROOT / path_of(page)).read_text()) if block.label == example
+    )
     # The page runs two HAProxy processes, so the second has another socket and port.
-    shown = shown.replace("sites.sock", "admin.sock").replace(":8090", ":8080")
-    deployed = (ROOT / "deploy" / example).read_text().replace("# server-template", "server-template")
-    assert shown.strip() == re.sub(r"(?m)^( *#.*|backend kv-\d+)\n", "", deployed).strip()
+    page_config = page_config.replace("sites.sock", "admin.sock").replace(":8090", ":8080")
+    shipped_config = (ROOT / "deploy" / example).read_text().replace("# server-template", "server-template")
+    assert page_config.strip() == re.sub(r"(?m)^( *#.*|backend kv-\d+)\n", "", shipped_config).strip()

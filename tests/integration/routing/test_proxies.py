@@ -68,17 +68,17 @@ async def test_no_request_fails_and_connections_stay_with_their_instance(env, st
                 lambda: f"answers from {set(backends.running)}, last were from {responders()}",
             )
 
-        old = [await backends.announce(name) for name in ("a1", "b1", "c1")]
+        originals = [await backends.announce(name) for name in ("a1", "b1", "c1")]
         await until_all_respond()
         await until(proxy.has_settled)
         for requests in clients:
             requests.failures.clear()
 
-        uploaded = asyncio.Event()
+        may_finish_upload = asyncio.Event()
 
         async def body():
             yield b"first"
-            await uploaded.wait()
+            await may_finish_upload.wait()
             yield b"last"
 
         websocket = await session.ws_connect("/socket")
@@ -87,9 +87,9 @@ async def test_no_request_fails_and_connections_stay_with_their_instance(env, st
         held = asyncio.ensure_future(text_of(session.get("/held")))
         upload = asyncio.ensure_future(text_of(session.post("/upload", data=body())))
         await until(
-            lambda: sum(backend.long_in_progress for backend in old) == 3,
+            lambda: sum(backend.long_in_progress for backend in originals) == 3,
             lambda: (
-                f"the long requests arrive: {[backend.long_in_progress for backend in old]}, {held}, {upload}"
+                f"the long requests arrive: {[backend.long_in_progress for backend in originals]}, {held}, {upload}"
             ),
         )
 
@@ -100,14 +100,16 @@ async def test_no_request_fails_and_connections_stay_with_their_instance(env, st
         await proxy.reload()
         await until_all_respond()
         await proxy.restart_router()
-        withdrawn = await backends.withdraw("a2")
+        withdrawn_backend = await backends.withdraw("a2")
         await until_all_respond()
-        await withdrawn.stop()
-        await backends.announce("a3", port=withdrawn.port)  # returns under an old address
-        unreachable = Instance(service=env.service, id="nobody", address=f"127.0.0.1:{free_ports(1)[0]}")
-        await backends.put(unreachable)  # one bad instance among good ones
+        await withdrawn_backend.stop()
+        await backends.announce("a3", port=withdrawn_backend.port)  # returns under an old address
+        unreachable_instance = Instance(
+            service=env.service, id="nobody", address=f"127.0.0.1:{free_ports(1)[0]}"
+        )
+        await backends.put(unreachable_instance)  # one bad instance among good ones
         await until_all_respond()
-        await backends.delete(unreachable)
+        await backends.delete(unreachable_instance)
 
         await asyncio.to_thread(store.kill)
         await until_all_respond()
@@ -119,13 +121,13 @@ async def test_no_request_fails_and_connections_stay_with_their_instance(env, st
             await websocket.send_str("hello again")
             assert await websocket.receive_str(timeout=10) == owner
         await websocket.close()
-        uploaded.set()  # lets the three original instances finish their requests
-        for backend in old:
+        may_finish_upload.set()  # lets the three original instances finish their requests
+        for backend in originals:
             backend.released.set()
         async with asyncio.timeout(10):
             status, text = await held
             assert status == 200, text
             status, text = await upload
             assert (status, text.partition(" ")[2]) == (200, "9")
-            await asyncio.gather(*(backend.stop() for backend in old))
+            await asyncio.gather(*(backend.stop() for backend in originals))
         assert [client.failures for client in clients if client.failures] == []

@@ -1,4 +1,6 @@
-"""The time from ready to routed: its benchmark, the times that routers report, and announcements without delay."""
+"""The time from ready to routed: its benchmark, the times that routers report, and announcements without delay.
+
+An instance is "routed" once a router has told its proxy to send requests to the instance."""
 
 import asyncio
 import json
@@ -56,12 +58,12 @@ async def test_the_time_of_each_new_instance_is_reported(env, tmp_path, kind):
     assert 0 <= total_s - before[0] <= time.monotonic() - started
 
 
-def wait_blocking(env, wanted):
+def wait_blocking(env, instance_ids):
     """Waits until the store has these instances, without letting this thread's event loop run."""
     deadline = time.monotonic() + TIMEOUT_S
     with ThreadPoolExecutor(1) as pool:
-        while set(pool.submit(asyncio.run, stored(env)).result()) != wanted:
-            assert time.monotonic() < deadline, f"the store does not hold {wanted}"
+        while set(pool.submit(asyncio.run, stored(env)).result()) != instance_ids:
+            assert time.monotonic() < deadline, f"the store does not hold {instance_ids}"
 
 
 async def test_changes_are_sent_without_waiting_for_the_event_loop(env, caplog):
@@ -69,7 +71,7 @@ async def test_changes_are_sent_without_waiting_for_the_event_loop(env, caplog):
     instance = Instance(env.service, "a", "127.0.0.1:1")
     async with Client(env.endpoint, wait_for_endpoints=False) as client:
         registration = Registration(client, 2000)
-        running = asyncio.create_task(registration.run())
+        registration_task = asyncio.create_task(registration.run())
         registration.want(instance)
         await until_stored(env, "a")
         while registration.announced is None:  # noqa: ASYNC110 - the response is in flight
@@ -85,8 +87,8 @@ async def test_changes_are_sent_without_waiting_for_the_event_loop(env, caplog):
         await asyncio.sleep(0)
         registration.withdraw_now()
         wait_blocking(env, set())
-        running.cancel()
+        registration_task.cancel()
         with pytest.raises(asyncio.CancelledError):
-            await running
+            await registration_task
     messages = [record.message for record in caplog.records if "withdrawn" in record.message]
     assert messages == ["withdrawn", "withdrawn"]

@@ -1,4 +1,7 @@
-"""HAProxy with deploy/haproxy-sites.cfg, and `kvctl route haproxy` without --service."""
+"""HAProxy with deploy/haproxy-sites.cfg, and `kvctl route haproxy` without --service.
+
+The configuration predefines a pool of backends (kv-1, kv-2, ...), and the router assigns one backend to each
+service."""
 
 import asyncio
 import contextlib
@@ -28,9 +31,9 @@ STORES = ("kvstore",)
 
 @pytest.fixture
 async def client(store):
-    async with Client(store.endpoint) as connected:
-        await connected.delete("/kvstore/", prefix=True)
-        yield connected
+    async with Client(store.endpoint) as store_client:
+        await store_client.delete("/kvstore/", prefix=True)
+        yield store_client
 
 
 @pytest.mark.smoke
@@ -58,7 +61,7 @@ async def test_restarts_and_reloads_fail_no_request_with_two_routers(env, client
 
     async with sites.all_sites(env.endpoint), asyncio.TaskGroup() as group:
         await sites.check_matching(proxy.url)
-        loading = group.create_task(load())
+        load_task = group.create_task(load())
         for _ in range(2):
             await proxy.reload()
             await sites.check_matching(proxy.url)
@@ -69,7 +72,7 @@ async def test_restarts_and_reloads_fail_no_request_with_two_routers(env, client
         await proxy.route()
         await sites.check_adding_a_site(client, proxy.url)
         assert set(before) < set(await proxy.backends())
-        loading.cancel()
+        load_task.cancel()
     assert outcomes == set(cases)
 
 
@@ -124,14 +127,16 @@ async def test_a_change_to_an_instance_is_applied_without_a_full_comparison(env,
 
 @pytest.mark.parametrize("obstacle", [None, "reassigned", "locked", "suspended"])
 async def test_commands_are_sent_early_only_to_the_verified_backend(env, tmp_path, monkeypatch, obstacle):
+    """update() sends its commands early, without waiting for the full comparison in converge(), unless there is an
+    obstacle."""
     monkeypatch.setattr(pool, "EARLY_TIMEOUT_S", 1.0)  # The test host may be busy.
     proxy = PooledHaproxy(env, tmp_path)
     proxy.mode = "-db"
     await proxy.start()
-    updater, reported = pool.PoolUpdater(proxy.socket, interval=3600), []
+    updater, settled_reports = pool.PoolUpdater(proxy.socket, interval=3600), []
     directory = Directory(routes=RouteTable([Claim("shop", parse_route("shop.example"), 1)]))
     await updater.converge(directory)
-    updater.on_settled = reported.append
+    updater.on_settled = settled_reports.append
     with contextlib.ExitStack() as stack:
         if obstacle == "reassigned":
             await ask(
@@ -158,7 +163,7 @@ async def test_commands_are_sent_early_only_to_the_verified_backend(env, tmp_pat
     await updater.converge(directory)
     expected = [False, True] if obstacle == "reassigned" else [True, False]
     assert [await has_server("kv-1"), await has_server("kv-2")] == expected
-    assert (reported[0] is not None) == (obstacle is None)
+    assert (settled_reports[0] is not None) == (obstacle is None)
 
 
 async def test_a_configuration_without_the_pool_is_reported(env, client, tmp_path):

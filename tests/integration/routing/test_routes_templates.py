@@ -41,9 +41,9 @@ ODD_CASES = [
 
 @pytest.fixture
 async def client(store):
-    async with Client(store.endpoint) as connected:
-        await connected.delete("/kvstore/", prefix=True)
-        yield connected
+    async with Client(store.endpoint) as store_client:
+        await store_client.delete("/kvstore/", prefix=True)
+        yield store_client
 
 
 @contextlib.asynccontextmanager
@@ -64,7 +64,7 @@ async def put_instance(client, service, address, **fields):
 async def running_caddy(env, folder, more="", server_name="shop.example"):
     """Starts Caddy, and yields the URL of a plaintext relay to its HTTPS port, so that any Host header can be sent.
     `more` is appended to the template."""
-    https = (await start_caddy(env, folder, more=more)).port
+    https_port = (await start_caddy(env, folder, more=more)).port
     context = ssl.create_default_context()
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
 
@@ -76,7 +76,7 @@ async def running_caddy(env, folder, more="", server_name="shop.example"):
     async def relay(reader, writer):
         with contextlib.closing(writer), contextlib.suppress(OSError):
             upstream = await asyncio.open_connection(
-                "127.0.0.1", https, ssl=context, server_hostname=server_name
+                "127.0.0.1", https_port, ssl=context, server_hostname=server_name
             )
             await asyncio.gather(copy(reader, upstream[1]), copy(upstream[0], writer), return_exceptions=True)
 
@@ -102,12 +102,12 @@ async def test_caddy_routes_by_host_and_path(env, client, tmp_path):
 
 async def test_caddy_serves_new_sites_despite_a_stored_claim_with_invalid_punycode(env, client, tmp_path):
     await client.put(f"{ROUTES_ROOT}books/xn--bcher-kv.example/", CLAIM_VALUE)
-    international = "xn--strae-oqa.example"  # straße.example, which is valid only since IDNA 2008
+    idn_host = "xn--strae-oqa.example"  # straße.example, which is valid only since IDNA 2008
     async with (
-        running_caddy(env, tmp_path, server_name=international) as url,
-        sites.site(client, "street", [international]),
+        running_caddy(env, tmp_path, server_name=idn_host) as url,
+        sites.site(client, "street", [idn_host]),
     ):
-        await sites.check_matching(url, [(international, "/", "street"), ("xn--bcher-kv.example", "/", 404)])
+        await sites.check_matching(url, [(idn_host, "/", "street"), ("xn--bcher-kv.example", "/", 404)])
 
 
 async def test_nginx_sends_an_upload_to_another_instance_if_one_refuses_the_connection(env, client, tmp_path):
@@ -139,7 +139,7 @@ async def test_caddy_keeps_sessions_and_its_configuration_while_instances_change
         http_server(name_responder("a")) as a,
         http_server(name_responder("b")) as b,
     ):
-        written = (tmp_path / "Caddyfile").stat().st_mtime_ns
+        mtime_ns = (tmp_path / "Caddyfile").stat().st_mtime_ns
         keys = {"a": await put_instance(client, "shop", a)}
         keys["b"] = await put_instance(client, "shop", b.replace("127.0.0.1", "localhost"))
 
@@ -151,14 +151,14 @@ async def test_caddy_keeps_sessions_and_its_configuration_while_instances_change
             return names if expected in (None, names) else None
 
         async with aiohttp.ClientSession(cookie_jar=aiohttp.DummyCookieJar()) as session:
-            await until(partial(retried, responders, session, {"a", "b"}), "both instances respond")
+            await until(partial(call_or_none, responders, session, {"a", "b"}), "both instances respond")
         async with aiohttp.ClientSession(
             cookie_jar=aiohttp.CookieJar(unsafe=True, treat_as_secure_origin=url)
         ) as session:
-            (chosen,) = await responders(session)
-            await client.delete(keys.pop(chosen))
+            (sticky_instance,) = await responders(session)
+            await client.delete(keys.pop(sticky_instance))
             await until(partial(responders, session, set(keys)), "the session moves to the other instance")
-        assert (tmp_path / "Caddyfile").stat().st_mtime_ns == written
+        assert (tmp_path / "Caddyfile").stat().st_mtime_ns == mtime_ns
 
 
 async def test_caddy_serves_a_wildcard_with_the_site_block_of_the_tutorial(env, client, tmp_path):
@@ -172,7 +172,7 @@ async def test_caddy_serves_a_wildcard_with_the_site_block_of_the_tutorial(env, 
         await sites.check_matching(url, [("a.apps.example", "/", "tenants")])
 
 
-async def retried(function, *arguments):
+async def call_or_none(function, *arguments):
     """Returns None instead of raising if Caddy does not have its certificate yet."""
     with contextlib.suppress(aiohttp.ClientError):
         return await function(*arguments)

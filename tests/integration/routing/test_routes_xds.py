@@ -16,13 +16,13 @@ STORES = ("kvstore",)
 
 @pytest.fixture
 async def client(store):
-    async with Client(store.endpoint) as connected:
-        await connected.delete("/kvstore/", prefix=True)
-        yield connected
+    async with Client(store.endpoint) as store_client:
+        await store_client.delete("/kvstore/", prefix=True)
+        yield store_client
 
 
-async def start_router(env, plane, *options):
-    router = await env.kvctl("router", "route", *plane.route_arguments(), *options)
+async def start_router(env, control_plane, *options):
+    router = await env.kvctl("router", "route", *control_plane.route_arguments(), *options)
     await router.wait_line("listening on")
     return router
 
@@ -43,18 +43,22 @@ async def test_requests_are_routed_by_host_and_path(env, client, tmp_path, flags
 
 async def test_odd_services_and_a_restart_do_not_affect_other_sites(env, client, tmp_path):
     envoy = Envoy(env, tmp_path)
-    longest = ".".join(["a" * 19] * (MAX_WILDCARD_LABELS - 1))
+    longest_suffix = ".".join(["a" * 19] * (MAX_WILDCARD_LABELS - 1))
     async with (
         sites.site(client, "shop", ["shop.example"]),
-        sites.site(client, "odd", [f"*.{longest}", "*" + ".b" * 100, "odd.example/a"]),
+        sites.site(client, "odd", [f"*.{longest_suffix}", "*" + ".b" * 100, "odd.example/a"]),
     ):
-        zoned = (
+        instance_with_invalid_zone = (
             '{"version":1,"service":"z","id":"a","address":"127.0.0.1:9","state":"ready","zone":"\\ud800"}'
         )
-        await client.put("/kvstore/services/z/a", zoned)
+        await client.put("/kvstore/services/z/a", instance_with_invalid_zone)
         router = await start_router(env, envoy, f"--envoy-listener={envoy.address}")
         await envoy.start()
-        cases = [("shop.example", "/", "shop"), (f"x.{longest}", "/", "odd"), ("odd.example", "/a", "odd")]
+        cases = [
+            ("shop.example", "/", "shop"),
+            (f"x.{longest_suffix}", "/", "odd"),
+            ("odd.example", "/a", "odd"),
+        ]
         await sites.check_matching(envoy.url, cases)
         await router.wait_line(r"Envoy cannot serve \*\.b")
         await router.kill()
@@ -67,11 +71,11 @@ async def test_a_grpc_client_resolves_a_service_that_appears_later(env, client, 
     async def name(request, context):
         return b"greeter-1"
 
-    plane = ControlPlane(env, tmp_path)
-    router = await start_router(env, plane)
+    control_plane = ControlPlane(env, tmp_path)
+    router = await start_router(env, control_plane)
     command = [sys.executable, "-m", "tests.support.routing.grpc_calls", "xds:///greeter"]
     calls = await env.programs.start(
-        "calls", command, {"GRPC_XDS_BOOTSTRAP": str(await plane.bootstrap("grpc"))}
+        "calls", command, {"GRPC_XDS_BOOTSTRAP": str(await control_plane.bootstrap("grpc"))}
     )
     await router.wait_line("is connected")
     server = grpc.aio.server()

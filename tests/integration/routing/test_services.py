@@ -21,30 +21,30 @@ def instance(env, name, tag, state=State.READY, answer=""):
 @pytest.mark.smoke
 async def test_wait_ends_when_enough_of_the_version_are_ready_and_stay_so(env):
     words = ["services", "wait", env.service, "--ready=2", "--tag=v2", "--stable=50ms"]
-    waiting = await env.kvctl("wait", *words)
+    wait_command = await env.kvctl("wait", *words)
     description = f"instances of {env.service} with the tag v2 ready"
-    await waiting.wait_line(f"0 of 2 {description}")
+    await wait_command.wait_line(f"0 of 2 {description}")
     async with Client(env.endpoint) as client:
-        for announced in (instance(env, "old", "v1"), instance(env, "a", "v2")):
-            await client.put(announced.key, encode(announced))
-        await waiting.wait_line(f"1 of 2 {description}")
+        for new_instance in (instance(env, "old", "v1"), instance(env, "a", "v2")):
+            await client.put(new_instance.key, encode(new_instance))
+        await wait_command.wait_line(f"1 of 2 {description}")
         failing = instance(env, "b", "v2", State.FAILED, "HTTP status 500")
         await client.put(failing.key, encode(failing))
-        await waiting.wait_line("b 10.0.0.7:80 failed: HTTP status 500")
+        await wait_command.wait_line("b 10.0.0.7:80 failed: HTTP status 500")
         ready = instance(env, "b", "v2")
         await client.put(ready.key, encode(ready))
-        assert await waiting.wait_exit() == 0
+        assert await wait_command.wait_exit() == 0
 
 
 @pytest.mark.smoke
 async def test_wait_names_the_reason_of_each_instance_that_is_not_ready(env):
     async with Client(env.endpoint) as client:
-        for announced in (
+        for new_instance in (
             instance(env, "a", "v2"),
             instance(env, "b", "v2", State.FAILED, "HTTP status 500"),
             instance(env, "c", "v1", State.STARTING, "of another version"),
         ):
-            await client.put(announced.key, encode(announced))
+            await client.put(new_instance.key, encode(new_instance))
     words = [f"--endpoints={env.endpoint}", "services", "wait", env.service, "--ready=2", "--tag=v2"]
     status, out, err = await asyncio.to_thread(run_kvctl, [*words, "--timeout=300ms", "-w", "json"])
     error_lines = err.decode().splitlines()
@@ -59,7 +59,10 @@ async def test_wait_names_the_reason_of_each_instance_that_is_not_ready(env):
 
 @pytest.mark.smoke
 async def test_a_shift_is_seen_and_followed_until_it_is_undone(env):
-    async with Client(env.endpoint) as client, Instances(env.service, endpoints=env.endpoint) as routed:
+    async with (
+        Client(env.endpoint) as client,
+        Instances(env.service, endpoints=env.endpoint) as routed_instances,
+    ):
 
         async def run(*words):
             status, out, err = await asyncio.to_thread(run_kvctl, [f"--endpoints={env.endpoint}", *words])
@@ -72,24 +75,26 @@ async def test_a_shift_is_seen_and_followed_until_it_is_undone(env):
 
         shift = ["services", "shift", env.service, "--tag=v2"]
         assert "none is" in await run(*shift, "--share=10%")
-        for announced in (instance(env, "a", "v1"), instance(env, "b", "v1"), instance(env, "c", "v2")):
-            await client.put(announced.key, encode(announced))
+        for new_instance in (instance(env, "a", "v1"), instance(env, "b", "v1"), instance(env, "c", "v2")):
+            await client.put(new_instance.key, encode(new_instance))
         assert await shares() == {"a": 45, "b": 45, "c": 10}
         assert await run(*shift, "--share=0") == f"{env.service}: 0% for v2, 100% for the others\n"
         await until(
-            lambda: [target.weight for target in routed] == [256, 256, 0], "the new version gets no requests"
+            lambda: [target.weight for target in routed_instances] == [256, 256, 0],
+            "the new version gets no requests",
         )
         await run("services", "shift", env.service, "--undo")
         await until(
-            lambda: [target.weight for target in routed] == [100, 100, 100], "the weights are as announced"
+            lambda: [target.weight for target in routed_instances] == [100, 100, 100],
+            "the weights are as announced",
         )
 
 
 @pytest.mark.smoke
 async def test_a_shift_warns_when_a_rolled_back_version_gets_traffic_again(env):
     async with Client(env.endpoint) as client:
-        for announced in (instance(env, "a", "v1"), instance(env, "b", "v2")):
-            await client.put(announced.key, encode(announced))
+        for new_instance in (instance(env, "a", "v1"), instance(env, "b", "v2")):
+            await client.put(new_instance.key, encode(new_instance))
 
     async def warnings(*words):
         words = [f"--endpoints={env.endpoint}", "services", "shift", env.service, *words]

@@ -15,14 +15,14 @@ async def test_file_that_fails_its_check_is_reverted(env, tmp_path):
     await env.announce("a")
     route = await nginx.route()
     await route.wait_line("reload .* failed")  # nginx is not running yet; the router retries the reload
-    good = nginx.output.read_text()
-    assert "weight=100" in good
+    valid_config = nginx.output.read_text()
+    assert "weight=100" in valid_config
     await nginx.start()
     await route.wait_line("reloaded")
     await env.announce("b", "--weight=0")  # nginx rejects a weight of 0
     await route.wait_line('check .* failed with status 1: .*invalid parameter "weight=0"')
 
-    await until(lambda: nginx.output.read_text() == good, "the file is as before")
+    await until(lambda: nginx.output.read_text() == valid_config, "the file is as before")
     await route.stop()
     assert sorted(path.name for path in nginx.output.parent.glob(".web.conf.*")) == []
 

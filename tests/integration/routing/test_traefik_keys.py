@@ -31,13 +31,13 @@ async def keys(env):
     return entries
 
 
-def shared(env, rule, *entrypoints):
+def expected_shared_keys(env, rule, *entrypoints):
     """Returns the expected keys that all instances of the service share, in the format of keys()."""
     keys = shared_keys(env.service, Route(rule, entrypoints))
     return {key: (value, False) for key, value in keys.items()}
 
 
-def server(env, name, port, weight=100):
+def expected_server_keys(env, name, port, weight=100):
     """Returns the expected keys of one instance, in the format of keys()."""
     keys = server_keys(Instance(env.service, name, f"127.0.0.1:{port}", weight=weight))
     return {key: (value, True) for key, value in keys.items()}
@@ -52,26 +52,26 @@ async def until_keys(env, expected):
 
 async def test_keys_of_an_instance_are_deleted_with_it(env):
     first, second = free_ports(2)
-    common = shared(env, "Host(`w`)")
-    quick = ["--traefik=Host(`w`)", "--fall=1", "--timeout=200ms"]
-    a = await env.announce("a", *quick, port=first)
-    await until_keys(env, common | server(env, "a", first))
+    common_keys = expected_shared_keys(env, "Host(`w`)")
+    fast_check_flags = ["--traefik=Host(`w`)", "--fall=1", "--timeout=200ms"]
+    a = await env.announce("a", *fast_check_flags, port=first)
+    await until_keys(env, common_keys | expected_server_keys(env, "a", first))
     await env.announce("b", "--traefik=Host(`w`)", "--weight=7", port=second)
-    keys_of_b = server(env, "b", second, 7)
-    await until_keys(env, common | server(env, "a", first) | keys_of_b)
+    keys_of_b = expected_server_keys(env, "b", second, 7)
+    await until_keys(env, common_keys | expected_server_keys(env, "a", first) | keys_of_b)
     os.kill(env.web_pids["a"], signal.SIGSTOP)  # the instance fails its check
-    await until_keys(env, common | keys_of_b)
+    await until_keys(env, common_keys | keys_of_b)
     os.kill(env.web_pids["a"], signal.SIGCONT)
-    await until_keys(env, common | server(env, "a", first) | keys_of_b)
+    await until_keys(env, common_keys | expected_server_keys(env, "a", first) | keys_of_b)
     await a.stop()
-    assert await keys(env) == common | keys_of_b, "keys outlived the withdrawal"
+    assert await keys(env) == common_keys | keys_of_b, "keys outlived the withdrawal"
     env.kill_web("b")
-    await until_keys(env, common)
+    await until_keys(env, common_keys)
 
 
 async def test_traefik_keys_after_a_lost_lease_and_a_killed_announcer(env):
     port = free_ports(1)[0]
-    expected = shared(env, "Host(`w`)") | server(env, "a", port)
+    expected = expected_shared_keys(env, "Host(`w`)") | expected_server_keys(env, "a", port)
     announcer = await env.announce("a", "--traefik=Host(`w`)", "--ttl=1s", "--grace=300ms", port=port)
     await until_keys(env, expected)
     async with Client(env.endpoint) as client:
@@ -80,7 +80,7 @@ async def test_traefik_keys_after_a_lost_lease_and_a_killed_announcer(env):
     await announcer.wait_line("the lease is lost; announcing again")
     await until_keys(env, expected)
     await announcer.kill()
-    await until_keys(env, shared(env, "Host(`w`)"))
+    await until_keys(env, expected_shared_keys(env, "Host(`w`)"))
 
 
 async def test_latest_rule_is_used_and_other_keys_are_kept(env):
@@ -89,13 +89,13 @@ async def test_latest_rule_is_used_and_other_keys_are_kept(env):
     async with Client(env.endpoint) as client:
         await client.put(middleware, "compress")
     foreign_keys = {middleware: ("compress", False)}
-    both = ["--traefik-entrypoint=web", "--traefik-entrypoint=other"]
-    a = await env.announce("a", "--traefik=Host(`old`)", *both, port=port)
-    keys_of_a = server(env, "a", port)
-    await until_keys(env, foreign_keys | keys_of_a | shared(env, "Host(`old`)", "web", "other"))
+    entrypoint_flags = ["--traefik-entrypoint=web", "--traefik-entrypoint=other"]
+    a = await env.announce("a", "--traefik=Host(`old`)", *entrypoint_flags, port=port)
+    keys_of_a = expected_server_keys(env, "a", port)
+    await until_keys(env, foreign_keys | keys_of_a | expected_shared_keys(env, "Host(`old`)", "web", "other"))
     await a.stop()
     await env.announce("a", "--traefik=Host(`new`)", "--traefik-entrypoint=other", port=port)
-    await until_keys(env, foreign_keys | keys_of_a | shared(env, "Host(`new`)", "other"))
+    await until_keys(env, foreign_keys | keys_of_a | expected_shared_keys(env, "Host(`new`)", "other"))
 
 
 async def test_traefik_entry_points_and_weights(env, tmp_path):
@@ -116,13 +116,13 @@ async def test_traefik_entry_points_and_weights(env, tmp_path):
 
 @pytest.fixture
 async def client(store):
-    async with Client(store.endpoint) as connected:
+    async with Client(store.endpoint) as store_client:
         for prefix in ("/kvstore/", "traefik"):
-            await connected.delete(prefix, prefix=True)
-        yield connected
+            await store_client.delete(prefix, prefix=True)
+        yield store_client
 
 
-async def stored(client, prefix="traefik/"):
+async def read_values(client, prefix="traefik/"):
     return {kv.key.decode(): kv.value.decode() for kv in (await client.get(prefix, prefix=True)).kvs}
 
 
@@ -130,7 +130,7 @@ async def until_weights(client, expected):
     """Waits until the servers of `web` have these weights, by port."""
 
     async def matches():
-        entries = await stored(client, "traefik/http/services/_kv-web/")
+        entries = await read_values(client, "traefik/http/services/_kv-web/")
         urls = {key.removesuffix("url"): url for key, url in entries.items() if key.endswith("/url")}
         return {
             int(url.rpartition(":")[2]): int(entries[f"{key}weight"]) for key, url in urls.items()
@@ -149,12 +149,12 @@ async def test_route_traefik_routes_by_host_and_path(env, client, tmp_path):
         sites.all_sites(env.endpoint),
         sites.site(client, "SHOP", ["upper.example", "shop.example/Api"]),
     ):
-        more = [
+        extra_cases = [
             ("upper.example", "/", "SHOP"),
             ("shop.example", "/Api", "SHOP"),
             ("a.apps.example.", "/", "tenants"),
         ]
-        await sites.check_matching(traefik.url, sites.CASES + more)
+        await sites.check_matching(traefik.url, sites.CASES + extra_cases)
         await sites.check_matching(traefik.other_url, [("shop.example", "/", 404)])
         await sites.check_adding_a_site(client, traefik.url)
 
@@ -188,27 +188,27 @@ async def test_drains_and_traffic_splits_change_the_servers(env, client):
 
 
 async def only_port(client, port):
-    return [url for key, url in (await stored(client)).items() if key.endswith("/url")] == [
+    return [url for key, url in (await read_values(client)).items() if key.endswith("/url")] == [
         f"http://127.0.0.1:{port}"
     ]
 
 
 async def test_another_copy_takes_over_and_removes_only_its_own_stale_keys(env, client):
-    foreign = {
+    foreign_keys = {
         "traefik/http/routers/mine/rule": "Path(`/`)",
         "traefik/http/services/_kv-s0/loadbalancer/sticky": "",
     }
-    for key, value in foreign.items():
+    for key, value in foreign_keys.items():
         await client.put(key, value)
     for number in range(60):  # enough keys to need several transactions
         await client.put(f"{ROUTES_ROOT}s{number}/s{number}.example/", CLAIM_VALUE)
 
     async def has_keys(count):
-        return len(await stored(client)) == len(foreign) + 5 + count  # the middlewares have 5 keys
+        return len(await read_values(client)) == len(foreign_keys) + 5 + count  # the middlewares have 5 keys
 
     first = await env.kvctl("first", "route", "traefik")
     await until(partial(has_keys, 60 * 6))
-    written = (await client.get("traefik/", prefix=True)).kvs
+    initial_kvs = (await client.get("traefik/", prefix=True)).kvs
     second = await env.kvctl("second", "route", "traefik")
     await second.wait_line("standing by")
     await first.kill()
@@ -216,10 +216,10 @@ async def test_another_copy_takes_over_and_removes_only_its_own_stale_keys(env, 
     await client.put(f"{ROUTES_ROOT}last/last.example/", CLAIM_VALUE)
     await until(partial(has_keys, 61 * 6))
     assert (
-        await client.get("traefik/", prefix=True, max_mod_revision=max(kv.mod_revision for kv in written))
-    ).kvs == written
+        await client.get("traefik/", prefix=True, max_mod_revision=max(kv.mod_revision for kv in initial_kvs))
+    ).kvs == initial_kvs
     await client.delete(ROUTES_ROOT, prefix=True)
     await until(partial(has_keys, 0))
-    assert foreign.items() < (await stored(client)).items()
+    assert foreign_keys.items() < (await read_values(client)).items()
     await second.stop()
     assert await client.value(WRITER_KEY) is None

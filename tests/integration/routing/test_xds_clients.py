@@ -95,11 +95,11 @@ async def test_weights_and_in_flight_calls_of_a_draining_instance(env, plane, ba
     other = await GrpcClient.start(env, f"xds:///{env.service}", bootstrap)
     await backends.drain("a")
     await other.program.wait_line("^b$")
-    held = a.held
+    held_count = a.held
     await other.until_served_by("b")
     a.released.set()
     await client.until_served_by("b")
-    assert a.answered >= held
+    assert a.answered >= held_count
     assert client.failures == []
 
 
@@ -110,9 +110,9 @@ async def test_clients_prefer_their_zone_over_mutual_tls(env, plane, backends):
     await plane.route("--prefer-zone", *server_pair.flags(), f"--client-ca-file={authority.cert}")
     await backends.announce("a", protocol="grpc", zone="za")
     await backends.announce("b", protocol="grpc", zone="zb")
-    dead = f"--server=127.0.0.1:{free_ports(1)[0]}"
+    dead_server_flag = f"--server=127.0.0.1:{free_ports(1)[0]}"
     flags = [
-        dead,
+        dead_server_flag,
         f"--server={plane.server}",
         "--zone=zb",
         f"--ca-file={authority.cert}",
@@ -120,9 +120,9 @@ async def test_clients_prefer_their_zone_over_mutual_tls(env, plane, backends):
     ]
     client = await GrpcClient.start(env, f"xds:///{env.service}", await plane.bootstrap("grpc", *flags))
     await client.until_served_by("b")
-    withdrawn = await backends.withdraw("b")
+    withdrawn_backend = await backends.withdraw("b")
     await client.until_served_by("a")
-    await backends.put(withdrawn.instance)
+    await backends.put(withdrawn_backend.instance)
     await client.until_served_by("b")
     assert client.failures == []
 
@@ -135,16 +135,16 @@ async def test_calls_continue_without_the_store_and_the_control_plane(store, env
     await client.until_served_by("a", "b")
     before = len(client.failures)
     await asyncio.to_thread(store.kill)
-    late = await env.kvctl("late", "announce", "late", "--address=127.0.0.1:1", "--check=none")
+    late_announcer = await env.kvctl("late", "announce", "late", "--address=127.0.0.1:1", "--check=none")
     await client.until_served_by("a", "b")
     await route.kill()
     await client.until_served_by("a", "b")
-    restarted = await plane.route()
-    await restarted.wait_line(f"the instances of {env.service} are not known yet")
-    await restarted.wait_line("is connected, state of the world")
+    restarted_router = await plane.route()
+    await restarted_router.wait_line(f"the instances of {env.service} are not known yet")
+    await restarted_router.wait_line("is connected, state of the world")
     await client.until_served_by("a", "b")
     await asyncio.to_thread(store.serve)
-    await late.wait_line("announced ")
+    await late_announcer.wait_line("announced ")
     await backends.withdraw("a")
     await backends.announce("c", protocol="grpc")
     await client.until_served_by("b", "c")
@@ -156,9 +156,9 @@ async def test_used_address_is_reported(env):
     with socket.socket() as other:
         other.bind(("127.0.0.1", 0))
         other.listen()
-        taken = f"127.0.0.1:{other.getsockname()[1]}"
-        first = await env.kvctl("xds", *words, f"--listen={taken}")
-        await first.wait_line(f"^Error: cannot listen on {taken}: Address already in use$")
+        used_address = f"127.0.0.1:{other.getsockname()[1]}"
+        first = await env.kvctl("xds", *words, f"--listen={used_address}")
+        await first.wait_line(f"^Error: cannot listen on {used_address}: Address already in use$")
 
 
 @pytest.fixture
@@ -180,19 +180,19 @@ async def test_envoy_weights_and_in_flight_requests_of_a_draining_instance(envoy
     assert c.answered == 0
 
     a.is_holding = True
-    waiting = [asyncio.ensure_future(count_responses(envoy.url, 1)) for _ in range(8)]
+    pending_requests = [asyncio.ensure_future(count_responses(envoy.url, 1)) for _ in range(8)]
     await until(lambda: a.held > 0, "a request in flight on a")
     await backends.drain("a")
 
-    async def drains():
+    async def is_draining():
         rows = re.findall(r"127\.0\.0\.1:(\d+)::health_flags::(.*)", await envoy.admin_page("/clusters"))
         flags = {int(port): flags for port, flags in rows}
         return "eds" in flags.get(a.port, "") and flags.get(b.port) == "healthy"
 
-    await until(drains, "Envoy knows that a drains")
+    await until(is_draining, "Envoy knows that a drains")
     assert set(await count_responses(envoy.url, 20)) == {"b"}
     a.released.set()
-    assert Counter(a=1) in await asyncio.gather(*waiting)
+    assert Counter(a=1) in await asyncio.gather(*pending_requests)
 
 
 def static_listener(address, service):
@@ -236,13 +236,13 @@ async def test_envoy_uses_http2_for_grpc_instances(env, envoy, backends):
 
 
 async def test_rejected_resource_is_logged_and_affects_no_other(env, envoy, backends):
-    nowhere = "192.0.2.1:10000"  # an address reserved for documentation, which Envoy cannot bind
-    listeners = [f"--envoy-listener={env.service}={address}" for address in (envoy.address, nowhere)]
+    bad_address = "192.0.2.1:10000"  # an address reserved for documentation, which Envoy cannot bind
+    listeners = [f"--envoy-listener={env.service}={address}" for address in (envoy.address, bad_address)]
     route = await envoy.route(*listeners)
     await backends.announce("a")
     await envoy.start("--node-id=e1")
     await route.wait_line(
-        rf"warning: e1 rejected listener .*{env.service}@{nowhere}.*: .*cannot bind '{nowhere}'.*; it keeps"
+        rf"warning: e1 rejected listener .*{env.service}@{bad_address}.*: .*cannot bind '{bad_address}'.*; it keeps"
     )
     async with sending_requests(envoy.url) as traffic:
         await traffic.until_served_by("a")
@@ -275,8 +275,10 @@ async def test_one_of_two_control_planes_is_enough(env, envoy, backends, tmp_pat
         await traffic.until_served_by("a")
         traffic.failures.clear()
         connected_message = "is connected, incremental"
-        serving = next(plane for plane, _ in planes if any(connected_message in line for line in plane.lines))
-        await serving.kill()
+        active_plane = next(
+            plane for plane, _ in planes if any(connected_message in line for line in plane.lines)
+        )
+        await active_plane.kill()
         await backends.announce("b", zone="za")
         await traffic.until_served_by("a", "b")
         assert traffic.failures == []

@@ -17,14 +17,14 @@ TIMEOUT_S = 20.0
 SETTINGS, PING, GOAWAY = 4, 6, 7  # HTTP/2 frame types
 
 
-def announced(port):
+def instances_at(port):
     return [Instance(service="web", id="a", address=f"10.0.0.1:{port}")]
 
 
 @pytest.fixture
 def plane():
     catalogue = Catalogue(["web"])
-    set_instances(catalogue, announced(1))
+    set_instances(catalogue, instances_at(1))
     return catalogue
 
 
@@ -39,8 +39,8 @@ async def address(plane):
 
 @pytest.fixture
 async def channel(address):
-    async with grpc.aio.insecure_channel(address) as connected:
-        yield connected
+    async with grpc.aio.insecure_channel(address) as grpc_channel:
+        yield grpc_channel
 
 
 def request(kind=Kind.ENDPOINTS, **fields):
@@ -57,8 +57,8 @@ async def next_reply(call):
 
 
 def open_stream(channel, method=METHODS[0]):
-    make = channel.stream_stream(f"/{SERVICE}/{method}", bytes, bytes)
-    return make()
+    stream_method = channel.stream_stream(f"/{SERVICE}/{method}", bytes, bytes)
+    return stream_method()
 
 
 async def assert_serves(channel):
@@ -107,12 +107,12 @@ async def test_broken_streams_do_not_delay_others(channel, plane):
         if number % 2 == 0:
             await call.write(request())
             await next_reply(call)
-    kept = calls[:20:2]
+    surviving_calls = calls[:20:2]
     for call in calls:
-        if call not in kept:
+        if call not in surviving_calls:
             call.cancel()
-    set_instances(plane, announced(2))
-    assert {(await next_reply(call)).nonce for call in kept} == {"2"}
+    set_instances(plane, instances_at(2))
+    assert {(await next_reply(call)).nonce for call in surviving_calls} == {"2"}
 
 
 async def test_slow_client_gets_only_the_latest_version(channel, plane):
@@ -120,12 +120,12 @@ async def test_slow_client_gets_only_the_latest_version(channel, plane):
     await call.write(request())
     await next_reply(call)
     for port in range(2, 1000):
-        set_instances(plane, announced(port))  # all in one iteration of the event loop
+        set_instances(plane, instances_at(port))  # all in one iteration of the event loop
     reply = await next_reply(call)
     assert reply.nonce == "2"
     assert b"10.0.0.1" in reply.resources[0].value
-    set_instances(plane, announced(999))  # an unchanged set causes no response
-    set_instances(plane, announced(1000))
+    set_instances(plane, instances_at(999))  # an unchanged set causes no response
+    set_instances(plane, instances_at(1000))
     await asyncio.sleep(0)
     assert (await next_reply(call)).nonce == "3"
 
@@ -135,10 +135,10 @@ async def test_clients_may_ping_while_nothing_is_sent(address):
     host, _, port = address.partition(":")
     reader, writer = await asyncio.open_connection(host, int(port))
     writer.write(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + frame(SETTINGS))
-    acknowledged, kind = 0, PING
+    ack_count, kind = 0, PING
     try:
         async with asyncio.timeout(TIMEOUT_S):
-            while acknowledged < 6:  # by default, gRPC closes a connection after three excess pings
+            while ack_count < 6:  # by default, gRPC closes a connection after three excess pings
                 if kind == PING:
                     await asyncio.sleep(0.25)  # Envoy pings only every 10 s
                     writer.write(frame(PING, bytes(8)))
@@ -146,7 +146,7 @@ async def test_clients_may_ping_while_nothing_is_sent(address):
                 kind = head[3]
                 await reader.readexactly(int.from_bytes(head[:3]))
                 assert kind != GOAWAY
-                acknowledged += kind == PING
+                ack_count += kind == PING
     finally:
         writer.close()
 

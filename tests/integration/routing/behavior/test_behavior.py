@@ -31,10 +31,10 @@ HTTP_BEHAVIORS = [row for row in BEHAVIORS if row is not GRPC]  # gRPC is served
 
 @pytest.fixture
 async def client(store):
-    async with Client(store.endpoint) as connected:
+    async with Client(store.endpoint) as store_client:
         for prefix in ("/kvstore/", "traefik"):
-            await connected.delete(prefix, prefix=True)
-        yield connected
+            await store_client.delete(prefix, prefix=True)
+        yield store_client
 
 
 @pytest.fixture
@@ -141,19 +141,22 @@ async def test_haproxy_applies_its_rules_once_to_requests_that_wait_for_a_reload
     async with sites.all_sites(env.endpoint), Visitor(application, proxy.port, proxy.ca_file) as visitor:
         await visitor.until_served()
         await sites.check_matching(visitor.url, session=visitor.session)
-        # The router is locked out, so that the requests certainly arrive before the new process has its routes.
+        # The test holds the router's lock, so the requests arrive before the new HAProxy process has its routes.
+        # Until then, HAProxy parks them in kv-wait.
         (socket,) = map(str, tmp_path.glob("*.sock"))
         with locked(tmp_path):
             await proxy.reload()
             post = asyncio.create_task(visitor.request("POST", data=b"order"))
-            others = asyncio.gather(
+            other_responders = asyncio.gather(
                 *(sites.responder(visitor.session, visitor.url, *case[:2]) for case in cases)
             )
             await until(lambda: are_waiting(socket, len(cases) + 1), "the requests to wait in kv-wait")
-        seen = await post
-        assert await others == [expected for _, _, expected in cases]
-    assert seen.get("size") == len(b"order"), seen
-    assert [seen["headers"][name] for name in ("x-tls", "x-forwarded-proto", "x-forwarded-for")] == [
+        echoed_request = await post
+        assert await other_responders == [expected for _, _, expected in cases]
+    assert echoed_request.get("size") == len(b"order"), echoed_request
+    assert [
+        echoed_request["headers"][name] for name in ("x-tls", "x-forwarded-proto", "x-forwarded-for")
+    ] == [
         "1",
         "https",
         CLIENT_IP,

@@ -1,4 +1,6 @@
-"""Ordering and renewing certificates while proxies, the store and the CA fail."""
+"""Ordering and renewing certificates while proxies, the store and the CA fail.
+
+An order is an ACME request for a certificate. The relay is a server in front of Pebble, the test CA (see world.py)."""
 
 import asyncio
 import base64
@@ -47,7 +49,7 @@ async def test_another_proxy_finishes_the_order_of_one_that_was_killed(world, re
 async def test_a_proxy_that_lost_its_lock_while_paused_stores_nothing(world, relay):
     first, resumed = await world.proxy(*relay.flags).start(), asyncio.Event()
 
-    async def hold(request):
+    async def take_over_order(request):
         if request.path == "/order-plz":
             relay.after = lambda request: asyncio.sleep(0)
             [lock] = (await world.client.get(f"{ROOT}locks/", prefix=True)).kvs
@@ -55,7 +57,7 @@ async def test_a_proxy_that_lost_its_lock_while_paused_stores_nothing(world, rel
             await (await world.proxy(*relay.flags).start()).until_served("shop.example")
             resumed.set()
 
-    relay.after = hold
+    relay.after = take_over_order
     async with site(world.client, "shop", ["shop.example"]):
         await until(resumed.is_set, "the second proxy's certificate")
         await first.program.wait_line("its lock has expired")
@@ -73,8 +75,8 @@ async def test_the_error_of_a_name_that_points_elsewhere_is_shown_and_survives_r
             lambda: sum("cannot obtain" in line for line in proxy.program.lines) == 2, "the first retry"
         )
         await proxy.program.kill()
-        for running in (await proxy.start(), await world.proxy(*world.pebble.flags).start()):
-            status = (await running.status())["certificates"]["typo.example"]
+        for running_proxy in (await proxy.start(), await world.proxy(*world.pebble.flags).start()):
+            status = (await running_proxy.status())["certificates"]["typo.example"]
             assert "127.0.0.2" in status["error"] and status["next_attempt"] and not status["expires"]
         metrics = await proxy.status("/metrics")
         assert 'kvstore_route_certificate_error{error="connection: ' in metrics
@@ -125,12 +127,12 @@ async def test_a_certificate_is_renewed_when_the_ca_suggests_it(world, relay):
     proxy = await world.proxy(*relay.flags).start()
     name = Site("shop.example", authority_name(f"{relay.url}/dir"))
 
-    async def suggestion():
+    async def suggested_renewal_ms():
         return (await world.records()).order(name).record.renew_ms
 
     async with site(world.client, "shop", ["shop.example"]):
         serial = await proxy.until_served("shop.example")
-        assert 10 * DAY <= await until(suggestion, "the renewal time") - now_ms <= 11 * DAY
+        assert 10 * DAY <= await until(suggested_renewal_ms, "the renewal time") - now_ms <= 11 * DAY
         [renewal_id] = [path.rpartition("/")[2] for path, _ in relay.requests if path.startswith("/renewal/")]
         assert int.from_bytes(base64.urlsafe_b64decode(renewal_id.partition(".")[2] + "==")) == serial
 
@@ -138,7 +140,7 @@ async def test_a_certificate_is_renewed_when_the_ca_suggests_it(world, relay):
         relay.window = format_time(now_ms - 2 * DAY), format_time(now_ms - DAY)
         await world.client.delete(name.key("orders"))  # forces a new check of the renewal window
         await until(lambda: world.pebble.issued_count == 2, proxy.program.tail)
-        await until(suggestion, "the check of the new certificate")
+        await until(suggested_renewal_ms, "the check of the new certificate")
         await asyncio.sleep(2)
     assert world.pebble.issued_count == 2, "a CA that always asks for a renewal must not cause a loop"
     payloads = [json.loads(body)["payload"] for path, body in relay.requests if path == "/order-plz"]
@@ -156,7 +158,7 @@ async def test_an_invalid_name_stays_within_the_rate_limit_for_a_week_and_delays
         AuthoritySettings(pebble.directory_url, "a@shop.example", str(pebble.server_ca)), secret
     )
     now_ms = start_ms = time.time_ns() // 10**6
-    hosts, typo, failures = ["typo.example"], Site("typo.example", "pebble"), []
+    hosts, typo, failure_times_ms = ["typo.example"], Site("typo.example", "pebble"), []
 
     def start():
         mirror = Mirror()
@@ -167,30 +169,31 @@ async def test_an_invalid_name_stays_within_the_rate_limit_for_a_week_and_delays
         )
 
     async def settled_order():
+        """Returns the order of the invalid name once no issuer has work left at this time, and otherwise False."""
         records = await world.records()
         order = records.order(typo).record
         return (
             not records.locks and order.retry_ms > now_ms and len(records.issued) == len(hosts) - 1 and order
         )
 
-    running, worker_task = [start() for _ in range(3)], asyncio.create_task(worker.run())
+    issuers, worker_task = [start() for _ in range(3)], asyncio.create_task(worker.run())
     try:
         while now_ms < start_ms + 7 * DAY:
             order = await until(settled_order, f"the attempts at {format_time(now_ms)}")
-            failures += [now_ms] * (pebble.failed_validations - len(failures))
+            failure_times_ms += [now_ms] * (pebble.failed_validations - len(failure_times_ms))
             now_ms = rng.choice([order.retry_ms, rng.randrange(now_ms, order.retry_ms)])
             hosts.append(f"site{len(hosts)}.example")  # must be issued before the clock advances again
-            running.pop(0)[1].cancel()
-            running.append(start())
-            for running_issuer, _ in running:
+            issuers.pop(0)[1].cancel()
+            issuers.append(start())
+            for running_issuer, _ in issuers:
                 running_issuer.set_hosts(hosts)
     finally:
-        tasks = [worker_task, *(task for _, task in running)]
+        tasks = [worker_task, *(task for _, task in issuers)]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-    assert 10 <= len(failures) <= 15
-    assert max(sum(first <= at < first + HOUR for at in failures) for first in failures) == 4
+    assert 10 <= len(failure_times_ms) <= 15
+    assert max(sum(first <= at < first + HOUR for at in failure_times_ms) for first in failure_times_ms) == 4
 
 
 @pytest.mark.timeout(400)
@@ -224,11 +227,11 @@ async def test_three_hosts_serve_fifty_sites_through_failures_renewals_and_deplo
                         return proxy
                 proxy.program.signal(signal.SIGCONT)
 
-        deploying = asyncio.gather(*map(deploy, hosts))
+        deployments = asyncio.gather(*map(deploy, hosts))
         victim = await until(ordering_proxy, "an order in progress")
         program, victim.program = victim.program, None  # DNS stops pointing at the host.
         await program.kill()
-        containers, survivors = await deploying, [proxy for proxy in proxies if proxy is not victim]
+        containers, survivors = await deployments, [proxy for proxy in proxies if proxy is not victim]
         serials = {host: await survivors[0].until_served(host) for host in hosts}
         assert serials == {host: await survivors[1].until_served(host) for host in hosts}
         assert any("resuming the order" in line for proxy in survivors for line in proxy.program.lines)

@@ -37,8 +37,8 @@ async def test_a_routed_host_gets_a_certificate_and_other_names_do_not(world):
         assert (
             redirect.startswith("HTTP/1.1 308") and "Location: https://shop.example/cart?a=1\r\n" in redirect
         )
-        mapped = await proxy.get("shop.example:8080", is_plain=True)
-        assert f"Location: https://shop.example:{proxy.ports[1]}/\r\n" in mapped
+        port_redirect = await proxy.get("shop.example:8080", is_plain=True)
+        assert f"Location: https://shop.example:{proxy.ports[1]}/\r\n" in port_redirect
         assert "503 Service Unavailable" in await proxy.get("a.apps.example", is_plain=True)
         assert "404 Not Found" in await proxy.get("stranger.example", is_plain=True)
         for name in ("localhost", "127.0.0.1"):
@@ -66,16 +66,16 @@ async def test_no_file_or_key_contains_an_unencrypted_private_key(world):
         await proxy.until_served("shop.example")
     await proxy.program.stop()
     records, secret = await world.records(), read_secret(str(world.folder / "secret"))
-    stored = [*records.accounts.values(), *records.issued["shop.example"].values()]
-    forbidden = [b"PRIVATE KEY", secret.password.encode()]
-    for record, _ in stored:
+    key_records = [*records.accounts.values(), *records.issued["shop.example"].values()]
+    secret_fragments = [b"PRIVATE KEY", secret.password.encode()]
+    for record, _ in key_records:
         key = keys.decrypt(record.key, secret)
         der = key.private_bytes(Encoding.DER, PrivateFormat.PKCS8, NoEncryption())
-        forbidden += [key.private_numbers().private_value.to_bytes(32), base64.b64encode(der)[48:96]]
+        secret_fragments += [key.private_numbers().private_value.to_bytes(32), base64.b64encode(der)[48:96]]
     files = [*world.cluster.members[0].data_dir.rglob("*"), *proxy.state_dir.iterdir()]
     content = b"".join(path.read_bytes() for path in files if path.is_file())
-    assert all(record.key.encode() in content for record, _ in stored)
-    assert [secret_bytes for secret_bytes in forbidden if secret_bytes in content] == []
+    assert all(record.key.encode() in content for record, _ in key_records)
+    assert [secret_bytes for secret_bytes in secret_fragments if secret_bytes in content] == []
 
 
 async def test_sites_survive_a_restart_of_the_proxy_while_the_store_and_the_ca_are_down(world):
@@ -97,14 +97,14 @@ async def test_sites_survive_a_restart_of_the_proxy_while_the_store_and_the_ca_a
             member.serve()
         proxy.program.signal(signal.SIGCONT)
 
-        async def has_forgotten():
+        async def is_old_instance_removed():
             return all(
                 not service["instances"]
                 for service in (await proxy.status())["services"]
                 if service["service"] == "old"
             )
 
-        await until(has_forgotten, "the removal of the saved instance")
+        await until(is_old_instance_removed, "the removal of the saved instance")
         assert (await proxy.get("shop.example")).endswith("shop /")
 
 
@@ -175,8 +175,8 @@ async def test_sessions_are_resumed_with_a_certificate_that_is_selected_by_name(
     await proxy.until_served("shop.example")
 
     def visit(session):
-        plain = socket.create_connection(("127.0.0.1", proxy.ports[1]), timeout=10)
-        with proxy.trust.wrap_socket(plain, server_hostname="shop.example", session=session) as tls:
+        tcp_socket = socket.create_connection(("127.0.0.1", proxy.ports[1]), timeout=10)
+        with proxy.trust.wrap_socket(tcp_socket, server_hostname="shop.example", session=session) as tls:
             tls.sendall(b"GET / HTTP/1.1\r\nHost: shop.example\r\n\r\n")
             assert tls.recv(100).startswith(b"HTTP/1.1 ")  # TLS 1.3 sends its tickets after the handshake
             return tls.session, tls.session_reused
@@ -203,9 +203,9 @@ async def test_a_proxy_with_another_secret_exits_and_changes_nothing(world):
         await proxy.program.stop()
         before = await world.records()
         create_secret(str(world.folder / "other"))
-        stranger = await proxy.launch(f"--secret-file={world.folder / 'other'}")
-        assert await stranger.wait_exit() == 1
-        assert "encrypted with another secret: give this proxy the --secret-file" in stranger.tail()
+        mismatched_proxy = await proxy.launch(f"--secret-file={world.folder / 'other'}")
+        assert await mismatched_proxy.wait_exit() == 1
+        assert "encrypted with another secret: give this proxy the --secret-file" in mismatched_proxy.tail()
         after = await world.records()
     assert (after.issued, after.accounts) == (before.issued, before.accounts)
 

@@ -29,6 +29,7 @@ class Proxy:
     state_dir: Path
     flags: list[str]
     trust: ssl.SSLContext
+    # The ports for HTTP, HTTPS and the status page, in that order.
     ports: list[int] = field(default_factory=lambda: free_ports(3))
     program: Program | None = None
 
@@ -108,7 +109,7 @@ class World:
         return records
 
     async def forward_challenge(self, reader, writer, choice=random.Random(1).choice):  # noqa: B008
-        """Acts as DNS with one address per running proxy."""
+        """Forwards the CA's challenge to a random running proxy, as if DNS had one address per running proxy."""
         with (
             contextlib.closing(writer),
             contextlib.suppress(OSError, IndexError, asyncio.IncompleteReadError),
@@ -116,10 +117,10 @@ class World:
             request = await reader.readuntil(b"\r\n\r\n")
             port = choice([proxy.ports[0] for proxy in self.proxies if proxy.is_running])
             self.challenged.add(port)
-            response, to_proxy = await asyncio.open_connection("127.0.0.1", port)
-            with contextlib.closing(to_proxy):
-                to_proxy.write(request[:-2] + b"Connection: close\r\n\r\n")
-                writer.write(await response.read())
+            proxy_reader, proxy_writer = await asyncio.open_connection("127.0.0.1", port)
+            with contextlib.closing(proxy_writer):
+                proxy_writer.write(request[:-2] + b"Connection: close\r\n\r\n")
+                writer.write(await proxy_reader.read())
 
 
 @contextlib.asynccontextmanager

@@ -2,7 +2,8 @@
 
 After every step, each router's table equals the model's. During a step, a route that works both before and after it
 never stops working.
-"""
+
+A claim is a service's request for a route. The oldest claim owns the route."""
 
 import asyncio
 import contextlib
@@ -27,7 +28,7 @@ from tools.launcher.waiting import until
 
 SERVICES = ("shop", "blog", "api")
 ROUTES = ("shop.example", "shop.example/blog", "*.example")
-STEPS = {
+STEP_WEIGHTS = {
     "start": 5,
     "become_ready": 7,
     "fail": 2,
@@ -45,7 +46,7 @@ STEP_COUNT = 60
 TTL_MS = 2000
 KEEP_S = 5.0
 QUICK_PAUSES = {"UNLISTED_S": 0.02, "YIELD_S": 0.02, "RENEW_S": 0.3}
-"""The announcers' pauses, in seconds. The real ones matter only after the store has been replaced."""
+"""The announcers' pauses, in seconds. The product's real pauses matter only after the store has been replaced."""
 REAL_PAUSES = {name: getattr(route_claims, name) for name in ("UNLISTED_S", "YIELD_S")} | {"RENEW_S": 5.0}
 
 
@@ -96,15 +97,15 @@ class World:
     async def start(self):
         service, name = self.rng.choice(SERVICES), f"i{next(self.counter)}"
         instance = Instance(service, name, "127.0.0.1:9", state=State.STARTING, routes=self._some_routes())
-        started = asyncio.get_running_loop().create_future()
+        registration_future = asyncio.get_running_loop().create_future()
 
         async def announce():
             async with Client(self.member.endpoint) as client:
-                started.set_result(registration.Registration(client, TTL_MS))
-                await started.result().run()
+                registration_future.set_result(registration.Registration(client, TTL_MS))
+                await registration_future.result().run()
 
         task = asyncio.create_task(announce())
-        self.announcers[instance.key] = await started, task
+        self.announcers[instance.key] = await registration_future, task
         return self._change(instance)
 
     async def become_ready(self):
@@ -201,7 +202,7 @@ class World:
     async def settle(self, owners_before):
         """Waits until the store and every router agree with the model."""
         model, claims = self.model, []
-        unordered = model.settle(owners_before)
+        unordered_claims = model.settle(owners_before)
 
         async def is_stored():
             kvs = (await self.client.get(ROUTES_ROOT, prefix=True, sort_target="create")).kvs
@@ -212,8 +213,8 @@ class World:
             return instances == model.instances and set(claims) == set(model.claims)
 
         await until(is_stored, lambda: f"the claims {model.claims}, not {claims}")
-        ordered = [claim for claim in model.claims if claim not in unordered]
-        model.claims = ordered + [claim for claim in claims if claim in unordered]
+        ordered_claims = [claim for claim in model.claims if claim not in unordered_claims]
+        model.claims = ordered_claims + [claim for claim in claims if claim in unordered_claims]
         for route in ROUTES:
             assert [service for service, claimed in claims if claimed == route] == model.claimants(route), (
                 route
@@ -242,14 +243,14 @@ async def test_every_router_follows_the_model(seed, tmp_path, monkeypatch):
         async with Client(member.endpoint) as client, contextlib.AsyncExitStack() as stack:
             world = World(member, client, rng, tmp_path)
             stack.push_async_callback(world.close)
-            while step_counts.total() < STEP_COUNT or len(step_counts) < len(STEPS):
-                (step,) = rng.choices(list(STEPS), list(STEPS.values()))
+            while step_counts.total() < STEP_COUNT or len(step_counts) < len(STEP_WEIGHTS):
+                (step,) = rng.choices(list(STEP_WEIGHTS), list(STEP_WEIGHTS.values()))
                 is_recovery = step in ("restore", "empty")
                 if is_recovery:  # Announcers learn the outcome of a move at their next renewal.
                     await asyncio.sleep(REAL_PAUSES["RENEW_S"])
                 for name, seconds in (REAL_PAUSES if is_recovery else QUICK_PAUSES).items():
                     monkeypatch.setattr(route_claims, name, seconds)
-                owners, working = world.model.owners(), working_routes(world.model)
+                owners, working_before = world.model.owners(), working_routes(world.model)
                 for router in world.routers:
                     del router.tables[:-1]
                 if not await getattr(world, step)():
@@ -258,7 +259,7 @@ async def test_every_router_follows_the_model(seed, tmp_path, monkeypatch):
                 print(step, world.model)
                 await world.settle({} if step in ("move", "release") else owners)
                 if step != "restore":  # A backup may hold other owners and failed instances.
-                    check_no_interruption(world, owners, working)
+                    check_no_interruption(world, owners, working_before)
 
 
 def check_no_interruption(world, owners_before, working_before):

@@ -12,14 +12,14 @@ from tools.launcher.waiting import until
 async def test_a_proxy_that_takes_over_does_not_listen_before_it_has_the_routes(env):
     listen = f"--listen=127.0.0.1:{free_ports(1)[0]}"
     async with Client(env.endpoint) as client, sites.site(client, "shop", ["shop.example"]):
-        old = await env.kvctl("old", "route", "builtin", listen)
-        url = f"http://{(await old.wait_line('listening on (.*)'))[1]}"
-        nowhere = f"--endpoints=127.0.0.1:{free_ports(1)[0]}"
-        new = await env.kvctl("new", "route", "builtin", listen, "--take-over", nowhere)
-        await new.wait_line("not accepting connections until the store has responded")
+        old_proxy = await env.kvctl("old", "route", "builtin", listen)
+        url = f"http://{(await old_proxy.wait_line('listening on (.*)'))[1]}"
+        unreachable_store = f"--endpoints=127.0.0.1:{free_ports(1)[0]}"
+        new_proxy = await env.kvctl("new", "route", "builtin", listen, "--take-over", unreachable_store)
+        await new_proxy.wait_line("not accepting connections until the store has responded")
         async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(force_close=True)) as session:
             assert {await sites.responder(session, url, "shop.example", "/") for _ in range(40)} == {"shop"}
-        assert await new.stop() == 0
+        assert await new_proxy.stop() == 0
 
 
 async def test_deleted_claims_are_kept_and_claimed_again(env):

@@ -37,6 +37,7 @@ def reporter(name):
 
 
 def configure(local, name, **fields):
+    """Changes fields of the named instance. `local` is a built-in proxy that runs in the test process."""
     local.instances[name] = replace(local.instances[name], **fields)
     local.proxy.update(Directory({"web": list(local.instances.values())}, is_restricted=True), {"web"})
 
@@ -122,9 +123,9 @@ async def test_a_redirect_applies_exactly_while_the_ready_instances_agree(caplog
             state = State.READY if name == "a" else generator.choice((State.READY, State.DRAINING))
             configure(local, name, state=state, redirect_to=generator.choice((*hosts, "")))
             targets = {instance.redirect_to for instance in local.instances.values() if instance.is_ready}
-            for host, other in (hosts, hosts[::-1]):
+            for host, other_host in (hosts, hosts[::-1]):
                 location = header((await get(local, host=host))[0], "Location")
-                assert location == (f"http://{other}/" if targets == {other} else None)
+                assert location == (f"http://{other_host}/" if targets == {other_host} else None)
     assert "web is not redirected until all its ready instances name the same host" in caplog.text
 
 
@@ -145,8 +146,8 @@ async def test_an_instances_timeout_replaces_the_proxys_in_both_directions():
         assert "done" in (await get(local))[1]
         async with local.client.post("/", data=bytes(200_000)) as response:
             assert await response.text() == "done"
-        stalled = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 200000\r\n\r\nx"
-        assert (await asyncio.wait_for(local.exchange(stalled), 5)).startswith(b"HTTP/1.1 408")
+        stalled_request = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 200000\r\n\r\nx"
+        assert (await asyncio.wait_for(local.exchange(stalled_request), 5)).startswith(b"HTTP/1.1 408")
     async with local_proxy(slow) as local:
         configure(local, "a", response_timeout_ms=100)
         assert (await get(local))[0].startswith("HTTP/1.1 504")
@@ -164,29 +165,31 @@ async def sticky_proxy(*instances, salt="salt", **options):
 async def test_a_cookie_selects_the_same_instance_on_every_proxy():
     async with (
         sticky_proxy(*map(reporter, "abc")) as local,
-        sticky_proxy(*map(reporter, "ab"), zone="a") as other,
+        sticky_proxy(*map(reporter, "ab"), zone="a") as other_proxy,
     ):
         cookies = dict([await visit(local) for _ in range(3)])
         assert len(set(cookies.values())) == 3
         for name in "bbaab":
-            assert await visit(local, cookies[name]) == await visit(other, cookies[name]) == (name, "")
+            assert await visit(local, cookies[name]) == await visit(other_proxy, cookies[name]) == (name, "")
         assert (
-            await visit(other, cookies["c"]) == await visit(other, cookies["b"] + "0") == ("a", cookies["a"])
+            await visit(other_proxy, cookies["c"])
+            == await visit(other_proxy, cookies["b"] + "0")
+            == ("a", cookies["a"])
         )
 
 
 async def test_the_cookie_depends_on_the_salt_and_is_secure_over_https():
     async with (
         sticky_proxy(reporter("a")) as local,
-        sticky_proxy(reporter("a"), salt="x", trusted=TRUSTED) as other,
+        sticky_proxy(reporter("a"), salt="x", trusted=TRUSTED) as other_proxy,
     ):
-        plain, secure = [
+        plain_cookie, secure_cookie = [
             header((await get(proxy, headers="X-Forwarded-Proto: https\r\n"))[0], "Set-Cookie").split("; ")
-            for proxy in (local, other)
+            for proxy in (local, other_proxy)
         ]
-    assert plain[0] != secure[0]
-    assert plain[1:] == ["Path=/", "HttpOnly", "SameSite=Lax"]
-    assert secure[1:] == ["Path=/", "HttpOnly", "Secure", "SameSite=None"]
+    assert plain_cookie[0] != secure_cookie[0]
+    assert plain_cookie[1:] == ["Path=/", "HttpOnly", "SameSite=Lax"]
+    assert secure_cookie[1:] == ["Path=/", "HttpOnly", "Secure", "SameSite=None"]
 
 
 @pytest.mark.parametrize("event", ["drained", "withdrawn", "weight 0", "dead", "ejected"])
@@ -265,8 +268,8 @@ async def test_options_reach_the_routers_from_the_command_line(env):
         assert await until(location, "the redirect") == "http://shop.example/api/x?y"
         headers, body = await fetch("shop.example")
         assert body == "a /x?y /api" and headers["Set-Cookie"].startswith("kvstore-")
-        stored = decode(key := b"/kvstore/services/shop/a", (await client.get(key)).kvs[0].value)
-        assert stored.sticky_salt and stored.response_timeout_ms == 5000
+        stored_instance = decode(key := b"/kvstore/services/shop/a", (await client.get(key)).kvs[0].value)
+        assert stored_instance.sticky_salt and stored_instance.response_timeout_ms == 5000
         assert not [line for line in proxy.lines if "route option" in line]
 
         for router in (

@@ -36,9 +36,9 @@ ANNOUNCER_PROCESSES = 2
 LEASE_S = announcers.TTL_MS // 1000 + 1
 """A lease with this TTL, in seconds, outlasts the lease of any instance that is not being renewed."""
 TOKEN_TTL_S = int(RENEW_S) + 5
-"""As with the default, an announcer's token stays valid on the member that it uses, and expires on the others."""
+"""As with the default TTL, a token stays valid on the member that its announcer uses, and expires on the others."""
 SETTLE_S = 150.0
-"""The time limit for all announcers to log in. Their hashes take about 15 s of CPU time."""
+"""The time limit for all announcers to log in. Hashing their passwords takes about 15 s of CPU time."""
 
 
 async def create_users(client):
@@ -48,8 +48,8 @@ async def create_users(client):
     async def create(service):
         # A member computes one hash at a time, whereas threads use all cores.
         password = announcers.password_of(service).encode()
-        hashed = await asyncio.to_thread(bcrypt.hashpw, password, bcrypt.gensalt(cost))
-        request = AuthUserAddRequest(name=service, hashedPassword=base64.b64encode(hashed).decode())
+        password_hash = await asyncio.to_thread(bcrypt.hashpw, password, bcrypt.gensalt(cost))
+        request = AuthUserAddRequest(name=service, hashedPassword=base64.b64encode(password_hash).decode())
         await client.caller.write(USER_ADD, request)
         await client.role_add(service)
         await client.user_grant_role(service, service)
@@ -67,7 +67,7 @@ class Visitor:
 
     def __init__(self, url):
         self._url = url
-        self.served = Counter()
+        self.response_counts = Counter()
         self.failures = []
 
     async def run(self):
@@ -79,15 +79,17 @@ class Visitor:
                 except aiohttp.ClientError as error:
                     outcome = error
                 if outcome == (200, f"{service}.example"):
-                    self.served[service] += 1
+                    self.response_counts[service] += 1
                 else:
                     self.failures.append((service, outcome))
                 await asyncio.sleep(0.002)
 
     async def until_all_served(self):
-        before = self.served.copy()
+        before = self.response_counts.copy()
         await until(
-            lambda: len(self.served - before) == len(SERVICES), "a response from every site", SETTLE_S
+            lambda: len(self.response_counts - before) == len(SERVICES),
+            "a response from every site",
+            SETTLE_S,
         )
 
 
@@ -110,7 +112,7 @@ class Troubles:
         return await until(attempt, what, SETTLE_S)
 
     async def instances(self):
-        """Returns the revision at which each instance was created. It changes if the instance was missing."""
+        """Returns each instance's create revision, which changes if the instance was deleted even briefly."""
         listed = await self._request(lambda: self._root.get(ROOT, prefix=True), "a list of the instances")
         return {kv.key: kv.create_revision for kv in listed.kvs}
 
@@ -162,13 +164,13 @@ class Troubles:
 
     async def defrag_under_writes(self):
         """Pausing the process that copies the leader's database stands in for a database that takes long to copy."""
-        leader, copier = await self._leader(), None
-        while copier is None:  # a small database may be copied before the process is found
+        leader, copier_pid = await self._leader(), None
+        while copier_pid is None:  # a small database may be copied before the process is found
             defrag = asyncio.create_task(self._root.defragment(leader.endpoint, timeout_s=SETTLE_S))
             await until(lambda: defrag.done() or copier_of(leader), "the copy of the database")  # noqa: B023
-            if (copier := copier_of(leader)) is None:
+            if (copier_pid := copier_of(leader)) is None:
                 await defrag
-        os.kill(copier, signal.SIGSTOP)
+        os.kill(copier_pid, signal.SIGSTOP)
         try:
             async with Client(
                 leader.endpoint, user="root", password="secret", timeout_s=2 * LEASE_S
@@ -178,7 +180,7 @@ class Troubles:
                     for _ in range(100):
                         await writer.put("data", bytes(1 << 20))
         finally:
-            os.kill(copier, signal.SIGCONT)
+            os.kill(copier_pid, signal.SIGCONT)
         await defrag
 
 
@@ -228,7 +230,7 @@ async def test_trouble_in_the_store_fails_no_request():
                 services = SERVICES[first::ANNOUNCER_PROCESSES]
                 command = [sys.executable, "-m", announcers.__name__, endpoints, address, *services]
                 processes.append(await env.programs.start("announcers", command))
-            visiting = tasks.create_task(visitor.run())
+            visitor_task = tasks.create_task(visitor.run())
             await visitor.until_all_served()
             visitor.failures.clear()
             troubles = Troubles(cluster, root)
@@ -242,20 +244,20 @@ async def test_trouble_in_the_store_fails_no_request():
                 troubles.defrag_under_writes,
                 troubles.leader_kill_with_expired_tokens,
             ):
-                began, served_before = time.monotonic(), visitor.served.total()
+                started_at, served_before = time.monotonic(), visitor.response_counts.total()
                 logins_before = count_logins(processes)
                 await trouble()
                 await troubles.expire_a_lease()
                 await visitor.until_all_served()
-                served = visitor.served.total() - served_before
-                logins = count_logins(processes) - logins_before
+                served_count = visitor.response_counts.total() - served_before
+                login_count = count_logins(processes) - logins_before
                 if trouble == troubles.restart_of_all_members:
                     troubles.logged_in_at = time.monotonic()
                 print(
-                    f"{trouble.__name__}: {time.monotonic() - began:.0f} s, {logins} login attempts, "
-                    f"{served} requests served, {len(visitor.failures)} failed"
+                    f"{trouble.__name__}: {time.monotonic() - started_at:.0f} s, {login_count} login attempts, "
+                    f"{served_count} requests served, {len(visitor.failures)} failed"
                 )
                 assert visitor.failures == [], trouble.__name__
                 assert await troubles.instances() == instances, trouble.__name__
-            assert logins, "the tokens had not expired"
-            visiting.cancel()
+            assert login_count, "the tokens had not expired"
+            visitor_task.cancel()
