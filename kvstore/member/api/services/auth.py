@@ -2,7 +2,8 @@
 
 Passwords do not leave this module: the member that receives the request computes the hash, and only the hash is
 replicated. A change is acknowledged once this member has applied it, and a read is served after a read index. The guard
-checks permissions first. Reads check them again before responding, because a change may have been applied in between.
+(api/guard.py) checks permissions when a request arrives. Reads check them again before responding, because a change may
+have been applied in between.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from kvstore.pb.authpb_pb2 import Permission
 from kvstore.pb.internal_pb2 import TokenGrant
 from kvstore.rpc import Methods, UnaryCall, UnaryMethod
 
-_ALL = Permission(permType=Permission.READWRITE, range_end=b"\0")
+_ROOT_PERMISSION = Permission(permType=Permission.READWRITE, range_end=b"\0")
 """The permission of the role root, as etcd lists it."""
 
 
@@ -88,7 +89,7 @@ class AuthService:
             request.ClearField("hashedPassword")
             self._replicate(Kind.USER_ADD, call, request)
         else:
-            self._with_hash(call, Kind.USER_ADD, request, empty_password=True)
+            self._replicate_with_hash(call, Kind.USER_ADD, request, empty_password=True)
 
     def user_change_password(self, call: UnaryCall, request: pb.AuthUserChangePasswordRequest) -> None:
         """If the request has neither a password nor a hash, password login is disabled for the user, as in etcd. Unlike
@@ -99,11 +100,11 @@ class AuthService:
             record = self._auth.users.get(request.name)
             if record and record.user.options.no_password and (request.password or request.hashedPassword):
                 raise errors.UserWithoutPassword
-            self._with_hash(call, Kind.USER_CHANGE_PASSWORD, request, empty_password=False)
+            self._replicate_with_hash(call, Kind.USER_CHANGE_PASSWORD, request, empty_password=False)
 
         self._context.read(call, change)  # another member may have just added the user
 
-    def _with_hash(
+    def _replicate_with_hash(
         self,
         call: UnaryCall,
         kind: Kind,
@@ -121,14 +122,14 @@ class AuthService:
             self._replicate(kind, call, request)
             return
 
-        def made(hashed: bytes | errors.Internal) -> None:
+        def on_hashed(hashed: bytes | errors.Internal) -> None:
             if isinstance(hashed, errors.Internal):
                 fail(call, hashed)
             elif not call.cancelled:
                 request.hashedPassword = base64.b64encode(hashed).decode()
                 self._replicate(kind, call, request)
 
-        self._passwords.make(password, made)
+        self._passwords.make(password, on_hashed)
 
     # Reads
 
@@ -161,7 +162,7 @@ class AuthService:
         role = self._auth.roles.get(request.role)
         if role is None:
             raise errors.RoleNotFound
-        return pb.AuthRoleGetResponse(perm=[_ALL] if request.role == ROOT else role.keyPermission)
+        return pb.AuthRoleGetResponse(perm=[_ROOT_PERMISSION] if request.role == ROOT else role.keyPermission)
 
     def _role_list(self, request: pb.AuthRoleListRequest) -> pb.AuthRoleListResponse:
         return pb.AuthRoleListResponse(roles=sorted(self._auth.roles, key=str.encode))
@@ -172,10 +173,11 @@ class AuthService:
         """Checks the password and returns a token. Without a leader, the member uses its local state and grants a token
         that no other member accepts, so that root can inspect the cluster after quorum is lost.
 
-        The client may need the token to renew a lease, so the lease clock learns how long each step takes."""
+        The client may need the token to renew a lease, so each wait for the cluster is reported to the lease clock,
+        which times the expiry of leases."""
         name, password = request.name, request.password
         if not self._context.driver.leader_id:
-            self._check(call, name, password)
+            self._check_password(call, name, password)
             return
         wait = self._lease_clock.begin_wait()
 
@@ -184,11 +186,11 @@ class AuthService:
             if problem is not None and self._context.driver.leader_id:
                 fail(call, problem)
             elif not call.cancelled:
-                self._check(call, name, password)
+                self._check_password(call, name, password)
 
         self._context.driver.read(ready)
 
-    def _check(self, call: UnaryCall, name: str, password: str) -> None:
+    def _check_password(self, call: UnaryCall, name: str, password: str) -> None:
         auth = self._auth
         if not auth.enabled:
             fail(call, errors.AuthNotEnabled())
@@ -199,8 +201,8 @@ class AuthService:
         if hashed and not self._passwords.usable(hashed):
             log.warn("the stored hash of this password cannot be checked: set a new password", user=name)
 
-        def checked(right: bool) -> None:
-            if right:
+        def checked(is_correct: bool) -> None:
+            if is_correct:
                 self._grant(call, identity)
             else:
                 log.warn("invalid authentication was requested", user=name)

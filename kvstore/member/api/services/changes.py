@@ -1,4 +1,8 @@
-"""kvstore.v1.Changes: who changed which key, when and how. Reads are linearizable and run in time slices."""
+"""kvstore.v1.Changes: who changed which key, when and how. Reads are linearizable and run in time slices.
+
+The audit log is stored in chunks (`piece`), and is searched from the newest change backward. A *position* is an encoded
+pair of a revision and a sub-revision, which numbers the changes within that revision.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,7 @@ from kvstore.member.state.encoding.records import (
     main_of,
     version_at,
 )
-from kvstore.member.state.storage.change_log import Change as Changed
+from kvstore.member.state.storage.change_log import Change as LoggedChange
 from kvstore.pb import changes_pb2 as pb
 from kvstore.pb.mvccpb_pb2 import KeyValue
 from kvstore.rpc import Methods, UnaryCall, UnaryMethod
@@ -33,7 +37,8 @@ from kvstore.shared.scheduler import Job
 
 LIMIT_MAX: Final = 1_000
 SEARCHED_PIECES_MAX: Final = 1_000
-"""The number of audit log chunks searched per response. The response may be empty, with a position to resume from."""
+"""The maximum number of audit log chunks searched per response. If none of them has a match, the response contains only
+a position to resume from."""
 VERSIONS_BYTES: Final = 1 << 20
 """No more versions are added to a response once it holds this many bytes."""
 FIRST_REVISION: Final = 1
@@ -79,7 +84,7 @@ class ChangesService:
                 ranges = access.reads.within(*ranges[0])
                 for start, end in ranges:
                     response.readable.add(key=start, range_end=end or b"\0")
-        position = _newest(request.max_revision, self._context.machine.revision)
+        position = _start_position(request.max_revision, self._context.machine.revision)
         if len(request.next) == REVISION.size:
             position = min(position, request.next)
         if request.locate:
@@ -111,12 +116,12 @@ class ChangesService:
                 for change in heapq.merge(*map(piece.changes, ranges), key=_position, reverse=True):
                     if change.revision < request.min_revision:
                         return
-                    if not _is_wanted(change, request):
+                    if not _matches_filters(change, request):
                         continue
                     if len(response.changes) == limit:
                         response.next = REVISION.pack(change.revision, change.sub + 1)
                         return
-                    response.changes.append(_message(change))
+                    response.changes.append(_to_message(change))
             position = piece.first
             if main_of(position) < request.min_revision or 0 < last_ms < request.since_ms:
                 return
@@ -126,18 +131,18 @@ class ChangesService:
     def _locate(self, at_ms: int, position: bytes, response: pb.ChangesListResponse) -> Job[None]:
         """Finds the revision that was current at `at_ms`. The changes of all keys are searched, whatever the user may
         read, since only revision numbers are returned."""
-        machine, located = self._context.machine, response.located
-        located.last = machine.revision
+        machine, revision_range = self._context.machine, response.located
+        revision_range.last = machine.revision
         for _ in range(SEARCHED_PIECES_MAX):
             piece = machine.storage.change_log.below(position)
             if piece is None:
-                located.first = FIRST_REVISION
+                revision_range.first = FIRST_REVISION
                 return
             for first, last, changed_ms in piece.times():
                 if changed_ms <= at_ms:
-                    located.first = min(last, located.last)
+                    revision_range.first = min(last, revision_range.last)
                     return
-                located.last = first - 1
+                revision_range.last = first - 1
             position = piece.first
             yield
         response.next = position
@@ -149,16 +154,18 @@ class ChangesService:
         current, remaining_bytes = keyspace.current(request.key), VERSIONS_BYTES
         record: Buffer | None = None if current is None else current.record
         if record is not None:
-            record = version_at(record, _newest(request.max_revision, machine.revision), keyspace.version)
+            record = version_at(
+                record, _start_position(request.max_revision, machine.revision), keyspace.version
+            )
         while record is not None:
             revision, is_deleted = main_of(record), bool(record[FLAGS_AT])
             if is_deleted and revision < compacted:
-                break  # removed, or about to be
+                break  # compaction has removed this tombstone, or is about to
             if len(response.versions) == limit or remaining_bytes <= 0:
                 response.more = True
                 return response
             at_ms, author = change_log.author_of(request.key, revision, REVISION.unpack_from(record)[1])
-            change = _message(Changed(revision, 0, request.key, is_deleted, at_ms, author))
+            change = _to_message(LoggedChange(revision, 0, request.key, is_deleted, at_ms, author))
             pair = None if is_deleted else KeyValue.FromString(bytes(record[KV_AT:]))
             response.versions.append(pb.Version(change=change, kv=pair))
             remaining_bytes -= len(record)
@@ -167,14 +174,15 @@ class ChangesService:
                 return response
             if revision <= compacted:
                 break
-            if keyspace.budget.should_yield(keyspace.budget.items // 8, len(record)):  # a chunk was parsed
+            # author_of() has parsed a chunk of the audit log, which is charged as an eighth of a time slice.
+            if keyspace.budget.should_yield(keyspace.budget.items // 8, len(record)):
                 yield
             record = keyspace.version(previous)
         response.compacted = compacted > 0
         return response
 
 
-def _newest(requested: int, revision: int) -> bytes:
+def _start_position(requested: int, revision: int) -> bytes:
     """Returns the highest position to search, excluding a partially applied command above the current revision."""
     return bound(min(requested, revision) if requested > 0 else revision)
 
@@ -184,7 +192,7 @@ def _revision_below(position: bytes) -> int:
     return main_of(position) - (position == REVISION.pack(main_of(position), 0))
 
 
-def _position(change: Changed) -> tuple[int, int]:
+def _position(change: LoggedChange) -> tuple[int, int]:
     return change.revision, change.sub
 
 
@@ -192,7 +200,7 @@ def _limit(requested: int) -> int:
     return min(requested, LIMIT_MAX) if requested > 0 else LIMIT_MAX
 
 
-def _is_wanted(change: Changed, request: pb.ChangesListRequest) -> bool:
+def _matches_filters(change: LoggedChange, request: pb.ChangesListRequest) -> bool:
     author = change.author
     return (
         (not request.since_ms or change.at_ms >= request.since_ms)
@@ -202,7 +210,7 @@ def _is_wanted(change: Changed, request: pb.ChangesListRequest) -> bool:
     )
 
 
-def _message(change: Changed) -> pb.Change:
+def _to_message(change: LoggedChange) -> pb.Change:
     author = change.author
     return pb.Change(
         revision=change.revision,

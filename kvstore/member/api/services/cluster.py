@@ -79,7 +79,7 @@ class ClusterService:
 
     def member_list(self, call: UnaryCall, request: pb.MemberListRequest) -> None:
         if request.linearizable:
-            self._reply_caught_up(call, pb.MemberListResponse)
+            self._reply_after_read_index(call, pb.MemberListResponse)
         else:
             self._reply(call, pb.MemberListResponse(members=self.members()))
 
@@ -106,12 +106,12 @@ class ClusterService:
 
     def _add(self, call: UnaryCall, change: MemberChange) -> None:
         """Adds a member. As in etcd, the response describes the member as it was added, although another client may
-        have promoted, updated or removed it before this member has caught up."""
+        have promoted, updated or removed it before the response is sent."""
         added = pb.Member(peerURLs=change.peerURLs, isLearner=change.learner)
 
         def done(member_id: int) -> None:
             added.ID = member_id
-            self._reply_caught_up(call, partial(pb.MemberAddResponse, member=added))
+            self._reply_after_read_index(call, partial(pb.MemberAddResponse, member=added))
 
         self._request(call, change, done)
 
@@ -122,13 +122,15 @@ class ClusterService:
                 others = [member for member in self.members() if member.ID != request.ID]
                 self._reply(call, pb.MemberRemoveResponse(members=others))
             else:
-                self._reply_caught_up(call, pb.MemberRemoveResponse)
+                self._reply_after_read_index(call, pb.MemberRemoveResponse)
 
         self._request(call, MemberChange(action=MemberChange.REMOVE, ID=request.ID), done)
 
     def member_promote(self, call: UnaryCall, request: pb.MemberPromoteRequest) -> None:
         change = MemberChange(action=MemberChange.PROMOTE, ID=request.ID)
-        self._request(call, change, lambda member_id: self._reply_caught_up(call, pb.MemberPromoteResponse))
+        self._request(
+            call, change, lambda member_id: self._reply_after_read_index(call, pb.MemberPromoteResponse)
+        )
 
     def member_update(self, call: UnaryCall, request: pb.MemberUpdateRequest) -> None:
         """Changes a member's peer URLs. This is an ordinary command, not a Raft configuration change."""
@@ -147,10 +149,10 @@ class ClusterService:
 
     def _request(self, call: UnaryCall, change: MemberChange, done: Callable[[int], None]) -> None:
         """Requests the change after a read index, so that the caller's permission is checked against current state.
-        Unlike the check of other writes, this check is not repeated when the change is applied."""
+        Other writes have their permission checked again when they are applied, but membership changes do not."""
         context = self._context
 
-        def ended(member_id: int, problem: errors.StoreError | None) -> None:
+        def on_result(member_id: int, problem: errors.StoreError | None) -> None:
             if problem is not None:
                 fail(call, problem)
             else:
@@ -158,11 +160,11 @@ class ClusterService:
 
         def request() -> None:
             context.guard.check_root(call)
-            self._changes.request(change, ended, call.deadline)
+            self._changes.request(change, on_result, call.deadline)
 
         context.read(call, request)
 
-    def _reply_caught_up(self, call: UnaryCall, response: Callable[..., Message]) -> None:
+    def _reply_after_read_index(self, call: UnaryCall, response: Callable[..., Message]) -> None:
         """Responds with the member list after a read index, so that the list includes all acknowledged changes.
         `response` builds the message from the keyword argument `members`."""
         self._context.read(call, lambda: self._reply(call, response(members=self.members())))

@@ -74,7 +74,7 @@ class ElectionService:
         ).begin()
 
     def proclaim(self, call: UnaryCall, request: pb.ProclaimRequest) -> None:
-        if not _is_named(call, request):
+        if not _require_leader_key(call, request):
             return
         context, leader = self._context, request.leader
 
@@ -87,7 +87,7 @@ class ElectionService:
         if leader.lease:
             proclaim()
             return
-        leader.lease = self._new_lease_id()  # without a lease the key would remain leader forever
+        leader.lease = self._new_lease_id()  # without a lease, the leadership would never expire
         grant_session(context, call, leader.lease, proclaim)
 
     def _proclaim(
@@ -110,7 +110,7 @@ class ElectionService:
 
     def resign(self, call: UnaryCall, request: pb.ResignRequest) -> None:
         """Gives up leadership. Succeeds even if the caller is no longer the leader."""
-        if not _is_named(call, request):
+        if not _require_leader_key(call, request):
             return
         context = self._context
         done = Then(context, call, lambda revision, body: context.reply(call, revision=revision))
@@ -130,7 +130,7 @@ class ElectionService:
         context.read(call, lambda: context.long_calls.run(call, answer, partial(fail, call)))
 
 
-def _is_named(call: UnaryCall, request: pb.ProclaimRequest | pb.ResignRequest) -> bool:
+def _require_leader_key(call: UnaryCall, request: pb.ProclaimRequest | pb.ResignRequest) -> bool:
     """Returns whether the request specifies the leader's key, and fails the RPC if not. Raises EmptyKey."""
     if not request.HasField("leader"):
         call.fail(Status.UNKNOWN, NO_LEADER_KEY)
@@ -143,7 +143,8 @@ def _is_named(call: UnaryCall, request: pb.ProclaimRequest | pb.ResignRequest) -
 class ObserveStream(KeyObserver, ServerStream[pb.LeaderRequest]):
     """Sends the leader's key, now and whenever the leader or its value changes, until the client ends the stream.
 
-    look ─► the oldest key, or the first that is put ─► sent, and watched until it is deleted ─► look
+    The stream finds the oldest key in the queue, sends it, and watches it until it is deleted. Then it starts over. If
+    the queue is empty, the stream waits for a key to be put.
     """
 
     kind = pb.LeaderRequest
@@ -152,13 +153,13 @@ class ObserveStream(KeyObserver, ServerStream[pb.LeaderRequest]):
         KeyObserver.__init__(self, context, call)
         ServerStream.__init__(self, call)
         self._prefix = b""
-        self._leader = b""  # the leader's key; b"" without a leader
+        self._leader_key = b""  # the leader's key; b"" without a leader
 
     def begin(self, request: pb.LeaderRequest) -> None:
         self._prefix = prefix_of(request.name)
-        self._context.driver.read(self._caught_up)
+        self._context.driver.read(self._on_read_index)
 
-    def _caught_up(self, problem: errors.StoreError | None) -> None:
+    def _on_read_index(self, problem: errors.StoreError | None) -> None:
         if problem is not None:
             self.refuse(problem)
         else:
@@ -172,17 +173,17 @@ class ObserveStream(KeyObserver, ServerStream[pb.LeaderRequest]):
         if self._watcher is not None:
             self._context.machine.hub.resume(self._watcher)
 
-    def _look(self) -> Job[None]:
+    def _read_and_watch(self) -> Job[None]:
         machine = self._context.machine
         revision, holder = yield from find_holder(machine, self._prefix)
         if self._ended:
             return
         if holder is not None:
-            self._leader = holder.key
+            self._leader_key = holder.key
             self._send(revision, holder)
-            self._watcher = machine.hub.watch(self._leader, b"", revision + 1, sink=self)
+            self._watcher = machine.hub.watch(self._leader_key, b"", revision + 1, sink=self)
         else:
-            self._leader = b""
+            self._leader_key = b""
             end = queue_end(self._prefix)
             self._watcher = machine.hub.watch(self._prefix, end, revision + 1, no_delete=True, sink=self)
 
@@ -197,7 +198,7 @@ class ObserveStream(KeyObserver, ServerStream[pb.LeaderRequest]):
     def events(self, watcher: Watcher, revision: int, parts: list[bytes], count: int) -> None:
         if watcher is not self._watcher:
             return
-        if not self._leader:
+        if not self._leader_key:
             self._observe_again()  # the first new key is the leader if it still exists
             return
         for event in WatchResponse.FromString(b"".join(parts)).events:

@@ -3,6 +3,7 @@
     announcer ──► this member ─┬─► hint ──► routers: route to it
                                └─► log, quorum, applied ──► watch ──► routers: confirmed
 
+A *hint* is such an early notification.
 Hints are not stored, nothing waits for them, and a slow or disconnected router misses them. An instance receives
 traffic even before a quorum has logged its announcement. If the announcement is never committed, routers drop the hint.
 """
@@ -24,6 +25,7 @@ from kvstore.rpc import StreamCall
 
 UNREAD_MAX_BYTES: Final = 64 * 1024
 DELAY_S: Final = 0.002
+"""The time, in seconds, by which DelayedProposals delays a proposal."""
 NOTIFIED_MAX: Final = 200
 """The maximum number of routers notified, in order of connection. Notifying more routers would take longer than
 committing the log entry, from which the other routers learn of the change."""
@@ -44,8 +46,8 @@ class Hints:
         another instance holds the key and the announcement may be rejected."""
         if not self._listeners:
             return False
-        before = self._machine.keyspace.current(key)
-        is_free = before is None or before.lease in (0, lease_id)
+        existing = self._machine.keyspace.current(key)
+        is_free = existing is None or existing.lease in (0, lease_id)
         return is_free and self._notify(Hint.ANNOUNCING, key, value)
 
     def withdrawing(self, key: bytes, lease_id: int, session: int) -> bool:
@@ -54,7 +56,7 @@ class Hints:
         lease = self._machine.lessor.get(lease_id)
         return lease is not None and lease.session == session and self._notify(Hint.WITHDRAWING, key)
 
-    def ending(self, lease_id: int) -> Callable[[], None] | None:
+    def expiring(self, lease_id: int) -> Callable[[], None] | None:
         """Hints that an instance whose grace period has ended will be withdrawn. Returns a function to call once the
         expiry has been applied, which retracts the hint if the instance reconnected in time. Returns None if no router
         was notified."""
@@ -63,30 +65,31 @@ class Hints:
         if not notified:
             return None
 
-        def decided() -> None:
+        def retract_if_reconnected() -> None:
             for key in notified:
                 current = self._machine.keyspace.current(key)
                 if current is not None and current.version:
                     self.refused(key)
 
-        return decided
+        return retract_if_reconnected
 
     def refused(self, key: bytes) -> None:
+        """Retracts the previous hint about `key`, because the change did not take effect."""
         self._notify(Hint.REFUSED, key)
 
     def _notify(self, kind: Hint.Kind, key: bytes, value: bytes = b"") -> bool:
         if not self._listeners:
             return False
         hint = Hint(kind=kind, key=key, value=value, revision=self._machine.revision).SerializeToString()
-        interested = (
+        matching_streams = (
             stream
             for stream, (start, end) in self._listeners.items()
             if start <= key and (end is None or key < end)
         )
-        concerned = list(islice(interested, NOTIFIED_MAX))
-        for stream in concerned:
+        recipients = list(islice(matching_streams, NOTIFIED_MAX))
+        for stream in recipients:
             stream.send(hint)
-        return bool(concerned)
+        return bool(recipients)
 
 
 class HintStream(ServerStream[HintsRequest]):
@@ -111,13 +114,13 @@ class HintStream(ServerStream[HintsRequest]):
 
 
 class DelayedProposals:
-    """Submits this member's proposals for announcers in order. A proposal that was hinted to routers is delayed by 2
-    ms, so that the routers run first.
+    """Submits this member's proposals for announcers in order. If routers have received a hint about a proposal, the
+    proposal is delayed by DELAY_S, so that the routers get the CPU first.
 
     Writing a log entry wakes two threads in every member, which compete for the CPU with a router and its proxy on the
-    same host. On two cores, the time from READY=1 to the first response is 4.0 ms without the delay and 2.8 ms with it.
-    The delay makes no difference if members have dedicated hosts, because notified routers do not wait for the log
-    (docs/explanation/decisions/0007-hints.md)."""
+    same host. On two cores, the time from a service's readiness notification (READY=1) to its first response through
+    the proxy is 4.0 ms without the delay and 2.8 ms with it. The delay makes no difference if members have dedicated
+    hosts, because notified routers do not wait for the log (docs/explanation/decisions/0007-hints.md)."""
 
     def __init__(self, driver: Driver, call_later: Callable[[float, Callable[[], None]], object]) -> None:
         self._driver = driver

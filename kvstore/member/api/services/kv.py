@@ -29,6 +29,7 @@ from kvstore.rpc import Methods, StreamMethod, UnaryCall, UnaryMethod
 from kvstore.shared.scheduler import Job
 
 PHYSICAL_POLL_S: Final = 0.01
+"""The interval, in seconds, at which a compaction with the `physical` option checks whether it has finished."""
 Read = pb.RangeRequest | pb.TxnRequest
 
 
@@ -54,6 +55,7 @@ class KvService:
         }
 
     def put(self, call: UnaryCall, data: bytes) -> None:
+        # plain_put() is a fast path that avoids decoding a simple request. write_memory.py explains `weight`.
         plain, weight = plain_put(data), 0
         if plain is not None:
             key = plain[0]
@@ -69,7 +71,7 @@ class KvService:
         checks.check_delete(request)
 
         def prepare() -> Job[tuple[bytes, list[Selection]]]:
-            return data, (yield from long_ranges.large_of(self._machine, [request]))
+            return data, (yield from long_ranges.large_deletions(self._machine, [request]))
 
         done = Reply(self._context, call)
         self._writes.submit(
@@ -78,19 +80,22 @@ class KvService:
 
     def compact(self, call: UnaryCall, request: pb.CompactionRequest) -> None:
         reply = Reply(self._context, call)
-        done = Custom(self._context, call, partial(self._await_space, reply)) if request.physical else reply
+        done = (
+            Custom(self._context, call, partial(self._reply_when_freed, reply)) if request.physical else reply
+        )
         self._context.writes.submit(call, Kind.COMPACT, request.SerializeToString(), done)
 
-    def _await_space(self, reply: Reply, outcome: Outcome) -> None:
+    def _reply_when_freed(self, reply: Reply, outcome: Outcome) -> None:
         """Responds to a physical compaction once superseded versions are removed from this member's disk."""
         machine = self._context.machine
         if isinstance(outcome, tuple) and machine.compactor.freed_revision < machine.compact_revision:
             if not reply.call.cancelled:
-                self._context.later(PHYSICAL_POLL_S, lambda: self._await_space(reply, outcome), reply)
+                self._context.later(PHYSICAL_POLL_S, lambda: self._reply_when_freed(reply, outcome), reply)
             return
         reply(outcome)
 
     def range(self, call: UnaryCall, data: bytes) -> None:
+        # `plain` is (key, is_serializable) for a request without other options, and None for any other request.
         plain = plain_get(data)
         if plain is None or self._machine.auth.enabled or self._machine.quotas.rate_limit_count:
             request = decoded(pb.RangeRequest, data)
@@ -113,7 +118,8 @@ class KvService:
             return
         request = decoded(pb.TxnRequest, data)
         request.DiscardUnknownFields()  # a client must not supply precomputed compare results
-        weight = write_memory.weigh_txn(self._machine, request)  # first, because the checks need memory too
+        # Reject an oversized transaction before validating it, because validation needs memory too.
+        weight = write_memory.weigh_txn(self._machine, request)
         checks.check_txn(request, self._max_txn_ops)
         keys = txn_keys(request) if self._machine.quotas.rate_limit_count else ()
         if checks.is_read_only(request):

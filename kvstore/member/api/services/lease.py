@@ -105,11 +105,12 @@ class LeaseService:
                 self.time_to_live(call, request)
                 return
             context.guard.check(call, request)  # checked now, against the keys that will be listed
-            # If the leader no longer has the lease, it has ended, even if this member has not applied that yet.
+            # A lease that the leader no longer has is gone, even if this member has not applied its removal yet.
             lease = None if remaining_ms is None else context.machine.lessor.get(request.ID)
             reply = pb.LeaseTimeToLiveResponse(ID=request.ID, TTL=-1)
             if lease is not None and remaining_ms is not None:
-                reply.TTL = max(0, remaining_ms - 1) // 1000  # some time has passed, even if under 1 ms
+                # Subtract 1 ms, because some time has always passed since the last renewal.
+                reply.TTL = max(0, remaining_ms - 1) // 1000
                 reply.grantedTTL = lease.ttl_ms // 1000
             parts = [context.headers.encode(context.machine.revision) + reply.SerializeToString()]
             if request.keys and lease is not None and lease.keys:
@@ -154,8 +155,8 @@ class KeepAliveStream:
         self._lease_manager = lease_manager
         self._call = call
         self._unanswered: deque[Batch] = deque()
-        self._unanswered_count = 0  # requests
-        self._identity: Identity | None = None  # the user, identified once
+        self._unanswered_count = 0  # the number of requests in those batches
+        self._identity: Identity | None = None  # the user, cached after the first authentication
         self._is_half_closed = False
         self._ended = False  # the server has ended the stream
 
@@ -183,11 +184,11 @@ class KeepAliveStream:
             return
         # The header has the revision from before the renewal, as in etcd.
         header = self._context.headers.encode(self._context.machine.revision)
-        renewals = Renewals([request.ID for request in requests], self._progressed)
+        renewals = Renewals([request.ID for request in requests], self._on_progress)
         self._unanswered.append(Batch(header, renewals))
         self._lease_manager.renew_all(renewals)
 
-    def _progressed(self, renewals: Renewals, problem: errors.StoreError | None) -> None:
+    def _on_progress(self, renewals: Renewals, problem: errors.StoreError | None) -> None:
         if self._ended:
             return
         if problem is not None:
@@ -226,29 +227,29 @@ class KeepAliveStream:
 class Batch:
     """Keep-alive requests that arrived together, and the number of responses sent for them."""
 
-    __slots__ = ("answered", "header", "renewals")
+    __slots__ = ("header", "renewals", "response_count")
 
     def __init__(self, header: bytes, renewals: Renewals) -> None:
         self.header = header
         self.renewals = renewals
-        self.answered = 0
+        self.response_count = 0
 
     @property
     def is_complete(self) -> bool:
-        return self.answered == len(self.renewals.lease_ids)
+        return self.response_count == len(self.renewals.lease_ids)
 
     def take_replies(self) -> list[bytes]:
         """Returns the next encoded responses, up to the first renewal that is still pending."""
         replies: list[bytes] = []
         header, lease_ids, ttls_ms = self.header, self.renewals.lease_ids, self.renewals.ttls_ms
         body = pb.LeaseKeepAliveResponse()  # reused: creating a message costs more than encoding it
-        for index in range(self.answered, len(lease_ids)):
+        for index in range(self.response_count, len(lease_ids)):
             ttl_ms = ttls_ms[index]
             if ttl_ms == WAITING:
                 break
             body.ID = lease_ids[index]
-            # 0 means that the lease does not exist.
+            # A TTL of 0 tells the client that the lease does not exist.
             body.TTL = 0 if ttl_ms == NO_LEASE else max(1, ttl_ms // 1000)
             replies.append(header + body.SerializeToString())
-        self.answered += len(replies)
+        self.response_count += len(replies)
         return replies

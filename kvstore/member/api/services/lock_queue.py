@@ -8,9 +8,9 @@ so that each deletion wakes one waiter.
                                             ▲         └─ watch the newest of them
                                             └──── it was deleted ◄────┘
 
-All steps between the first and the last read this member's local state, which includes the put by then. Local reads are
-safe because older keys can only disappear. A lock is lost when its lease expires. A caller that must not act after
-losing the lock compares the key's create revision in its own transactions.
+The search for older keys and the watch use this member's local state, in which the put has already been applied. Stale
+state is safe here, because older keys can only disappear. A lock is lost when its lease expires. A caller that must not
+act after losing the lock compares the key's create revision in its own transactions.
 """
 
 from __future__ import annotations
@@ -49,8 +49,9 @@ def queue_end(prefix: bytes) -> bytes:
 
 def find_holder(machine: StateMachine, prefix: bytes, before: int = 0) -> Job[tuple[int, KeyValue | None]]:
     """Returns the store's revision and the first key in the queue or, with `before`, the last key created before that
-    revision. This is a job because a client may specify a prefix with a million keys."""
+    revision. The search runs in time slices, because a client may specify a prefix with a million keys."""
     revision, holder = machine.revision, None
+    # The search minimizes sign * create_revision, so a sign of -1 selects the newest key instead of the oldest.
     sign, best = (-1, 0) if before else (1, revision + 1)
     with ReadView(machine.keyspace, revision) as view:
         for page in view.pages(prefix, queue_end(prefix)):
@@ -93,9 +94,9 @@ class KeyObserver:
         self._watcher: Watcher | None = None
 
     def _observe(self) -> None:
-        self._context.long_calls.run(self._caller, self._look, self.refuse)
+        self._context.long_calls.run(self._caller, self._read_and_watch, self.refuse)
 
-    def _look(self) -> Job[None]:
+    def _read_and_watch(self) -> Job[None]:
         raise NotImplementedError
 
     def too_large(self, watcher: Watcher, revision: int) -> None:
@@ -117,8 +118,9 @@ class KeyObserver:
 class Waiter(KeyObserver):
     """One caller in the queue, until it reaches the front, is rejected or cancels.
 
-    granted() is called once, unless the RPC fails or the caller cancels, in which case the key is deleted. `revision`
-    is the key's create revision, and `joined_at` is the revision of the transaction that joined the queue.
+    granted() is called when the caller reaches the front. If the RPC fails or the caller cancels before that, the key
+    is deleted instead. `revision` is the key's create revision, and `joined_at` is the revision of the transaction that
+    joined the queue.
     """
 
     def __init__(
@@ -178,21 +180,21 @@ class Waiter(KeyObserver):
         response = pb.TxnResponse.FromString(self._context.encoded(body))
         self.joined_at = self.revision = revision
         if not response.succeeded:
-            mine = response.responses[0].response_range.kvs[0]
-            self.revision, self.value_before = mine.create_revision, mine.value
+            existing_kv = response.responses[0].response_range.kvs[0]
+            self.revision, self.value_before = existing_kv.create_revision, existing_kv.value
         if self._ended:
             self._leave()  # the caller cancelled before the key was put
         else:
             self._observe()
 
-    def _look(self) -> Job[None]:
+    def _read_and_watch(self) -> Job[None]:
         """Watches the preceding key until it is deleted. If there is no such key, this caller is first."""
         machine = self._context.machine
-        revision, ahead = yield from find_holder(machine, self.prefix, self.revision)
+        revision, predecessor = yield from find_holder(machine, self.prefix, self.revision)
         if self._ended:
             return
-        if ahead is not None:
-            self._watcher = machine.hub.watch(ahead.key, b"", revision + 1, no_put=True, sink=self)
+        if predecessor is not None:
+            self._watcher = machine.hub.watch(predecessor.key, b"", revision + 1, no_put=True, sink=self)
         else:
             self._context.driver.read(self._confirm)
 

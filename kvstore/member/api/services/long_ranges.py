@@ -20,15 +20,16 @@ from kvstore.shared.memory_budget import MemoryBudget
 from kvstore.shared.scheduler import Job
 
 PASSES_MAX: Final = 3
-LEFT_REVISIONS: Final = 100
+UNSCANNED_REVISIONS_MAX: Final = 100
 """If more revisions than this were written during a pass, another pass examines the changes."""
 RESERVED_BYTES: Final = 64 << 20
 """Memory reserved for everything except the deletion."""
-KEY_COST: Final = 550
+BYTES_PER_DELETED_KEY: Final = 550
 """Bytes of memory needed for each deleted key, until the deletion is stored."""
 KEY_COPIES: Final = 6
 """The copies of a deleted key that the member and its storage process hold at the same time."""
 INLINE_BYTES_MAX: Final = 2_000
+"""The approximate size up to which LMDB stores a key-value pair inline, in a B-tree page rather than overflow pages."""
 PAGES_BYTES_MAX: Final = 512 << 20
 """The maximum bytes of dirty pages that LMDB keeps in memory. A deletion makes LMDB copy the half-full pages that hold
 inline key-value pairs."""
@@ -59,16 +60,17 @@ def prepare(machine: StateMachine, request: TxnRequest, bytes_max: int) -> Job[t
             path = yield from txn.decide(keyspace, request, pinned_revision, marks=True)
         if not number:
             deletions = [step for kind, step in path.operations() if kind == "request_delete_range"]
-            large = yield from large_of(machine, deletions)
-        if keyspace.revision - pinned_revision <= LEFT_REVISIONS:
+            large = yield from large_deletions(machine, deletions)
+        if keyspace.revision - pinned_revision <= UNSCANNED_REVISIONS_MAX:
             break
     if request.ByteSize() > bytes_max:
         request.DiscardUnknownFields()
     return request.SerializeToString(), large
 
 
-def large_of(machine: StateMachine, deletions: list[DeleteRangeRequest]) -> Job[list[Selection]]:
-    """Returns the deletions that are large enough for members to prepare. Raises DeletionTooLarge."""
+def large_deletions(machine: StateMachine, deletions: list[DeleteRangeRequest]) -> Job[list[Selection]]:
+    """Returns the deletions that are so large that members must read their keys in advance
+    (state/apply/deletions.py). Raises DeletionTooLarge."""
     yield from _check_memory(machine, deletions)
     large = []
     for number, selection in enumerate(
@@ -84,23 +86,32 @@ def large_of(machine: StateMachine, deletions: list[DeleteRangeRequest]) -> Job[
 def _check_memory(machine: StateMachine, deletions: list[DeleteRangeRequest]) -> Job[None]:
     """Raises DeletionTooLarge if the deletions do not fit into memory. Skips the scan if deleting all keys would
     fit."""
-    keyspace, room = machine.keyspace, max(machine.memory_bytes - RESERVED_BYTES, machine.memory_bytes // 5)
+    keyspace, available_bytes = (
+        machine.keyspace,
+        max(machine.memory_bytes - RESERVED_BYTES, machine.memory_bytes // 5),
+    )
     reply_bytes_max, stored_bytes = MemoryBudget(machine.memory_bytes).responses, machine.space.stored_bytes
-    if KEY_COST * keyspace.key_count + KEY_COPIES * stored_bytes <= room and stored_bytes <= reply_bytes_max:
+    if (
+        BYTES_PER_DELETED_KEY * keyspace.key_count + KEY_COPIES * stored_bytes <= available_bytes
+        and stored_bytes <= reply_bytes_max
+    ):
         return
     keys = key_bytes = page_bytes = reply_bytes = 0
     with ReadView(keyspace, keyspace.revision) as view:
-        for deletion in [each for each in deletions if each.range_end]:
+        for deletion in [candidate for candidate in deletions if candidate.range_end]:
             for page in view.pages(*key_range(deletion.key, deletion.range_end), bulk=True):
                 pairs = page.encoded_pairs
                 sizes = list(map(len, pairs))
                 keys += len(sizes)
-                # KEY_COST covers a key of up to 127 bytes, whose length is encoded in one byte.
+                # BYTES_PER_DELETED_KEY covers keys of up to 127 bytes, so only longer keys are decoded and counted.
+                # kv[1] is the first byte of the key's length, a varint, and exceeds 127 only for those keys.
                 key_bytes += sum([len(KeyValue.FromString(bytes(kv)).key) for kv in pairs if kv[1] > 127])
                 page_bytes += 2 * sum([size for size in sizes if size <= INLINE_BYTES_MAX])
                 reply_bytes += sum(sizes) if deletion.prev_kv else 0
-                needed = KEY_COST * keys + KEY_COPIES * key_bytes + min(page_bytes, PAGES_BYTES_MAX)
-                if needed + reply_bytes > room or reply_bytes > reply_bytes_max:
+                needed = (
+                    BYTES_PER_DELETED_KEY * keys + KEY_COPIES * key_bytes + min(page_bytes, PAGES_BYTES_MAX)
+                )
+                if needed + reply_bytes > available_bytes or reply_bytes > reply_bytes_max:
                     raise errors.DeletionTooLarge(keys, machine.memory_bytes)
                 if page.has_more or keyspace.budget.should_yield():
                     yield

@@ -130,12 +130,15 @@ class MaintenanceService:
         """Waits until earlier compactions and deletions have reached the database, then shrinks its file. The response
         has no header, as in etcd."""
         context, machine = self._context, self._context.machine
-        freed_at, compacted_to = machine.applied_index, machine.compact_revision
+        applied_index_at_start, compact_revision_at_start = machine.applied_index, machine.compact_revision
 
         def poll() -> None:
             if call.cancelled:
                 return
-            if machine.compactor.freed_revision >= compacted_to and machine.durable_index >= freed_at:
+            if (
+                machine.compactor.freed_revision >= compact_revision_at_start
+                and machine.durable_index >= applied_index_at_start
+            ):
                 self._defragment(done)
                 return
             machine.flushes.store_soon()

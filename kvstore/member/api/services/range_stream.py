@@ -28,15 +28,16 @@ from kvstore.rpc import StreamCall
 from kvstore.shared.scheduler import Job
 
 FIRST_KEYS = 10
-"""The first chunk is small, so that it arrives early."""
+"""The maximum number of keys in the first chunk, which is small so that it arrives early."""
 BUFFER_BYTES_MAX = 1 << 20
 _RANGE_RESPONSE, _MORE, _COUNT = b"\x0a", b"\x18\x01", b"\x20"
+"""Protobuf encodings: the tag of the field range_response, the field more=true, and the tag of the field count."""
 
 
 def _is_in_key_order(request: RangeRequest) -> bool:
     if request.sort_target == RangeRequest.KEY:
         return request.sort_order != RangeRequest.DESCEND
-    return False  # even without an order: Range then sorts by the target
+    return False  # Range sorts by any other target, even if sort_order is NONE
 
 
 class RangeStream(ServerStream[RangeRequest]):
@@ -50,34 +51,34 @@ class RangeStream(ServerStream[RangeRequest]):
         self._request = RangeRequest()
         self._revision = 0  # the revision at which the range is read; 0 before the first chunk
         self._header_revision = 0
-        self._next = b""  # first key of the next chunk
-        self._stop: bytes | None = None
-        self._sent = 0
-        self._waiting = False  # paused until the client has read more
+        self._next_key = b""  # first key of the next chunk
+        self._end_key: bytes | None = None
+        self._sent_count = 0
+        self._is_paused = False  # paused until the client has read more
 
     def begin(self, request: RangeRequest) -> None:
         self._request = request
         checks.check_range(request)
         self._context.rates.admit((request.key,))
         if request.serializable:
-            self._caught_up(None)
+            self._on_read_index(None)
         else:
-            self._context.driver.read(self._caught_up)
+            self._context.driver.read(self._on_read_index)
 
-    def _caught_up(self, problem: errors.StoreError | None) -> None:
+    def _on_read_index(self, problem: errors.StoreError | None) -> None:
         if problem is not None:
             self.refuse(problem)
             return
         keyspace, request = self._context.machine.keyspace, self._request
         if not _is_in_key_order(request) or ranges.is_filtered(request):
-            self._answer_whole()
+            self._reply_in_one_chunk()
             return
         self._header_revision = keyspace.revision
         self._revision = request.revision if request.revision > 0 else keyspace.revision
-        self._next, self._stop = key_range(request.key, request.range_end)
+        self._next_key, self._end_key = key_range(request.key, request.range_end)
         self._continue()
 
-    def _answer_whole(self) -> None:
+    def _reply_in_one_chunk(self) -> None:
         def answer() -> Job[None]:
             revision, parts = yield from self._context.machine.reads.read(self._request)
             self._call.send(
@@ -97,33 +98,33 @@ class RangeStream(ServerStream[RangeRequest]):
 
     def _send_chunks(self) -> Job[None]:
         request = self._request
-        while not request.count_only and not 0 < request.limit <= self._sent:
-            limit = request.limit - self._sent if request.limit > 0 else 0
+        while not request.count_only and not 0 < request.limit <= self._sent_count:
+            limit = request.limit - self._sent_count if request.limit > 0 else 0
             with self._view() as view:
                 page = view.page(
-                    self._next,
-                    self._stop,
-                    limit if self._sent else min(limit or FIRST_KEYS, FIRST_KEYS),
+                    self._next_key,
+                    self._end_key,
+                    limit if self._sent_count else min(limit or FIRST_KEYS, FIRST_KEYS),
                     bulk=not request.keys_only,
                 )
-            self._sent += page.count
+            self._sent_count += page.count
             chunk = ranges.pairs(page.fields, keys_only=request.keys_only)
             if page.next_key is None:
-                self._end(chunk, self._sent)
+                self._end(chunk, self._sent_count)
                 return
-            self._next = page.next_key
+            self._next_key = page.next_key
             if chunk:
                 self._call.send(field(_RANGE_RESPONSE, chunk))
-            self._waiting = self._call.buffered_bytes > BUFFER_BYTES_MAX
-            if self._waiting:
+            self._is_paused = self._call.buffered_bytes > BUFFER_BYTES_MAX
+            if self._is_paused:
                 return
             yield
         self._context.long_calls.run(self._call, self._count_rest, self.refuse)
 
     def _count_rest(self) -> Job[None]:
         with self._view() as view:
-            rest = yield from view.count(self._next, self._stop)
-        self._end(b"", self._sent + rest)
+            rest = yield from view.count(self._next_key, self._end_key)
+        self._end(b"", self._sent_count + rest)
 
     def _view(self) -> ReadView:
         keyspace = self._context.machine.keyspace
@@ -140,6 +141,6 @@ class RangeStream(ServerStream[RangeRequest]):
         self.finish()
 
     def drained(self) -> None:
-        if self._waiting:
-            self._waiting = False
+        if self._is_paused:
+            self._is_paused = False
             self._continue()

@@ -3,8 +3,9 @@
     announce ─► one entry creates lease and key ─► ANNOUNCED     keep_alive ─► the leader renews ─► RENEWED or LOST
     withdraw ─► one entry deletes both ─► WITHDRAWN              broken stream ─► one entry starts the grace period
 
-The grace period is for an announcer that has probably died. It does not start if this member is the reason why the
-stream ended: the instance then keeps its TTL, so that the announcer has time to log in at another member.
+When a stream breaks, its announcer has probably died, so the instance expires after a short *grace period* instead of
+its full TTL. If this member caused the stream to end, the instance keeps its TTL, so that the announcer has time to
+log in at another member.
 
 With very many instances, each gets a longer TTL than its announcer requested (AnnouncementLoad). Responses contain the
 granted TTL, and announcers renew accordingly.
@@ -51,24 +52,24 @@ SERVICES_MAX: Final = 10_000
 UNANSWERED_MAX: Final = 64
 """The limit of pending requests per stream. Only a client that does not wait for responses exceeds it."""
 RENEWALS_PER_S: Final = 2_000
-"""The target rate of renewals for all instances together. A leader can handle several times more, but has other
-work."""
-RENEWALS_IN_TTL: Final = 3
-PATIENCE_SHARE: Final = 1 / 6
-"""After waiting for a response for this share of its TTL, an announcer may leave for another member."""
-FORESEEN_S: Final = 10.0
+"""The target rate of renewals for all instances together. A leader can handle several times this rate, but needs
+capacity for other requests."""
+RENEWALS_PER_TTL: Final = 3
+FAILOVER_TTL_FRACTION: Final = 1 / 6
+"""After waiting for a response for this fraction of its TTL, an announcer may fail over to another member."""
+FORECAST_S: Final = 10.0
 """The current arrival rate is extrapolated for this many seconds, so that early instances get a TTL that suits the
 eventual number of instances."""
-MANY_PER_S: Final = 50.0
-STARTING_TTL_S: Final = 10.0
-"""The minimum TTL in seconds while more than MANY_PER_S instances arrive per second. Their hosts are still starting,
-and tend to renew late."""
-LATENESS_IN_TTL: Final = 20.0
+BURST_ARRIVALS_PER_S: Final = 50.0
+BURST_TTL_S: Final = 10.0
+"""The minimum TTL in seconds while more than BURST_ARRIVALS_PER_S instances arrive per second. Their hosts are still
+starting, and tend to renew late."""
+TTL_LATENCY_FACTOR: Final = 20.0
 """The TTL is at least this multiple of the latency of an announcement."""
-FEW: Final = 500
+SMALL_INSTANCE_COUNT: Final = 500
 """Up to this many instances, TTLs are not extended. A member that lags with so few instances has another problem, which
 a longer TTL does not solve."""
-FORGOTTEN_IN_S: Final = 10.0
+LATENCY_DECAY_S: Final = 10.0
 """The time constant, in seconds, with which a measured latency decays. After this time about a third remains."""
 
 
@@ -82,17 +83,17 @@ class InstanceExpiry:
 
     def propose(self, lease_id: int, command: bytes, done: Done) -> None:
         """Deregisters an instance whose grace period has ended."""
-        decided = self._hints.ending(lease_id)
+        retract_if_reconnected = self._hints.expiring(lease_id)
 
         def finished(outcome: Outcome) -> None:
-            if decided is not None:
-                decided()
+            if retract_if_reconnected is not None:
+                retract_if_reconnected()
             done(outcome)
 
         lease = self._machine.lessor.get(lease_id)
         author = by_itself("its stream broke") if lease and lease.grace_ms else expired((lease_id,))
         self._delayed_proposals.enqueue(
-            Kind.LEASE_EXPIRE, command, finished, author, notified=decided is not None
+            Kind.LEASE_EXPIRE, command, finished, author, notified=retract_if_reconnected is not None
         )
 
 
@@ -145,12 +146,12 @@ class AnnounceStream:
         self._wanted_ttl_ms = 0  # requested by the announcer
         self._ttl_ms = 0  # granted to the lease
         self._grace_ms = 0
-        self._holds = False  # this stream's announcement is, or may be, in the state
+        self._owns_instance = False  # this stream's announcement is or may be applied
         self._unanswered = 0
-        self._waiting_since = 0.0  # since when there have been unanswered requests
+        self._waiting_since = 0.0  # the time at which _unanswered last rose from 0
         self._ended = False
-        self._identity: Identity | None = None  # the user, identified once
-        self._login: Identity | None = None  # the identity when the stream was opened
+        self._identity: Identity | None = None  # the user, cached after the first authentication
+        self._initial_identity: Identity | None = None  # the identity when the stream was opened
 
     # From the client
 
@@ -180,17 +181,17 @@ class AnnounceStream:
             self._finish(*status_of(refusal))
 
     def half_closed(self) -> None:
-        """Treats the stream as broken, because nothing can renew the lease without further requests."""
+        """Treats the stream as broken: a client that sends no more requests cannot renew the lease."""
         self._finish()
 
     def cancelled(self) -> None:
         if self._context.is_stopping or self._lease_manager.clock.is_member_slow or self._has_waited_long():
-            self._holds = False  # no grace period: the announcer is probably alive
+            self._owns_instance = False  # no grace period: the announcer is probably alive
         self._begin_grace()
 
     def _has_waited_long(self) -> bool:
         waited_s = self._context.now() - self._waiting_since
-        return self._unanswered > 0 and waited_s > PATIENCE_SHARE * self._ttl_ms / 1000
+        return self._unanswered > 0 and waited_s > FAILOVER_TTL_FRACTION * self._ttl_ms / 1000
 
     def drained(self) -> None:
         """Does nothing: responses are small, and at most UNANSWERED_MAX are pending."""
@@ -200,7 +201,8 @@ class AnnounceStream:
         context = self._context
         if request.take_over:
             context.require_feature_version(TAKE_OVER_VERSION)
-        # Quotas must not keep an instance from reconnecting, and a full database must not keep it from changing state.
+        # A reconnecting instance submits no keys, so that quotas cannot reject it. An instance with an existing lease
+        # has a storage cost of 0, so that it can change its state even if the database is full.
         is_known = context.machine.lessor.exists(request.lease_id)
         is_reconnecting = (
             is_known and not self._key and self._stored_value(request.key, request.lease_id) == request.value
@@ -216,7 +218,7 @@ class AnnounceStream:
 
         def propose(kind: int, payload: bytes, done: Done, author: bytes) -> None:
             nonlocal is_proposed
-            is_proposed = self._holds = True
+            is_proposed = self._owns_instance = True
             notified = self._hints.announcing(request.key, request.value, self._lease_id)
             self._delayed_proposals.enqueue(kind, payload, done, author, notified=notified)
 
@@ -281,7 +283,7 @@ class AnnounceStream:
     def _identify(self) -> Identity:
         """Returns the stream's identity. Raises the guard's errors."""
         self._identity = self._context.guard.stream_identity(self._call, self._identity)
-        self._login = self._login or self._identity
+        self._initial_identity = self._initial_identity or self._identity
         return self._identity
 
     def _check(self, request: Announcement) -> None:
@@ -300,29 +302,30 @@ class AnnounceStream:
             raise errors.InvalidAnnouncement("a stream holds one instance: key and lease_id must not change")
 
     def _keep_alive(self) -> None:
-        if not self._holds:
+        if not self._owns_instance:
             raise errors.InvalidAnnouncement("keep_alive was sent, but nothing is announced on this stream")
         self._check_permission()
         lease = self._context.machine.lessor.get(self._lease_id)
         if lease is not None and self._key not in lease.keys:
             self._renewed(None, None)  # the key was deleted, so the announcer must announce again
             return
-        affordable_ms = self._service.ttl_ms(self._wanted_ttl_ms)
+        sustainable_ttl_ms = self._service.ttl_ms(self._wanted_ttl_ms)
+        # Change the lease's TTL only if the sustainable TTL differs from it by a factor of 2 or more.
         value = None
-        if not self._ttl_ms < 2 * affordable_ms < 4 * self._ttl_ms:
+        if not self._ttl_ms < 2 * sustainable_ttl_ms < 4 * self._ttl_ms:
             value = self._stored_value(self._key, self._lease_id)
         if value is None:
             self._lease_manager.renew(self._lease_id, self._renewed)
             return
         # Announcing the same value again changes only the TTL, so routers see no event.
-        self._ttl_ms = affordable_ms
+        self._ttl_ms = sustainable_ttl_ms
         self._submit(value, self._announced_again, partial(self._delayed_proposals.enqueue, notified=False))
 
     def _withdraw(self) -> None:
-        if not self._holds:
+        if not self._owns_instance:
             self._answer(AnnounceResponse.WITHDRAWN, self._context.machine.revision)
             return
-        self._holds = False
+        self._owns_instance = False
         notified = self._hints.withdrawing(self._key, self._lease_id, self._session)
         self._propose_end(0, self._withdrawn, notified=notified)
 
@@ -340,12 +343,12 @@ class AnnounceStream:
     def _announced(self, outcome: Outcome) -> None:
         if isinstance(outcome, errors.StoreError):
             if outcome.definite:
-                self._holds = False
+                self._owns_instance = False
                 self._hints.refused(self._key)
             self._fail(outcome)
             return
         service, announced = self._key.rpartition(b"/")[0], self._context.announced
-        announced.pop(service, None)
+        announced.pop(service, None)  # reinserting the service keeps the dict ordered by time
         announced[service] = self._context.now()
         if len(announced) > SERVICES_MAX:
             del announced[next(iter(announced))]
@@ -364,14 +367,14 @@ class AnnounceStream:
         if problem is not None:
             self._fail(problem)
         elif ttl_ms is None:
-            self._holds = False
+            self._owns_instance = False
             self._answer(AnnounceResponse.LOST, self._context.machine.revision)
         else:
             self._answer(AnnounceResponse.RENEWED, self._context.machine.revision)
 
     def _withdrawn(self, outcome: Outcome) -> None:
         if isinstance(outcome, errors.StoreError):
-            self._holds = True  # possibly, so start the grace period when the stream ends
+            self._owns_instance = True  # it may still be registered, and then needs a grace period
             self._hints.refused(self._key)
             self._finish(*status_of(outcome))
         else:
@@ -381,7 +384,9 @@ class AnnounceStream:
         self._unanswered -= 1
         if not self._ended:
             # Report whether the user's password has changed since the stream was opened.
-            old_login = self._login is not None and not self._context.auth.holds(self._login)
+            old_login = self._initial_identity is not None and not self._context.auth.holds(
+                self._initial_identity
+            )
             reply = AnnounceResponse(
                 kind=kind, lease_id=self._lease_id, ttl_ms=self._ttl_ms, old_login=old_login
             )
@@ -389,7 +394,7 @@ class AnnounceStream:
 
     def _fail(self, problem: errors.StoreError) -> None:
         if problem.status in (Status.UNAVAILABLE, Status.RESOURCE_EXHAUSTED):
-            self._holds = False  # no grace period: the announcer is alive, and will try again
+            self._owns_instance = False  # no grace period: the announcer is alive, and will try again
         self._finish(*status_of(problem))
 
     def _finish(self, status: int = Status.OK, text: str = "") -> None:
@@ -403,20 +408,20 @@ class AnnounceStream:
         """Starts the instance's grace period, or deregisters it immediately if it has none. Retries the proposal until
         it is known to be applied, or the lease must have expired."""
         self._ended = True
-        if not self._holds:
+        if not self._owns_instance:
             return
-        self._holds = False
+        self._owns_instance = False
         notified = not self._grace_ms and self._hints.withdrawing(self._key, self._lease_id, self._session)
         context = self._context
-        gone_at = context.now() - KILLED_BEFORE_S
-        give_up_at = gone_at + self._ttl_ms / 1000
+        died_at = context.now() - KILLED_BEFORE_S
+        give_up_at = died_at + self._ttl_ms / 1000
 
         def propose() -> None:
             self._propose_end(self._grace_ms, answered, notified=notified)
 
         def answered(outcome: Outcome) -> None:
             if not isinstance(outcome, errors.StoreError):
-                self._lease_manager.grace_since(self._lease_id, self._session, gone_at)
+                self._lease_manager.grace_since(self._lease_id, self._session, died_at)
             elif not isinstance(outcome, errors.Stopped) and context.now() < give_up_at:
                 context.call_later(RETRY_S, propose)
 
@@ -433,32 +438,32 @@ class AnnouncementLoad:
     Each member has its own AnnouncementLoad. Times are monotonic seconds."""
 
     def __init__(self) -> None:
-        self._per_s = 0.0  # announcements per second, averaged over about a second
+        self._arrivals_per_s = 0.0  # announcements per second, averaged over about a second
         self._counted_at = 0.0
-        self._late_s = 0.0  # the highest recent latency of an announcement
-        self._late_at = 0.0
+        self._latency_s = 0.0  # the highest recent latency of an announcement
+        self._latency_measured_at = 0.0
 
     def began(self, now: float) -> None:
         """Records that an announcement has arrived."""
-        self._per_s, self._counted_at = self._rate(now) + 1, now
+        self._arrivals_per_s, self._counted_at = self._rate(now) + 1, now
 
     def ended(self, began: float, now: float) -> None:
         """Records the latency of an announcement that was applied or has failed."""
-        self._late_s, self._late_at = max(now - began, self._lateness(now)), now
+        self._latency_s, self._latency_measured_at = max(now - began, self._decayed_latency_s(now)), now
 
     def ttl_ms(self, count: int, now: float) -> int:
         """Returns the shortest TTL that this member can sustain, or 0 for no minimum. `count` is the number of
         instances."""
         rate = self._rate(now)
-        expected_count = count + FORESEEN_S * rate
-        if expected_count <= FEW:
+        expected_count = count + FORECAST_S * rate
+        if expected_count <= SMALL_INSTANCE_COUNT:
             return 0
-        shortest_s = STARTING_TTL_S if rate > MANY_PER_S else 0.0
-        renewable_s = RENEWALS_IN_TTL * expected_count / RENEWALS_PER_S
-        return round(1000 * max(shortest_s, renewable_s, LATENESS_IN_TTL * self._lateness(now)))
+        shortest_s = BURST_TTL_S if rate > BURST_ARRIVALS_PER_S else 0.0
+        renewable_s = RENEWALS_PER_TTL * expected_count / RENEWALS_PER_S
+        return round(1000 * max(shortest_s, renewable_s, TTL_LATENCY_FACTOR * self._decayed_latency_s(now)))
 
     def _rate(self, now: float) -> float:
-        return self._per_s * math.exp(self._counted_at - now)
+        return self._arrivals_per_s * math.exp(self._counted_at - now)
 
-    def _lateness(self, now: float) -> float:
-        return self._late_s * math.exp((self._late_at - now) / FORGOTTEN_IN_S)
+    def _decayed_latency_s(self, now: float) -> float:
+        return self._latency_s * math.exp((self._latency_measured_at - now) / LATENCY_DECAY_S)

@@ -26,9 +26,9 @@ class ReflectionService:
     """Describes the given methods, and itself."""
 
     def __init__(self, methods: Methods) -> None:
-        served = {path[1:].rpartition("/")[0] for path in methods}
+        service_names = {path[1:].rpartition("/")[0] for path in methods}
         self._pool = POOL
-        self.services = sorted(filter(self._has_proto, served | {V1, V1ALPHA}))
+        self.services = sorted(filter(self._has_proto, service_names | {V1, V1ALPHA}))
 
     def _has_proto(self, service: str) -> bool:
         """Returns False for a service without a proto, which only kvstore's own client calls."""
@@ -60,15 +60,15 @@ class ReflectionService:
             if self._file_of(name):
                 reply.all_extension_numbers_response.base_type_name = name  # proto3 has no extensions
             else:
-                _refuse(reply, Status.NOT_FOUND, f"type not found: {name}")
+                _set_error(reply, Status.NOT_FOUND, f"type not found: {name}")
         elif kind == "file_containing_extension":
-            _refuse(reply, Status.NOT_FOUND, "extension not found: there are no extensions")
+            _set_error(reply, Status.NOT_FOUND, "extension not found: there are no extensions")
         else:
-            _refuse(reply, Status.INVALID_ARGUMENT, "the request does not set message_request")
+            _set_error(reply, Status.INVALID_ARGUMENT, "the request does not set message_request")
         return reply
 
     @cached_property
-    def _shown(self) -> dict[str, FileDescriptor]:
+    def _exposed_files(self) -> dict[str, FileDescriptor]:
         """The exposed proto files, by name."""
         files: dict[str, FileDescriptor] = {}
         for service in self.services:
@@ -86,13 +86,13 @@ class ReflectionService:
             return str(owner.file.name) if owner is not None else ""
         return ""
 
-    def _add_file(self, reply: ServerReflectionResponse, name: str, otherwise: str) -> None:
+    def _add_file(self, reply: ServerReflectionResponse, name: str, not_found_text: str) -> None:
         """Adds the file and its imports, each once, the requested file first."""
         from google.protobuf import descriptor_pb2  # takes half a MiB, so it is loaded only here
 
-        file = self._shown.get(name)
+        file = self._exposed_files.get(name)
         if file is None:
-            _refuse(reply, Status.NOT_FOUND, otherwise)
+            _set_error(reply, Status.NOT_FOUND, not_found_text)
             return
         files: dict[str, FileDescriptor] = {}
         _add_with_imports(files, file)
@@ -129,6 +129,6 @@ class ReflectionStream(ServerStream[ServerReflectionRequest]):
         self.finish()
 
 
-def _refuse(reply: ServerReflectionResponse, status: Status, text: str) -> None:
+def _set_error(reply: ServerReflectionResponse, status: Status, text: str) -> None:
     reply.error_response.error_code = status
     reply.error_response.error_message = text

@@ -1,7 +1,7 @@
 """etcdserverpb.Maintenance: Snapshot and Hash of this member's own state, computed by a separate process.
 
 A snapshot contains everything that this member had applied when it was requested. It is sent while it is being created,
-through a spool file, so a slow client makes the file grow but does not pin pages of the database.
+through a spool file, so a slow client makes that file grow but does not keep a database transaction open.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class SnapshotService:
         member_dir = os.path.join(os.path.abspath(config.data_dir), "member")
         self._context = context
         self.scheduler = context.machine.scheduler
-        self._exports = exports or Exporter(
+        self._exporter = exports or Exporter(
             os.path.join(member_dir, "db"),
             os.path.join(member_dir, "snap"),
             context.machine.map_bytes,
@@ -71,10 +71,10 @@ class SnapshotService:
 
     async def _hash(self, call: UnaryCall) -> None:
         try:
-            await self.stored()
+            await self.wait_until_durable()
             async with self._export_lock:
                 try:
-                    value = await self._exports.hash()
+                    value = await self._exporter.hash()
                 finally:
                     self._context.machine.database.release_dead_readers()
         except ExportFailed as error:
@@ -88,7 +88,7 @@ class SnapshotService:
 
     def snapshot(self) -> Snapshot:
         """Returns a new snapshot, which make() then fills. Raises ExportFailed."""
-        return self._exports.snapshot()
+        return self._exporter.snapshot()
 
     async def make(self, snapshot: Snapshot) -> None:
         """Writes the contents of LMDB into `snapshot`, which can be read concurrently."""
@@ -98,8 +98,8 @@ class SnapshotService:
             finally:
                 self._context.machine.database.release_dead_readers()
 
-    async def stored(self) -> None:
-        """Waits until everything applied by now is in LMDB: at most 0.1 s on a healthy disk."""
+    async def wait_until_durable(self) -> None:
+        """Waits until every entry applied so far is in LMDB, which takes at most 0.1 s on a healthy disk."""
         machine = self._context.machine
         index = machine.applied_index
         while machine.durable_index < index:
@@ -132,8 +132,8 @@ class SnapshotStream(ServerStream[SnapshotRequest]):
     async def _run(self) -> None:
         try:
             snapshot = self._service.snapshot()
-            await self._service.stored()
-            making = asyncio.create_task(self._service.make(snapshot))
+            await self._service.wait_until_durable()
+            export_task = asyncio.create_task(self._service.make(snapshot))
             try:
                 size = await snapshot.size()
                 log.info("sending a database snapshot to a client", bytes=size)
@@ -141,10 +141,10 @@ class SnapshotStream(ServerStream[SnapshotRequest]):
                 self._call.finish()
                 log.info("sent a database snapshot to a client", bytes=size)
             finally:
-                making.cancel()
-                await asyncio.wait((making,))
+                export_task.cancel()
+                await asyncio.wait((export_task,))
                 snapshot.close()
-        except TimeoutError:  # TimeoutError is an OSError too
+        except TimeoutError:  # raised by _wait_until_drained()
             log.warn("a client has stopped reading its database snapshot", stalled_s=STALL_S)
             self._call.finish(Status.DEADLINE_EXCEEDED, "kvstore: snapshot: the client has stopped reading")
         except ExportFailed as error:
@@ -157,11 +157,11 @@ class SnapshotStream(ServerStream[SnapshotRequest]):
     async def _send(self, snapshot: Snapshot, size: int) -> None:
         for remaining in range(size, 0, -BLOCK_BYTES):
             self._call.send_all(await _read_block(snapshot, remaining))
-            await self._room()
+            await self._wait_until_drained()
         digest = await snapshot.digest()
-        self._call.send(_head(0, len(digest)) + digest + _VERSION)
+        self._call.send(_encode_prefix(0, len(digest)) + digest + _VERSION)
 
-    async def _room(self) -> None:
+    async def _wait_until_drained(self) -> None:
         """Lets other work run, and waits until the client has read what was sent. Raises TimeoutError."""
         self._drained.clear()
         await wait_for_turn(self._service.scheduler)  # also lets the connection write
@@ -177,7 +177,7 @@ async def _read_block(snapshot: Snapshot, remaining: int) -> list[bytearray]:
     while remaining > end:
         size = min(CHUNK_BYTES, remaining - end)
         remaining -= size
-        head = _head(remaining, size)
+        head = _encode_prefix(remaining, size)
         message = bytearray(len(head) + size + len(_VERSION))
         message[: len(head)], message[len(head) + size :] = head, _VERSION
         messages.append(message)
@@ -186,6 +186,6 @@ async def _read_block(snapshot: Snapshot, remaining: int) -> list[bytearray]:
     return messages
 
 
-def _head(remaining: int, blob_bytes: int) -> bytes:
+def _encode_prefix(remaining: int, blob_bytes: int) -> bytes:
     """Encodes the part of a SnapshotResponse that precedes its blob. It has no header, as in etcd."""
     return b"".join((_REMAINING, varint(remaining), _BLOB, varint(blob_bytes)))

@@ -30,9 +30,11 @@ from kvstore.shared.meters import WatchMeter
 BUFFER_BYTES_MAX: Final = 4 << 20
 WATCHES_PER_STREAM_MAX: Final = 100_000
 NO_ID: Final = -1
-_PROGRESS_CHECK_SHARE: Final = 0.01  # of the progress interval, between two checks for idle watches
+_PROGRESS_CHECK_FRACTION: Final = 0.01
+"""The time between two checks for idle watches, as a fraction of the progress notification interval."""
 SENDS_PER_SAMPLE: Final = 16
-_KEPT_BYTES_MAX: Final = 64 << 10
+"""Only one in this many event responses is timed for the metrics."""
+_CACHED_RESPONSE_BYTES_MAX: Final = 64 << 10
 """The size in bytes up to which the last event response is cached. A larger response would hold memory for too long."""
 _CREATED, _CANCELED, _FRAGMENT = b"\x18\x01", b"\x20\x01", b"\x38\x01"
 """Encoded fields of a WatchResponse, each set to true."""
@@ -59,7 +61,7 @@ class WatchService:
         """The streams that were open when permissions changed, and are not checked yet."""
         self.fragment_bytes = context.config.max_request_bytes + (512 << 10)
         self._progress_interval_s = context.config.watch_progress_notify_interval_s
-        self._next_progress_check = 0.0  # when to check next which idle watches need a progress response
+        self._next_progress_check = 0.0  # the time of the next check for idle watches
         self.meter = WatchMeter()
         self.sends = 0
         # The last event response. Watchers of one key usually have separate streams and get identical bytes.
@@ -83,7 +85,7 @@ class WatchService:
         """Returns an encoded WatchResponse, and caches it for the next watcher."""
         id_field = _WATCH_ID_TAG + varint(watch_id) if watch_id else b""
         response = self.context.headers.encode(revision) + id_field + events
-        if len(response) <= _KEPT_BYTES_MAX:
+        if len(response) <= _CACHED_RESPONSE_BYTES_MAX:
             self.last_events, self.last_response = events, response
             self.last_revision, self.last_id = revision, watch_id
         return response
@@ -99,15 +101,17 @@ class WatchService:
         """Sends the progress notifications that are due."""
         now = self.context.now()
         if now >= self._next_progress_check:  # not every tick: checking ten thousand streams takes 2 ms
-            self._next_progress_check = now + self._progress_interval_s * _PROGRESS_CHECK_SHARE
+            self._next_progress_check = now + self._progress_interval_s * _PROGRESS_CHECK_FRACTION
             self.context.machine.scheduler.for_each(
                 list(self._streams.values()), lambda stream: stream.notify_progress(now)
             )
 
     def progress_after(self, now: float) -> float:
         """Returns when an idle watch's next progress notification is due: after the configured interval, plus a jitter
-        of up to a tenth of it. The wait for the next check is part of that jitter."""
-        return now + self._progress_interval_s * (1 + (0.1 - _PROGRESS_CHECK_SHARE) * self._random.random())
+        of up to a tenth of it. The random part is slightly smaller, because tick() adds a delay of its own."""
+        return now + self._progress_interval_s * (
+            1 + (0.1 - _PROGRESS_CHECK_FRACTION) * self._random.random()
+        )
 
     @property
     def stream_count(self) -> int:
@@ -168,8 +172,9 @@ class Watch:
         if self.progress_at is not None:
             self.progress_at = service.progress_after(service.context.now())
         if watcher.behind:
-            # As in etcd, events from history have the store's current revision in the header. Clients take a
-            # revision below that of `created` as a sign that the store was restored to an older state.
+            # As in etcd, events from history have the store's current revision in the header. If the
+            # header's revision were lower than in the `created` response, clients would conclude that the store had
+            # been restored to an older state.
             revision = service.context.machine.revision
         service.sends += 1
         began = 0.0 if service.sends % SENDS_PER_SAMPLE else perf_counter()
@@ -219,7 +224,7 @@ class WatchStream:
         self._next_id = 0
         self._ended = False  # the server has ended the stream: further requests are ignored
         self.watches: dict[int, Watch] = {}
-        self._identity: Identity | None = None  # the user, identified once
+        self._identity: Identity | None = None  # the user, cached after the first authentication
 
     # From the client
 
@@ -319,13 +324,13 @@ class WatchStream:
             return
         access = self._access()
         if isinstance(access, errors.StoreError):
-            lost, text = list(self.watches.values()), access.text
+            forbidden_watches, text = list(self.watches.values()), access.text
         else:
             text = errors.PermissionDenied.text
-            lost = [
+            forbidden_watches = [
                 watch for watch in self.watches.values() if not access.may_read(watch.key, watch.range_end)
             ]
-        for watch in lost:
+        for watch in forbidden_watches:
             self.cancel_with_reason(watch, text)
 
     def cancel_with_reason(self, watch: Watch, reason: str) -> None:

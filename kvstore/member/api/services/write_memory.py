@@ -1,8 +1,9 @@
-"""Estimates the memory that applying a write takes, where the size of its request does not bound it.
+"""Estimates the memory that applying a write needs, for writes that can need far more than their encoded size.
 
 A committed entry cannot be rejected: one that does not fit into memory would crash every member, and again after each
-restart. The member that receives a write therefore rejects it if it is too large by itself, and otherwise gives it a
-weight, which limits how many such writes can share an entry (api/writes.py). long_ranges.py checks deletions.
+restart. The member that receives a write therefore rejects it if it alone would not fit. Otherwise the write gets a
+*weight*, its estimated memory in bytes, which limits how many such writes can share a log entry (api/writes.py).
+long_ranges.py checks deletions.
 """
 
 from __future__ import annotations
@@ -22,14 +23,15 @@ OPERATIONS_PER_MIB: Final = 128
 
 
 def weigh_put(request: PutRequest) -> int:
-    """Returns the weight of a put. With ignore_value, the put copies a value that may yet grow to any size."""
+    """Returns the weight of a put. A put with ignore_value gets the maximum weight, because it copies the key's
+    current value, which may grow to any size before the put is applied."""
     return WEIGHT_MAX if request.ignore_value else 0
 
 
 def weigh_txn(machine: StateMachine, request: TxnRequest) -> int:
     """Returns the weight of a transaction, counting both of its branches. Raises TransactionTooLarge."""
     memory = MemoryBudget(machine.memory_bytes)
-    operations = kept_bytes = weight = 0
+    operations = copied_value_bytes = weight = 0
     unvisited = [request]
     while unvisited:
         txn = unvisited.pop()
@@ -41,8 +43,8 @@ def weigh_txn(machine: StateMachine, request: TxnRequest) -> int:
                 if op.HasField("request_txn"):
                     unvisited.append(op.request_txn)
                 elif op.request_put.ignore_value and op.request_put.key:
-                    kept_bytes += machine.keyspace.stored_size(op.request_put.key)
+                    copied_value_bytes += machine.keyspace.stored_size(op.request_put.key)
                     weight = WEIGHT_MAX
-    if kept_bytes > memory.kept_values:
+    if copied_value_bytes > memory.kept_values:
         raise errors.TransactionTooLarge("keeps too many large values with ignore_value", memory.total)
     return max(weight, OPERATION_BYTES * operations)

@@ -27,18 +27,18 @@ class Watchdog:
         pid = str(os.getpid())
         limit_us = environment.get("WATCHDOG_USEC", "") if environment.get("WATCHDOG_PID", pid) == pid else ""
         self._interval_s = int(limit_us) / 1e6 / 2 if limit_us.isdigit() else math.inf
-        self._due = -math.inf if math.isfinite(self._interval_s) else math.inf
+        self._next_report_at = -math.inf if math.isfinite(self._interval_s) else math.inf
 
     def tick(self, now: float) -> None:
         """Sends a report if one is due. `now` is in monotonic seconds."""
-        if now >= self._due:
-            self._due = now + self._interval_s
+        if now >= self._next_report_at:
+            self._next_report_at = now + self._interval_s
             notify(b"WATCHDOG=1", self._environment, socket.MSG_DONTWAIT)
 
     @contextmanager
     def while_starting(self) -> Iterator[None]:
-        """Reports from a thread, because checking a database blocks the event loop. After a member has restarted
-        itself, the service manager considers it running and would otherwise kill it during a long repair."""
+        """Reports from a thread, because checking a database blocks the event loop. When a member restarts
+        itself, the service manager keeps the watchdog active, and would otherwise kill it during a long repair."""
         done = threading.Event()
 
         def report() -> None:

@@ -48,7 +48,7 @@ async def find_members(config: Config) -> Config:
 
 
 async def found_cluster(config: Config, security: Dialing | None) -> tuple[WalMetadata, ConfState]:
-    """Returns the identity and first configuration of a member that has no log.
+    """Founds a new cluster, and returns the identity and first Raft configuration of this member, which has no log.
 
     The other members are asked first. If one of them has already seen this member ID, this member has lost its log and
     the record of its votes. Voting again could elect two leaders, so the start fails. If the others already run a
@@ -63,8 +63,8 @@ async def found_cluster(config: Config, security: Dialing | None) -> tuple[WalMe
             code = welcome.code if welcome is not None else ""
             if code == "already-bootstrapped":
                 raise MemberFailed(bootstrapped_text(own_id, config.data_dir))
-            # "removed" means that this member lost its disk and was removed. It may have been added again with a new
-            # ID.
+            # "removed" means that the ID derived from the flags was removed from the cluster after this member lost its
+            # disk. The member may have been added again with a new ID.
             if code in ("cluster-mismatch", "removed"):
                 log.warn(
                     "a cluster runs already: joining it, as with --initial-cluster-state=existing", url=url
@@ -79,21 +79,24 @@ def founding_ids(config: Config) -> dict[str, int]:
 
 async def join_cluster(config: Config, security: Dialing | None) -> WalMetadata:
     """Returns the identity of a member that joins a running cluster. The cluster lists the new member by its peer URLs.
-    The listed member has no name until it has started. The member's log begins empty, and the leader fills it."""
+    That listing has no name until the member's first start, so a name shows that the ID is already in use. The member's
+    log begins empty, and the leader fills it."""
     config.check_initial_cluster(is_new=False)
     own_urls = sorted(str(url) for url in config.initial_advertise_peer_urls)
     loop = asyncio.get_running_loop()
     deadline = loop.time() + LAG_TIMEOUT_S
     while True:
         welcomes = await ask_cluster(config, security)
-        listed = [
+        own_listings = [
             (welcome.cluster_id, member)
             for welcome in welcomes
             for member in welcome.members
             if same_addresses(member.peerURLs, own_urls)
         ]
-        started_ids = {member.ID for _, member in listed if member.name}
-        unstarted = {(cluster_id, member.ID) for cluster_id, member in listed if member.ID not in started_ids}
+        started_ids = {member.ID for _, member in own_listings if member.name}
+        unstarted = {
+            (cluster_id, member.ID) for cluster_id, member in own_listings if member.ID not in started_ids
+        }
         if len(unstarted) == 1:
             return _metadata(*unstarted.pop())
         # A lagging member may not list the new member yet, or may still list the previous member at this address. If

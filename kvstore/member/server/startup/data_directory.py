@@ -1,4 +1,4 @@
-"""Opens a member's data directory. If it contains etcd's files, kvstore keeps its own in a subdirectory."""
+"""Opens a member's data directory. If it contains etcd's files, kvstore keeps its files in a subdirectory."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """--discovery and --discovery-endpoints: the members of a new cluster find one another at a discovery service.
 
-The operator stores the cluster's size under a unique token. Each member registers under that token and waits until that
-many members have registered. Those members form the cluster, in order of registration. Later members are rejected.
+The operator stores the cluster's size (N) under a unique token. Each member registers under that token and waits for N
+registrations. The first N members to register form the cluster, and later members are rejected.
 """
 
 from __future__ import annotations
@@ -34,41 +34,41 @@ async def discover_members(config: Config, settings: DiscoverySettings) -> Confi
     """Returns the configuration with the initial cluster from the discovery service. Waits until all members are
     registered. Raises ConfigError."""
     urls = [str(url) for url in config.initial_advertise_peer_urls]
-    own = Registration(
+    own_registration = Registration(
         f"{initial_cluster.member_id(urls, config.initial_cluster_token):x}",
         ",".join(f"{config.name}={url}" for url in urls),
     )
     registry: Registry = HttpRegistry(settings) if settings.url else KeyRegistry(settings)
     try:
-        return replace(config, initial_cluster_text=await _join(registry, own))
+        return replace(config, initial_cluster_text=await _join(registry, own_registration))
     finally:
         await registry.close()
 
 
-async def _join(registry: Registry, own: Registration) -> str:
+async def _join(registry: Registry, own_registration: Registration) -> str:
     backoff, is_registered, logged_count = Backoff(*RETRY_S), False, -1
     while True:
         try:
             size = _parse_size(await registry.size(), registry)
-            registered = await registry.registrations()
-            if own.member not in [entry.member for entry in registered[:size]]:
-                if len(registered) >= size:
+            registrations_so_far = await registry.registrations()
+            if own_registration.member not in [entry.member for entry in registrations_so_far[:size]]:
+                if len(registrations_so_far) >= size:
                     raise ConfigError(
                         f"discovery: cluster is full: {size} members are registered already. "
                         "To add this one, use `kvctl member add` and --initial-cluster-state=existing"
                     )
                 if not is_registered:
-                    await registry.register(own)
+                    await registry.register(own_registration)
                     is_registered = True
                     continue
-            if len(registered) >= size:
+            if len(registrations_so_far) >= size:
                 log.info(
                     "found the members at the discovery service",
-                    members=[entry.peers for entry in registered],
+                    members=[entry.peers for entry in registrations_so_far],
                 )
-                return ",".join(entry.peers for entry in registered[:size])
-            if logged_count != len(registered):
-                logged_count = len(registered)
+                return ",".join(entry.peers for entry in registrations_so_far[:size])
+            if logged_count != len(registrations_so_far):
+                logged_count = len(registrations_so_far)
                 log.info("waiting for the other members to register", registered=logged_count, size=size)
             await registry.wait()
             backoff.reset()
@@ -90,7 +90,7 @@ def _parse_size(text: str | None, registry: Registry) -> int:
 
 
 class KeyRegistry:
-    """A token at a discovery service that uses etcd's v3 protocol: keys in a running etcd or kvstore cluster."""
+    """Accesses a token's registrations with etcd's v3 discovery protocol, as keys in an etcd or kvstore cluster."""
 
     errors: tuple[type[Exception], ...] = (ClientError,)
     """The exceptions that methods raise if the service is unreachable or fails. The caller retries after them."""
@@ -116,8 +116,8 @@ class KeyRegistry:
         kvs = (await self._client.get(f"{self._root}/_config/size")).kvs
         return kvs[0].value.decode(errors="replace") if kvs else None
 
-    async def register(self, own: Registration) -> None:
-        await self._client.put(f"{self._root}/members/{own.member}", own.peers)
+    async def register(self, own_registration: Registration) -> None:
+        await self._client.put(f"{self._root}/members/{own_registration.member}", own_registration.peers)
 
     async def registrations(self) -> list[Registration]:
         """Returns the registrations, oldest first."""
@@ -143,7 +143,7 @@ class KeyRegistry:
 
 
 class HttpRegistry:
-    """A token at a discovery service that uses etcd's v2 protocol, such as etcd 3.5 with --enable-v2."""
+    """Accesses a token's registrations with etcd's v2 discovery protocol, as served by etcd 3.5 with --enable-v2."""
 
     def __init__(self, settings: DiscoverySettings) -> None:
         import aiohttp
@@ -161,8 +161,8 @@ class HttpRegistry:
         body = await self._call("GET", "/_config/size")
         return str(body["node"]["value"]) if body else None
 
-    async def register(self, own: Registration) -> None:
-        await self._call("PUT", f"/{own.member}", data={"value": own.peers})
+    async def register(self, own_registration: Registration) -> None:
+        await self._call("PUT", f"/{own_registration.member}", data={"value": own_registration.peers})
 
     async def registrations(self) -> list[Registration]:
         body = await self._call("GET", "")

@@ -27,8 +27,8 @@ def resolve_members(config: Config) -> Config:
             f"--initial-advertise-peer-urls={','.join(own_urls)}"
         )
     log.info("found the members in DNS", domain=config.discovery_srv, urls=urls)
-    parts = [
+    member_entries = [
         f"{config.name if is_own_url else urlsplit(url).netloc}={url}"
         for url, is_own_url in zip(urls, is_own)
     ]
-    return replace(config, initial_cluster_text=",".join(parts))
+    return replace(config, initial_cluster_text=",".join(member_entries))

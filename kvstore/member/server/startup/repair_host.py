@@ -1,4 +1,4 @@
-"""The child processes and peer connections that a repair uses (replication/repair.py)."""
+"""Runs the child processes and peer connections with which replication/repair.py replaces a corrupt database."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ COPY_TIMEOUT_S: Final = 600.0
 
 
 class RepairHost:
-    """Implements repair.Host for a real member."""
+    """Implements repair.Host with real files, processes and sockets. That protocol documents the methods."""
 
     def __init__(
         self,
@@ -89,7 +89,7 @@ class RepairHost:
                 with contextlib.suppress(FileNotFoundError):
                     os.unlink(path)
 
-        clean_up()  # A start that was killed may have left these files.
+        clean_up()  # A member that was killed during a repair may have left these files.
         if not os.path.exists(database):
             return ""
         try:
@@ -105,7 +105,7 @@ class RepairHost:
     async def other_members(self) -> Sequence[Member]:
         if self._config.force_new_cluster:
             return ()  # The operator has declared the other members lost.
-        # The membership may have changed, so the list of any member that responds takes precedence.
+        # The membership may have changed, so prefer the current member list of any peer that responds.
         for url in [url for member in self._members for url in member.peerURLs]:
             welcome = await probe(url, PeerHello(channel="members"), self._security)
             if welcome is not None and welcome.cluster_id == self._metadata.cluster_id and welcome.members:

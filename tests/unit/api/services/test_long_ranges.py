@@ -104,7 +104,7 @@ def test_a_mark_supplied_by_a_client_is_ignored(member):
     ],
 )
 def test_a_deletion_that_does_not_fit_into_memory_is_rejected(member, monkeypatch, path, request_of):
-    monkeypatch.setattr(long_ranges, "KEY_COST", 4 << 20)
+    monkeypatch.setattr(long_ranges, "BYTES_PER_DELETED_KEY", 4 << 20)
     member.replica.machine.memory_bytes = 128 << 20
     status, text = run_call(member, path, request_of(b"l")).ended
     assert status == Status.INVALID_ARGUMENT

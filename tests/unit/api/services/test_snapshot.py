@@ -210,7 +210,7 @@ async def test_errors(tmp_path):
     snapshots.hash(unary, b"")
     await unary.finished.wait()
     assert unary.ended == (Status.INTERNAL, "kvstore: hash: no space left")
-    snapshots._exports = None  # provokes an unexpected exception
+    snapshots._exporter = None  # provokes an unexpected exception
     call = begin(snapshots)
     await call.finished.wait()
     assert call.ended[0] == Status.INTERNAL
