@@ -40,8 +40,8 @@ def main(*pythons):
     with tempfile.TemporaryDirectory(prefix="kvstore-versions-") as folder:
         home = Path(folder)
         copy_tracked(home / "source")  # a copy, so that a stale build/ directory is not reused
-        pure = {**os.environ, "KVSTORE_COMPILE": "0"}  # one wheel for every CPython version
-        _run("uv", "build", "--quiet", "--wheel", "--out-dir", home, home / "source", env=pure)
+        uncompiled_env = {**os.environ, "KVSTORE_COMPILE": "0"}  # one wheel for every CPython version
+        _run("uv", "build", "--quiet", "--wheel", "--out-dir", home, home / "source", env=uncompiled_env)
         [wheel] = home.glob("*.whl")
         for version in pythons:
             for name, resolution in RESOLUTIONS.items():
@@ -56,8 +56,8 @@ def main(*pythons):
                 environment = {"PATH": f"{directory}/venv/bin:{os.defpath}", "HOME": str(directory)}
                 run_examples(directory, environment, is_compiled=False)
                 _run("python", "-c", GUARANTEES, env=environment)
-                frozen = _run("uv", "pip", "freeze", "--quiet", "--python", directory / "venv").lower()
-                installed[version, name] = dict(re.findall(r"^([\w-]+)==(.*)", frozen, re.MULTILINE))
+                freeze_output = _run("uv", "pip", "freeze", "--quiet", "--python", directory / "venv").lower()
+                installed[version, name] = dict(re.findall(r"^([\w-]+)==(.*)", freeze_output, re.MULTILINE))
                 if name == "newest":
                     _run(*install, "--requirements", ROOT / "pyproject.toml", "--extra", "light")
                     _run(directory / "venv/bin/python", "-m", "pytest", *UNIT_TESTS, cwd=ROOT)

@@ -2,7 +2,7 @@
 
     python -m tests.system.with_wheel WHEEL MODULE [ARGUMENT...]
 
-The wheel is installed into a temporary environment, which borrows the libraries and programs of the current one. The
+The wheel is installed into a temporary environment, which also uses the current one's libraries and programs. The
 module runs in a copy of the tree without kvstore/ and raft/. So every import and every program comes from the wheel,
 and a file that is missing from the wheel causes a failure.
 """
@@ -31,7 +31,8 @@ def install(wheel, directory):
     python = directory / "bin" / "python"
     pip = [sys.executable, "-m", "pip", "--python", python, "--quiet", "--disable-pip-version-check"]
     subprocess.run([*pip, "install", "--no-deps", wheel], check=True)
-    # Python does not read the .pth files in a borrowed directory, so the editable source stays out of sys.path.
+    # Python does not read .pth files in a directory that a .pth file has added, so the editable installation of the
+    # source stays out of sys.path.
     (site_packages,) = directory.glob("lib/python*/site-packages")
     (site_packages / "borrowed.pth").write_text(sysconfig.get_path("purelib"))
     for name in PIP_PROGRAMS:

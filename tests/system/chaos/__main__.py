@@ -40,13 +40,13 @@ def main():
         first_new_seed := next_seed(_check_name(options))
     ):  # no run is counted twice
         sys.exit(f"earlier seeds were counted: use --seed {first_new_seed}")
-    with tempfile.TemporaryDirectory(prefix="chaos-shared-") as shared:
-        make_certificates(Path(shared))
-        older = _older_command(options.upgrade_from, Path(shared)) if options.upgrade_from else ()
-        clocks = build_clock_library(Path(shared)) if options.server == "kvstore" else None
+    with tempfile.TemporaryDirectory(prefix="chaos-shared-") as shared_dir:
+        make_certificates(Path(shared_dir))
+        older_command = _older_command(options.upgrade_from, Path(shared_dir)) if options.upgrade_from else ()
+        clocks = build_clock_library(Path(shared_dir)) if options.server == "kvstore" else None
         totals = Totals(options)
         seeds = itertools.islice(itertools.count(options.seed), options.runs or None)
-        plans = (_plan(options, seed, Path(shared), older) for seed in seeds)
+        plans = (_plan(options, seed, Path(shared_dir), older_command) for seed in seeds)
         try:
             asyncio.run(campaign(plans, options.jobs, clocks, totals.add, totals.are_complete))
         finally:  # report the counts even after Ctrl-C or an error
@@ -109,34 +109,37 @@ class Totals:
         return bool(options.keep_going)
 
 
-def _plan(options, seed, shared, older):
+def _plan(options, seed, shared_dir, older_command):
     is_kvstore = options.server == "kvstore"
-    left_out = MEMBERSHIP_FAULTS if len(older) == 1 else ()  # a one-word command is the path of etcd
-    names = tuple(name for name in options.faults.split(",") if name not in left_out)
+    # A one-word command is the path of etcd.
+    excluded_faults = MEMBERSHIP_FAULTS if len(older_command) == 1 else ()
+    names = tuple(name for name in options.faults.split(",") if name not in excluded_faults)
     return Plan(
         seed,
         Path(tempfile.mkdtemp(prefix=f"chaos-{seed}-", dir=options.folder)),
-        shared,
+        shared_dir,
         KVSTORE if is_kvstore else [options.server],
         size=options.size or (3, 3, 5)[seed % 3],
         seconds=options.seconds,
         faults=Pattern(names, options.lanes or 2 + seed % 3, options.hold, options.rest),
         think_s=options.think_ms / 1000,
         file_system=file_systems()[seed % len(file_systems())],
-        older=older,
+        older=older_command,
         relay=is_kvstore and seed % 3 == 1,
         # Older versions reject a new voter while there is a learner, so the "replace" fault could not finish.
-        extra_member=("later", "never")[seed // 4 % 2] if is_kvstore and seed % 4 == 0 and not older else "",
+        extra_member=("later", "never")[seed // 4 % 2]
+        if is_kvstore and seed % 4 == 0 and not older_command
+        else "",
         upgraded_leads=seed % 2 == 1,
-        routing=is_kvstore and seed % ROUTING_EVERY == 0 and not older and CAN_ROUTE,
+        routing=is_kvstore and seed % ROUTING_EVERY == 0 and not older_command and CAN_ROUTE,
     )
 
 
-def _older_command(commit, shared):
+def _older_command(commit, shared_dir):
     """Returns the command that runs kvstore as of `commit`. If `commit` is the path of etcd, the command runs etcd."""
     if os.path.isfile(commit):
         return [os.path.abspath(commit)]
-    folder = shared / commit
+    folder = shared_dir / commit
     folder.mkdir()
     files = subprocess.run(["git", "archive", commit, "kvstore", "raft"], check=True, capture_output=True)
     subprocess.run(["tar", "-x", "-C", str(folder)], input=files.stdout, check=True)

@@ -20,7 +20,7 @@ async def campaign(plans, jobs, clock_library, on_result, should_stop):
         on_result: Is called with each plan and its Findings, and returns whether to continue.
         should_stop: Returns whether to stop starting new runs.
     """
-    clusters, stopped = asyncio.Semaphore(jobs), False
+    cluster_slots, stopped = asyncio.Semaphore(jobs), False
 
     async def work(clock_library):
         """Feeds plans to one worker process. The process is reused, because its imports are slow."""
@@ -33,9 +33,10 @@ async def campaign(plans, jobs, clock_library, on_result, should_stop):
             limit=LINE_BYTES_MAX,
         )
         while not stopped and not should_stop() and (plan := next(plans, None)):
+            # run.py describes this exchange of lines with the worker.
             process.stdin.write(pickle.dumps(plan))
             built_line = await process.stdout.readline()
-            async with clusters:
+            async with cluster_slots:
                 if stopped or should_stop():
                     break
                 process.stdin.write(b"begin\n")

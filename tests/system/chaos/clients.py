@@ -1,5 +1,5 @@
-"""The clients of one run. They have their own process, so that neither fault injection nor the checks of another run
-delay them.
+"""The clients of one run. They run in a separate process, so that neither fault injection nor the checks of another
+run delay them.
 
 The process records what the clients observe. It checks that history after the cluster has been removed, while the next
 run is already in progress.
@@ -26,8 +26,8 @@ from tests.system.chaos.go_client import call_as_go_does
 from tests.system.chaos.known_bugs import kinds
 from tests.system.chaos.machines import load_factor
 
-QUIET_LIMIT_S = 20.0
-"""After the last write, every watch must have received it and all members must be equal within this time."""
+CONVERGENCE_LIMIT_S = 20.0
+"""After the last write, every watch must have received it and all members must have the same hash within this time."""
 
 
 class Clients:
@@ -54,7 +54,7 @@ class Clients:
         return self._response_count.value >= OPERATIONS_MIN
 
     async def end(self, members):
-        """Stops the traffic, and checks that all watches and these members have the complete history."""
+        """Stops the traffic, and checks that all watches and the endpoints in `members` have the complete history."""
         await self._call("end", members)
 
     async def read_again(self):
@@ -121,20 +121,20 @@ class _Traffic:
         await self.session.begin(self._client)
 
     def _client(self, number):
-        relayed = [self.target.relay] if self.target.relay and number % 4 == 1 else []
-        client = self.target.client(*relayed)
+        proxy_endpoints = [self.target.relay] if self.target.relay and number % 4 == 1 else []
+        client = self.target.client(*proxy_endpoints)
         if number % 2:
             call_as_go_does(client, self.random)
         return client
 
     async def end(self, members):
         self.target = replace(self.target, members=members)
-        await self.session.end(members, load_factor() * QUIET_LIMIT_S)
-        await self._check_equal()
+        await self.session.end(members, load_factor() * CONVERGENCE_LIMIT_S)
+        await self._check_hashes_equal()
 
     async def read_again(self):
-        await self._check_equal()
-        await self.session.read_again(self.target.members, load_factor() * QUIET_LIMIT_S)
+        await self._check_hashes_equal()
+        await self.session.read_again(self.target.members, load_factor() * CONVERGENCE_LIMIT_S)
 
     async def check_history(self, size, earlier_violation, fault_times):
         await self.session.close()
@@ -155,9 +155,9 @@ class _Traffic:
             (self.folder / "watches.txt").write_text("\n".join(map(str, history.watches)))
         return findings
 
-    async def _check_equal(self):
+    async def _check_hashes_equal(self):
         revision = self.session.log.last
-        deadline = asyncio.get_running_loop().time() + load_factor() * QUIET_LIMIT_S
+        deadline = asyncio.get_running_loop().time() + load_factor() * CONVERGENCE_LIMIT_S
         while True:
             hashes = {}
             for member in self.target.members:

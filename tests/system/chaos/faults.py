@@ -1,7 +1,7 @@
 """The faults. Each is an async context manager that injects the fault, yields its description, and repairs it on exit.
 
-Several faults are active concurrently. A fault that pauses or kills a process reserves its machine, whereas network
-faults may overlap on one machine.
+Several faults are active concurrently. A fault that pauses or kills a process reserves its machine, so that no
+other fault touches that process. Network faults may overlap on one machine.
 """
 
 import asyncio
@@ -86,12 +86,12 @@ class FaultContext:
     def counted_as_unavailable(self, machine):
         """Counts the machine as unavailable during the block.
 
-        Usually raises CannotInject if the cluster would lose its quorum, because clients that are all blocked produce
-        no responses to check.
+        If the cluster would lose its quorum, raises CannotInject except with QUORUM_LOSS_PROBABILITY. Without a quorum
+        all clients are blocked, and produce no responses to check.
         """
-        missing = {machine.name, *(+self.unavailable)}
+        unavailable_names = {machine.name, *(+self.unavailable)}  # unary + drops the zero counts
         if (
-            2 * len(missing) >= len(self.deployment.machines)
+            2 * len(unavailable_names) >= len(self.deployment.machines)
             and self.random.random() > QUORUM_LOSS_PROBABILITY
         ):
             raise CannotInject
@@ -143,12 +143,12 @@ def partition_fault(text, links):
         machine, *others = context.random.sample(
             context.deployment.machines, len(context.deployment.machines)
         )
-        cut = [(receiver, sender.address) for receiver, sender in links(machine, others)]
+        blocked_links = [(receiver, sender.address) for receiver, sender in links(machine, others)]
         with context.counted_as_unavailable(machine):
-            for receiver, sender in cut:
+            for receiver, sender in blocked_links:
                 receiver.block(sender)
             yield text.format(machine, *others)
-            for receiver, sender in cut:
+            for receiver, sender in blocked_links:
                 receiver.unblock(sender)
 
     return fault
@@ -205,6 +205,7 @@ async def reset(context):
 
 @asynccontextmanager
 async def blackout(context):
+    """Cuts the power of all machines at the same time."""
     machines = context.deployment.machines
     if any(machine.reserved for machine in machines):
         raise CannotInject
@@ -310,8 +311,8 @@ async def _write_as_guest(context):
     """Reads and tries to write as a read-only user who logs in with a password, and therefore uses tokens. Raises
     Violation if a write succeeds.
 
-    The write deletes a key that does not exist, because a delayed write can take effect after authentication is
-    disabled again.
+    A delayed write can take effect after authentication is disabled again. The write therefore deletes a key that does
+    not exist, which leaves the checked history unchanged.
     """
     deployment, reads, denied = context.deployment, 0, 0
     try:
@@ -426,7 +427,7 @@ FAULTS = {
         "{0.name} sends to the other members, and receives nothing from them",
         lambda machine, others: [(machine, peer) for peer in others],
     ),
-    "split": partition_fault(  # a partial partition: all others reach both
+    "split": partition_fault(  # a partial partition: the other members reach both
         "{0.name} and {1.name} do not reach each other",
         lambda machine, others: [(machine, others[0]), (others[0], machine)],
     ),

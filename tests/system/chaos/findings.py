@@ -9,6 +9,7 @@ from kvstore.client import Client, Tls
 
 CALL_LIMIT_S = 1.0
 SERVED_BEFORE_S = 1.0
+"""The cluster counts as serving if a client has received a response within this many seconds."""
 OPERATIONS_MIN = 1000
 """A run with fewer operations does not count."""
 
@@ -32,7 +33,7 @@ class Findings:
     Attributes:
         effective_faults: The number of faults that began while the cluster was serving clients.
         rates: The number of requests that succeeded in each second.
-        violations: All violations. Investigate the first one first.
+        violations: All violations. Start an investigation with the first, which may have caused the others.
         kinds: The names that known_bugs.py gives to the violations.
         recovery_s: The time from the last fault until every member served reads again.
         seconds: The time from the start of the cluster to its removal.

@@ -22,20 +22,20 @@ from kvstore.client.transport.channel import _UnaryListener
 from kvstore.client.transport.replies import Delivery, Ending
 from kvstore.rpc import Status
 
-REPEATABLE = (RANGE, LEASE_GRANT, LEASE_REVOKE, LEASE_TIME_TO_LIVE)
+RETRYABLE_METHODS = (RANGE, LEASE_GRANT, LEASE_REVOKE, LEASE_TIME_TO_LIVE)
 ATTEMPTS_MAX = 100
 PAUSE_S = 0.025
 TIMEOUTS_S = (0.02, 0.1, 0.4, 1.0)
-TIMEOUT_UNIT_MAX = 10**8
+TIMEOUT_VALUE_LIMIT = 10**8
 """grpc-timeout has at most 8 digits."""
 
 
 def call_as_go_does(client, random):
     """Replaces the client's unary calls with those of the Go client. Each call gets a random timeout from
     TIMEOUTS_S."""
-    go = _GoClient(client, random)
+    go_client = _GoClient(client, random)
     caller = client.caller
-    caller.read, caller.write = partial(go.call, write=False), partial(go.call, write=True)
+    caller.read, caller.write = partial(go_client.call, write=False), partial(go_client.call, write=True)
 
 
 class _GoClient:
@@ -44,7 +44,7 @@ class _GoClient:
         self._random = random
         self._clock = asyncio.get_running_loop().time
         self._endpoints = client.caller.choice.endpoints
-        self._turn = random.randrange(len(self._endpoints))
+        self._endpoint_index = random.randrange(len(self._endpoints))
 
     async def call(self, method, request, *, write, **settings):
         deadline = self._clock() + self._random.choice(TIMEOUTS_S)
@@ -64,7 +64,7 @@ class _GoClient:
                     break
             elif ending.delivery is Delivery.SENT:
                 error = from_status(ending.status, ending.text, write=False)
-                if method not in REPEATABLE or error.code is not Status.UNAVAILABLE:
+                if method not in RETRYABLE_METHODS or error.code is not Status.UNAVAILABLE:
                     break
         raise from_ending(ending, write=write)
 
@@ -73,20 +73,20 @@ class _GoClient:
         deadline."""
         while self._clock() < deadline:
             for _ in self._endpoints:
-                self._turn = (self._turn + 1) % len(self._endpoints)
+                self._endpoint_index = (self._endpoint_index + 1) % len(self._endpoints)
                 try:
-                    await self._caller.connect(self._endpoints[self._turn], 0)
+                    await self._caller.connect(self._endpoints[self._endpoint_index], 0)
                 except Unreachable:
                     continue
-                return self._endpoints[self._turn]
+                return self._endpoints[self._endpoint_index]
             await asyncio.sleep(0.005)
         raise Unreachable("no member accepts connections")
 
     async def _attempt(self, endpoint, method, request, deadline):
-        """Sends the request once, and returns its Ending and the response. The client cancels the call at the
-        deadline."""
+        """Sends the request once, and returns its final status (an Ending) and the response. The call is canceled
+        at the deadline."""
         answer = _UnaryListener(asyncio.get_running_loop().create_future())
-        metadata = (("grpc-timeout", _timeout(deadline - self._clock())),)
+        metadata = (("grpc-timeout", _encode_timeout(deadline - self._clock())),)
         try:
             connection, call = self._caller._channel(endpoint).open(
                 method.path, metadata, answer, request.SerializeToString()
@@ -102,10 +102,10 @@ class _GoClient:
             connection.cancel(call)
 
 
-def _timeout(left_s):
+def _encode_timeout(left_s):
     """Encodes a grpc-timeout header as grpc-go does: in the finest unit that fits, rounded up."""
     for unit, per_s in (("n", 10**9), ("u", 10**6)):
         value = math.ceil(max(left_s, 0.0) * per_s)
-        if value < TIMEOUT_UNIT_MAX:
+        if value < TIMEOUT_VALUE_LIMIT:
             return f"{value}{unit}"
     return f"{math.ceil(left_s * 1000)}m"

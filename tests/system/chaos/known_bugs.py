@@ -25,10 +25,10 @@ def recognize(violation, history, size):
     text = str(violation)
     if violation.name == "watch bookmark" and "but the watch starts at" in text:
         return FUTURE_WATCH
-    missing = re.search(r"mod_revision=(\d+), version=0", text)
+    missing_deletion = re.search(r"mod_revision=(\d+), version=0", text)
     if violation.name in ("watch bookmark", "watch reliable", "watch atomic"):
-        compacted = {each.revision for each in history.compactions} if history else set()
-        if missing and int(missing[1]) in compacted:
+        compact_revisions = {each.revision for each in history.compactions} if history else set()
+        if missing_deletion and int(missing_deletion[1]) in compact_revisions:
             return DELETE_MISSING
         if violation.name == "watch bookmark" and "came before" in text:
             return PROGRESS_AHEAD

@@ -84,7 +84,7 @@ class Machine:
     flags: Sequence[str] = ()
     process: subprocess.Popen | Forked | None = None
     successor: subprocess.Popen | Forked | None = None
-    """The kvstore process that follows this machine's etcd, and takes over when etcd stops."""
+    """The kvstore process that copies the log of this machine's etcd, and takes over when etcd stops."""
     reserved: bool = False
     is_slow: bool = False
     unexpected_exits: list[int] = field(default_factory=list)
@@ -151,17 +151,17 @@ class Machine:
     def join(self, machines, state="existing"):
         """Sets the flags for a member without data, in a cluster of these machines."""
         cluster = ",".join(f"{machine.name}={machine.peer_url}" for machine in machines)
-        trusted, pair = _authority(self.certificates), _pair(self.certificates, self.name)
+        ca_file, pair = _ca_path(self.certificates), _key_pair(self.certificates, self.name)
         factor = min(load_factor(), ELECTION_FACTOR_MAX)
         self.flags = [
             *member_flags(self.name, self.data_dir, f"https://{self.endpoint}", self.peer_url, cluster),
             *("--initial-cluster-state", state),
-            *(*pair.flags(), f"--trusted-ca-file={trusted}", "--client-cert-auth"),
-            *(*pair.flags("peer-"), f"--peer-trusted-ca-file={trusted}", "--peer-client-cert-auth"),
+            *(*pair.flags(), f"--trusted-ca-file={ca_file}", "--client-cert-auth"),
+            *(*pair.flags("peer-"), f"--peer-trusted-ca-file={ca_file}", "--peer-client-cert-auth"),
             *("--heartbeat-interval", str(int(factor * HEARTBEAT_MS))),
             *("--election-timeout", str(int(factor * ELECTION_MS))),
             *("--snapshot-count", str(SNAPSHOT_ENTRIES)),
-            *("--bcrypt-cost", "4"),  # a fast login, before authentication is disabled again
+            *("--bcrypt-cost", "4"),  # logins must finish before a fault disables authentication again
         ]
 
     def cut_power(self):
@@ -183,8 +183,8 @@ class Machine:
             fcntl.ioctl(device, LOOP_SET_STATUS64, status)
 
     def slow_disk(self, writes_per_s):
-        """Limits the disk's writes per second, or removes the limit if given 0. Only writes that the member waits for
-        are throttled."""
+        """Limits the disk's writes per second, or removes the limit if given 0. Only synchronous writes are
+        throttled."""
         number = os.stat(self._disk).st_dev
         rule = f"{os.major(number)}:{os.minor(number)} {writes_per_s}"
         (self.groups["blkio"] / "blkio.throttle.write_iops_device").write_text(rule)
@@ -293,7 +293,7 @@ class Machine:
     # The network
 
     def block(self, *senders):
-        """Drops packets from these addresses. Blocks are counted, so each one needs its own unblock()."""
+        """Drops packets from these addresses. Each call of block() must be undone by its own call of unblock()."""
         for sender in senders:
             self._blocked[sender] += 1
             if self._blocked[sender] == 1:
@@ -330,8 +330,8 @@ class Deployment:
 
     @property
     def tls(self):
-        pair = _pair(self.certificates, "client")
-        return Tls(str(_authority(self.certificates)), str(pair.cert), str(pair.key))
+        pair = _key_pair(self.certificates, "client")
+        return Tls(str(_ca_path(self.certificates)), str(pair.cert), str(pair.key))
 
     def add_machine(self):
         """Builds and returns a new machine, which does not belong to the cluster yet."""
@@ -343,12 +343,12 @@ class Deployment:
 
     def start_relay(self):
         """Starts `kvstore grpc-proxy` at the clients' address, and returns its endpoint."""
-        endpoint, trusted = f"{CLIENT_ADDRESS}:2379", _authority(self.certificates)
-        pair = _pair(self.certificates, "relay")
+        endpoint, ca_file = f"{CLIENT_ADDRESS}:2379", _ca_path(self.certificates)
+        pair = _key_pair(self.certificates, "relay")
         command = [*KVSTORE, "grpc-proxy", "start", f"--listen-addr={endpoint}"]
         command += [f"--endpoints={','.join(f'https://{each}' for each in self.endpoints)}"]
-        command += [f"--cert={pair.cert}", f"--key={pair.key}", f"--cacert={trusted}"]
-        command += [*pair.flags(), f"--trusted-ca-file={trusted}"]
+        command += [f"--cert={pair.cert}", f"--key={pair.key}", f"--cacert={ca_file}"]
+        command += [*pair.flags(), f"--trusted-ca-file={ca_file}"]
         with (self.folder / "relay.log").open("wb") as log:
             self._relay = subprocess.Popen(command, stdout=log, stderr=log, env=clean_environment())
         return endpoint
@@ -373,11 +373,11 @@ def make_certificates(folder):
     authority.issue("relay", cn="root", hosts=(CLIENT_ADDRESS,))
 
 
-def _authority(certificates):
+def _ca_path(certificates):
     return certificates / "ca.pem"
 
 
-def _pair(certificates, name):
+def _key_pair(certificates, name):
     return KeyPair(certificates / f"{name}.pem", certificates / f"{name}.key", serial=0)
 
 

@@ -27,17 +27,20 @@ def start_program(command, namespace_pid, log_path):
 
 
 def start_member(flags, namespace_pid, log_path):
-    """Starts kvstore like start_program(), but from the fork server. Its wall clock can be set if the fork server has
-    preloaded the library from build_clock_library()."""
+    """Starts kvstore like start_program(), but forks it from a process that has already imported it (Forked). The
+    member's wall clock can be set if that process has preloaded the library from build_clock_library()."""
     clock = clock_path(log_path)
     if not clock.exists():
         clock.write_bytes(bytes(8))
     return Forked(
-        [*KVSTORE, "--slow-leader-transfer=true", *flags], log_path, {}, partial(_enter, namespace_pid, clock)
+        [*KVSTORE, "--slow-leader-transfer=true", *flags],
+        log_path,
+        {},
+        partial(_enter_namespace, namespace_pid, clock),
     )
 
 
-def _enter(namespace_pid, clock):
+def _enter_namespace(namespace_pid, clock):
     descriptor = os.open(f"/proc/{namespace_pid}/ns/net", os.O_RDONLY)
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.setns(descriptor, CLONE_NEWNET):

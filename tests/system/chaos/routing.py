@@ -1,5 +1,5 @@
-"""Clients that send HTTP requests through HAProxy and Envoy, whose routers follow the instances in the store. Some runs
-use these clients in place of those in clients.py.
+"""Clients that send HTTP requests through HAProxy and Envoy, which kvctl configures from the instances in the store.
+Some runs use these clients in place of those in clients.py.
 
 Instances are replaced continuously. A deregistered instance keeps responding, which reveals any proxy that still sends
 requests to it.
@@ -69,27 +69,27 @@ class Routing:
         for proxy in (Haproxy(env, self.folder), Envoy(env, self.folder)):
             await proxy.route(*tls)
             await proxy.start()
-            await self._wait_for(proxy.name, proxy.url)
+            await self._wait_until_serving(proxy.name, proxy.url)
             self.tasks += [asyncio.create_task(self._send_requests(proxy.name, proxy.url)) for _ in range(2)]
-        self.tasks.append(asyncio.create_task(self._replace()))
+        self.tasks.append(asyncio.create_task(self._replace_instances()))
 
     async def end(self, members):
         """Checks that every proxy sends requests to exactly the registered instances."""
-        # _replace() is awaited instead of cancelled, because the outcome of its last write must be known.
+        # _replace_instances() is awaited instead of cancelled, because the outcome of its last write must be known.
         self.is_ending = True
         await self.tasks.pop()
         deadline = time.monotonic() + DEREGISTRATION_LIMIT_S * load_factor()
-        while wrong := await self._misrouted():
+        while misrouting := await self._misrouted():
             if time.monotonic() > deadline:
-                raise Violation("routed", wrong)
+                raise Violation("routed", misrouting)
 
     async def _misrouted(self):
         """Observes the requests for a second or more. Returns a description of any misrouting, or ""."""
         registered = await until_done(
             lambda: self.client.get(f"{ROOT}{SERVICE}/", prefix=True), START_S * load_factor()
         )
-        # A put without a response is retried, and its first attempt may take effect after the deletion. Such an
-        # instance is registered again.
+        # A put without a response is retried, and its first attempt may take effect after the instance was deleted.
+        # The instance is then registered again, so it must no longer count as deregistered.
         for kv in registered.kvs:
             self.deregistered_s.pop(kv.key.decode().rpartition("/")[2], None)
         started_at = time.monotonic()
@@ -133,7 +133,7 @@ class Routing:
             lambda: self.client.put(backend.instance.key, encode(backend.instance)), START_S * load_factor()
         )
 
-    async def _replace(self):
+    async def _replace_instances(self):
         while not self.is_ending:
             await asyncio.sleep(self.random.uniform(0.2, 2))
             await self._announce()
@@ -142,7 +142,7 @@ class Routing:
             await until_done(lambda: self.client.delete(key), START_S * load_factor())  # noqa: B023
             self.deregistered_s[name] = time.monotonic()
 
-    async def _wait_for(self, proxy, url):
+    async def _wait_until_serving(self, proxy, url):
         deadline = time.monotonic() + START_S * load_factor()
         async with aiohttp.ClientSession() as session:
             while (response := await _request(session, proxy, url)).name not in self.backends:

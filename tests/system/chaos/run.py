@@ -115,7 +115,7 @@ async def _run(plan, deployment, clients, *, has_fake_clocks):
     deployment.end()
     seconds = time.monotonic() - run.timeline.started_at
     print("over", flush=True)
-    if failed:  # the end of the history may be missing
+    if failed:  # the history may be incomplete, so it cannot be checked
         clients.kill()
         findings = Findings(failed=failed)
     else:

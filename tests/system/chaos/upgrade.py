@@ -1,7 +1,7 @@
 """Upgrades the members of an older version one by one, while other faults are injected.
 
 Both versions get to lead: some runs upgrade the old leader last, and others move the leadership to each upgraded
-member. If the cluster starts as etcd, kvstore members follow the etcd members and then take over.
+member. If the cluster starts as etcd, kvstore members copy the etcd members' logs and then take over.
 """
 
 import asyncio
@@ -15,17 +15,17 @@ from kvstore.guarantees.session import until_done
 from kvstore.pb import etcdserverpb_pb2 as pb
 from tests.system.chaos.faults import CannotInject
 
-SERVES_LIMIT_S, TAKEOVER_LIMIT_S = 60.0, 120.0
-CAUGHT_UP = "level with etcd"
+RESTART_LIMIT_S, TAKEOVER_LIMIT_S = 60.0, 120.0
+CAUGHT_UP_MESSAGE = "level with etcd"
 MIXED_VERSIONS_S = 1.0
 """The pause after an upgrade step, during which members of both versions serve clients together."""
 
 
 async def upgrade_all(context, *, upgraded_leads):
-    while older := [machine for machine in context.deployment.machines if machine.newer]:
+    while old_machines := [machine for machine in context.deployment.machines if machine.newer]:
         leader = await _leader(context)
-        followers = [machine for machine in older if machine is not leader]
-        machine = context.random.choice(followers or older)
+        followers = [machine for machine in old_machines if machine is not leader]
+        machine = context.random.choice(followers or old_machines)
         leader_description = (
             "nobody" if leader is None else f"{leader.name}, {'old' if leader.newer else 'new'},"
         )
@@ -39,7 +39,7 @@ async def upgrade_all(context, *, upgraded_leads):
             await asyncio.sleep(0.1)
             continue
         with contextlib.suppress(ClientError):  # another fault may have stopped it
-            status = await until_done(lambda: context.client.status(machine.endpoint), SERVES_LIMIT_S)  # noqa: B023
+            status = await until_done(lambda: context.client.status(machine.endpoint), RESTART_LIMIT_S)  # noqa: B023
             if upgraded_leads and (leader := await _leader(context)) is not None:
                 [endpoint] = parse_endpoints(leader.endpoint)
                 request = pb.MoveLeaderRequest(targetID=status.member_id)
@@ -61,7 +61,7 @@ async def take_over_all(context):
     """Starts kvstore alongside every etcd member, stops etcd on one machine first, and then on the others."""
     machines = context.random.sample(context.deployment.machines, len(context.deployment.machines))
     for machine in machines:
-        await until_done(lambda m=machine: _save(context, m), TAKEOVER_LIMIT_S)
+        await until_done(lambda m=machine: _save_snapshot(context, m), TAKEOVER_LIMIT_S)
         await _with_machine(context, machine, machine.follow)
     context.timeline.record("kvstore follows every etcd")
     for machine in machines:
@@ -77,7 +77,7 @@ async def take_over_all(context):
             await asyncio.sleep(MIXED_VERSIONS_S)
 
 
-async def _save(context, machine):
+async def _save_snapshot(context, machine):
     try:
         await context.client.save_snapshot(machine.snapshot, machine.endpoint)
     except OSError as problem:  # the machine's disk is full or broken
@@ -97,8 +97,8 @@ async def _with_machine(context, machine, action):
 
 async def _wait_caught_up(context, machine):
     async with asyncio.timeout(TAKEOVER_LIMIT_S):
-        while CAUGHT_UP not in machine.log_path.read_text(errors="replace"):
+        while CAUGHT_UP_MESSAGE not in machine.log_path.read_text(errors="replace"):
             if machine.successor is not None and machine.successor.poll():  # its disk was full, for example
-                await until_done(lambda: _save(context, machine), TAKEOVER_LIMIT_S)
+                await until_done(lambda: _save_snapshot(context, machine), TAKEOVER_LIMIT_S)
                 await _with_machine(context, machine, machine.follow)
             await asyncio.sleep(0.5)

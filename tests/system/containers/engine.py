@@ -101,7 +101,7 @@ class Engine:
                 self._unmount()
 
     def _unmount(self):
-        """Unmounts what is still mounted below the folder if the engine was killed."""
+        """Unmounts the file systems that a killed engine has left below the folder."""
         lines = Path("/proc/self/mounts").read_text().splitlines()
         mount_points = [line.split()[1] for line in lines if line.split()[1].startswith(f"{self.folder}/")]
         for path in sorted(mount_points, reverse=True):

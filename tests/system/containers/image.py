@@ -30,8 +30,8 @@ EXTRAS = re.findall(r"whl\)\[(.*)\]", (ROOT / "Dockerfile").read_text())[0].spli
 
 def build_all(engine):
     """Builds the images BASE, BUILD_BASE, HAPROXY and IMAGE."""
-    fetching = threading.Thread(target=wheels)
-    fetching.start()
+    download_thread = threading.Thread(target=wheels)
+    download_thread.start()
     archive = base_archive()
     with archive.open("rb") as content:
         docker = [require_program("docker"), "import", "-", BASE]
@@ -42,13 +42,13 @@ def build_all(engine):
             f'FROM {BASE}\nCMD ["haproxy", "-f", "/usr/local/etc/haproxy/haproxy.cfg"]\n'
         )
         engine.docker("build", "--network=none", "--tag", HAPROXY, folder)
-    fetching.join()
+    download_thread.join()
     with tempfile.TemporaryDirectory() as folder:
         build(engine, Path(folder))
 
 
 def build(engine, folder):
-    """Builds the image from the project's Dockerfile without a network, as the comment at its beginning describes."""
+    """Builds the image from the project's Dockerfile without a network, as the Dockerfile's first comment describes."""
     for name in ("Dockerfile", ".dockerignore", "pyproject.toml", "setup.py", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, folder)
     for name in ("kvstore", "raft", "deploy"):
@@ -102,15 +102,15 @@ def base_archive(packages=PACKAGES):
 def wheels():
     """Returns a directory with the wheels of all of the image's dependencies, and downloads them on first use."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())
-    needed = [*project["build-system"]["requires"], *project["project"]["dependencies"]]
+    requirements = [*project["build-system"]["requires"], *project["project"]["dependencies"]]
     for extra in EXTRAS:
-        needed += project["project"]["optional-dependencies"][extra]
-    folder = CACHE / f"wheels-{_digest(*needed)}"
+        requirements += project["project"]["optional-dependencies"][extra]
+    folder = CACHE / f"wheels-{_digest(*requirements)}"
     if not folder.exists():
         CACHE.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=CACHE) as unfinished:
             pip = [sys.executable, "-m", "pip", "download", "--quiet", "--only-binary=:all:"]
-            _run([*pip, "--dest", f"{unfinished}/wheels", *needed], timeout_s=300.0)
+            _run([*pip, "--dest", f"{unfinished}/wheels", *requirements], timeout_s=300.0)
             (Path(unfinished) / "wheels").rename(folder)
     return folder
 

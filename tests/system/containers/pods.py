@@ -68,7 +68,7 @@ class Pod:
                 options.append(f"--volume={folder}:{mount['mountPath']}:ro")
                 continue
             claim = claims.get(mount["name"], f"{mount['name']}-{self.name}")
-            self._give_to_group(claim)
+            self._apply_fs_group(claim)
             options.append(f"--volume={claim}:{mount['mountPath']}:nocopy")
         security = container.get("securityContext", {})
         if security.get("readOnlyRootFilesystem"):
@@ -85,7 +85,7 @@ class Pod:
             "run", "--detach", f"--name={name}", *pod_options, *options, container["image"], *words
         )
 
-    def _give_to_group(self, claim):
+    def _apply_fs_group(self, claim):
         """Changes a volume's group and mode as Kubernetes does for fsGroup."""
         group = self._spec["securityContext"]["fsGroup"]
         script = f"chown root:{group} /volume && chmod 2775 /volume"
@@ -139,7 +139,7 @@ class StatefulSet:
             wait_for(lambda: pod.passes("readinessProbe"), f"{pod.name} to be ready", READY_S)  # noqa: B023
 
     def rolling_restart(self):
-        """Replaces the pods one after another, from the highest number down. Waits for each until it is ready."""
+        """Replaces the pods one after another, from the highest number down. Waits until each new pod is ready."""
         for number in reversed(range(len(self.pods))):
             self.replace(number)
             self.wait_ready()

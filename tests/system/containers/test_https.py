@@ -21,7 +21,7 @@ from tools.launcher.programs import require_program, require_root
 from tools.launcher.proxies import caddyfile_template
 from tools.launcher.waiting import wait_for
 
-LOAD = """
+LOAD_GENERATOR = """
 import collections, http.client, json, os, socket, ssl, threading, time
 
 context = ssl.create_default_context(cafile="root.pem")
@@ -128,9 +128,11 @@ def host(tmp_path):
         tutorial_host = Host(stack.enter_context(running_engine(enter)), enter, tmp_path)
         build_all(tutorial_host.engine)
         tutorial_host.engine.docker("build", "--network=none", "--tag=caddy:2", str(image))
-        unused = ["-http01=", "-https01=", "-tlsalpn01=", "-defaultIPv6="]
+        disabled_listeners = ["-http01=", "-https01=", "-tlsalpn01=", "-defaultIPv6="]
         stack.enter_context(
-            tutorial_host.running(resolver, "-dns01=127.0.0.1:8054", "-management=127.0.0.1:8055", *unused)
+            tutorial_host.running(
+                resolver, "-dns01=127.0.0.1:8054", "-management=127.0.0.1:8055", *disabled_listeners
+            )
         )
         stack.enter_context(tutorial_host.running(pebble, "-config=pebble.json", "-dnsserver=127.0.0.1:8054"))
         fetch = [
@@ -171,24 +173,24 @@ def test_a_labeled_container_is_served_over_https_and_replaced_without_a_failure
     def reloads():
         return host.shell("docker compose -f deploy/https/compose.yaml logs routes").count("reloaded")
 
-    before = reloads()
-    with host.running(sys.executable, "-c", LOAD, stdout=subprocess.PIPE) as load:
+    reloads_before = reloads()
+    with host.running(sys.executable, "-c", LOAD_GENERATOR, stdout=subprocess.PIPE) as load:
         wait_for((tmp_path / "started").exists, "the first POST")
         host.shell(replace)
         (tmp_path / "stop").touch()
         outcomes = json.loads(load.communicate(timeout=30)[0])
     print(f"POST requests: {outcomes}")
     assert outcomes.keys() == {"200 v1", "200 v2"}, outcomes
-    assert reloads() == before > 0
+    assert reloads() == reloads_before > 0
 
     # A configuration that Caddy rejects is reported, and the previous one stays in use.
     template = tmp_path / "deploy/https/Caddyfile.j2"
     template.write_text(template.read_text() + "https://bad.example {\ntls /missing.pem /missing.key\n}\n")
     routes_log = "docker compose -f deploy/https/compose.yaml logs routes"
     wait_for(lambda: "missing.pem" in host.shell(routes_log), "the error to be logged")
-    assert reloads() == before
+    assert reloads() == reloads_before
 
-    # Caddy resumes its configuration, and the DNS server keeps its instances, without the store.
+    # While the store is down, a restarted Caddy restores its configuration, and the DNS server keeps its instances.
     host.shell("docker compose -f deploy/https/compose.yaml kill store")
     host.shell("docker compose -f deploy/https/compose.yaml restart caddy")
     assert host.shell(add_site.splitlines()[-1]).startswith("v2 ")

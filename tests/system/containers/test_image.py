@@ -12,7 +12,7 @@ from tools.launcher.waiting import wait_for
 HOST_NETWORK = "--network=host"
 FAST_HEALTH_CHECK = ("--health-interval=1s", "--health-timeout=2s", "--health-retries=1")
 # As in deploy/kubernetes, only /data is writable, and the process cannot gain privileges.
-STRICT = ("--read-only", "--cap-drop=ALL", "--security-opt=no-new-privileges")
+HARDENING_OPTIONS = ("--read-only", "--cap-drop=ALL", "--security-opt=no-new-privileges")
 
 
 def health(engine, name):
@@ -22,7 +22,7 @@ def health(engine, name):
 def test_member_in_a_container_is_healthy_and_keeps_its_data(clean_engine):
     client, peer = free_ports(2)
     url = f"http://127.0.0.1:{client}"
-    options = [HOST_NETWORK, *STRICT, *FAST_HEALTH_CHECK, "--volume=data:/data"]
+    options = [HOST_NETWORK, *HARDENING_OPTIONS, *FAST_HEALTH_CHECK, "--volume=data:/data"]
     options += [f"--env=KVSTORE_LISTEN_CLIENT_URLS={url}", f"--env=KVSTORE_HEALTH_URL={url}/livez"]
     flags = [f"--listen-peer-urls=http://127.0.0.1:{peer}"]
     clean_engine.docker("run", "--detach", "--name=first", *options, "kvstore", *flags)
@@ -88,7 +88,7 @@ def test_without_a_wheel_the_image_is_built_compiled(clean_engine, tmp_path):
     client, peer = free_ports(2)
     flags = [f"--listen-client-urls=http://127.0.0.1:{client}", f"--listen-peer-urls=http://127.0.0.1:{peer}"]
     clean_engine.docker(
-        "run", "--detach", "--name=compiled", HOST_NETWORK, *STRICT, "kvstore-compiled", *flags
+        "run", "--detach", "--name=compiled", HOST_NETWORK, *HARDENING_OPTIONS, "kvstore-compiled", *flags
     )
     exec_kvctl = ["exec", "compiled", "kvctl", f"--endpoints=127.0.0.1:{client}"]
     assert clean_engine.docker(*exec_kvctl, "put", "greeting", "hello") == "OK"

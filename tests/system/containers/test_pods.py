@@ -67,10 +67,10 @@ def test_writes_continue_while_pods_are_replaced(clean_engine, members):
         "the member without its volume to be rejected",
         READY_S,
     )
-    listed = json.loads(kvctl("member", "list", "-w", "json", "--hex"))["members"]
-    (lost,) = (each for each in listed if each["name"] == "kvstore-2")
-    kvctl("member", "remove", lost["ID"])
-    kvctl("member", "add", "kvstore-2", f"--peer-urls={lost['peerURLs'][0]}")
+    member_list = json.loads(kvctl("member", "list", "-w", "json", "--hex"))["members"]
+    (lost_member,) = (each for each in member_list if each["name"] == "kvstore-2")
+    kvctl("member", "remove", lost_member["ID"])
+    kvctl("member", "add", "kvstore-2", f"--peer-urls={lost_member['peerURLs'][0]}")
     members.replace(2)
     members.wait_ready()
     # Run the pod of the backup CronJob.

@@ -1,4 +1,4 @@
-"""A real Prometheus follows a container that is announced by its labels."""
+"""A real Prometheus discovers a container that is announced by its labels, and drops it when it exits."""
 
 import asyncio
 
@@ -9,17 +9,17 @@ from tools.launcher.waiting import wait_for
 
 
 async def test_prometheus_follows_the_start_and_exit_of_a_container(env, clean_engine, tmp_path):
-    site, metrics = free_ports(2)
-    labels = {"route": "shop.example", "port": site, "shop-metrics.port": metrics, "zone": "z1"}
+    site_port, metrics_port = free_ports(2)
+    labels = {"route": "shop.example", "port": site_port, "shop-metrics.port": metrics_port, "zone": "z1"}
     options = [f"--label=kvstore.{name}={value}" for name, value in labels.items()]
     announcer = await env.kvctl(
         "announcer", "announce", "docker", f"--engine={clean_engine.url}", "--linger=0"
     )
     await announcer.wait_line("the Docker engine runs")
-    with running_prometheus(tmp_path, env.endpoint) as active:
+    with running_prometheus(tmp_path, env.endpoint) as active_targets:
 
         def services():
-            targets = active()
+            targets = active_targets()
             return None if targets is None else {(target["service"], target["zone"]) for target in targets}
 
         words = ["run", "--detach", "--name=shop", "--network=host", "--no-healthcheck", *options]

@@ -17,8 +17,8 @@ from tools.launcher.waiting import until
 ENDPOINT = "10.77.0.1:2379"
 PROXY = "127.0.0.1:9000"
 WAIT_S = 60.0
-WEB = ["--label=kvstore.service=web", "--label=kvstore.port=8000"]
-PUBLISHED = [*WEB, "--network=site", "--publish=8000", "--label=kvstore.check=/"]
+WEB_LABELS = ["--label=kvstore.service=web", "--label=kvstore.port=8000"]
+PUBLISHED_WEB_OPTIONS = [*WEB_LABELS, "--network=site", "--publish=8000", "--label=kvstore.check=/"]
 
 
 def server(name):
@@ -146,7 +146,7 @@ async def test_same_compose_file_on_two_hosts(site, tmp_path):
 
 async def test_bridge_address_gets_no_traffic_unless_all_proxies_are_local(site):
     await site.alpha.start_container("secret", "--network=site", command=server("secret"))
-    await site.beta.start_container("blog", "--network=site", *WEB, command=server("blog"))
+    await site.beta.start_container("blog", "--network=site", *WEB_LABELS, command=server("blog"))
     await site.proxy(site.alpha)
     announcer = await site.announcer(site.beta)
     records = await site.until_states({"beta:blog": "failed"})
@@ -162,8 +162,8 @@ async def test_bridge_address_gets_no_traffic_unless_all_proxies_are_local(site)
 
 async def test_announcer_in_a_container_needs_the_address_of_the_host(site):
     host = site.alpha
-    await host.start_container("web", *PUBLISHED, command=server("web"))
-    options = ["--network=site", f"--volume={host.engine.folder}/d.sock:/engine.sock", *WEB]
+    await host.start_container("web", *PUBLISHED_WEB_OPTIONS, command=server("web"))
+    options = ["--network=site", f"--volume={host.engine.folder}/d.sock:/engine.sock", *WEB_LABELS]
     command = [f"{sys.prefix}/bin/kvctl", f"--endpoints={ENDPOINT}", "announce", "docker"]
     command = [sys.executable, *command, "--engine=unix:///engine.sock"]
     await host.start_container("first", *options, command=command)
@@ -178,7 +178,7 @@ async def test_announcer_in_a_container_needs_the_address_of_the_host(site):
 async def test_published_port_of_a_remote_engine_is_announced_at_its_host(site):
     for host in (site.alpha, site.beta):
         await host.start_container(
-            "web", *WEB, "--network=site", "--publish=8080:8000", command=server(host.name)
+            "web", *WEB_LABELS, "--network=site", "--publish=8080:8000", command=server(host.name)
         )
     await site.start(site.alpha, "announce", "docker", f"--engine=tcp://{site.beta.address}:2375")
     await site.proxy(site.alpha)
@@ -186,7 +186,7 @@ async def test_published_port_of_a_remote_engine_is_announced_at_its_host(site):
 
 
 async def test_drain_follows_the_container_and_not_its_address(site):
-    host, options = site.beta, [*WEB, "--network=site", "--publish=8080:8000"]
+    host, options = site.beta, [*WEB_LABELS, "--network=site", "--publish=8080:8000"]
     await site.announcer(host)
     await host.start_container("v1", *options, command=server("v1"))
     await site.until_states({"beta:v1": "ready"})
@@ -200,17 +200,17 @@ async def test_drain_follows_the_container_and_not_its_address(site):
 
 
 async def test_restarting_the_announcer_fails_no_request(site):
-    await site.beta.start_container("web", *PUBLISHED, command=server("web"))
+    await site.beta.start_container("web", *PUBLISHED_WEB_OPTIONS, command=server("web"))
     announcer = await site.announcer(site.beta, "--linger=2m")
     await site.proxy(site.alpha)
     await until_responses(site.alpha, "web")
-    seen, is_done = set(), False
+    response_bodies, is_done = set(), False
 
     async def send():
         while not is_done:
-            seen.update(await responses(site.alpha, 50))
+            response_bodies.update(await responses(site.alpha, 50))
 
-    sending = asyncio.create_task(send())
+    sender_task = asyncio.create_task(send())
     for overlaps in (False, True):
         if not overlaps:
             assert await announcer.stop() == 0
@@ -219,16 +219,22 @@ async def test_restarting_the_announcer_fails_no_request(site):
         assert await announcer.stop() == 0
         announcer = successor
     is_done = True
-    await sending
-    assert seen == {"web"}
+    await sender_task
+    assert response_bodies == {"web"}
 
 
 async def test_check_does_not_wait_for_the_first_healthcheck(site):
     await site.announcer(site.beta)
-    slow = ["--health-cmd=true", "--health-interval=1h"]
-    await site.beta.start_container("checked", *PUBLISHED, *slow, command=server("checked"))
+    slow_health_check = ["--health-cmd=true", "--health-interval=1h"]
     await site.beta.start_container(
-        "idle", *PUBLISHED, *slow, "--label=kvstore.check=tcp", command=["sleep", "600"]
+        "checked", *PUBLISHED_WEB_OPTIONS, *slow_health_check, command=server("checked")
+    )
+    await site.beta.start_container(
+        "idle",
+        *PUBLISHED_WEB_OPTIONS,
+        *slow_health_check,
+        "--label=kvstore.check=tcp",
+        command=["sleep", "600"],
     )
     await site.until_states({"beta:checked": "ready", "beta:idle": "starting"})
 
@@ -248,12 +254,12 @@ async def test_only_containers_that_serve_get_traffic(site, tmp_path):
     await site.programs.start("build", build, host.engine.environment)
     await announcer.wait_line("is not announced: it is a step of an image build", timeout_s=WAIT_S)
 
-    idle = ["sleep", "600"]
+    idle_command = ["sleep", "600"]
     for name, options, command in (
         ("web", ["--network=site", "--stop-signal=SIGRTMIN+3"], []),
-        ("worker", ["--network=site"], idle),
+        ("worker", ["--network=site"], idle_command),
         ("opted-out", ["--network=site", "--label=kvstore.service="], []),
-        ("sidecar", ["--network=container:web"], idle),
+        ("sidecar", ["--network=container:web"], idle_command),
         ("isolated", ["--network=none"], []),
         ("on-host", ["--network=host"], []),
     ):

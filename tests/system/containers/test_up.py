@@ -1,4 +1,4 @@
-"""Follows docs/tutorials/https.md with the real image, and then grows that host as docs/how-to/up.md describes.
+"""Follows docs/tutorials/https.md with the real image, and then adds hosts as docs/how-to/up.md describes.
 
 The hosts are network namespaces without a route to any other host, and Pebble replaces Let's Encrypt. The first host
 runs `kvctl up` in the image, and the others run it from this checkout.
@@ -44,7 +44,7 @@ PUBLISH, MOVE, ADD_HOST, UPDATE, WITHOUT_MEMBER = commands("docs/how-to/up.md", 
 
 
 class Host:
-    """A network namespace, with a directory in place of DIRECTORY."""
+    """An emulated host: a network namespace, and a temporary directory that replaces DIRECTORY."""
 
     def __init__(self, stack, folder, number):
         self._stack, self.address = stack, f"10.0.0.{number}"
@@ -118,7 +118,7 @@ class Hosts:
         host.up.wait_output("all parts are ready", 60)
 
     def run(self, script, target=None):
-        """Runs commands of the pages on the first host. `target` is the host to which they copy files."""
+        """Runs commands from the documentation on the first host. `target` is the host to which they copy files."""
         first, pebble = self.first, self.pebble
         if target is not None:
             script = script.replace(f":{DIRECTORY}/", f":{target.directory}/")
@@ -157,7 +157,7 @@ class Hosts:
         return self.first.engine.run_docker("logs", "--tail=40", "kvstore").stderr
 
     def get(self, name, host):
-        """Returns the body of a site as one host serves it, or "" after a failure."""
+        """Requests the site `name` from `host`. Returns the response body, or "" after a failure."""
         flags = (
             f"-sf --max-time 5 --noproxy '*' --cacert {self.pebble.root} --connect-to :443:{host.address}:443"
         )
@@ -188,8 +188,8 @@ def hosts(tmp_path_factory):
 
 
 def test_the_readme_shows_the_commands_of_the_tutorial():
-    (shown,) = commands("README.md", "docker")
-    assert START in shown and ADD_SITE.splitlines()[0] in shown
+    (readme_commands,) = commands("README.md", "docker")
+    assert START in readme_commands and ADD_SITE.splitlines()[0] in readme_commands
 
 
 def test_an_idle_host_stays_below_the_memory_limit(hosts):
@@ -201,7 +201,7 @@ def test_an_idle_host_stays_below_the_memory_limit(hosts):
         pids = hosts.first.engine.docker("top", "kvstore", "-o", "pid").split()[1:]
         with contextlib.suppress(OSError):  # a health check or an ACME order has just exited
             rollups = [Path(f"/proc/{pid}/smaps_rollup").read_text() for pid in pids]
-            if len(rollups) == 5:  # the supervisor, the three parts, and the member's storage process
+            if len(rollups) == 5:  # `kvctl up`, its three children, and the member's storage process
                 return [int(each.split("\nPss:")[1].split()[0]) * 1024 for each in rollups]
         return None
 
@@ -256,11 +256,11 @@ def test_the_container_is_replaced_without_a_failed_request(hosts):
 
 
 def test_the_host_grows_to_three_with_its_sites_and_certificates(hosts):
-    first, issued = hosts.first, hosts.pebble.issued_count
+    first, issued_before = hosts.first, hosts.pebble.issued_count
     assert "kvctl host move local" in hosts.run("kvctl host add 10.0.0.2").stderr
     assert "not an address of this host" in hosts.run("kvctl host move local 10.0.0.9").stderr
-    refused = hosts.run(MOVE)
-    assert refused.returncode == 1 and "would stop getting traffic: shop-2." in refused.stderr
+    rejected_move = hosts.run(MOVE)
+    assert rejected_move.returncode == 1 and "would stop getting traffic: shop-2." in rejected_move.stderr
     assert hosts.get("shop.example", first)
 
     hosts.check_output(PUBLISH)
@@ -277,9 +277,9 @@ def test_the_host_grows_to_three_with_its_sites_and_certificates(hosts):
     second, third, fourth = (hosts.add(number) for number in (2, 3, 4))
     second.start_engine()
     for count, host in enumerate((second, third), 2):
-        printed = hosts.check_output("exec 2>&1\n" + ADD_HOST.replace("10.0.0.2", host.address), host)
-        assert "other hosts cannot reach admin/127.0.0.1:9" in printed
-        assert ADD_HOST.splitlines()[2].replace("$host", host.address) in printed
+        output = hosts.check_output("exec 2>&1\n" + ADD_HOST.replace("10.0.0.2", host.address), host)
+        assert "other hosts cannot reach admin/127.0.0.1:9" in output
+        assert ADD_HOST.splitlines()[2].replace("$host", host.address) in output
         hosts.start_up(host)
         wait_for(lambda count=count: voters() == count, f"{count} voters", 60)
         assert not (host.directory / "certs/ca.key").exists()
@@ -289,12 +289,12 @@ def test_the_host_grows_to_three_with_its_sites_and_certificates(hosts):
     hosts.check_output(WITHOUT_MEMBER, fourth)
     hosts.start_up(fourth)
     hosts.wait_served("shop.example", first, second, third, fourth)
-    assert (voters(), hosts.pebble.issued_count) == (3, issued)
+    assert (voters(), hosts.pebble.issued_count) == (3, issued_before)
 
     # A container on another host is served by every host, and does not depend on the first host.
     second.engine.docker("run", "-d", "-p", "10.0.0.2::80", "-l", "kvstore.route=blog.example", "nginx")
     hosts.wait_served("blog.example", first, second, third, fourth)
-    assert hosts.pebble.issued_count == issued + 1
+    assert hosts.pebble.issued_count == issued_before + 1
     hosts.check_output("docker stop kvstore")
     assert hosts.inspect(".State.ExitCode") == "0"
     assert all(hosts.get("blog.example", host) for host in (second, third, fourth))

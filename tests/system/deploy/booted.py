@@ -70,8 +70,8 @@ class Booted:
         )
 
     def _find_init_pid(self):
-        """Returns the test host's PID of the machine's systemd, or None. systemd-nspawn briefly has another child
-        first."""
+        """Returns the PID of the machine's systemd as the test host sees it, or None. The child's name is checked,
+        because systemd-nspawn first starts another, short-lived child."""
         if self._container.poll() is not None:
             raise AssertionError(f"systemd-nspawn exited: {self._container.communicate()[1]}")
         pid = self._container.pid

@@ -1,8 +1,8 @@
-"""The user data in deploy/cloud-init, applied to three members, many web servers and a proxy. MACHINES=100 starts more
-web servers.
+"""Applies the user data in deploy/cloud-init to three members, a proxy and 12 web servers. The environment variable
+MACHINES changes the number of web servers.
 
 The machines are systemd containers with a common base system, in which the package is already installed. Each applies
-the rest of its user data. Python's web server takes the place of nginx."""
+its user data without the installation commands. Python's web server takes the place of nginx."""
 
 import json
 import os
@@ -22,9 +22,9 @@ from tools.launcher.waiting import wait_for
 
 pytestmark = [pytest.mark.deep, pytest.mark.timeout(1800)]
 MEMBERS = ("kv1", "kv2", "kv3")
-WEBS = [f"web{n}" for n in range(int(os.environ.get("MACHINES", "12")))]
+WEB_SERVERS = [f"web{n}" for n in range(int(os.environ.get("MACHINES", "12")))]
 NGINX = "[Service]\nExecStart=sh -c 'hostname >/srv/index.html; exec python3 -m http.server 80 -d /srv'\n"
-INSTALLING = ("curl ", "apt-get ")
+INSTALL_COMMANDS = ("curl ", "apt-get ")
 
 
 def user_data(name):
@@ -39,14 +39,14 @@ def apply(machine, data):
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(file["content"])
     for command in data["runcmd"]:
-        if not command.startswith(INSTALLING):
+        if not command.startswith(INSTALL_COMMANDS):
             machine.check_output(command, 300.0)
 
 
 @pytest.fixture(scope="module")
 def machines(tmp_path_factory):
     require_root("boot a system with systemd-nspawn")
-    names = [*MEMBERS, "proxy", *WEBS]
+    names = [*MEMBERS, "proxy", *WEB_SERVERS]
     hosts = {name: f"10.77.{n // 250 + 1}.{n % 250 + 1}" for n, name in enumerate(names)}
     with system() as root:
         shutil.copy(package(tmp_path_factory.mktemp("package")), root / "root/kvstore.deb")
@@ -69,27 +69,29 @@ def test_members_web_servers_and_a_proxy_find_each_other(machines):
         list(threads.map(lambda machine: apply(machine, user_data("members")), members))
     proxy = machines.start("proxy")
     apply(proxy, user_data("proxy"))
-    webs = [machines.start(name) for name in WEBS]
-    for machine in webs:
+    web_machines = [machines.start(name) for name in WEB_SERVERS]
+    for machine in web_machines:
         apply(machine, user_data("web"))
 
     def ready():
         listing = proxy.check_output("set -a; . /etc/kvstore/kvctl.env; kvctl services -w json")
         return {instance["address"] for instance in json.loads(listing) if instance["state"] == "ready"}
 
-    wait_for(lambda: len(ready()) == len(WEBS), "all web servers to be announced", 300.0)
+    wait_for(lambda: len(ready()) == len(WEB_SERVERS), "all web servers to be announced", 300.0)
     print(
-        f"{len(WEBS)} web servers routed {time.monotonic() - started:.0f} s after the first member was started"
+        f"{len(WEB_SERVERS)} web servers routed {time.monotonic() - started:.0f} s after the first member was started"
     )
 
     def responders():
-        return {responder(proxy.address) for _ in range(2 * len(WEBS))}
+        return {responder(proxy.address) for _ in range(2 * len(WEB_SERVERS))}
 
-    assert responders() == set(WEBS)
+    assert responders() == set(WEB_SERVERS)
     # A member and a quarter of the web servers lose their power.
-    lost = len(WEBS) // 4
-    for machine in (members[0], *webs[:lost]):
+    lost_count = len(WEB_SERVERS) // 4
+    for machine in (members[0], *web_machines[:lost_count]):
         machine.cut_power()
     wait_for(
-        lambda: responders() == set(WEBS[lost:]), "requests to reach only the surviving web servers", 60.0
+        lambda: responders() == set(WEB_SERVERS[lost_count:]),
+        "requests to reach only the surviving web servers",
+        60.0,
     )

@@ -1,5 +1,5 @@
 """Renders the chart with Helm's engine, and validates it and the manifests against Kubernetes' published schemas.
-tests/system/containers/test_pods.py runs them."""
+tests/system/containers/test_pods.py runs the manifests."""
 
 import os
 import re
@@ -16,7 +16,7 @@ if not os.environ.get("CI"):
     require_module("kubernetes_validate")
 
 OLDEST, NEWEST = "1.25", "1.37"  # Kubernetes versions
-EVERYTHING = {
+CUSTOM_VALUES = {
     "replicas": 5,
     "storage": {"className": "fast"},
     "tls": {"secretName": "kvstore-tls"},
@@ -33,7 +33,7 @@ def test_kubernetes_accepts_every_object():
     import kubernetes_validate
 
     texts = [path.read_text() for path in (DEPLOY / "kubernetes").glob("*.yaml")]
-    texts += [text for name, text in rendered(EVERYTHING, name="other").items() if name.endswith(".yaml")]
+    texts += [text for name, text in rendered(CUSTOM_VALUES, name="other").items() if name.endswith(".yaml")]
     documents = [document for text in texts for document in objects(text)]
     for document in documents:
         for version in (OLDEST, NEWEST):
@@ -43,8 +43,10 @@ def test_kubernetes_accepts_every_object():
 
 
 def test_manifests_are_generated_from_the_chart():
-    same = (DEPLOY / "kubernetes" / "kvstore.yaml").read_text() == manifests()
-    assert same, "regenerate with: python -m tests.system.deploy.chart > deploy/kubernetes/kvstore.yaml"
+    is_up_to_date = (DEPLOY / "kubernetes" / "kvstore.yaml").read_text() == manifests()
+    assert is_up_to_date, (
+        "regenerate with: python -m tests.system.deploy.chart > deploy/kubernetes/kvstore.yaml"
+    )
 
 
 def test_helm_lint_passes():
@@ -64,7 +66,7 @@ def test_chart_refuses_unknown_values(values):
         rendered(values)
 
 
-@pytest.mark.parametrize("values", [{}, EVERYTHING])
+@pytest.mark.parametrize("values", [{}, CUSTOM_VALUES])
 def test_member_accepts_the_variables_of_its_pod(values):
     (members,) = (
         entry for entry in objects(rendered(values)["members.yaml"]) if entry["kind"] == "StatefulSet"

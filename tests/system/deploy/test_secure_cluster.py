@@ -48,7 +48,7 @@ until grep -q 'ready to serve client requests' log; do kill -0 $! || {{ cat log 
 
 
 class Workstation:
-    """A shell that keeps its functions and variables from one block to the next, and three empty hosts."""
+    """Creates three empty hosts, and runs the guide's code blocks in a shell that keeps its functions and variables."""
 
     def __init__(self, folder):
         self.folder, self.hosts = folder, [address(number) for number in (2, 3, 4)]
@@ -91,7 +91,7 @@ class Workstation:
     def restart(self, host):
         pid = int((self.folder / host / "lib/kvstore/pid").read_text())
         os.kill(pid, signal.SIGTERM)
-        os.waitpid(pid, 0)  # this process is the init process of the namespace
+        os.waitpid(pid, 0)  # as PID 1 of the namespace, this process must reap the member
         self.paste(f"ssh root@{host} systemctl enable --now kvstore")
 
 
@@ -125,56 +125,58 @@ def follow_guide(folder):
     replacements = [block for block in replacements if "revoke" not in block.text]
     assert len((init.text + start.text + enable.text).splitlines()) <= 5
     assert len(replacements) == 4
-    station = Workstation(folder)
+    workstation = Workstation(folder)
     for block in (init, copy, start, enable, application):
-        station.paste(block.text)
-    assert "Authentication Status: true" in station.paste("kvctl auth status")
-    assert "User: web" in station.paste(etcdctl.text)
-    assert "permission denied" in station.paste("! kvctl --certs-dir certs/clients/web put a b 2>&1")
+        workstation.paste(block.text)
+    assert "Authentication Status: true" in workstation.paste("kvctl auth status")
+    assert "User: web" in workstation.paste(etcdctl.text)
+    assert "permission denied" in workstation.paste("! kvctl --certs-dir certs/clients/web put a b 2>&1")
     member = "certs/members/10.0.0.1/member"
     as_member = f"KVCTL_CERTS_DIR= kvctl --cacert certs/ca.crt --cert {member}.crt --key {member}.key"
-    assert "user name is empty" in station.paste(f"! {as_member} get a 2>&1")
-    for host in station.hosts:
+    assert "user name is empty" in workstation.paste(f"! {as_member} get a 2>&1")
+    for host in workstation.hosts:
         status = (folder / host / "etc/kvstore/certs/member.key").stat()
         assert (status.st_uid, status.st_mode & 0o777) == (KVSTORE_ID, 0o600)
         assert not list((folder / host).rglob("ca.key"))
 
-    station.paste(
+    workstation.paste(
         "cp -a certs/clients/root old-root\n"
         "kvctl --certs-dir certs/clients/web announce web --address 10.77.0.1:80 --check none >announce.log 2>&1 &\n"
         "kvctl services wait web"
     )
-    endpoints = [f"https://{host}:2379" for host in station.hosts]
+    endpoints = [f"https://{host}:2379" for host in workstation.hosts]
 
     def connect():
         return Client(endpoints, certs_dir=folder / "certs/clients/root")
 
     with contextlib.ExitStack() as stack:
         client = stack.enter_context(connect())
-        instances = "kvctl get /kvstore/services/ --prefix -w fields | grep -E 'Key|CreateRev|ModRev|Lease'"
-        announced = station.paste(instances)
+        list_instances = (
+            "kvctl get /kvstore/services/ --prefix -w fields | grep -E 'Key|CreateRev|ModRev|Lease'"
+        )
+        instances_before = workstation.paste(list_instances)
         writers = [Writer(lambda: contextlib.nullcontext(client), stack), Writer(connect, stack)]
         for block in replacements:
-            before = (folder / station.hosts[0] / "etc/kvstore/certs").glob("*.crt")
+            before = (folder / workstation.hosts[0] / "etc/kvstore/certs").glob("*.crt")
             contents = {path: path.read_bytes() for path in before}
-            station.paste(block.text)
+            workstation.paste(block.text)
             assert any(path.read_bytes() != content for path, content in contents.items())
             for writer in writers:
                 writer.wait_for_progress()
         assert [writer.failures for writer in writers] == [[], []]
-        assert station.paste(instances) == announced
+        assert workstation.paste(list_instances) == instances_before
         print("writes during the renewal and the rotation:", [writer.written for writer in writers])
-        station.paste("cp certs/ca.crt old-root/")
-        assert "unknown ca" in station.paste("! kvctl --certs-dir old-root get a 2>&1")
+        workstation.paste("cp certs/ca.crt old-root/")
+        assert "unknown ca" in workstation.paste("! kvctl --certs-dir old-root get a 2>&1")
 
         # The restarts close every connection from before the rotation, so each process must use the new files.
-        for host in station.hosts:
-            station.restart(host)
+        for host in workstation.hosts:
+            workstation.restart(host)
             for writer in writers:
                 writer.wait_for_progress()
-        assert station.paste(instances) == announced, (folder / "announce.log").read_text()
+        assert workstation.paste(list_instances) == instances_before, (folder / "announce.log").read_text()
         print("failed writes during the restarts:", [writer.failures for writer in writers])
-    assert "User: web" in station.paste(etcdctl.text)
+    assert "User: web" in workstation.paste(etcdctl.text)
 
 
 @pytest.mark.deep

@@ -15,7 +15,7 @@ from tools.launcher.waiting import wait_for
 pytestmark = [pytest.mark.deep, pytest.mark.timeout(900)]
 PAGE = (ROOT / "docs/how-to/systemd.md").read_text()
 INSTALL, ANNOUNCE, ROUTE = re.findall(r"```sh root\n(.*?)```", PAGE, re.DOTALL)
-WEB = "[Service]\nExecStart=python3 -m http.server 80\n"
+WEB_SERVER_UNIT = "[Service]\nExecStart=python3 -m http.server 80\n"
 
 
 @pytest.fixture(scope="module")
@@ -77,12 +77,12 @@ def test_the_timer_saves_snapshots(machine):
     assert property_of(machine, "kvstore-backup.timer", "ActiveState") == "active"
     machine.check_output("echo KEEP=1 > /etc/kvstore/kvctl.env; systemctl start kvstore-backup; sleep 1")
     machine.check_output("systemctl start kvstore-backup")
-    (saved,) = machine.check_output("ls /var/lib/kvstore-backups").split()
-    assert machine.check_output(f"kvctl snapshot status /var/lib/kvstore-backups/{saved}")
+    (snapshot_name,) = machine.check_output("ls /var/lib/kvstore-backups").split()
+    assert machine.check_output(f"kvctl snapshot status /var/lib/kvstore-backups/{snapshot_name}")
 
 
 def test_service_is_deregistered_before_it_stops(machine):
-    (machine.root / "etc/systemd/system/nginx.service").write_text(WEB)
+    (machine.root / "etc/systemd/system/nginx.service").write_text(WEB_SERVER_UNIT)
     machine.check_output(f"systemctl daemon-reload; {ANNOUNCE}")
 
     def announced():

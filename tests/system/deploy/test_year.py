@@ -19,7 +19,7 @@ from tools.launcher.programs import require_root
 from tools.launcher.waiting import wait_for
 
 pytestmark = [pytest.mark.deep, pytest.mark.timeout(1500)]
-SITE = "10.0.0.7"
+SITE_ADDRESS = "10.0.0.7"
 WEB_SERVER = "[Service]\nExecStart=python3 -m http.server 80\n[Install]\nWantedBy=multi-user.target\n"
 PREPARATION = """
 dpkg --install /root/kvstore.deb
@@ -45,7 +45,7 @@ class Operator:
 
     def __init__(self, machines):
         self._machines = machines
-        self._boots = 0
+        self._boot_count = 0
         self.hosts = {}
         self.keys = {}  # the keys and values that the store must contain
         self.has_site = False
@@ -54,12 +54,12 @@ class Operator:
         self._started_at = time.monotonic()
 
     def _start(self, address):
-        self._boots += 1
-        self._machines.addresses[f"host{self._boots}"] = address
-        return self._machines.start(f"host{self._boots}")
+        self._boot_count += 1
+        self._machines.addresses[f"host{self._boot_count}"] = address
+        return self._machines.start(f"host{self._boot_count}")
 
     def boot(self, *addresses):
-        """Starts hosts on which the package is installed, and nothing else has been done."""
+        """Starts hosts on which the package is installed but not configured."""
         for address in addresses:
             self.hosts[address] = self._start(address)
 
@@ -77,11 +77,11 @@ class Operator:
         return self.paste(f"! {command} 2>&1")
 
     def follow(self, page, *texts):
-        """Pastes the blocks that contain the texts, and then any new endpoints that their commands print."""
+        """Pastes the blocks that contain the texts, and then any `export KVCTL_ENDPOINTS` line that they print."""
         for text in texts:
-            printed = self.paste(block(page, text))
+            output = self.paste(block(page, text))
             if exports := [
-                line for line in printed.splitlines() if line.startswith("  export KVCTL_ENDPOINTS")
+                line for line in output.splitlines() if line.startswith("  export KVCTL_ENDPOINTS")
             ]:
                 self.paste(exports[-1])
 
@@ -111,7 +111,7 @@ class Operator:
         if self.has_site:
             self.paste("kvctl services wait nginx --timeout 30s")
             assert "Directory listing" in self.paste(
-                f"curl -sSf --retry 5 --retry-all-errors http://{SITE}:8080/"
+                f"curl -sSf --retry 5 --retry-all-errors http://{SITE_ADDRESS}:8080/"
             )
         print(f"{time.monotonic() - self._started_at:4.0f} s  {step}", flush=True)
 
@@ -130,31 +130,31 @@ def operator(tmp_path):
 
 def test_a_year_of_operations(operator):
     members = ["10.0.0.1", "10.0.0.2", "10.0.0.3"]
-    operator.boot(*members, SITE)
+    operator.boot(*members, SITE_ADDRESS)
     operator.follow(
         "secure-cluster", "certs init", "cat >copy-certs", "xargs", "auth enable", "create-client web"
     )
     operator.check("set up", members)
 
     operator.follow("systemd", "create-client")
-    operator.hosts[SITE].check_output("systemctl enable --now nginx")
+    operator.hosts[SITE_ADDRESS].check_output("systemctl enable --now nginx")
     for text in ("kvstore-announce@nginx", "kvstore-route@web"):
-        operator.hosts[SITE].check_output(block("systemd", text))
+        operator.hosts[SITE_ADDRESS].check_output(block("systemd", text))
     operator.has_site = True
     operator.check("site", members)
 
     operator.follow("systemd", "ssh root@10.0.0.7")
-    operator.hosts[SITE].check_output(
+    operator.hosts[SITE_ADDRESS].check_output(
         "systemd-sysusers --inline 'u prometheus'"
     )  # as Prometheus's package does
     operator.follow("monitoring", "create-client prometheus")
     client = "/etc/kvstore/clients/prometheus"
     files = f"--cacert {client}/ca.crt --cert {client}/client.crt --key {client}/client.key"
     scrape = f"runuser -u prometheus -- curl -sSf {files}"
-    assert "etcd_server_has_leader 1" in operator.hosts[SITE].check_output(
+    assert "etcd_server_has_leader 1" in operator.hosts[SITE_ADDRESS].check_output(
         f"{scrape} https://10.0.0.1:2379/metrics"
     )
-    assert f"{SITE}:80" in operator.hosts[SITE].check_output(
+    assert f"{SITE_ADDRESS}:80" in operator.hosts[SITE_ADDRESS].check_output(
         f"{scrape} https://10.0.0.1:2379/prometheus/targets"
     )
     operator.check("backups and monitoring", members)
@@ -168,8 +168,8 @@ def test_a_year_of_operations(operator):
     operator.follow("members", "host replace")
     operator.check("replace", members := ["10.0.0.1", "10.0.0.2", "10.0.0.4", "10.0.0.5"])
 
-    moved = operator.hosts["10.0.0.9"] = operator.hosts.pop("10.0.0.2")
-    moved.change_address("10.0.0.9")
+    moved_host = operator.hosts["10.0.0.9"] = operator.hosts.pop("10.0.0.2")
+    moved_host.change_address("10.0.0.9")
     operator.follow("members", "host move")
     operator.check("move", members := ["10.0.0.1", "10.0.0.4", "10.0.0.5", "10.0.0.9"])
 
@@ -184,10 +184,11 @@ def test_a_year_of_operations(operator):
     operator.paste("cp -a certs/clients/root old-root")
     operator.follow("secure-cluster", "rotate-ca start", "rotate-ca reissue")
     finish, confirm = block("secure-cluster", "rotate-ca finish").splitlines()
-    forgotten = operator.hosts["10.0.0.4"]
-    forgotten.check_output("cp -a /etc/kvstore/certs /root/certs")
+    # One host gets its old certificates back, as if the operator had skipped it. The confirmation must name that host.
+    outdated_host = operator.hosts["10.0.0.4"]
+    outdated_host.check_output("cp -a /etc/kvstore/certs /root/certs")
     operator.paste(finish)
-    forgotten.check_output("cp -a /root/certs /etc/kvstore")
+    outdated_host.check_output("cp -a /root/certs /etc/kvstore")
     assert "10.0.0.4" in operator.fails(confirm)
     operator.paste(f"./copy-certs\n{confirm}\ncp certs/ca.crt old-root/")
     for address in members:
@@ -200,13 +201,13 @@ def test_a_year_of_operations(operator):
     operator.follow("recovery", "FORCE_NEW_CLUSTER", "host add")
     operator.check("lose the quorum", members)
 
-    operator.hosts[SITE].check_output("systemctl start kvstore-backup")  # as the timer does
+    operator.hosts[SITE_ADDRESS].check_output("systemctl start kvstore-backup")  # as the timer does
     operator.destroy(*members)
     operator.boot(*members)
     operator.follow("disaster-recovery", "HOSTS=", "restore()", "scp", "xargs", "auth status")
     operator.check("lose everything", members)
     # The units have run since the first day, and still work after a restart with the current endpoints.
-    operator.hosts[SITE].check_output(
+    operator.hosts[SITE_ADDRESS].check_output(
         "systemctl restart kvstore-announce@nginx kvstore-route@web kvstore-backup"
     )
     operator.check("restart the units", members)

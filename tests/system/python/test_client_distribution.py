@@ -34,7 +34,7 @@ def test_tutorial_runs(environment, server):
     run_tutorial(environment, server)
 
 
-def test_missing_parts_name_what_to_install(environment, tmp_path):
+def test_errors_name_the_missing_optional_packages(environment, tmp_path):
     (tmp_path / "config").write_text("contexts: {prod: {endpoints: '127.0.0.1:1'}}\n")
     program = """
 from kvstore.client import Client, srv_endpoints
@@ -63,11 +63,11 @@ def test_installation_from_a_git_url_works_with_the_oldest_protobuf(repository, 
 )
 def test_client_works_alongside_another_etcd_client(client_wheel, tmp_path, library, implementation):
     environment = Environment(tmp_path, client_wheel, library)
-    ours = "import sys; from kvstore.client.sync import Client"
-    use = "client = Client(sys.argv[1]); client.put('key', 'value'); print(client.value('key'))"
+    import_client = "import sys; from kvstore.client.sync import Client"
+    use_client = "client = Client(sys.argv[1]); client.put('key', 'value'); print(client.value('key'))"
     with running_cluster() as cluster:
-        for imports in (f"import {library}; {ours}", f"{ours}; import {library}"):
-            program = ["-c", f"{imports}; {use}", cluster.endpoints[0]]
+        for imports in (f"import {library}; {import_client}", f"{import_client}; import {library}"):
+            program = ["-c", f"{imports}; {use_client}", cluster.endpoints[0]]
             output = environment.python(*program, PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION=implementation)
             assert output == "b'value'\n"
 

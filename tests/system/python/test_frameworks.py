@@ -1,4 +1,4 @@
-"""The FastAPI, Django and Celery guides, with their files and commands, under real uvicorn, gunicorn and Celery."""
+"""Runs the files and commands of the FastAPI, Django and Celery guides under real uvicorn, gunicorn and Celery."""
 
 import contextlib
 import json
@@ -60,7 +60,7 @@ import celery
 app = celery.Celery(config_source="celeryconfig")
 app.connection().default_channel.queue_declare("celery")
 app.AsyncResult("none").state
-"""  # The worker and the test would otherwise race to create them.
+"""  # The worker and the test would otherwise race to create the tables.
 GREET_FROM_CELERY = """
 import json, tasks
 results = [tasks.greet.delay() for _ in range(8)]
@@ -103,9 +103,13 @@ class Deployment:
         directory = self._directory / str(port)
         directory.mkdir()
         text = (GUIDES / f"python-{guide}.md").read_text()
-        adapted = {"127.0.0.1:2379": self._endpoints, "0.0.0.0": "127.0.0.1", "sleep(60)": "sleep(0.01)"}
+        default_replacements = {
+            "127.0.0.1:2379": self._endpoints,
+            "0.0.0.0": "127.0.0.1",
+            "sleep(60)": "sleep(0.01)",
+        }
         text = re.sub(r"\b8000\b", str(port), text)
-        for old, new in (adapted | replacements).items():
+        for old, new in (default_replacements | replacements).items():
             text = text.replace(old, new)
         if guide == "django":
             self.run(directory, "django-admin", "startproject", "mysite", ".")
@@ -150,7 +154,7 @@ class Deployment:
 
         wait_for_runs(5)
         cluster.leader().kill()
-        wait_for_runs(30)  # longer than the TTL
+        wait_for_runs(30)  # 30 runs take longer than the TTL of the job's lock
         worker = self.runs()[-1]
         os.kill(worker, signal.SIGKILL)
         wait_for_runs(10, excluded_pid=worker)

@@ -25,7 +25,7 @@ BEGIN, END = "<!-- written by python -m tests.system.surroundings --record -->",
 GIVE_UP_S = 20.0
 
 
-class Announced:
+class InstanceMonitor:
     """Watches the instances of the service `app`, and measures how long each was deregistered."""
 
     def __init__(self, client):
@@ -61,15 +61,15 @@ def probe(client, number):
                 written = bool(client.put(key, value))
 
 
-def settle(subjects, announced, number):
-    """Waits up to GIVE_UP_S for the subjects to show this probe. Returns the seconds that each took, by name, and
-    leaves out those that never did."""
+def wait_for_recovery(subjects, monitor, number):
+    """Waits up to GIVE_UP_S for the subjects (the monitored programs) to see the probe `number`. Returns the seconds
+    that each took, by name, and leaves out those that never saw it."""
     started_at, recovery_s = time.monotonic(), dict[str, float]()
 
     def wait_for_subject(subject):
         while time.monotonic() < started_at + GIVE_UP_S:
             if subject.shows(number) and (
-                not subject.announces or announced.is_registered.get(subject.announces)
+                not subject.announces or monitor.is_registered.get(subject.announces)
             ):
                 recovery_s[subject.name] = time.monotonic() - started_at
                 return
@@ -108,25 +108,25 @@ def main():
         World(Path(folder)).running() as world,
         world.client() as client,
     ):
-        announced = Announced(client)
+        monitor = InstanceMonitor(client)
         subjects = start(world)
         probe(client, 1)
-        before = settle(subjects, announced, 1)
-        if missing := [subject.name for subject in subjects if subject.name not in before]:
+        startup_s = wait_for_recovery(subjects, monitor, 1)
+        if missing := [subject.name for subject in subjects if subject.name not in startup_s]:
             logs = "\n".join(f"{program.name}: {program.log_tail(900)}" for program in world.programs)
             sys.exit(f"{logs}\n\nfailed to start: {', '.join(missing)}")
         for number, (name, change) in enumerate(changes.items(), 2):
             for subject in subjects:
-                announced.take_downtime_s(subject.announces)
+                monitor.take_downtime_s(subject.announces)
                 subject.begin()
             change(world)
             probe(client, number)
-            recovery_s = settle(subjects, announced, number)
+            recovery_s = wait_for_recovery(subjects, monitor, number)
             rows[name] = row = dict[str, float]()
             for subject in subjects:
                 seconds = recovery_s.get(subject.name, inf)
                 if subject.announces:
-                    seconds = max(seconds, announced.take_downtime_s(subject.announces))
+                    seconds = max(seconds, monitor.take_downtime_s(subject.announces))
                 if change.__doc__ and subject.name in change.__doc__:
                     continue  # the change's docstring names the subject that it breaks on purpose
                 row[subject.group] = max(row.get(subject.group, 0.0), seconds)

@@ -29,7 +29,7 @@ def settings():
     return {"endpoints": os.environ["KVCTL_ENDPOINTS"], "user": user, "password": password, "tls": tls}
 
 
-class Seen(dict[str, Any]):
+class Observations(dict[str, Any]):
     """The program's observations. save() replaces the file atomically, so that a reader never sees a partial file."""
 
     def __init__(self, path):
@@ -81,4 +81,4 @@ def main(seen):
 
 
 if __name__ == "__main__":
-    main(Seen(Path(sys.argv[1])))
+    main(Observations(Path(sys.argv[1])))

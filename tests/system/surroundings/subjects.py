@@ -1,7 +1,7 @@
-"""The subjects: every kind of program that stays connected to the store, each with an external check that it works.
+"""Starts the subjects, which are the programs under test: one of every kind that stays connected to the store.
 
 A probe is a number N. The checker writes it to the key `probe`, and announces an instance `probe-N` of the service
-`web` on port 1000 + N. A subject works if it shows the latest probe.
+`web` on port 1000 + N. A subject counts as working if an external check finds the latest probe in its output.
 """
 
 import contextlib
@@ -49,7 +49,7 @@ CADDY = {
         }
     },
 }
-IN_PYTHON = """
+PYTHON_ANNOUNCER = """
 import os, signal
 from kvstore.client import Tls
 from kvstore.client.sync import Client
@@ -60,7 +60,7 @@ with Client(**settings()) as client, announce("app", id="python", port=9003, end
 """
 
 
-DOCKER = """
+FAKE_DOCKER_ENGINE = """
 from aiohttp import web
 from tests.support.fixtures.docker import document
 from tests.support.fixtures.docker_engine import SilentEngine
@@ -103,8 +103,8 @@ def start(world):
     world.kvctl("announce", *announce, "--id=announcer", "--address=:9000")
     world.kvctl("command", *announce, "--id=command", "--address=:9001", "--", *server)
     world.kvctl("folder", "announce", "folder", str(folder / "services"), "--ttl=2s")
-    world.run("python", sys.executable, "-c", IN_PYTHON)
-    world.run("engine", sys.executable, "-c", DOCKER)
+    world.run("python", sys.executable, "-c", PYTHON_ANNOUNCER)
+    world.run("engine", sys.executable, "-c", FAKE_DOCKER_ENGINE)
     world.kvctl("docker", "announce", "docker", "--engine=tcp://127.0.0.1:2375", "--ttl=2s")
     route = ("--service=web",)
     world.kvctl("builtin", "route", "builtin", *route, "--listen=:8000", "--status-listen=0.0.0.0:8001")
@@ -139,30 +139,36 @@ def start(world):
     plain = ENDPOINTS.replace("https://", "").replace("2379", "2378")
     world.run("gateway", *KVSTORE, "gateway", "start", f"--endpoints={plain}", "--listen-addr=0.0.0.0:2391")
 
-    saving = Saving(world)
+    snapshot_download = SnapshotDownload(world)
     subjects = [
         Subject("announcers", name, lambda number: True, name)
         for name in ("announcer", "command", "folder", "python", "docker")
     ]
     subjects += [
         Subject("routers", "route builtin", lambda number: f'"probe-{number}"' in _http(app, 8001)),
-        Subject("routers", "route template", lambda number: f"probe-{number}\n" in _file(world, "written")),
-        Subject("routers", "route dns", lambda number: _dns(app, 5353, number)),
-        Subject("routers", "route haproxy", lambda number: f" {1000 + number} " in _servers(stats)),
-        Subject("routers", "route xds", lambda number: f"+probe-{number} " in _file(world, "xds.log")),
+        Subject(
+            "routers", "route template", lambda number: f"probe-{number}\n" in _read_file(world, "written")
+        ),
+        Subject("routers", "route dns", lambda number: _dns_has_probe(app, 5353, number)),
+        Subject("routers", "route haproxy", lambda number: f" {1000 + number} " in _haproxy_servers(stats)),
+        Subject("routers", "route xds", lambda number: f"+probe-{number} " in _read_file(world, "xds.log")),
         Subject(
             "routers",
             "route caddy",
             lambda number: f":{1000 + number}" in _http(app, CADDY_ADMIN, "/id/web/upstreams"),
         ),
-        Subject("gRPC proxy, copy commands", "make-mirror", Value(mirror, "", "")),
-        Subject("gRPC proxy, copy commands", "migrate", Value(target, "", "")),
-        Subject("gRPC proxy, copy commands", "snapshot save", saving, begin=saving.begin),
-        Subject("gRPC proxy, copy commands", "relay", Value(f"{app}:2390", USER, PASSWORD)),
-        Subject("gateway", "gateway", Value(f"{app}:2391", USER, PASSWORD)),
-        Subject("kvctl", "watch", lambda number: f"probe\n{number}\n" in _file(world, "watch.log")),
+        Subject("gRPC proxy, copy commands", "make-mirror", ProbeReader(mirror, "", "")),
+        Subject("gRPC proxy, copy commands", "migrate", ProbeReader(target, "", "")),
         Subject(
-            "kvctl", "services watch", lambda number: f"probe-{number} " in _file(world, "services-watch.log")
+            "gRPC proxy, copy commands", "snapshot save", snapshot_download, begin=snapshot_download.begin
+        ),
+        Subject("gRPC proxy, copy commands", "relay", ProbeReader(f"{app}:2390", USER, PASSWORD)),
+        Subject("gateway", "gateway", ProbeReader(f"{app}:2391", USER, PASSWORD)),
+        Subject("kvctl", "watch", lambda number: f"probe\n{number}\n" in _read_file(world, "watch.log")),
+        Subject(
+            "kvctl",
+            "services watch",
+            lambda number: f"probe-{number} " in _read_file(world, "services-watch.log"),
         ),
     ]
     world.run(
@@ -170,27 +176,29 @@ def start(world):
     )
     for feature in ("call", "watch", "view", "lock", "lease"):
         group = "locks, leases" if feature in ("lock", "lease") else "Python client"
-        subjects.append(Subject(group, f"client's {feature}", _program(world, feature)))
-    subjects += [Subject("members", name, Value(f"{name}:2378", "root", "root")) for name in world.named]
+        subjects.append(Subject(group, f"client's {feature}", _feature_check(world, feature)))
+    subjects += [
+        Subject("members", name, ProbeReader(f"{name}:2378", "root", "root")) for name in world.named
+    ]
     return subjects
 
 
-def _program(world, feature):
+def _feature_check(world, feature):
     """Returns the check for one feature of program.py."""
 
     def shows(number):
-        value = json.loads(_file(world, "client.json") or "{}").get(feature, 0)
+        value = json.loads(_read_file(world, "client.json") or "{}").get(feature, 0)
         return bool(time.time() - value < HELD_S if feature in ("lock", "lease") else value == number)
 
     return shows
 
 
-def _file(world, name):
+def _read_file(world, name):
     path = world.folder / name
     return path.read_text() if path.exists() else ""
 
 
-def _servers(stats):
+def _haproxy_servers(stats):
     """Returns HAProxy's list of its servers' addresses and ports, or "" if HAProxy is unreachable."""
     with socket.socket(socket.AF_UNIX) as connection:
         try:
@@ -205,7 +213,7 @@ def _http(host, port, path="/"):
     return fetch(f"http://{host}:{port}{path}", timeout_s=0.5)[1]
 
 
-def _dns(host, port, number):
+def _dns_has_probe(host, port, number):
     import dns.message
     import dns.query
 
@@ -216,36 +224,36 @@ def _dns(host, port, number):
         return False
 
 
-class Saving:
+class SnapshotDownload:
     """Runs `kvctl snapshot save`, and pauses it during a change. The snapshot is larger than the network buffers, so
     the change interrupts the transfer."""
 
     def __init__(self, world):
         self._folder = world.folder
         self._program = world.kvctl("snapshot", "snapshot", "save", str(self._folder / "saved"))
-        self._interrupted = set()
+        self._interrupted_files = set()
 
     def begin(self):
         assert self._program.wait_exit() == 0, self._program.log_tail()
         self._program.start()
-        self._interrupted = wait_for(self._parts)
+        self._interrupted_files = wait_for(self._partial_files)
         self._program.pause()
 
     def __call__(self, number):
         """Resumes the download, and returns whether it has completed or restarted."""
         if self._program.is_running:
             self._program.resume()
-            return not self._parts() <= self._interrupted
+            return not self._partial_files() <= self._interrupted_files
         return self._program.wait_exit() == 0
 
-    def _parts(self):
+    def _partial_files(self):
         """Returns the partial snapshot files that are not empty."""
         with contextlib.suppress(FileNotFoundError):
             return {part for part in self._folder.glob("saved.*.part") if part.stat().st_size}
         return set()
 
 
-class Value:
+class ProbeReader:
     """A check that reads the probe with a dedicated client, from a member or through a proxy."""
 
     def __init__(self, endpoint, user, password):

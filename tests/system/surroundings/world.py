@@ -16,8 +16,9 @@ from tools.launcher.programs import KVCTL, KVSTORE, clean_environment
 
 USER, PASSWORD = "app", "old"
 APP = 10
-"""The number of the application host, on which the subjects run."""
+"""The number of the application host, on which the programs under test run."""
 SNAPSHOT_MB = 48
+"""The megabytes of filler data in the store, which make a snapshot larger than the network buffers."""
 NAMES = [f"store-{number}.test" for number in (1, 2, 3)]
 ENDPOINTS = ",".join(f"https://{name}:2379" for name in NAMES)
 
@@ -42,7 +43,7 @@ class World:
         self.hosts = {}
         self.members = {}
         self.named = dict(zip(NAMES, (2, 3, 4)))
-        """The host that each name resolves to."""
+        """The number of the host to which each DNS name resolves."""
         self.programs = []
         self.clocks = build_clock_library(folder)
         make_bridge()
@@ -94,7 +95,7 @@ class World:
         self.members[number].start()
 
     def run(self, name, *command):
-        """Starts a program on the machine APP, as a user of the store."""
+        """Starts a program on the application host, as a user of the store."""
         environment = {
             "KVCTL_ENDPOINTS": ENDPOINTS,
             "KVCTL_CACERT": str(self.folder / "ca.pem"),
