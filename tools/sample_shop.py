@@ -16,7 +16,7 @@ from random import Random
 from kvstore.member.console.history import INTERVAL_S, KEPT, History
 from kvstore.shared.instance import Instance, State, drain_key, drain_value, encode
 from kvstore.shared.routes import CLAIM_VALUE, claim_key, parse_route
-from kvstore.shared.shares import Share, encode_share, share_key
+from kvstore.shared.shares import TrafficSplit, encode_share, share_key
 
 SERVICES = {
     "api-gateway": 6,
@@ -83,7 +83,7 @@ def routes() -> Iterator[tuple[bytes, bytes]]:
 
 def shares() -> Iterator[tuple[bytes, bytes]]:
     """Yields the key and value of a traffic split."""
-    yield share_key("search"), encode_share(Share("v9.0.0", 10), time.time_ns() // 1_000_000)
+    yield share_key("search"), encode_share(TrafficSplit("v9.0.0", 10), time.time_ns() // 1_000_000)
 
 
 def drains(random: Random) -> Iterator[tuple[bytes, bytes]]:

@@ -24,7 +24,7 @@ from kvstore.member.state.encoding.checksums import SUMS_KEY, decode_sums
 from kvstore.member.state.encoding.records import META
 from kvstore.member.state.machine import MAP_BYTES, StateMachine
 from kvstore.member.state.storage.backend import DATABASE, BackendOptions, Committed, SyncBackend
-from kvstore.member.state.storage.process import DAMAGE, open_environment, open_tables
+from kvstore.member.state.storage.process import CORRUPTION_ERRORS, open_environment, open_tables
 from kvstore.member.state.storage.verification import check_database
 from kvstore.pb.internal_pb2 import LeaseExpire
 from kvstore.shared import disk_sync
@@ -99,7 +99,7 @@ class Replay:
                 # SHA-256 shows that the bytes have not changed since.
                 if history.is_format_1 or not _has_all_sums(env, tables):
                     check_database(env, tables)
-        except DAMAGE as error:
+        except CORRUPTION_ERRORS as error:
             raise BadFile(history.id, base, Corrupt(str(error))) from None
         self._directory = directory
         self.machine = self._open()

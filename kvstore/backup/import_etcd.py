@@ -23,7 +23,7 @@ from kvstore.member.state.encoding.records import FLAGS_AT, KV_AT, LEASE_KEYS, L
 from kvstore.member.state.mvcc.quotas import PREFIX_BYTES_MAX, Quota, Quotas
 from kvstore.member.state.storage.process import commit, encode_frame
 from kvstore.member.state.storage.reader import Reader
-from kvstore.member.state.storage.tables import attachment, lease_place
+from kvstore.member.state.storage.tables import attachment, lease_db_key
 from kvstore.pb.internal_pb2 import LeaseRecord, QuotaRecord
 from kvstore.pb.leasepb_pb2 import Lease
 from kvstore.pb.mvccpb_pb2 import KeyValue
@@ -123,7 +123,7 @@ class _Loader:
                 record = LeaseRecord(ID=lease.ID, ttl_ms=lease.TTL * 1000)
             elif record.ID != lease.ID or record.ttl_ms <= 0:
                 raise BadDatabase(f"lease {lease.ID} holds the record of {record.ID}, {record.ttl_ms} ms")
-            operations[LEASES, lease_place(lease.ID)] = record.SerializeToString()
+            operations[LEASES, lease_db_key(lease.ID)] = record.SerializeToString()
             if len(operations) >= BATCH_RECORDS:
                 self._store(operations)
                 operations = {}

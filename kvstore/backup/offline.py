@@ -28,7 +28,7 @@ from kvstore.member.snapshot import export_process
 from kvstore.member.state.machine import MAP_BYTES, StateMachine
 from kvstore.member.state.storage.backend import DATABASE
 from kvstore.member.state.storage.disk_room import lmdb_errors
-from kvstore.member.state.storage.process import DAMAGE, open_environment, open_tables
+from kvstore.member.state.storage.process import CORRUPTION_ERRORS, open_environment, open_tables
 from kvstore.shared.scheduler import STEP_BULK_ITEMS
 
 MIN_LEASE_TTL_S = 2  # etcd's minimum with its default election timeout
@@ -109,7 +109,7 @@ def _export(database: str, temp_dir: str, path: str) -> None:
     temp_path = os.path.join(temp_dir, "snapshot")
     try:
         export_process.save(_with_all_tables(database, temp_dir), MAP_BYTES, temp_path)
-    except DAMAGE as error:
+    except CORRUPTION_ERRORS as error:
         reason = f"{database} is corrupt ({error}); start the member so that it repairs itself, or restore a backup"
         # This may be the only copy of the data, and most of it is probably intact. Decoding corrupt data can
         # raise any exception.

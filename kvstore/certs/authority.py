@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from kvstore.certs.names import CertsError, Member, ip_address
-from kvstore.shared.certs_layout import MEMBER_MARKER
+from kvstore.shared.certs_layout import MEMBER_DNS_NAME
 
 Key = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
 CLOCK_SKEW = timedelta(hours=1)
@@ -39,7 +39,8 @@ class Identity:
     @classmethod
     def of_member(cls, member: Member) -> Identity:
         """Returns an identity without a common name, so that a member's key can never authenticate as a user."""
-        hosts = dict.fromkeys([*member.hosts, "localhost", "127.0.0.1", "::1", MEMBER_MARKER])
+        # Only members' certificates have MEMBER_DNS_NAME, so peers can tell them from users' certificates.
+        hosts = dict.fromkeys([*member.hosts, "localhost", "127.0.0.1", "::1", MEMBER_DNS_NAME])
         return cls(
             x509.Name([x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, member.name)]),
             tuple(x509.IPAddress(ip) if (ip := ip_address(host)) else x509.DNSName(host) for host in hosts),

@@ -11,7 +11,7 @@ from kvstore.certs import files
 from kvstore.certs.authority import Identity, has_issued
 from kvstore.certs.directory import KINDS, Directory, Holder
 from kvstore.certs.names import CertsError
-from kvstore.shared.certs_layout import CA_CERT, MEMBER_MARKER
+from kvstore.shared.certs_layout import CA_CERT, MEMBER_DNS_NAME
 
 EXPIRES_SOON = timedelta(days=30)
 
@@ -61,7 +61,7 @@ def _entry(holder: Holder, trusted: list[x509.Certificate], now: datetime) -> En
     elif files.read_certificates(holder.path / CA_CERT) != trusted:
         status = f"outdated {CA_CERT}"
     names = (str(name.value) for name in Identity.of_certificate(certificate).alternative_names)
-    hosts = tuple(name for name in names if name != MEMBER_MARKER)
+    hosts = tuple(name for name in names if name != MEMBER_DNS_NAME)
     return Entry(
         holder.kind,
         short_name(certificate.subject),

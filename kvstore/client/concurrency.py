@@ -15,7 +15,7 @@ from kvstore.client.compare import Compare, Op
 from kvstore.client.errors import ClientError, LeaseLost
 from kvstore.client.etcd_api import EtcdClient
 from kvstore.client.recipes.election import observe_key
-from kvstore.client.recipes.own_keys import first_own, wait_event, write_own
+from kvstore.client.recipes.own_keys import first_matching, wait_event, write_own
 from kvstore.client.results import Header, KeyValue
 from kvstore.client.rpc.repeat import until_known
 from kvstore.shared.lock_keys import is_holder, key_of
@@ -71,7 +71,7 @@ class Turn:
 
     async def _wait_for_older(self) -> None:
         while True:
-            older = await first_own(
+            older = await first_matching(
                 self._client,
                 self.prefix,
                 lambda kv: is_holder(self.prefix, kv.key, kv.lease),

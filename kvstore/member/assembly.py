@@ -165,7 +165,7 @@ class Member:
         self.context.machine.database.report_suspicion()
 
 
-def all_know_authors(machine: StateMachine, node: RawNode, member_id: int) -> bool:
+def members_support_authors(machine: StateMachine, node: RawNode, member_id: int) -> bool:
     """Returns whether all members support Kind.AUTHORS. A voter that has never started has not published its feature
     version, so it is assumed not to support the command."""
     started_ids = {started_id for started_id, record in machine.cluster.members.items() if record.data_id}
@@ -226,7 +226,7 @@ def assemble(
         now=clock.now,
         wall_s=clock.wall_s,
         call_soon=clock.call_soon,
-        all_know_authors=partial(all_know_authors, machine, node, metadata.member_id),
+        members_support_authors=partial(members_support_authors, machine, node, metadata.member_id),
         send_snapshot=snapshots.send,
         install_snapshot=snapshots.install,
         first_read_context=start.incarnation << 40,  # so that no read context is reused after a restart

@@ -52,8 +52,8 @@ class Relay:
         self.reads: RangeReads = RangeReads(forwarder, self.watches)
         self.renewals: LeaseRenewals = LeaseRenewals(self.upstream)
         self.hints = HintRelay(self.upstream, namespace)
-        self.relays = RelayList(
-            self.upstream.own, settings.advertised, settings.resolver_prefix, settings.resolver_ttl_s
+        self.proxy_list = RelayList(
+            self.upstream.proxy_client, settings.advertised, settings.resolver_prefix, settings.resolver_ttl_s
         )
         self.methods: Methods = {  # later entries override the forwarding handlers
             **{path: forwarder.method(path) for path in METHODS},
@@ -61,11 +61,11 @@ class Relay:
             **self.reads.methods(),
             **self.renewals.methods(),
             **self.hints.methods(),
-            **self.relays.methods(),
+            **self.proxy_list.methods(),
         }
 
     async def run(self) -> None:
-        await asyncio.gather(self.watches.run(), self.renewals.run(), self.relays.run())
+        await asyncio.gather(self.watches.run(), self.renewals.run(), self.proxy_list.run())
 
     async def close(self) -> None:
         await self.watches.close()

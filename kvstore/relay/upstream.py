@@ -96,8 +96,8 @@ class Upstream:
           proxy's certificate.
         """
         self._make_client = make_client
-        self.own = make_client(None)
-        self.default = make_client("")
+        self.proxy_client = make_client(None)  # sends the proxy's own requests
+        self.default = make_client("")  # forwards requests without adding a token
         self._clients: dict[str, Client] = {}
         self._reference_counts: Counter[str] = Counter()  # acquire() calls without their release(), by token
 
@@ -119,7 +119,7 @@ class Upstream:
             await self._clients.pop(token).close()
 
     async def close(self) -> None:
-        for client in (self.own, self.default, *self._clients.values()):
+        for client in (self.proxy_client, self.default, *self._clients.values()):
             await client.close()
 
 

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
 
 from kvstore.shared.instance import Instance, State, decode, drained_key
-from kvstore.shared.shares import Share, decode_share, sharing_service
+from kvstore.shared.shares import TrafficSplit, decode_share, sharing_service
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,7 +31,7 @@ class InstanceTable:
     invalid: dict[bytes, str] = field(default_factory=dict)
     # Keys of the instances that `kvctl drain` was called for.
     drained: set[bytes] = field(default_factory=set)
-    shares: dict[str, Share] = field(default_factory=dict)  # the traffic splits, by service
+    shares: dict[str, TrafficSplit] = field(default_factory=dict)  # the traffic splits, by service
     _instances: dict[bytes, Instance] = field(default_factory=dict)
 
     def apply(self, items: Iterable[Item]) -> None:

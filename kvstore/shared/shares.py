@@ -20,7 +20,7 @@ _KEY_NAME = b".share"  # no instance's name begins with a dot
 
 
 @dataclass(frozen=True, slots=True)
-class Share:
+class TrafficSplit:
     """A traffic split, which sends `percent` of the requests to the instances that have `tag`."""
 
     tag: str
@@ -46,16 +46,16 @@ def sharing_service(key: bytes) -> str | None:
     return service if name.encode() == _KEY_NAME else None
 
 
-def encode_share(share: Share, now_ms: int) -> bytes:
+def encode_share(share: TrafficSplit, now_ms: int) -> bytes:
     record = {"version": VERSION, "tag": share.tag, "percent": share.percent, "since": format_time(now_ms)}
     return json.dumps(record, separators=(",", ":"), ensure_ascii=False).encode()
 
 
-def decode_share(value: bytes) -> Share:
+def decode_share(value: bytes) -> TrafficSplit:
     """Parses a stored traffic split. Raises ValueError if the value is invalid."""
     try:
         record = json.loads(value)
-        share = Share(str(record["tag"]), float(record["percent"]))
+        share = TrafficSplit(str(record["tag"]), float(record["percent"]))
     except (ValueError, TypeError, LookupError, RecursionError):
         raise ValueError("not a traffic split: expected a tag and a percentage") from None
     if not 0 <= share.percent <= 100:
@@ -63,7 +63,7 @@ def decode_share(value: bytes) -> Share:
     return share
 
 
-def parts(instances: Iterable[Instance], share: Share | None) -> dict[bytes, float]:
+def parts(instances: Iterable[Instance], share: TrafficSplit | None) -> dict[bytes, float]:
     """Returns the fraction of the service's requests that each instance gets, by key. The fractions add up to 1 unless
     no instance is ready.
 
@@ -96,7 +96,7 @@ def parts(instances: Iterable[Instance], share: Share | None) -> dict[bytes, flo
     return fractions
 
 
-def weighted(instances: Sequence[Instance], share: Share | None) -> Sequence[Instance]:
+def weighted(instances: Sequence[Instance], share: TrafficSplit | None) -> Sequence[Instance]:
     """Returns the instances with their weights adjusted to implement the traffic split."""
     if share is None or not (fractions := parts(instances, share)):
         return instances

@@ -18,7 +18,7 @@ from time import time
 from typing import TypeVar
 
 from kvstore.client import Client, ClientError
-from kvstore.shared.shares import Share, encode_share, share_key
+from kvstore.shared.shares import TrafficSplit, encode_share, share_key
 from tools.demo.hops import Hops, time_of_line
 from tools.demo.load import RequestLoad, WriteLoad, stored_writes
 from tools.demo.proxies import ROUTE, SERVICE, Proxy, start_all
@@ -129,14 +129,14 @@ class Demo:
     async def _deploy(self, requests: list[RequestLoad]) -> None:
         """Shifts all traffic to a new version, and then back."""
         key, router, took_ms = share_key(SERVICE), self.proxies[0].router, []
-        await self.client.put(key, encode_share(Share("v2", 0), 0))
+        await self.client.put(key, encode_share(TrafficSplit("v2", 0), 0))
         new = await self._announce("web-v2", "--tag=v2")
         await new.announcer.wait_line("announced .*ready")
         self.report("version 2 is ready alongside the others, and gets no requests yet")
         with _counting(requests):
             for percent in (100, 0):
                 seen, put_at = len(router.lines), time()
-                await self.client.put(key, encode_share(Share("v2", percent), 0))
+                await self.client.put(key, encode_share(TrafficSplit("v2", percent), 0))
                 took_ms.append((await time_of_line(router, f"{percent}% for", seen) - put_at) * 1e3)
                 if percent:
                     await asyncio.gather(*(load.first_response(new.name) for load in requests))

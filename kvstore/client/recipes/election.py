@@ -10,7 +10,7 @@ from kvstore.client.arguments import to_bytes, to_text
 from kvstore.client.errors import Compacted, LeaseLost
 from kvstore.client.etcd_api import EtcdClient
 from kvstore.client.recipes.leased import Leased
-from kvstore.client.recipes.own_keys import first_own, wait_event
+from kvstore.client.recipes.own_keys import first_matching, wait_event
 from kvstore.client.results import Header, KeyValue
 from kvstore.client.rpc.repeat import until_known
 from kvstore.client.values import ValueClient
@@ -90,5 +90,5 @@ async def observe_key(client: EtcdClient, name: str | bytes) -> AsyncIterator[tu
 
 
 async def _first_holder(client: EtcdClient, prefix: bytes) -> tuple[Header, KeyValue | None]:
-    result = await first_own(client, prefix, lambda kv: is_holder(prefix, kv.key, kv.lease))
+    result = await first_matching(client, prefix, lambda kv: is_holder(prefix, kv.key, kv.lease))
     return result.header, result.kvs[0] if result.kvs else None

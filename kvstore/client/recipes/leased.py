@@ -15,7 +15,7 @@ from kvstore.client.arguments import to_bytes, to_text
 from kvstore.client.compare import Compare, Op
 from kvstore.client.errors import ClientClosed, ClientError, LeaseLost, OutcomeUnknown
 from kvstore.client.recipes.holds import Hold, Holds
-from kvstore.client.recipes.own_keys import first_own, wait_event, write_own
+from kvstore.client.recipes.own_keys import first_matching, wait_event, write_own
 from kvstore.client.results import KeyValue, RangeResult
 from kvstore.client.rpc.repeat import until_known
 from kvstore.client.threads.cancellation import finish, spawn
@@ -43,9 +43,11 @@ class Leased:
     """
 
     # Key prefixes, relative to the lock's name. This client writes its key under _own, and looks under _queue for older
-    # keys to wait for. _queues lists the prefixes within _queue that contain holders.
+    # keys to wait for. _subqueues lists the prefixes, relative to _queue, that directly contain such keys. For example,
+    # the writer of a read-write lock waits for both readers and writers: its _queue is empty, and its _subqueues are
+    # read/ and write/.
     _own, _queue = b"", b""
-    _queues: tuple[bytes, ...] = (b"",)
+    _subqueues: tuple[bytes, ...] = (b"",)
     _limit = 1  # maximum number of holders
 
     def __init__(
@@ -149,7 +151,7 @@ class Leased:
         )
 
     async def _join(self, hold: Hold) -> bool:
-        """Writes the key. Returns True if the lock is held. If it returns False, the lock may still be held, so the
+        """Writes the key. Returns True if this client has certainly acquired the lock. False is inconclusive, so the
         caller must check the queue."""
         hold.key = self._last_key = key_of(self._own_prefix, hold.session.id)
         queue = Op.get(
@@ -166,10 +168,10 @@ class Leased:
     async def _ahead(self, hold: Hold) -> RangeResult | None:
         """Returns the `limit` keys that directly precede the hold in the queue, or None if fewer keys precede it, which
         means that the hold has the lock."""
-        older = await first_own(
+        older = await first_matching(
             self._client,
             self._queue_prefix,
-            self._is_holder,
+            self._is_holder_or_waiter,
             count=self._limit,
             sort_order="descend",
             max_create_revision=hold.token - 1,
@@ -177,8 +179,8 @@ class Leased:
         )
         return older if len(older.kvs) == self._limit else None
 
-    def _is_holder(self, kv: KeyValue) -> bool:
-        return any(is_holder(self._queue_prefix + queue, kv.key, kv.lease) for queue in self._queues)
+    def _is_holder_or_waiter(self, kv: KeyValue) -> bool:
+        return any(is_holder(self._queue_prefix + queue, kv.key, kv.lease) for queue in self._subqueues)
 
     async def _wait(self, hold: Hold, ahead: RangeResult, timeout_s: float | None) -> None:
         """Waits until the hold has the lock. Raises TimeoutError or LeaseLost."""
@@ -224,9 +226,9 @@ class Leased:
         return not hold.is_inherited and await finish(self._leave(hold))
 
     async def _leave(self, hold: Hold) -> bool:
-        """Deletes the key and revokes the lease. Returns whether the lock was lost. Revoking the lease would also
-        delete the key, but the revocation gives up sooner if the store is unreachable, and the key would then stay
-        until the lease expires."""
+        """Deletes the key and revokes the lease. Returns whether the lock was lost. The revocation alone is not
+        enough: if the store is unreachable, the revocation gives up sooner than the deletion does, and the key would
+        then stay until the lease expires."""
         try:
             if hold.guard is not None:
                 hold.guard.cancel()

@@ -22,7 +22,7 @@ class WriteLock(Leased):
     """An exclusive lock that also excludes holders of the ReadLock of the same name. Go's `recipe.RWMutex` uses the
     same keys."""
 
-    _own, _queues = b"write/", (b"read/", b"write/")
+    _own, _subqueues = b"write/", (b"read/", b"write/")
 
 
 class Semaphore(Leased):

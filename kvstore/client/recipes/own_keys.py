@@ -16,7 +16,7 @@ from kvstore.client.rpc.repeat import until_known
 from kvstore.client.watch import Resumed, end_on_resume
 
 
-async def first_own(
+async def first_matching(
     client: EtcdClient,
     prefix: bytes,
     is_own: Callable[[KeyValue], bool],

@@ -12,7 +12,7 @@ import time
 from kvstore.client.arguments import to_bytes, to_text
 from kvstore.client.compare import Compare, Op
 from kvstore.client.errors import ClientError, OutcomeUnknown
-from kvstore.client.recipes.own_keys import first_own, wait_event
+from kvstore.client.recipes.own_keys import first_matching, wait_event
 from kvstore.client.requests import SortTarget
 from kvstore.client.results import KeyValue
 from kvstore.client.rpc.update import conflict_backoff
@@ -59,7 +59,9 @@ class Queue:
                 async with asyncio.timeout_at(deadline):
                     await turn.wait()
             while True:
-                result = await first_own(self._client, self._prefix, self._is_own, sort_target=self._order)
+                result = await first_matching(
+                    self._client, self._prefix, self._is_own, sort_target=self._order
+                )
                 if not result.kvs:
                     await self._wait_for_value(result.revision, deadline)
                 elif removed := await take(self._remove(result.kvs[0]), self._put_back):

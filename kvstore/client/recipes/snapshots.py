@@ -1,4 +1,4 @@
-"""The immutable states of a view. Pure.
+"""The immutable states of a view. This module performs no I/O.
 
 A snapshot shares a large base dict with its predecessors, and keeps recent changes in a small overlay. A change then
 takes O(sqrt(n)) time on average for a view of n keys, instead of the O(n) of copying all keys.

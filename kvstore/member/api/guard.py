@@ -156,7 +156,7 @@ class Guard:
             previous_identity is not None
             and ("token" in call.metadata or "authorization" in call.metadata)
             and previous_identity.user in auth.users
-            and previous_identity.revision >= auth.ended_revision
+            and previous_identity.revision >= auth.min_valid_revision
         ):
             return Identity(previous_identity.user, auth.revision)
         return self.identity(call)

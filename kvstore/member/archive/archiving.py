@@ -59,16 +59,16 @@ class _LoggedFailure(NamedTuple):
 class Archiving:
     """Connects a member to its archiver process and to the other members. The member calls tick() regularly."""
 
-    def __init__(self, task: Task, driver: Driver, machine: StateMachine, transport: PeerTransport) -> None:
-        self._task = task
+    def __init__(self, config: Task, driver: Driver, machine: StateMachine, transport: PeerTransport) -> None:
+        self._config = config
         self._driver = driver
         self._machine = machine
         self._transport = transport
         self._loop = asyncio.get_running_loop()
         self._tracker = Tracker()
         # An unresponsive file server must not block the member.
-        url_file = os.path.join(os.path.dirname(task.log), "archive-url")
-        Thread(target=create_folder, args=(task.url, url_file), daemon=True).start()
+        url_file = os.path.join(os.path.dirname(config.log), "archive-url")
+        Thread(target=create_folder, args=(config.url, url_file), daemon=True).start()
         self._process: asyncio.Task[None] | None = None
         self._input: asyncio.WriteTransport | None = None
         self._term = 0
@@ -77,7 +77,8 @@ class Archiving:
         self._leader_heard_at = self._loop.time()
         self._last_observation: Observation | None = None
         self._unsent_observations: list[Observation] = []
-        self._confirmation_times: tuple[float, int] | None = None
+        self._confirmed_at: tuple[float, int] | None = None
+        """When the read that last confirmed the leadership began, by the monotonic clock and by the wall clock."""
         self._clock_jumped = False
         self._failures: dict[str, _LoggedFailure] = {}
         """The failure that was last logged for each failing activity."""
@@ -110,13 +111,14 @@ class Archiving:
             self._send()
             self._send_status()
 
-    def noticed(self, from_id: int, payload: bytes) -> None:
+    def on_status(self, from_id: int, payload: bytes) -> None:
         """Handles a PeerMessage.ARCHIVE_STATUS message."""
         if from_id == self._driver.leader_id and len(payload) >= _STATUS.size:
             restorable, wall_ms = _STATUS.unpack_from(payload)
             self._leader_heard_at = self._loop.time()
             self._tracker.set_restorable(restorable)
-            self._tracker.clock_jumped(wall_ms, self._leader_heard_at)
+            # A follower only records the leader's clock, to detect a jump if it becomes the leader itself.
+            self._tracker.detect_clock_jump(wall_ms, self._leader_heard_at)
             self._recovered("leader")
 
     async def close(self) -> None:
@@ -134,7 +136,7 @@ class Archiving:
 
     def _observe(self) -> None:
         machine, previous, wall_ms = self._machine, self._last_observation, _wall_ms()
-        self._clock_jumped |= self._tracker.clock_jumped(wall_ms, self._loop.time())
+        self._clock_jumped |= self._tracker.detect_clock_jump(wall_ms, self._loop.time())
         observation = self._last_observation = Observation(
             last=machine.applied_index,
             term=machine.applied_term,
@@ -144,14 +146,14 @@ class Archiving:
             after_ms=0 if previous is None else previous.time_ms,
             time_ms=wall_ms,
             clock_jumped=self._clock_jumped,
-            confirmed=None if self._clock_jumped else self._confirmation_times,
+            confirmed=None if self._clock_jumped else self._confirmed_at,
             checkpoints=checkpoints.observed(machine),
         )
         if self._process is None:
             return
         if previous is None:
-            # The backlog since the archive ended may be large. Extra observations, for earlier entries whose terms are
-            # known, let the archiver read it in parts.
+            # Many entries may follow the last archived one. Extra observations, for earlier entries whose terms are
+            # known, let the archiver read this backlog in parts.
             known_entries = [
                 (last, term) for last, term in self._driver.trimmer.log_marks() if last < observation.last
             ]
@@ -166,7 +168,7 @@ class Archiving:
             or (observation.last, observation.stored) != (previous.last, previous.stored)
         ):
             self._unsent_observations.append(observation)
-        self._clock_jumped, self._confirmation_times = False, None
+        self._clock_jumped, self._confirmed_at = False, None
 
     def _confirm(self) -> None:
         """Starts a linearizable read, whose success proves that this member was still the leader when the read
@@ -177,7 +179,7 @@ class Archiving:
 
         def on_read_done(error: Exception | None) -> None:
             if error is None and self._driver.is_leader and self._driver.term == term:
-                self._confirmation_times = started_at
+                self._confirmed_at = started_at
 
         self._confirm_at = self._loop.time() + CONFIRM_EVERY_S
         self._driver.read(on_read_done)
@@ -195,7 +197,7 @@ class Archiving:
 
     def _finish(self) -> None:
         """Makes the archiver exit once it has archived all observed entries."""
-        self._term, self._confirmation_times = 0, None
+        self._term, self._confirmed_at = 0, None
         if self._input is not None:
             self._send()
             self._input.close()
@@ -208,13 +210,13 @@ class Archiving:
         published_data_ids = {
             record.data_id for record in self._machine.cluster.members.values() if record.data_id
         }
-        task = replace(self._task, data_ids=tuple(sorted({*self._task.data_ids, *published_data_ids})))
+        config = replace(self._config, data_ids=tuple(sorted({*self._config.data_ids, *published_data_ids})))
         try:
             async with ChildProcess(
                 "kvstore.member.archive.process", stdin=subprocess.PIPE, is_service=True
             ) as child:
                 self._input = await child.open_input()
-                self._input.write(_json_line(asdict(task)))
+                self._input.write(_json_line(asdict(config)))
                 self._send()
                 if not self._term:  # _finish() was called while the process was starting
                     self._finish()
@@ -239,7 +241,7 @@ class Archiving:
     def _handle_report(self, report: dict[str, Any]) -> None:
         if "log" in report:
             level, message, fields = report["log"]
-            (log.warn if level == "warn" else log.info)(message, url=redacted(self._task.url), **fields)
+            (log.warn if level == "warn" else log.info)(message, url=redacted(self._config.url), **fields)
         if "failed" in report:
             self._failed(report["failed"], report["error"])
         if "recovered" in report:
@@ -261,11 +263,11 @@ class Archiving:
             logged_failure.reason != reason and now - logged_failure.time > LOG_AGAIN_AFTER_S
         ):
             self._failures[activity] = _LoggedFailure(reason, now)
-            log.warn(FAILURES[activity], url=redacted(self._task.url), error=reason)
+            log.warn(FAILURES[activity], url=redacted(self._config.url), error=reason)
 
     def _recovered(self, activity: str) -> None:
         if self._failures.pop(activity, None):
-            log.info("archiving has recovered", url=redacted(self._task.url), activity=activity)
+            log.info("archiving has recovered", url=redacted(self._config.url), activity=activity)
 
 
 def _wall_ms() -> int:

@@ -34,7 +34,7 @@ from kvstore.member.archive.stores import StoreFailed, open_store
 from kvstore.member.archive.tracker import Observation
 from kvstore.member.archive.writer import Environment, Session, Task, Writer
 from kvstore.member.state.storage import snapshot, tables
-from kvstore.member.state.storage.process import DAMAGE, open_environment, open_tables
+from kvstore.member.state.storage.process import CORRUPTION_ERRORS, open_environment, open_tables
 from kvstore.member.state.storage.reader import Reader
 from kvstore.member.state.storage.verification import check_database
 
@@ -77,7 +77,7 @@ def copy_database(task: Task, path: str) -> tuple[int, int, int, int]:
             check_database(env, stores)
             with closing(Reader(env, stores)) as reader:
                 return index, term, revision, tables.load_key_count(reader)
-    except (*DAMAGE, snapshot.BadSnapshot) as error:
+    except (*CORRUPTION_ERRORS, snapshot.BadSnapshot) as error:
         raise CorruptDatabase(f"{task.database} is corrupt: {error}") from None
     except lmdb.Error as error:
         raise StoreFailed(f"{task.database}: {error}") from None

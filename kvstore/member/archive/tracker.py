@@ -74,7 +74,7 @@ class Tracker:
             return 0.0
         return max(_BEHIND_MIN_S, now - self._unrestorable[0].time if self._unrestorable else 0.0)
 
-    def clock_jumped(self, wall_ms: int, now: float) -> bool:
+    def detect_clock_jump(self, wall_ms: int, now: float) -> bool:
         """Records a reading of the leader's clock, and returns whether it has jumped since the previous reading.
 
         Followers pass the readings that the leader sends them, so a follower that becomes leader sees a jump if its own

@@ -1,7 +1,8 @@
 """Drives the Raft node: writes, sends and applies what the raft package decides, in passes called turns. Pure.
 
     requests, peers' messages, completed disk writes ─► _turn():
-        1. propose the turn's writes as one entry, here or through the leader, and request one read index for its reads
+        1. propose the turn's writes as one entry (a follower forwards the entry to the leader), and request one read
+           index for the turn's reads
         2. take a Ready (the node's pending work), and send the messages that need not wait for the disk
         3. give its entries to the write-ahead log
         4. apply committed entries, and complete the writes and reads that waited for them
@@ -60,8 +61,9 @@ from raft.membership import members_of
 @dataclass(frozen=True)
 class DriverOptions:
     """The driver's timeouts and limits. Trimming deletes old log entries, but keeps the most recent ones, the tail, for
-    slow followers. The log is trimmed when it holds `trim_commands` (--snapshot-count) more commands than that tail, or
-    more than twice `tail_bytes_max` (log_trimming.py)."""
+    slow followers. The log is trimmed in two cases (log_trimming.py): when it holds more than `tail_commands` +
+    `trim_commands` commands, and when its size exceeds twice `tail_bytes_max`. --snapshot-count sets `trim_commands`.
+    """
 
     request_timeout_s: float = 7.0
     election_timeout_s: float = 1.0
@@ -106,7 +108,7 @@ class Driver:
         now: Callable[[], float],
         wall_s: Callable[[], float],
         call_soon: Callable[[Callable[[], None]], object],
-        all_know_authors: Callable[[], bool],
+        members_support_authors: Callable[[], bool],
         send_snapshot: Callable[[InstallSnapshot, Callable[[bool], None]], None],
         install_snapshot: Callable[[SnapshotMeta, Callable[[], None]], None],
         first_read_context: int,
@@ -118,10 +120,11 @@ class Driver:
 
         `install_snapshot` replaces the machine's state in the background, and calls its second argument once the new
         state is durable. `send_snapshot` sends a snapshot in the background, and then calls its second argument with a
-        flag that says whether the snapshot arrived. See Outbox for `all_know_authors`. `report` receives exceptions
-        that waiters' callbacks raise. An exception in the driver itself must stop the member: it propagates to the
-        caller, or goes to `fail` if the caller is the event loop. `log_sizes` holds samples of (index, log bytes up to
-        that index) for the entries applied before this start."""
+        flag that says whether the snapshot arrived. `members_support_authors` returns whether all members support the
+        AUTHORS command, which records who sent each write. `report` receives exceptions that waiters' callbacks raise.
+        An exception in the driver itself must stop the member: it propagates to the caller, or goes to `fail` if the
+        caller is the event loop. `log_sizes` holds samples of (index, log bytes up to that index) for the entries
+        applied before this start."""
         self.node = node
         self.machine = machine
         self.member_id = member_id
@@ -146,7 +149,7 @@ class Driver:
             bytes_max=options.budget.pending_writes,
             now=now,
             wall_s=wall_s,
-            all_know_authors=all_know_authors,
+            members_support_authors=members_support_authors,
             report=report,
         )
         self.outbox = self.proposals.outbox
@@ -193,7 +196,8 @@ class Driver:
         """Called with (role, leader's id) when the role, the leader or the term has changed."""
         self.on_turn: list[Callable[[], None]] = []
         """Called at the end of every turn."""
-        self.proposals.check_own(*machine.last_batch(member_id))
+        # This call only checks for an outdated data directory, for which it raises OlderDataDirectory.
+        self.proposals.check_own_batch(*machine.last_batch(member_id))
         machine.on_work.append(self.wake)
 
     # Requests
@@ -345,14 +349,14 @@ class Driver:
         if messages:
             self._transport.send(messages)
 
-    def _read(self, requested: StoredEntries, entries: list[Entry]) -> None:
+    def _on_entries_read(self, requested: StoredEntries, entries: list[Entry]) -> None:
         """Receives the entries that the log has read for a follower."""
         self._read_entries.append((requested, entries))
         self.wake()
 
     def report_snapshot(self, node_id: int, ok: bool) -> None:
         if not self._stopped:
-            self.trimmer.follower_needs.snapshot_ends(node_id, ok, self._now())
+            self.trimmer.follower_needs.on_snapshot_transfer_end(node_id, ok, self._now())
             self.node.report_snapshot(node_id, ok)
             self.wake()
 
@@ -415,7 +419,7 @@ class Driver:
         if self.outbox.next_commands or self.proposals.forwarded:
             self.proposals.send()
         node = self.node
-        if self.reads.joining and node.leader_id:
+        if self.reads.awaiting_round and node.leader_id:
             node.read_index(self.reads.start(self._now()))
         if self._read_entries:
             finished_reads, self._read_entries = self._read_entries, []
@@ -459,7 +463,7 @@ class Driver:
         if ready.committed:
             self._unapplied.extend(ready.committed)
         for requested in ready.to_read:
-            self._log.read(requested, partial(self._read, requested))
+            self._log.read(requested, partial(self._on_entries_read, requested))
         for state in ready.read_states:
             self.reads.answered(state.context, state.index)
         for context in ready.reads_failed:
@@ -545,7 +549,7 @@ class Driver:
             time_slice.spend()
         if last_applied:
             self.node.applied_to(last_applied)
-            # A follower that ignored entries because of its backlog is requesting them again.
+            # If this node ignored entries because its backlog was too large, it has just queued a request for them.
             if self.node.messages:
                 self.wake()
         self._answer_reads()
@@ -566,11 +570,12 @@ class Driver:
         header = decode_header(data)
         is_own = False
         if header.origin == self.member_id:
-            is_own = self.proposals.check_own(header.incarnation, header.sequence)
+            is_own = self.proposals.check_own_batch(header.incarnation, header.sequence)
         outcomes = self.machine.apply(entry.index, entry.term, data)
         if self.machine.applied_index < entry.index:  # a later call applies the rest of this large entry
             return
-        # The trailing AUTHORS command has no outcome, so len(outcomes) keeps it out of --snapshot-count.
+        # A batch may end with an AUTHORS command, which records who sent the other commands. That command has no
+        # outcome, so len(outcomes) keeps it out of --snapshot-count.
         self.trimmer.retention.commands += header.command_count if outcomes is None else len(outcomes)
         self.trimmer.retention.bytes += len(data)
         if is_own and outcomes is not None:
@@ -579,7 +584,7 @@ class Driver:
     def _apply_config(self, entry: Entry) -> None:
         conf = apply_config(self.machine, entry)
         self._notify_config(entry, applied=True)
-        # A later configuration of the same term was appended before this entry was applied. Unless this configuration
+        # Check whether the log already holds a later configuration of the same term. Unless the applied configuration
         # is joint, that happens only when the leader reverts the change.
         log = self.node.log
         is_reverted = log.conf_index > entry.index and log.term(log.conf_index) == entry.term
@@ -593,6 +598,7 @@ class Driver:
 
     def _answer_reads(self) -> None:
         if self.reads.confirmed:
+            # After a cutover, another cluster has replaced this one, so this member's state may be stale.
             error = errors.Stopped() if self.machine.is_cut_over else None
             self._finish_reads(self.reads.ready(self.machine.applied_index), error)
 

@@ -226,7 +226,7 @@ class FollowerNeeds:
         self._notice_due = now
         return True
 
-    def snapshot_ends(self, follower: NodeID, ok: bool, now: float) -> None:
+    def on_snapshot_transfer_end(self, follower: NodeID, ok: bool, now: float) -> None:
         index = self._sending_to.pop(follower, None)
         if ok and index is not None:
             self._progress[follower] = index, now

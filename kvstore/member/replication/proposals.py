@@ -68,18 +68,18 @@ class Proposals:
         bytes_max: int = 256 << 20,
         now: Callable[[], float],
         wall_s: Callable[[], float],
-        all_know_authors: Callable[[], bool],
+        members_support_authors: Callable[[], bool],
         report: Callable[[Exception], None],
     ) -> None:
-        """`bytes_max` limits the size of pending writes. See Outbox for `wall_s` and `all_know_authors`. `report`
-        receives exceptions that clients' callbacks raise."""
+        """`bytes_max` limits the size of pending writes. See Outbox for `wall_s` and `members_support_authors`.
+        `report` receives exceptions that clients' callbacks raise."""
         self.outbox = Outbox(
             origin=member_id,
             incarnation=incarnation,
             timeout_s=request_timeout_s,
             bytes_max=bytes_max,
             wall_s=wall_s,
-            all_know_authors=all_know_authors,
+            members_support_authors=members_support_authors,
         )
         self.forwarded: list[bytes] = []
         """Batches of other members that this member, as leader, proposes in the next turn."""
@@ -159,7 +159,7 @@ class Proposals:
 
     # Completing batches
 
-    def check_own(self, incarnation: int, sequence: int) -> bool:
+    def check_own_batch(self, incarnation: int, sequence: int) -> bool:
         """Checks a batch whose origin is this member, and returns whether the batch was proposed since the last start.
         Raises OlderDataDirectory if the batch has a number that this member has not used yet. The member must have lost
         data, and the state machine would treat this member's next batches as duplicates and never complete them."""
@@ -184,7 +184,7 @@ class Proposals:
         """Handles a snapshot in which this member's last batch has the given `incarnation` and `sequence`. The snapshot
         may include pending batches, but not their outcomes. The clients of those batches get OutcomeUnknown, because a
         resent batch could take effect twice."""
-        if self.check_own(incarnation, sequence):
+        if self.check_own_batch(incarnation, sequence):
             for pending in self.outbox.settled_to(sequence):
                 self._fail(pending, errors.OutcomeUnknown())
 
@@ -243,11 +243,11 @@ class Outbox:
         timeout_s: float,
         bytes_max: int = 256 << 20,
         wall_s: Callable[[], float],
-        all_know_authors: Callable[[], bool],
+        members_support_authors: Callable[[], bool],
     ) -> None:
-        """`wall_s` returns Unix time. `all_know_authors` returns whether all members support Kind.AUTHORS, and is
-        called for each batch while `records_authors` is False."""
-        self._all_know_authors = all_know_authors
+        """`wall_s` returns Unix time. `members_support_authors` returns whether all members support Kind.AUTHORS, and
+        is called for each batch while `records_authors` is False."""
+        self._members_support_authors = members_support_authors
         self.records_authors = False
         """Whether batches record the authors of their commands."""
         self._cached_authors: list[bytes] = []
@@ -307,7 +307,7 @@ class Outbox:
         self, commands: list[tuple[int, bytes]], waiters: list[Done], authors: list[bytes], now: float
     ) -> Pending:
         if not self.records_authors:
-            self.records_authors = self._all_know_authors()
+            self.records_authors = self._members_support_authors()
         command = b""
         if self.records_authors:
             if now > self._cache_expires_at or authors != self._cached_authors:

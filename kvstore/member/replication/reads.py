@@ -38,19 +38,19 @@ class ReadRounds:
     _next_context: int
     retries: int = 0  # rounds that were repeated
     timeouts: int = 0  # reads that got no answer in time
-    joining: list[Waiter] = field(default_factory=list)  # the reads that wait for the next round
+    awaiting_round: list[Waiter] = field(default_factory=list)  # the reads that wait for the next round
     _in_flight: dict[int, Round] = field(default_factory=dict)
     confirmed: list[Round] = field(default_factory=list)  # the rounds whose index is not applied yet
 
     def add(self, done: ReadDone, now: float) -> None:
         """Adds a read. Calls done(None) once local state has every write acknowledged so far, or done(error) on
         timeout."""
-        self.joining.append((now + self.timeout_s, done))
+        self.awaiting_round.append((now + self.timeout_s, done))
 
     def start(self, now: float) -> int:
         """Starts a round for the waiting reads, and returns its context."""
         self._next_context += 1
-        waiters, self.joining = self.joining, []
+        waiters, self.awaiting_round = self.awaiting_round, []
         self._in_flight[self._next_context] = Round(self._next_context, waiters, now)
         return self._next_context
 
@@ -65,7 +65,7 @@ class ReadRounds:
         round_ = self._in_flight.pop(context, None)
         if round_ is None:
             return False
-        self.joining = round_.waiters + self.joining
+        self.awaiting_round = round_.waiters + self.awaiting_round
         self.retries += 1
         return True
 
@@ -89,7 +89,7 @@ class ReadRounds:
         ]:
             self.failed(context)
         expired: list[ReadDone] = []
-        self.joining, overdue = _split_overdue(self.joining, now)
+        self.awaiting_round, overdue = _split_overdue(self.awaiting_round, now)
         expired += overdue
         for round_ in [*self._in_flight.values(), *self.confirmed]:
             round_.waiters, overdue = _split_overdue(round_.waiters, now)
@@ -100,10 +100,10 @@ class ReadRounds:
     def close(self) -> list[ReadDone]:
         """Removes and returns all reads."""
         rounds = [*self._in_flight.values(), *self.confirmed]
-        remaining = [done for _, done in self.joining] + [
+        remaining = [done for _, done in self.awaiting_round] + [
             done for round_ in rounds for _, done in round_.waiters
         ]
-        self.joining, self.confirmed = [], []
+        self.awaiting_round, self.confirmed = [], []
         self._in_flight.clear()
         return remaining
 

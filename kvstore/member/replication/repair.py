@@ -33,7 +33,7 @@ from kvstore.member.state.machine import StateMachine
 from kvstore.member.state.storage import file_checksum, snapshot
 from kvstore.member.state.storage.backend import DATABASE, DatabaseDamaged
 from kvstore.member.state.storage.database_file import REPLACED
-from kvstore.member.state.storage.process import DAMAGE
+from kvstore.member.state.storage.process import CORRUPTION_ERRORS
 from kvstore.member.wal.disk import Disk
 from kvstore.member.wal.log import SEGMENT_BYTES, Wal
 from kvstore.pb.etcdserverpb_pb2 import Member
@@ -124,7 +124,7 @@ async def open_state(
                 raise
         except StateBehindLog as gap_error:
             reason = f"{database} is missing or older than the write-ahead log: {gap_error}"
-        except (DatabaseDamaged, *DAMAGE) as error:
+        except (DatabaseDamaged, *CORRUPTION_ERRORS) as error:
             reason = str(error)
         log.error("the database is damaged and will be replaced", error=reason)
         host.begin_repair()

@@ -20,7 +20,7 @@ from kvstore.member.replication.driver import Driver
 from kvstore.member.replication.recovery import decode_conf
 from kvstore.member.state.lessor import load_leases
 from kvstore.member.state.machine import StateMachine
-from kvstore.member.state.storage.process import DAMAGE
+from kvstore.member.state.storage.process import CORRUPTION_ERRORS
 from kvstore.member.state.storage.snapshot import discard, read_conf, read_feature_version
 from kvstore.pb.internal_pb2 import PeerHello
 from raft import InstallSnapshot, SnapshotMeta
@@ -98,7 +98,7 @@ class SnapshotExchange:
             sent = True
             log.info("sent a snapshot", peer=f"{to:x}", index=meta.index)
         except Exception as error:  # the leader tries again later
-            if isinstance(error, DAMAGE):
+            if isinstance(error, CORRUPTION_ERRORS):
                 self._on_failure(error)
             log.warn("sending a snapshot failed", peer=f"{to:x}", error=repr(error))
         finally:

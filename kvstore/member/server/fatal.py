@@ -24,7 +24,7 @@ from kvstore.member.replication.recovery import OlderDataDirectory
 from kvstore.member.settings.config import Config
 from kvstore.member.settings.data_dir import DataDir
 from kvstore.member.state.storage.backend import DatabaseDamaged
-from kvstore.member.state.storage.process import DAMAGE
+from kvstore.member.state.storage.process import CORRUPTION_ERRORS
 from kvstore.member.state.storage.snapshot import BadSnapshot
 
 REMOVED_TEXT = (
@@ -76,7 +76,7 @@ def watch_database(loop: asyncio.AbstractEventLoop, path: str) -> None:
     Every such exception ends in log.unexpected() or in the event loop's handler, so no read can bypass the repair."""
 
     def check(error: BaseException | None) -> None:
-        if isinstance(error, DAMAGE):
+        if isinstance(error, CORRUPTION_ERRORS):
             restart_for_repair(f"{path}: {error}")
 
     def handle(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
@@ -202,7 +202,7 @@ def fail_with(problem: Exception) -> None:
     if isinstance(problem, FromNewerMember | OlderDataDirectory):
         fail(str(problem))
     # DatabaseDamaged and BadSnapshot report corruption in a snapshot that this member has received.
-    if isinstance(problem, (*DAMAGE, DatabaseDamaged, BadSnapshot)):
+    if isinstance(problem, (*CORRUPTION_ERRORS, DatabaseDamaged, BadSnapshot)):
         restart_for_repair(str(problem))
     if isinstance(problem, lmdb.Error):
         fail(f"database: {problem}")

@@ -415,7 +415,7 @@ class MemberServer:
             spool=directory.snap,
         )
         archiving = Archiving(task, self._replica.driver, self.machine, self._replica.transport)
-        self._replica.member.notice_handlers[PeerMessage.ARCHIVE_STATUS] = archiving.noticed
+        self._replica.member.notice_handlers[PeerMessage.ARCHIVE_STATUS] = archiving.on_status
         return archiving
 
     def _start_tracing(self, trace_path: str) -> None:

@@ -11,7 +11,7 @@ from typing import Any
 
 from kvstore.member.settings.sources import Given, Notice
 from kvstore.member.settings.values import ConfigError
-from kvstore.shared.certs_layout import CA_CERT, CA_KEY, MEMBER_CERT, MEMBER_KEY, MEMBER_MARKER
+from kvstore.shared.certs_layout import CA_CERT, CA_KEY, MEMBER_CERT, MEMBER_DNS_NAME, MEMBER_KEY
 
 _FILES = {"cert-file": MEMBER_CERT, "key-file": MEMBER_KEY, "trusted-ca-file": CA_CERT}
 _REPLACED_FLAGS = (
@@ -49,7 +49,7 @@ def expand(values: dict[str, Any], given: Mapping[str, Given]) -> list[Notice]:
     if values["peer-cert-allowed-cn"] or values["peer-cert-allowed-hostname"]:
         return []
     if _has_marker(certificate):
-        values["peer-cert-allowed-hostname"] = (MEMBER_MARKER,)
+        values["peer-cert-allowed-hostname"] = (MEMBER_DNS_NAME,)
         return []
     reason = (
         f"{MEMBER_CERT} is not from `kvctl certs`; set --peer-cert-allowed-cn or --peer-cert-allowed-hostname"
@@ -113,11 +113,11 @@ def _check_files(directory: str, where: str) -> bytes:
 
 
 def _has_marker(pem: bytes) -> bool:
-    """Returns whether the first certificate has the DNS name MEMBER_MARKER, which `kvctl certs` gives only to members.
+    """Returns whether the first certificate has MEMBER_DNS_NAME, which `kvctl certs` gives only to members.
     The DER encoding is searched directly, to avoid the memory cost of an X.509 library."""
     body = pem.partition(b"-----BEGIN CERTIFICATE-----")[2].partition(b"-----")[0]
     # In DER, a DNS name among the subject alternative names is the tag 0x82, the length and the name.
-    dns_name = bytes([0x82, len(MEMBER_MARKER)]) + MEMBER_MARKER.encode()
+    dns_name = bytes([0x82, len(MEMBER_DNS_NAME)]) + MEMBER_DNS_NAME.encode()
     try:
         return dns_name in binascii.a2b_base64(body)
     except binascii.Error:

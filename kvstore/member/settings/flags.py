@@ -220,7 +220,8 @@ SECTIONS: dict[str, dict[str, Flag]] = {
         "dry-run": Flag(
             "false",
             switch,
-            "test a migration from etcd: copy and compare its data, report how it could be replaced, and exit",
+            "test a migration from etcd: copy its data, compare the copied keys with etcd's, "
+            "report how etcd could be replaced, and exit",
         ),
         "strict-reconfig-check": Flag(
             "true", switch, "reject membership changes that could cause a loss of quorum"

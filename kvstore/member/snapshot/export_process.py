@@ -5,12 +5,11 @@ transaction keeps LMDB from reusing pages, so the database grows during the expo
 process writes to a temporary spool file rather than to a possibly slow client, and gives up after TIMEOUT_S. The
 process exits when the member exits.
 
-    argv: snapshot DATABASE MAP_BYTES  ->  its size as NUMBER; the PLACE of each block in the spool file (stdin);
-                                           the SHA-256 digest of all blocks
+    argv: snapshot DATABASE MAP_BYTES  ->  its size as NUMBER; the BLOCK_POSITION of each block in the spool file
+                                           (stdin); the SHA-256 digest of all blocks
           hash     DATABASE MAP_BYTES  ->  the hash as NUMBER
 
-The results on the right are written to stdout. NUMBER and PLACE are the structs in spool.py; a PLACE is a block's
-position in the spool file.
+The results on the right are written to stdout. NUMBER and BLOCK_POSITION are the structs in spool.py.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ from kvstore.etcd_db.status import hash_of
 from kvstore.member.child_exit import exit_with
 from kvstore.member.snapshot.export_etcd import History, buckets, layout, verify_exported
 from kvstore.member.snapshot.spool import NUMBER, SpoolWriter
-from kvstore.member.state.storage.process import DAMAGE, open_environment, open_tables
+from kvstore.member.state.storage.process import CORRUPTION_ERRORS, open_environment, open_tables
 from kvstore.member.state.storage.reader import Reader
 from kvstore.shared import disk_sync
 
@@ -110,7 +109,7 @@ def main() -> None:
     try:
         run(sys.argv[1:], sys.stdin.fileno(), lambda data: os.write(sys.stdout.fileno(), data))
     except Exception as error:  # the member reads one line from stderr
-        exit_with(f"{type(error).__name__}: {error}", is_corruption=isinstance(error, DAMAGE))
+        exit_with(f"{type(error).__name__}: {error}", is_corruption=isinstance(error, CORRUPTION_ERRORS))
 
 
 if __name__ == "__main__":

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 from kvstore.member.child_process import ChildFailed, ChildFoundCorruption, ChildProcess
 from kvstore.member.large_files import free
-from kvstore.member.snapshot.spool import BLOCK_BYTES, NUMBER, PLACE, SpoolReader
+from kvstore.member.snapshot.spool import BLOCK_BYTES, BLOCK_POSITION, NUMBER, SpoolReader
 from kvstore.member.state.storage.backend import DATABASE
 
 _MALLOC_ENVIRONMENT = {"MALLOC_MMAP_THRESHOLD_": str(32 << 20), "MALLOC_TRIM_THRESHOLD_": str(64 << 20)}
@@ -50,7 +50,7 @@ class Snapshot:
                 size = await output.readexactly(NUMBER.size)
                 self._messages.put_nowait(size)
                 for _ in range(0, NUMBER.unpack(size)[0], BLOCK_BYTES):
-                    self._messages.put_nowait(await output.readexactly(PLACE.size))
+                    self._messages.put_nowait(await output.readexactly(BLOCK_POSITION.size))
                 self._messages.put_nowait(await output.readexactly(_DIGEST_BYTES))
         except ExportFailed as error:
             self._messages.put_nowait(error)
@@ -64,10 +64,10 @@ class Snapshot:
 
     async def read(self, parts: Sequence[memoryview]) -> None:
         """Reads the next block, of at most BLOCK_BYTES, into `parts`. Disk reads happen in a thread."""
-        place = PLACE.unpack(await self._next_message())[0]
-        if self._reader.read_cached(place, parts):
+        position = BLOCK_POSITION.unpack(await self._next_message())[0]
+        if self._reader.read_cached(position, parts):
             return
-        read_future = asyncio.get_running_loop().run_in_executor(None, self._reader.read, place, parts)
+        read_future = asyncio.get_running_loop().run_in_executor(None, self._reader.read, position, parts)
         try:
             await asyncio.wait((read_future,))
         finally:

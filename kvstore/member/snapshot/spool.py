@@ -19,7 +19,7 @@ BLOCK_BYTES = 256 << 10
 """The member reads and sends one block per event-loop iteration. With 1 MiB blocks, concurrent puts take 50% longer."""
 NUMBER = struct.Struct("<Q")
 """The message that carries a snapshot's size or a hash."""
-PLACE = struct.Struct("<I")
+BLOCK_POSITION = struct.Struct("<I")
 """The message with which the writer announces a block: its position in the file, in units of BLOCK_BYTES."""
 _JOINED_BYTES_MAX = 128 << 10
 """The parts of a write up to this total size are joined before they are split into blocks."""
@@ -31,7 +31,7 @@ class SpoolWriter:
     """Splits a stream into blocks of BLOCK_BYTES (the last may be shorter), writes them and computes their SHA-256."""
 
     def __init__(self, descriptor: int, announce: Callable[[bytes], object]) -> None:
-        """`announce` is called with a PLACE message after each block has been written."""
+        """`announce` is called with a BLOCK_POSITION message after each block has been written."""
         import hashlib  # imported late, because the reading process does not need OpenSSL
 
         self._descriptor = descriptor
@@ -84,7 +84,7 @@ class SpoolWriter:
         while remaining:
             written = os.pwrite(self._descriptor, remaining, at)
             at, remaining = at + written, remaining[written:]
-        self._announce(PLACE.pack(place))
+        self._announce(BLOCK_POSITION.pack(place))
 
     def _next_place(self) -> int:
         blocks_read = os.lseek(self._descriptor, 0, os.SEEK_CUR)

@@ -47,7 +47,8 @@ __all__ = ["Batch", "Recovered", "Wal", "WalCorrupt", "WalError", "WalFailed", "
 
 SEGMENT_BYTES: Final = 16 << 20
 TRUNCATE_STEP_BYTES: Final = 1 << 20
-_MARKS_PER_SEGMENT: Final = 64  # the density of the sparse index (see Marks)
+_MARKS_PER_SEGMENT: Final = 64
+"""A mark records the file position of an entry, so that a read need not scan the entire segment (see Marks)."""
 _SEGMENT_NAME: Final = re.compile(r"[0-9a-f]{16}\.wal")
 _LEFTOVER_NAME: Final = re.compile(r"[0-9a-f]{16}\.wal\.tmp")
 
@@ -122,7 +123,8 @@ class Wal:
         self.sealed = True  # True if the last frame holds no acknowledged data; see seal()
         self._disk = disk
         self._segment_bytes = segment_bytes
-        # The state written so far, without its entries: base_index and base_term identify the log's last entry.
+        # The state written so far. In a Recovered, base_index and base_term identify the entry that precedes `entries`.
+        # This copy keeps `entries` empty, so its base is the log's last entry.
         self._state = replace(
             state, base_index=state.last_index, base_term=state.last_term, entries=[], terms_on_disk=Terms()
         )
@@ -213,7 +215,7 @@ class Wal:
 
     @property
     def last_index(self) -> int:
-        return self._state.base_index
+        return self._state.base_index  # _state holds no entries, so its base is the last entry
 
     @property
     def free_bytes(self) -> int:

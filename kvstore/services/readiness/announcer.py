@@ -267,20 +267,20 @@ class Announcer:
             self._check_task.cancel()
             self._check_task = None
 
-    def _on_state_changed(self, state: State, answer: str = "", held_s: float = 0.0) -> None:
+    def _on_state_changed(self, state: State, answer: str = "", flap_damping_s: float = 0.0) -> None:
         """Called when the state or the reason for not being ready changes. See keep_checking()."""
         if self._shutdown.reason.done() or self._registration is None:
             return  # the instance is being withdrawn
         self._state = state
         if state is State.READY or self._plan.show_unready:
-            self._publish(state, answer, held_s)
+            self._publish(state, answer, flap_damping_s)
         else:
             self._published_instance = None
             self._registration.want(None)
         if state is State.READY and self._plan.check != "notify":  # "notify" forwards the command's READY=1
             self._manager.notify(b"READY=1")
 
-    def _publish(self, state: State, answer: str = "", held_s: float = 0.0) -> None:
+    def _publish(self, state: State, answer: str = "", flap_damping_s: float = 0.0) -> None:
         """Registers the instance in this state."""
         since_ms = time.time_ns() // 1_000_000
         if self._published_instance is not None and self._published_instance.state is state:
@@ -291,7 +291,7 @@ class Announcer:
             since_ms=since_ms,
             check=public_text(self._plan.check),
             answer=answer,
-            held_until_ms=since_ms + round(1000 * held_s) if held_s else 0,
+            held_until_ms=since_ms + round(1000 * flap_damping_s) if flap_damping_s else 0,
         )
         assert self._registration is not None, "the announcer is not announcing"
         self._registration.want(self._published_instance)

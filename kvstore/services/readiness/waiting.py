@@ -51,6 +51,7 @@ class Waiter:
             except TimeoutError:
                 cause = "no response"
             except ClientError as error:
+                # `elsewhere` means that another endpoint may accept the request. `by_tls` means that TLS failed.
                 is_temporary = error.elsewhere or isinstance(error, Compacted)
                 if not is_temporary or (
                     isinstance(error, Unreachable) and error.by_tls and not self.has_listed

@@ -95,7 +95,8 @@ class CaddyUpdater(ProxyUpdater):
         handler = await self._request("GET", self._url)
         if not isinstance(handler, dict) or handler.get("handler") != "reverse_proxy":
             raise ProxyError(f"{self._url}: {str(handler)[:MAX_LOGGED_CHARACTERS]!r} is not a reverse_proxy")
-        if handler.get("dynamic_upstreams"):  # settled() is skipped, because Caddy decides when it looks up
+        if handler.get("dynamic_upstreams"):
+            # Caddy decides when to look up the instances, so settled() cannot report that Caddy is up to date.
             await self._serve_lookups(handler["dynamic_upstreams"], directory)
         else:
             await self._update_list(handler.get("upstreams"), directory.instances)

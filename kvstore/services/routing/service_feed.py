@@ -21,7 +21,7 @@ from kvstore.services.routing.prefix_follower import PrefixFollower
 from kvstore.services.routing.view import View
 from kvstore.shared.instance import ROOT, Instance, service_from_key
 from kvstore.shared.instance_table import Item
-from kvstore.shared.shares import Share
+from kvstore.shared.shares import TrafficSplit
 
 Update = Callable[[Sequence[Instance]], None]
 """Takes the instances of a service: all that are ready or draining, ordered by id. New requests go only to ready ones
@@ -80,7 +80,8 @@ class ServicesFollower(PrefixFollower):
 
     def _feed(self, service: str) -> ServiceFeed:
         if service not in self._feeds:
-            # Starting at the current revision makes the view ignore hints whose outcome has already been applied.
+            # A hint reports a write before the watch does. Starting at the current revision makes the view ignore late
+            # hints about writes that the watch has already delivered.
             view = View(keep_s=self._keep_s, revision=self.revision)
             log_prefix = f"{service}: " if self.prefix == ROOT.encode() else ""
             on_empty = partial(self._feeds.__delitem__, service)
@@ -98,7 +99,7 @@ class ServiceFeed:
         self._on_empty = on_empty
         self._log_prefix = log_prefix
         self._last_set: Sequence[Instance] | None = None  # the set that was last passed on
-        self._last_share: Share | None = None
+        self._last_traffic_split: TrafficSplit | None = None
         self._logged_invalid_keys: dict[bytes, str] = {}  # the view's invalid keys that were logged
         self._expiry_timer: asyncio.TimerHandle | None = None  # calls _expire
         self._update_timer: asyncio.TimerHandle | None = None  # calls _update_now
@@ -171,9 +172,11 @@ class ServiceFeed:
         self._update()
 
     def _log_change(self, before: Sequence[Instance], after: Sequence[Instance]) -> None:
-        if self._view.share != self._last_share:
-            self._last_share = self._view.share
-            log.info("%sshare of the requests: %s", self._log_prefix, self._last_share or "by weight alone")
+        if self._view.share != self._last_traffic_split:
+            self._last_traffic_split = self._view.share
+            log.info(
+                "%sshare of the requests: %s", self._log_prefix, self._last_traffic_split or "by weight alone"
+            )
         old, new = (
             {instance.id: instance.address for instance in instances if instance.is_ready}
             for instances in (before, after)

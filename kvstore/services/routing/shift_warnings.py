@@ -10,10 +10,12 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from kvstore.shared.instance import Instance, State
-from kvstore.shared.shares import Share, parts
+from kvstore.shared.shares import TrafficSplit, parts
 
 
-def shift_warnings(instances: Sequence[Instance], before: Share | None, after: Share | None) -> list[str]:
+def shift_warnings(
+    instances: Sequence[Instance], before: TrafficSplit | None, after: TrafficSplit | None
+) -> list[str]:
     """Returns the warnings for replacing one split by another. None stands for routing by weight alone."""
     warnings = []
     if before is not None and after is not None and before.tag != after.tag:
@@ -33,7 +35,7 @@ def shift_warnings(instances: Sequence[Instance], before: Share | None, after: S
     return warnings
 
 
-def _without_effect(instances: Sequence[Instance], share: Share) -> list[str]:
+def _without_effect(instances: Sequence[Instance], share: TrafficSplit) -> list[str]:
     """Returns a warning if the split cannot take effect with these instances."""
     if not any(share.tag in instance.tags for instance in instances):
         tags_in_use = ", ".join(sorted({tag for instance in instances for tag in instance.tags})) or "none"
@@ -45,7 +47,7 @@ def _without_effect(instances: Sequence[Instance], share: Share) -> list[str]:
 
 
 def _released(
-    instances: Sequence[Instance], before: Share | None, after: Share | None
+    instances: Sequence[Instance], before: TrafficSplit | None, after: TrafficSplit | None
 ) -> dict[str, list[Instance]]:
     """Returns the instances that are no longer excluded from traffic, grouped by a description of their tags."""
     instances_by_tags: dict[str, list[Instance]] = {}

@@ -23,7 +23,7 @@ from typing import NamedTuple
 
 from kvstore.shared.instance import Instance, InvalidInstance, State, decode
 from kvstore.shared.instance_table import InstanceTable, Item
-from kvstore.shared.shares import Share, weighted
+from kvstore.shared.shares import TrafficSplit, weighted
 
 DEFAULT_KEEP_S = 10.0
 MASS_LOSS_MIN = 2
@@ -56,7 +56,7 @@ class View:
         return weighted(sorted(instances, key=lambda instance: instance.id), self.share)
 
     @property
-    def share(self) -> Share | None:
+    def share(self) -> TrafficSplit | None:
         """The traffic split that determines the weights, or None if the announced weights apply."""
         return next(iter(self._stored.shares.values()), None)
 

@@ -67,6 +67,7 @@ def test_every_flag_and_default_of_etcd_is_known():
     defaults_in_help = {
         name: quoted or plain for name, quoted, plain in matches if name not in ("version", "help")
     }
+    # `releases` is a string with the first and the last release that have the flag, such as "3.4-3.7".
     known_defaults = {
         flag.name: flag.default for flag in etcd_flags() if flag.releases[:3] <= "3.5" <= flag.releases[-3:]
     }

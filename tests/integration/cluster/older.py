@@ -33,6 +33,6 @@ def apply_publish(self, payload):
 
 if __name__ == "__main__":
     Applier.__init__, MemberCommands._publish = init, apply_publish
-    assembly.all_know_authors = lambda machine, node, member_id: False
+    assembly.members_support_authors = lambda machine, node, member_id: False
     publish.FEATURE_VERSION = peer_handshake.FEATURE_VERSION = tables.FEATURE_VERSION = 0
     sys.exit(program.main())

@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from kvstore.shared.instance import Instance, State, drain_key, encode
-from kvstore.shared.shares import Share, encode_share, share_key
+from kvstore.shared.shares import TrafficSplit, encode_share, share_key
 from tests.integration.console.browser import chromium, serving
 from tests.support.http import fetch
 from tests.support.programs import run_kvctl
@@ -157,7 +157,7 @@ def test_console_shows_versions_side_by_side():
         browser.open(f"http://{cluster.endpoints[0]}/console#/services/web")
         browser.see("66.7% of requests")
         for percent in (10, 0):
-            calls.put(share_key("web"), encode_share(Share("v2", percent), 0))
+            calls.put(share_key("web"), encode_share(TrafficSplit("v2", percent), 0))
             browser.see(f"{100 - percent}% of requests")
             browser.see(f"{percent}% of requests")
         browser.see("1 of 2 ready")

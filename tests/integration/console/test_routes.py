@@ -5,7 +5,7 @@ import pytest
 from kvstore.client.sync import Client
 from kvstore.shared.instance import Instance, encode
 from kvstore.shared.routes import CLAIM_VALUE, claim_key, parse_route
-from kvstore.shared.shares import Share, decode_share, encode_share, share_key
+from kvstore.shared.shares import TrafficSplit, decode_share, encode_share, share_key
 from tests.integration.console.browser import chromium
 from tools.launcher.cluster import running_cluster
 
@@ -40,11 +40,11 @@ def test_routes_conflicts_and_traffic_splits(tmp_path):
         browser.see('"101" is not a percentage')
         apply("12.5%")
         browser.see("12.5% for v2")
-        assert decode_share(client.get(share_key("web")).kvs[0].value) == Share("v2", 12.5)
+        assert decode_share(client.get(share_key("web")).kvs[0].value) == TrafficSplit("v2", 12.5)
         browser.screenshot(tmp_path / "routes.png")
 
         browser.click("Change split…")
-        client.put(share_key("web"), encode_share(Share("v2", 50), 0))
+        client.put(share_key("web"), encode_share(TrafficSplit("v2", 50), 0))
         browser.see("50% for v2")
         apply("0")
         browser.see("Nothing was written")

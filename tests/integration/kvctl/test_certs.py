@@ -7,7 +7,7 @@ import subprocess
 
 import pytest
 
-from kvstore.shared.certs_layout import MEMBER_MARKER
+from kvstore.shared.certs_layout import MEMBER_DNS_NAME
 from tests.support.programs import run_kvctl
 from tests.support.servers import SERVERS
 from tools.launcher.cluster import member_flags
@@ -28,7 +28,7 @@ def test_members_and_users_cannot_impersonate_each_other(server, tmp_path, monke
     if server == "kvstore":
         flags += ["--certs-dir=certs/members/root"]
     else:
-        flags += [f"--peer-cert-allowed-hostname={MEMBER_MARKER}"]
+        flags += [f"--peer-cert-allowed-hostname={MEMBER_DNS_NAME}"]
         for side in ("--", "--peer-"):
             flags += [f"{side}cert-file={member_stem}.crt", f"{side}key-file={member_stem}.key"]
             flags += [f"{side}trusted-ca-file=certs/ca.crt", f"{side}client-cert-auth"]

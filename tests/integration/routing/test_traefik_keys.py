@@ -12,7 +12,7 @@ from kvstore.services.readiness.traefik_schema import ROOT, Route, server_keys, 
 from kvstore.services.routing.traefik import WRITER_KEY
 from kvstore.shared.instance import Instance, drain_key, drain_value, encode
 from kvstore.shared.routes import CLAIM_VALUE, ROUTES_ROOT
-from kvstore.shared.shares import Share, encode_share, share_key
+from kvstore.shared.shares import TrafficSplit, encode_share, share_key
 from tests.support.routing import sites
 from tests.support.routing.clients import sending_requests
 from tools.launcher.ports import free_ports
@@ -183,7 +183,7 @@ async def test_drains_and_traffic_splits_change_the_servers(env, client):
     await client.put(drain_key(old.key), drain_value(0))
     await until_weights(client, {2: 100})
     await client.delete(drain_key(old.key))
-    await client.put(share_key("web"), encode_share(Share("v2", 0), 0))
+    await client.put(share_key("web"), encode_share(TrafficSplit("v2", 0), 0))
     await until(lambda: only_port(client, 1))
 
 

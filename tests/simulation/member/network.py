@@ -70,7 +70,11 @@ class Network:
         process, random = self.peers[sender].process, self.simulator.random
         if process is not None and random.random() < 0.2:
             process.schedule(REPORT_DELAY_S, lambda: self.peers[sender].driver.report_unreachable(to))
-        if process is not None and self.options.report_ended and random.random() < self.options.report_ended:
+        if (
+            process is not None
+            and self.options.exit_report_chance
+            and random.random() < self.options.exit_report_chance
+        ):
             process.schedule(REPORT_DELAY_S, lambda: self.peers[sender].driver.report_process_ended(to))
 
 

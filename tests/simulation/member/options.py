@@ -11,32 +11,32 @@ MEMORY_LIMITS = (256_000, 800_000, 1 << 40)
 
 @dataclass(frozen=True)
 class Options:
-    """The options of one schedule. Rates are average events per simulated second. The fields up to `report_ended` are
-    drawn in order. The others are derived from those, so that adding an option does not change the drawn values of any
-    seed."""
+    """The options of one schedule. Rates are average events per simulated second. The fields up to
+    `exit_report_chance` are drawn in order. The others are derived from those, so that adding an option does not change
+    the drawn values of any seed."""
 
     members: int = one_of(1, 3, 3, 3, 3, 3, 5)
     duration_s: float = between(2.0, 5.0)
     # Network
     delay_s: float = one_of(0.001, 0.005, 0.02, 0.06)
-    loss: float = sometimes(0.1)
-    duplication: float = sometimes(0.1, 0.4)
+    loss: float = sometimes(high=0.1)
+    duplication: float = sometimes(high=0.1, chance=0.4)
     reorder: bool = drawn(lambda random: random.random() < 0.4)
-    cut_rate: float = sometimes(1.0)
-    one_way_rate: float = sometimes(1.0, 0.4)
+    cut_rate: float = sometimes(high=1.0)
+    one_way_rate: float = sometimes(high=1.0, chance=0.4)
     # Members
-    crash_rate: float = sometimes(2.0, 0.6)
-    torn_write_rate: float = sometimes(1.5, 0.4)
-    blackout_rate: float = sometimes(0.5, 0.3)  # all members at once
-    stop_rate: float = sometimes(0.7, 0.3)
-    pause_rate: float = sometimes(1.0)
+    crash_rate: float = sometimes(high=2.0, chance=0.6)
+    torn_write_rate: float = sometimes(high=1.5, chance=0.4)
+    blackout_rate: float = sometimes(high=0.5, chance=0.3)  # all members at once
+    stop_rate: float = sometimes(high=0.7, chance=0.3)
+    pause_rate: float = sometimes(high=1.0)
     pause_s: float = one_of(0.2, 1.0, 3.0)
     request_timeout_s: float = one_of(0.3, 0.8, 2.0)
     disk_delay_s: float = one_of(0.001, 0.005, 0.03)
-    slow_disk_rate: float = sometimes(1.0, 0.4)
-    disk_error_rate: float = sometimes(0.5, 0.2)
+    slow_disk_rate: float = sometimes(high=1.0, chance=0.4)
+    disk_error_rate: float = sometimes(high=0.5, chance=0.2)
     storage_delay_s: float = one_of(0.002, 0.05, 0.4)
-    transfer_rate: float = sometimes(0.5, 0.3)
+    transfer_rate: float = sometimes(high=0.5, chance=0.3)
     down_s: float = one_of(0.1, 0.5, 1.5)
     clock_skew: float = one_of(0.0, 0.0, 0.01, 0.1)  # the fraction by which clocks may run faster or slower
     # Limits of the members, much lower than in production, so that little data reaches them
@@ -45,8 +45,8 @@ class Options:
     tail_commands: int = one_of(0, 0, 5, 30)
     slice_steps: int = one_of(1, 1_000)
     bulk_items: int = one_of(1, 3, 20, 1000)
-    drops_per_memtable: int = one_of(50, 20_000)
-    seal_records: int = one_of(3, 20, 20_000)
+    removals_per_memtable: int = one_of(50, 20_000)  # old versions that compaction removes
+    memtable_records_max: int = one_of(3, 20, 20_000)  # a memtable is sealed at this size
     fragment_bytes: int = one_of(100, 400)
     batch_bytes: int = one_of(300, 1 << 20)
     # Clients
@@ -56,7 +56,8 @@ class Options:
     compaction_s: float = one_of(0.1, 0.15, 0.2, 0.2, 0.0)
     value_bytes: int = one_of(0, 20, 300)
     check_every: int = one_of(5, 20)  # entries between two comparisons of the members' states
-    report_ended: float = sometimes(0.3, 0.4)  # the chance that a lost message is reported as an exit
+    # The chance that the sender of a lost message is told that the recipient's process has exited.
+    exit_report_chance: float = sometimes(high=0.3, chance=0.4)
     # Derived from the fields above
     quotas: bool = False  # one client sets and removes quotas
     checkpoint_step_s: float = 2.0  # the interval between lease checkpoints
@@ -66,10 +67,10 @@ class Options:
     strict_reconfig: bool = True  # --strict-reconfig-check
     standstill_s: float = 0.2  # how long the log is retained for a follower that makes no progress
     memory_bytes: int = 1 << 40  # a member's memory limit, which MemoryBudget divides
-    comes_back: bool = False  # after the faults, a member is stopped and must catch up under load
+    has_catch_up_phase: bool = False  # after the faults, a member is stopped and must catch up under load
     leader_changes: bool = False  # the leader changes while that member catches up
     slow_disk_s: float = 1.0
-    hands_over_often: bool = False  # a slow leader transfers leadership without the usual long pause
+    hands_over_often: bool = False  # a slow leader transfers leadership after much shorter delays than usual
     snapshot_bytes_per_s: float = 1e6  # the transfer rate; most snapshots have 50 to 100 kB
 
     @classmethod
@@ -92,7 +93,7 @@ class Options:
             standstill_s=(0.3, 0.5, 30.0)[digits // 240 // 3 % 3],
             memory_bytes=MEMORY_LIMITS[digits // 240 // 162 % 3],
             # With one step per slice, members apply too slowly to catch up while clients write.
-            comes_back=digits // 240 // 27 % 3 == 0 and drawn_options.slice_steps > 1,
+            has_catch_up_phase=digits // 240 // 27 % 3 == 0 and drawn_options.slice_steps > 1,
             leader_changes=digits // 240 // 81 % 2 == 0,
             snapshot_bytes_per_s=(1e6, 1e6, 5e4)[digits // 240 // 9 % 3],
         )

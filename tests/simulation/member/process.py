@@ -1,7 +1,7 @@
 """The process of a simulated member, which lasts from a start until the next crash or stop."""
 
 from kvstore.member.replication.recovery import OlderDataDirectory
-from kvstore.member.state.storage.process import DAMAGE
+from kvstore.member.state.storage.process import CORRUPTION_ERRORS
 from tests.unit.wal.simulated_disk import PowerCut
 
 
@@ -46,7 +46,7 @@ class Process:
             self.on_power_cut()
         except OlderDataDirectory as problem:
             self.on_old_data_directory(problem)
-        except DAMAGE as problem:
+        except CORRUPTION_ERRORS as problem:
             self.on_corruption(problem)
 
 

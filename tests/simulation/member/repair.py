@@ -31,7 +31,12 @@ from kvstore.member.settings.config import load
 from kvstore.member.state.encoding.checksums import CHECK_SIZE, load_sums, store_sums, with_check
 from kvstore.member.state.encoding.records import HISTORY, KEYS
 from kvstore.member.state.storage.backend import DATABASE
-from kvstore.member.state.storage.process import DAMAGE, open_environment, open_tables, store_latest
+from kvstore.member.state.storage.process import (
+    CORRUPTION_ERRORS,
+    open_environment,
+    open_tables,
+    store_latest,
+)
 from kvstore.member.state.storage.salvage import salvage
 from kvstore.member.state.storage.verification import check_database
 from kvstore.pb import etcdserverpb_pb2 as pb
@@ -77,7 +82,7 @@ def find_corruption(path):
     try:
         with closing(open_environment(path, map_bytes=MAP_BYTES, sync=False)) as env:
             check_database(env, open_tables(env, create=False))
-    except DAMAGE as problem:
+    except CORRUPTION_ERRORS as problem:
         return str(problem)
     finally:
         os.unlink(path + "-lock")
@@ -164,7 +169,7 @@ class RepairingMember(SimulatedMember):
         self.process.schedule(0.0, lambda: self.restart("different"))
 
     def _fail_test(self, problem):
-        if isinstance(problem, DAMAGE):
+        if isinstance(problem, CORRUPTION_ERRORS):
             raise problem
         super()._fail_test(problem)
 
@@ -231,7 +236,7 @@ class RepairSchedule:
         self.simulator = Simulator(seed, None)
         self.random = random = self.simulator.random
         self.is_calm = random.random() < 0.5
-        rates = dict.fromkeys((*NO_RATES, "disk_error_rate", "report_ended"), 0.0)
+        rates = dict.fromkeys((*NO_RATES, "disk_error_rate", "exit_report_chance"), 0.0)
         if not self.is_calm:
             rates |= {name: random.choice((0.0, 0.5)) for name in FAULT_RATES} | {
                 "loss": random.choice((0.0, 0.05))
@@ -297,7 +302,7 @@ class RepairSchedule:
         finally:
             for member in self.members.values():
                 member.kill_repair()
-                with suppress(PowerCut, *DAMAGE):
+                with suppress(PowerCut, *CORRUPTION_ERRORS):
                     member.crash()
         return self.counts
 
@@ -448,7 +453,7 @@ class RepairSchedule:
 
 
 def _raise_corruption(problem):
-    if isinstance(problem, DAMAGE):
+    if isinstance(problem, CORRUPTION_ERRORS):
         raise problem
 
 

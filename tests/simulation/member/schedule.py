@@ -92,7 +92,7 @@ class Schedule:
 
     def _run_phases(self):
         self._run_faults()
-        if self.options.comes_back:
+        if self.options.has_catch_up_phase:
             self._check_catching_up()
         self._settle()
         self._finish_watches()
@@ -138,8 +138,8 @@ class Schedule:
         limits = [
             (lessor, "STEP_MIN_S", options.checkpoint_step_s),
             (log_trimming, "STANDSTILL_S", options.standstill_s),
-            (compaction, "DROPS_PER_MEMTABLE", options.drops_per_memtable),
-            (machine, "SEAL_RECORDS", options.seal_records),
+            (compaction, "DROPS_PER_MEMTABLE", options.removals_per_memtable),
+            (machine, "SEAL_RECORDS", options.memtable_records_max),
             (range_cache, "RANGE_KEYS_MIN", 2),
         ]
         if options.hands_over_often:

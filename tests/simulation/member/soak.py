@@ -22,7 +22,7 @@ FAULTS = {
     "pauses": {"pause_rate": 1.0},
     "partitions": {"cut_rate": 1.0},
     "links cut in one direction": {"one_way_rate": 1.0},
-    "lost messages": {"loss": 0.1, "report_ended": 0.1},
+    "lost messages": {"loss": 0.1, "exit_report_chance": 0.1},
     "duplicated and reordered messages": {"duplication": 0.1, "reorder": True},
     "slow disks": {"slow_disk_rate": 1.0},
     "disk errors": {"disk_error_rate": 0.5},
@@ -67,7 +67,7 @@ class Soak(schedule.Schedule):
             retained = {
                 "leases": len(machine.lessor),
                 "held revisions": len(machine.keyspace.pins),
-                "reads": len(driver.reads.joining) + len(driver.reads.confirmed),
+                "reads": len(driver.reads.awaiting_round) + len(driver.reads.confirmed),
                 "bytes of pending writes": driver.outbox.bytes_pending,
             }
             if any(retained.values()):

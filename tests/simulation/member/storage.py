@@ -7,7 +7,7 @@ completely or not at all, as LMDB guarantees, and the member is not notified.
 import os
 
 from kvstore.member.state.storage.backend import DATABASE
-from kvstore.member.state.storage.process import DAMAGE, commit, open_environment, open_tables
+from kvstore.member.state.storage.process import CORRUPTION_ERRORS, commit, open_environment, open_tables
 from kvstore.member.state.storage.reader import Reader
 
 MAP_BYTES = 64 << 20
@@ -20,7 +20,7 @@ class SimulatedBackend:
         self._env = open_environment(path, map_bytes=MAP_BYTES, sync=False)
         try:
             self._tables = open_tables(self._env, create=True)
-        except DAMAGE:
+        except CORRUPTION_ERRORS:
             self._env.close()
             raise
         self._committed = committed

@@ -20,7 +20,7 @@ NO_FAULTS = replace(
     trim_commands=5,
     tail_commands=0,
     slice_steps=1_000,
-    seal_records=20_000,
+    memtable_records_max=20_000,
     batch_bytes=1 << 20,
 )
 

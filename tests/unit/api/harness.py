@@ -61,7 +61,7 @@ def ask(service, path, request, metadata=None):
     return call
 
 
-class Serving:
+class ServiceHarness:
     """The Context that services need, built on a replica. Proposals are applied immediately, and deferred work waits
     in `due`.
     """
@@ -112,7 +112,7 @@ class Serving:
         return callback_count
 
 
-class ApiHarness(Serving):
+class ApiHarness(ServiceHarness):
     """All services, with a user for each set of roles. The roles "reads" and "writes" permit the keys [a, c)."""
 
     step_s = 0.0  # no call exceeds its time slice, so each one completes immediately

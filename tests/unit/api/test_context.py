@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from kvstore import errors
 from kvstore.pb.etcdserverpb_pb2 import PutResponse, ResponseHeader
-from tests.unit.api.harness import Serving
+from tests.unit.api.harness import ServiceHarness
 from tests.unit.state.harness import Replica
 
 REVISIONS = st.integers(0, 1 << 62) | st.integers(0, 1 << 15)
@@ -14,7 +14,7 @@ REVISIONS = st.integers(0, 1 << 62) | st.integers(0, 1 << 15)
 
 @pytest.fixture(scope="module")
 def serving(tmp_path_factory):
-    return Serving(Replica(tmp_path_factory.mktemp("context")))
+    return ServiceHarness(Replica(tmp_path_factory.mktemp("context")))
 
 
 @given(asked=st.lists(st.tuples(REVISIONS, st.integers(0, 1 << 40)), min_size=1, max_size=20))

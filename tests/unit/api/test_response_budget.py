@@ -6,7 +6,7 @@ from kvstore import errors
 from kvstore.member.api.services.kv import KvService
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.rpc import Status
-from tests.unit.api.harness import Serving, ask
+from tests.unit.api.harness import ServiceHarness, ask
 from tests.unit.state.harness import Replica, put
 
 RANGE, TXN = "/etcdserverpb.KV/Range", "/etcdserverpb.KV/Txn"
@@ -21,7 +21,7 @@ def member(tmp_path_factory):
     replica.txn(pb.TxnRequest(success=[put(b"k%02d" % number, bytes(100_000)) for number in range(80)]))
     replica.machine.flush()
     replica.machine.memory_bytes = 64 << 20
-    yield Serving(replica)
+    yield ServiceHarness(replica)
     replica.machine.abandon()
 
 

@@ -143,10 +143,10 @@ def test_jwt_ends_with_its_ttl_or_a_changed_password(options, auth, clock):
     with pytest.raises(errors.AuthStoreOld):
         tokens.identity(token)
     token = tokens.sign(Identity("u", 9))
-    auth.ended_revision = 10
+    auth.min_valid_revision = 10
     with pytest.raises(errors.AuthStoreOld):
         tokens.identity(token)
-    auth.ended_revision = 0
+    auth.min_valid_revision = 0
     assert tokens.identity(token)
     clock.now += 60
     for _ in range(2):

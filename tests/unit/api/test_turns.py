@@ -12,7 +12,7 @@ from kvstore.member.api.services.quota import QuotaService
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.quota_pb2 import QuotaSetRequest
 from tests.support.fakes import FakeCall
-from tests.unit.api.harness import Serving
+from tests.unit.api.harness import ServiceHarness
 from tests.unit.state.harness import Replica, tiny
 
 ITEM_COUNT, ITEMS_PER_STEP = 300, 10
@@ -56,7 +56,7 @@ def replica(tmp_path_factory):
 @pytest.mark.parametrize("name", CALLS)
 def test_long_calls_take_many_iterations(replica, name):
     replica.machine.keyspace._counts = None
-    serving = Serving(replica)
+    serving = ServiceHarness(replica)
     context = serving.context
     leases = SimpleNamespace(
         remaining=lambda lease_id, done: done(9_000, None), clock=SimpleNamespace(now=context.now)

@@ -299,7 +299,7 @@ class Cluster:
         """Tells the archiver what has been applied, as the class Archiving does in a member."""
         now, machine = self.world.now_ms / 1000, self.machine
         self.tracker.applied(self.index, now)
-        has_clock_jumped = self.tracker.clock_jumped(self.wall_ms, now)
+        has_clock_jumped = self.tracker.detect_clock_jump(self.wall_ms, now)
         self.archiver.writer.observe(
             Observation(
                 last=self.index,

@@ -19,24 +19,25 @@ from tests.unit.state.harness import open_machine
 
 
 @pytest.fixture
-def log(tmp_path):
+def replay(tmp_path):
+    """Calling the fixture replays one request of etcd's log, and returns the store's revision afterwards."""
     return Log(open_machine(str(tmp_path)))
 
 
-def test_lease_ttls_have_etcds_minimum_and_maximum(log):
-    log("lease_grant", pb.LeaseGrantRequest(ID=7, TTL=1))
-    log("lease_grant", pb.LeaseGrantRequest(ID=8, TTL=9_000_000_001))
-    assert log.machine.lessor.get(7).ttl_ms == 2000
-    assert log.machine.lessor.get(8) is None
+def test_lease_ttls_have_etcds_minimum_and_maximum(replay):
+    replay("lease_grant", pb.LeaseGrantRequest(ID=7, TTL=1))
+    replay("lease_grant", pb.LeaseGrantRequest(ID=8, TTL=9_000_000_001))
+    assert replay.machine.lessor.get(7).ttl_ms == 2000
+    assert replay.machine.lessor.get(8) is None
 
 
 def test_all_members_compute_the_same_hash_for_a_password_in_the_log(tmp_path):
     hashes = set()
     for name in ("one", "other"):
         (tmp_path / name).mkdir()
-        log = Log(open_machine(tmp_path / name))
-        log("auth_user_add", pb.AuthUserAddRequest(name="u", password="p"))
-        hashes.add(log.machine.auth.users["u"].user.password)
+        replay = Log(open_machine(tmp_path / name))
+        replay("auth_user_add", pb.AuthUserAddRequest(name="u", password="p"))
+        hashes.add(replay.machine.auth.users["u"].user.password)
     assert bcrypt.checkpw(b"p", *hashes)
 
 
@@ -73,28 +74,30 @@ def test_membership_changes_that_etcd_rejects_have_no_effect():
         assert added == context.get("peerURLs", [])
 
 
-def test_requests_without_permission_have_no_effect(log):
+def test_requests_without_permission_have_no_effect(replay):
     for name, role in (("root", "root"), ("u", "r")):
-        log("auth_user_add", pb.AuthUserAddRequest(name=name, password="p"))
-        log("auth_role_add", pb.AuthRoleAddRequest(name=role))
-        log("auth_user_grant_role", pb.AuthUserGrantRoleRequest(user=name, role=role))
+        replay("auth_user_add", pb.AuthUserAddRequest(name=name, password="p"))
+        replay("auth_role_add", pb.AuthRoleAddRequest(name=role))
+        replay("auth_user_grant_role", pb.AuthUserGrantRoleRequest(user=name, role=role))
     write_permission = Permission(permType=Permission.WRITE, key=b"a")
-    log("auth_role_grant_permission", pb.AuthRoleGrantPermissionRequest(name="r", perm=write_permission))
-    log("auth_enable", pb.AuthEnableRequest())
+    replay("auth_role_grant_permission", pb.AuthRoleGrantPermissionRequest(name="r", perm=write_permission))
+    replay("auth_enable", pb.AuthEnableRequest())
     put, other = pb.PutRequest(key=b"a", value=b"1"), pb.PutRequest(key=b"b", value=b"1")
     put_with_prev_kv = pb.PutRequest(key=b"a", value=b"1", prev_kv=True)
-    assert log("put", put) == log("put", other, "u") == log("put", put_with_prev_kv, "u") == 1
-    assert log("put", put, "u") == 2
-    assert log("put", put, "u", log.machine.auth.revision - 1) == 2  # etcd rejects an outdated auth revision
+    assert replay("put", put) == replay("put", other, "u") == replay("put", put_with_prev_kv, "u") == 1
+    assert replay("put", put, "u") == 2
+    assert (
+        replay("put", put, "u", replay.machine.auth.revision - 1) == 2
+    )  # etcd rejects an outdated auth revision
     in_txn = pb.TxnRequest(success=[pb.RequestOp(request_put=put_with_prev_kv)])
     # In a transaction, etcd does not check the read permission for prev_kv.
-    assert log("txn", in_txn, "u") == 3
-    assert log("delete_range", pb.DeleteRangeRequest(key=b"a", range_end=b"c"), "u") == 3
-    log("auth_user_delete", pb.AuthUserDeleteRequest(name="u"), "u")
-    assert "u" in log.machine.auth.users
-    log("auth_user_delete", pb.AuthUserDeleteRequest(name="u"), "root", 1)
-    assert "u" not in log.machine.auth.users
-    assert log("delete_range", pb.DeleteRangeRequest(key=b"a"), "root") == 4
+    assert replay("txn", in_txn, "u") == 3
+    assert replay("delete_range", pb.DeleteRangeRequest(key=b"a", range_end=b"c"), "u") == 3
+    replay("auth_user_delete", pb.AuthUserDeleteRequest(name="u"), "u")
+    assert "u" in replay.machine.auth.users
+    replay("auth_user_delete", pb.AuthUserDeleteRequest(name="u"), "root", 1)
+    assert "u" not in replay.machine.auth.users
+    assert replay("delete_range", pb.DeleteRangeRequest(key=b"a"), "root") == 4
 
 
 def test_entries_without_effect_and_unknown_entries():
@@ -105,16 +108,21 @@ def test_entries_without_effect_and_unknown_entries():
         decode(Entry(index=1, data=b"\xfa\xff\x03\x00"))
 
 
-def test_replayed_state_equals_that_of_a_member_that_copied_the_database(log):
+def test_replayed_state_equals_that_of_a_member_that_copied_the_database(replay):
     """A member that starts later copies etcd's database, which records neither the log index at which a lease was
-    granted nor the auth revision at which a user changed. All members must have the same state, so a replay must not
-    keep those values either.
+    granted nor the auth revision at which a user changed. All members must have the same state, so a replay must
+    discard both values too: the grant index is 0, and the next kvstore entry resets each user's `changed_revision` to
+    the current auth revision.
     """
-    log("lease_grant", pb.LeaseGrantRequest(ID=7, TTL=9))
-    log("auth_user_add", pb.AuthUserAddRequest(name="u", password="p"))
-    log("auth_role_add", pb.AuthRoleAddRequest(name="r"))
-    auth = log.machine.auth
-    assert log.machine.lessor.get(7).grant_index == 0
+    replay("lease_grant", pb.LeaseGrantRequest(ID=7, TTL=9))
+    replay("auth_user_add", pb.AuthUserAddRequest(name="u", password="p"))
+    replay("auth_role_add", pb.AuthRoleAddRequest(name="r"))
+    auth = replay.machine.auth
+    assert replay.machine.lessor.get(7).grant_index == 0
     assert (auth.users["u"].changed_revision, auth.revision) == (2, 3)
-    log.machine.apply(log.index + 1, 2, encode_batch([NOTHING], origin=1, incarnation=1, sequence=1))
-    assert (auth.users["u"].changed_revision, auth.ended_revision, log.machine.feature_version) == (3, 3, 4)
+    replay.machine.apply(replay.index + 1, 2, encode_batch([NOTHING], origin=1, incarnation=1, sequence=1))
+    assert (auth.users["u"].changed_revision, auth.min_valid_revision, replay.machine.feature_version) == (
+        3,
+        3,
+        4,
+    )

@@ -7,13 +7,13 @@ import tempfile
 
 import pytest
 
-from kvstore.member.snapshot.spool import BLOCK_BYTES, PLACE, SpoolReader, SpoolWriter
+from kvstore.member.snapshot.spool import BLOCK_BYTES, BLOCK_POSITION, SpoolReader, SpoolWriter
 
 
 def read(reader, location, size):
     block = bytearray(size)
     view = memoryview(block)
-    reader.read(PLACE.unpack(location)[0], [view[: size // 3], view[size // 3 :]])
+    reader.read(BLOCK_POSITION.unpack(location)[0], [view[: size // 3], view[size // 3 :]])
     return bytes(block)
 
 

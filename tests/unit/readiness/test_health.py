@@ -70,9 +70,9 @@ def flip(health, at):
     """Makes the instance ready at `at` and fail 0.1 s later. Returns the resulting hold time in seconds."""
     assert health.record(True, at)
     assert health.record(False, at + 0.1)
-    if health.held_s:
-        assert health.next_probe_at == pytest.approx(at + 0.1 + health.held_s)
-    return health.held_s
+    if health.flap_damping_s:
+        assert health.next_probe_at == pytest.approx(at + 0.1 + health.flap_damping_s)
+    return health.flap_damping_s
 
 
 @pytest.mark.parametrize(
@@ -97,7 +97,7 @@ def test_staying_ready_for_a_whole_window_resets_the_hold():
     assert [flip(health, at) for at in (0.0, 1.0)] == [0.0, 1.0]
     health.record(True, 10.0)
     health.record(False, 21.0)
-    assert (health.state, health.held_s) == (State.FAILED, 0.0)
+    assert (health.state, health.flap_damping_s) == (State.FAILED, 0.0)
 
 
 def test_jitter_applies_only_to_the_regular_interval():

@@ -82,7 +82,7 @@ def test_the_archive_counts_however_long_it_makes_no_progress():
 def test_the_log_is_kept_while_a_large_snapshot_is_installed():
     needs = FollowerNeeds()
     needs.snapshot_begins(3, 40, 30, 0.0)
-    needs.snapshot_ends(3, True, 100.0)
+    needs.on_snapshot_transfer_end(3, True, 100.0)
     assert needs.first_needed([CAUGHT_UP, (3, 5)], 100, 100.0 + 2 * STANDSTILL_S) == 40
     assert needs.is_catching_up
     assert needs.first_needed([CAUGHT_UP, (3, 5)], 100, 100.0 + INSTALL_S) == log_trimming.NOTHING
@@ -95,7 +95,7 @@ def test_more_log_is_kept_after_a_snapshot_until_the_follower_has_caught_up():
     needs.snapshot_begins(3, 40, 30, 1.0)
     needs.first_needed([CAUGHT_UP, (3, 5)], 100, 1.0)
     assert needs.is_catching_up
-    needs.snapshot_ends(3, True, 2.0)
+    needs.on_snapshot_transfer_end(3, True, 2.0)
     needs.first_needed([CAUGHT_UP, (3, 60)], 100, 2.0)
     assert needs.is_catching_up
     other = notified_by(needs, 2.0)

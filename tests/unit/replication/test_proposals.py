@@ -22,7 +22,7 @@ def new_outbox(**options):
         origin=7,
         incarnation=2,
         timeout_s=5.0,
-        **{"wall_s": lambda: 0.0, "all_know_authors": lambda: False, **options},
+        **{"wall_s": lambda: 0.0, "members_support_authors": lambda: False, **options},
     )
 
 
@@ -177,7 +177,7 @@ def test_an_exception_in_one_callback_is_reported_and_does_not_block_others():
         resend_after_s=1.0,
         now=lambda: 0.0,
         wall_s=lambda: 0.0,
-        all_know_authors=lambda: False,
+        members_support_authors=lambda: False,
         report=reported.append,
     )
 

@@ -23,7 +23,7 @@ def test_lost_round_is_repeated_and_a_read_times_out_once():
     rounds.add("a", 0.0)
     rounds.start(0.0)
     assert rounds.overdue(0.4) == []
-    assert not rounds.joining
+    assert not rounds.awaiting_round
     assert rounds.overdue(0.5) == []
     assert not rounds.failed(1)
     assert rounds.start(0.5) == 2

@@ -9,7 +9,7 @@ from kvstore.services.routing.builtin.balance import Algorithm, Candidate, LoadB
 from kvstore.services.routing.builtin.ejection import EjectionPolicy
 from kvstore.services.routing.shift_warnings import shift_warnings
 from kvstore.shared.instance import Instance, State
-from kvstore.shared.shares import Share, weighted
+from kvstore.shared.shares import TrafficSplit, weighted
 from tests.support.depth import scaled
 
 TAGS = ("v1", "v2", "v3")
@@ -37,7 +37,9 @@ def test_no_sequence_of_shifts_silently_returns_traffic_to_a_version():
                 )
                 for number in range(random.randrange(6))
             ]
-            after = random.choice([None, *(Share(tag, p) for tag in (*TAGS, "V2") for p in (0, 10, 100))])
+            after = random.choice(
+                [None, *(TrafficSplit(tag, p) for tag in (*TAGS, "V2") for p in (0, 10, 100))]
+            )
             warnings = shift_warnings(instances, before, after)
             recovered = [replace(candidate, state=State.READY) for candidate in instances]
             readmitted_ids = {
@@ -57,7 +59,7 @@ def test_no_sequence_of_shifts_silently_returns_traffic_to_a_version():
 
 def test_a_rollback_without_another_ready_version_is_reported():
     instances = [instance("a", "v1", state=State.FAILED), instance("b", "v2")]
-    assert shift_warnings(instances, Share("v2", 10), Share("v2", 0)) == [
+    assert shift_warnings(instances, TrafficSplit("v2", 10), TrafficSplit("v2", 0)) == [
         "v2 still receives all requests, because no other instance is ready"
     ]
 
@@ -73,7 +75,7 @@ def test_a_version_with_no_share_serves_only_when_the_others_cannot():
         balancer = LoadBalancer(
             Candidate, EjectionPolicy(), random.choice(list(Algorithm)), random.choice(["", "a"])
         )
-        balancer.set_instances(weighted(instances, Share("v2", 100)))
+        balancer.set_instances(weighted(instances, TrafficSplit("v2", 100)))
         tried = []
         while (picked := balancer.pick(0, tried)) is not None:
             tried.append(picked.instance.id)

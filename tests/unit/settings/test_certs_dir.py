@@ -7,7 +7,7 @@ import pytest
 
 from kvstore.member.settings.certs_dir import refuse_unused_certificate
 from kvstore.member.settings.config import ConfigError, load
-from kvstore.shared.certs_layout import MEMBER_MARKER
+from kvstore.shared.certs_layout import MEMBER_DNS_NAME
 from tests.support.programs import run_kvctl
 from tools.launcher.certificates import Authority
 
@@ -27,7 +27,7 @@ def test_clients_and_peers_use_mutual_tls():
         assert side.files == tuple(
             f"certs/members/n1/{name}" for name in ("member.crt", "member.key", "ca.crt")
         )
-    assert config.peer_tls.allowed_hostnames == (MEMBER_MARKER,)
+    assert config.peer_tls.allowed_hostnames == (MEMBER_DNS_NAME,)
     assert [str(url) for url in config.advertise_client_urls] == ["https://localhost:2379"]
     assert config.initial_cluster == {"default": ("https://localhost:2380",)}
     assert not config.notices

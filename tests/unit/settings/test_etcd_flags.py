@@ -36,9 +36,9 @@ def outcome(arguments, environment):
 
 
 @pytest.mark.parametrize("flag", ALL_FLAGS)
-def test_other_values_have_an_effect_or_are_logged(flag):
+def test_non_default_values_have_an_effect_or_are_logged(flag):
     required_flags = REQUIRED_FLAGS.get(flag.name, [])
-    arguments = [f"--{flag.name}={flag.other_value}", *required_flags]
+    arguments = [f"--{flag.name}={flag.non_default_value}", *required_flags]
     result = outcome(arguments, {})
     if flag.handling == "honoured":
         assert result != outcome(required_flags, {})
@@ -50,14 +50,14 @@ def test_other_values_have_an_effect_or_are_logged(flag):
     else:
         assert result == outcome([], {})
         notices = [(notice.setting, notice.reason) for notice in load(arguments, {}).notices]
-        assert notices == ([] if flag.handling == "always so" else [(f"--{flag.name}", entry.reason)])
+        assert notices == ([] if flag.handling == "always on" else [(f"--{flag.name}", entry.reason)])
 
 
 @pytest.mark.parametrize("flag", ALL_FLAGS)
 def test_variable_equals_the_flag(flag):
     required_flags = REQUIRED_FLAGS.get(flag.name, [])
-    by_flag = outcome([f"--{flag.name}={flag.other_value}", *required_flags], {})
-    by_variable = outcome(required_flags, {flag.variable: flag.other_value})
+    by_flag = outcome([f"--{flag.name}={flag.non_default_value}", *required_flags], {})
+    by_variable = outcome(required_flags, {flag.variable: flag.non_default_value})
     if isinstance(by_flag, str) and isinstance(by_variable, str):
         assert by_variable.replace(flag.variable, f"--{flag.name}") == by_flag
     else:
@@ -68,7 +68,9 @@ def test_variable_equals_the_flag(flag):
 OTHER_DEFAULTS = {"cors", "log-format", "max-concurrent-streams", "snapshot-count"}
 
 
-@pytest.mark.parametrize("flag", [flag for flag in etcd_flags() if flag.default != flag.other_value], ids=str)
+@pytest.mark.parametrize(
+    "flag", [flag for flag in etcd_flags() if flag.default != flag.non_default_value], ids=str
+)
 def test_etcds_default_is_the_default_here(flag):
     default = flag.default.replace("math.MaxUint32", "4294967295").replace("${name}", "default")
     config = load([f"--{flag.name}={default}"] if default else [], {})

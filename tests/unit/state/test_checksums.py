@@ -34,7 +34,7 @@ from kvstore.member.state.storage.process import open_environment, open_tables
 from kvstore.member.state.storage.reader import Reader
 from kvstore.member.state.storage.salvage import salvage
 from kvstore.member.state.storage.snapshot import install
-from kvstore.member.state.storage.tables import APPLIED, APPLIED_KEY, attachment, lease_place
+from kvstore.member.state.storage.tables import APPLIED, APPLIED_KEY, attachment, lease_db_key
 from kvstore.member.state.storage.write_buffer import WriteBuffer
 from tests.unit.state.harness import MAP_BYTES, Replica, hash_kv, read_page, scan
 
@@ -138,7 +138,7 @@ def test_single_member_continues_without_a_corrupt_history(replica):
 
 def test_corruption_of_data_without_a_second_copy_is_not_repaired(replica):
     with write_transaction(replica) as (txn, tables):
-        corrupt_entry(txn, tables[LEASES], lease_place(7))
+        corrupt_entry(txn, tables[LEASES], lease_db_key(7))
     with pytest.raises(Damaged, match="lost: leases"):
         salvage_and_reopen(replica, may_lose=True)
 

@@ -14,7 +14,7 @@ from kvstore.cli.run import with_client
 from kvstore.services.readiness.stored import load
 from kvstore.services.routing.shift_warnings import shift_warnings
 from kvstore.shared.instance import Instance
-from kvstore.shared.shares import Share, decode_share, encode_share, share_key
+from kvstore.shared.shares import TrafficSplit, decode_share, encode_share, share_key
 
 
 @click.command(
@@ -48,9 +48,9 @@ def shift(settings: Settings, key_prefix: bytes, tag: str, share: float | None, 
         raise click.UsageError("give --tag and --share, or --undo alone")
     service = service_of(key_prefix)
 
-    new_split = None if share is None else Share(tag, share)
+    new_split = None if share is None else TrafficSplit(tag, share)
 
-    async def store_split(client: aio.Client) -> tuple[list[Instance], Share | None]:
+    async def store_split(client: aio.Client) -> tuple[list[Instance], TrafficSplit | None]:
         # The read comes before the write, so that a failed read cannot make the command report an error after the split
         # has already changed.
         instances = [instance for _, instance in (await load(client, key_prefix))[0]]

@@ -80,7 +80,7 @@ class AuthCommands:
         if auth.enabled:
             auth.enabled = False
             auth.tokens.clear()
-            auth.ended_revision = auth.revision + 1
+            auth.min_valid_revision = auth.revision + 1
             self._advance_revision()
         return b""
 
@@ -223,7 +223,7 @@ class AuthCommands:
     def forget_changes(self) -> None:
         """Invalidates all identities that were authenticated before the current auth revision."""
         auth = self._auth
-        auth.ended_revision = auth.revision
+        auth.min_valid_revision = auth.revision
         for name, record in auth.users.items():
             record.changed_revision = auth.revision
             self._store_user(name)
@@ -237,7 +237,7 @@ class AuthCommands:
 
     def _store_state(self) -> None:
         auth = self._auth
-        state = STATE.pack(auth.enabled, auth.revision, auth.ended_revision)
+        state = STATE.pack(auth.enabled, auth.revision, auth.min_valid_revision)
         self._write_buffer.active_memtable.operations[AUTH, STATE_KEY] = state
         auth.forget_accesses()
 

@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING
 from kvstore import errors
 from kvstore.member.commands import Kind
 from kvstore.member.state.apply.deletions import Selection
-from kvstore.member.state.encoding.records import LEASE_KEYS, LEASES, SHORT_MAX, place_of_name
+from kvstore.member.state.encoding.records import LEASE_KEYS, LEASES, SHORT_MAX, db_key_for_name
 from kvstore.member.state.lessor import Lease, Lessor
 from kvstore.member.state.mvcc import ranges
-from kvstore.member.state.storage.tables import lease_place
+from kvstore.member.state.storage.tables import lease_db_key
 from kvstore.member.state.storage.write_buffer import WriteBuffer
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.internal_pb2 import Announce, AnnounceEnd, LeaseCheckpoint, LeaseExpire, LeaseRecord
@@ -69,7 +69,7 @@ class LeaseCommands:
         record.grace_ms = lease.grace_ms
         record.remaining_ms = lease.remaining_ms
         record.grant_index = lease.grant_index
-        self._write_buffer.active_memtable.operations[LEASES, lease_place(lease.id)] = (
+        self._write_buffer.active_memtable.operations[LEASES, lease_db_key(lease.id)] = (
             record.SerializeToString()
         )
 
@@ -112,14 +112,15 @@ class LeaseCommands:
         lease = self._lessor.get(lease_id)
         if lease is None:
             raise errors.LeaseNotFound
-        db_key = lease_place(lease_id)
+        db_key = lease_db_key(lease_id)
         keys = sorted(lease.keys) if len(lease.keys) <= self._keyspace.budget.items else []
         records = self._keyspace.newest(keys) if keys else []
         if len(records) < len(lease.keys):  # the keys are too many or too large for one step
             yield from self._key_commands.deletions.apply(Selection(lease=lease_id))
         elif keys:
             self._keyspace.delete(keys, records)
-            attachments = [(LEASE_KEYS, place_of_name(db_key, key, SHORT_MAX)) for key in keys]
+            # Keys of more than SHORT_MAX bytes are shortened with a hash, to fit into an LMDB key.
+            attachments = [(LEASE_KEYS, db_key_for_name(db_key, key, SHORT_MAX)) for key in keys]
             # A value of None deletes the row.
             self._write_buffer.active_memtable.operations.update(dict.fromkeys(attachments))
         self._write_buffer.active_memtable.operations[LEASES, db_key] = None

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from kvstore.member.state.encoding.key_ranges import KeyRange, KeyRanges, key_range
-from kvstore.member.state.encoding.records import AUTH, place_of_name
+from kvstore.member.state.encoding.records import AUTH, db_key_for_name
 from kvstore.member.state.storage.tables import Tables
 from kvstore.pb.authpb_pb2 import Permission, Role
 from kvstore.pb.internal_pb2 import UserRecord
@@ -20,7 +20,7 @@ from kvstore.pb.internal_pb2 import UserRecord
 ROOT: Final = "root"
 """Name of the user that must exist, and of the role that permits everything."""
 STATE_KEY: Final = b"state"
-STATE: Final = struct.Struct(">BQQ")  # enabled, revision, ended_revision
+STATE: Final = struct.Struct(">BQQ")  # enabled, revision, min_valid_revision
 _USER, _ROLE = b"u", b"r"  # prefixes of LMDB keys
 _SHORT_MAX = 480  # a name with more bytes is hashed to fit into an LMDB key
 
@@ -66,7 +66,7 @@ class AuthStore:
     def __init__(self) -> None:
         self.enabled = False
         self.revision = 1
-        self.ended_revision = 0
+        self.min_valid_revision = 0
         """Identities that were authenticated before this auth revision are invalid."""
         self.users: dict[str, UserRecord] = {}
         self.roles: dict[str, Role] = {}
@@ -81,7 +81,7 @@ class AuthStore:
     def load(self, store: Tables) -> None:
         """Reads the stored state, at start and after a snapshot was installed."""
         state = store.get(AUTH, STATE_KEY)
-        enabled, self.revision, self.ended_revision = (0, 1, 0) if state is None else STATE.unpack(state)
+        enabled, self.revision, self.min_valid_revision = (0, 1, 0) if state is None else STATE.unpack(state)
         self.users.clear()
         self.roles.clear()
         for db_key, value in store.table(AUTH):
@@ -115,15 +115,15 @@ class AuthStore:
         return (
             record is not None
             and record.changed_revision <= identity.revision
-            and self.ended_revision <= identity.revision
+            and self.min_valid_revision <= identity.revision
         )
 
 
 def user_place(name: str) -> bytes:
     """Returns the LMDB key of a user's record."""
-    return place_of_name(_USER, name.encode(), _SHORT_MAX)
+    return db_key_for_name(_USER, name.encode(), _SHORT_MAX)
 
 
 def role_place(name: str) -> bytes:
     """Returns the LMDB key of a role's record."""
-    return place_of_name(_ROLE, name.encode(), _SHORT_MAX)
+    return db_key_for_name(_ROLE, name.encode(), _SHORT_MAX)

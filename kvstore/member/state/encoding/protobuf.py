@@ -81,7 +81,9 @@ def field(tag: bytes, content: bytes) -> bytes:
     return b"".join((tag, varint(len(content)), content))
 
 
-class _PairHeads(dict[int, bytes]):
+class _KeyValuePrefixes(dict[int, bytes]):
+    """Computes the protobuf tag and length for a KeyValue of a given size, and caches them for small sizes."""
+
     def __missing__(self, size: int) -> bytes:
         prefix = b"\x12" + varint(size)
         if size < _CACHED_VARINT_COUNT:
@@ -89,7 +91,7 @@ class _PairHeads(dict[int, bytes]):
         return prefix
 
 
-PAIR_HEADS: Final[dict[int, bytes]] = _PairHeads()
+KEY_VALUE_PREFIXES: Final[dict[int, bytes]] = _KeyValuePrefixes()
 """Maps the size of an encoded KeyValue to the tag and length that precede it in RangeResponse.kvs."""
 
 

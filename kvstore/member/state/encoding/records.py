@@ -115,7 +115,7 @@ def place_of(key: bytes) -> bytes:
     return key if len(key) <= SHORT_MAX else key[:SHORT_MAX] + b"\0"
 
 
-def place_of_name(kind: bytes, name: bytes, short_max: int) -> bytes:
+def db_key_for_name(kind: bytes, name: bytes, short_max: int) -> bytes:
     """Returns the LMDB key for a named object. If `name` is longer than `short_max`, the end of the name is replaced by
     a hash of the entire name. The resulting key is longer than the key of any short name, so the two cannot collide.
     The stored value must contain the full name."""

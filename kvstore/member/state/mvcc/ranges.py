@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
 from kvstore.member.state.encoding.key_ranges import key_range
-from kvstore.member.state.encoding.protobuf import PAIR_HEADS, varint
+from kvstore.member.state.encoding.protobuf import KEY_VALUE_PREFIXES, varint
 from kvstore.member.state.encoding.records import KV_AT, SUB_MAX, Buffer
 from kvstore.member.state.mvcc.keyspace import Keyspace, take
 from kvstore.member.state.mvcc.read_view import Page, ReadView
@@ -64,7 +64,7 @@ def answer_get(keyspace: Keyspace, key: bytes) -> bytes:
 
 def _single_kv_response(kv: Buffer) -> bytes:
     """Returns an encoded RangeResponse with one pair and a count of 1."""
-    return b"".join((PAIR_HEADS[len(kv)], kv, _COUNT_OF_ONE))
+    return b"".join((KEY_VALUE_PREFIXES[len(kv)], kv, _COUNT_OF_ONE))
 
 
 Parts = list[bytes]
@@ -184,7 +184,7 @@ class Collector:
         return self._sorted_bytes - before
 
     def _encode_pairs(self, kvs: Iterable[Buffer]) -> bytes:
-        fields = [part for kv in kvs for part in (PAIR_HEADS[len(kv)], kv)]
+        fields = [part for kv in kvs for part in (KEY_VALUE_PREFIXES[len(kv)], kv)]
         return pairs(fields, keys_only=self._request.keys_only)
 
     def response(self, count: int) -> Job[Parts]:

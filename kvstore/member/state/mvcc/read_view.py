@@ -8,7 +8,7 @@ from itertools import islice
 from typing import Final
 
 from kvstore.member.state.encoding.key_ranges import Bounds
-from kvstore.member.state.encoding.protobuf import PAIR_HEADS
+from kvstore.member.state.encoding.protobuf import KEY_VALUE_PREFIXES
 from kvstore.member.state.encoding.records import FLAGS_AT, KV_AT, SHORT_MAX, SUB_MAX, Buffer, LongKeys, bound
 from kvstore.member.state.mvcc.keyspace import Keyspace
 from kvstore.pb.etcdserverpb_pb2 import RangeResponse
@@ -145,7 +145,7 @@ class ReadView:
             version = record if highest_position is None else keyspace.as_of(record, highest_position)
             if not version[FLAGS_AT]:
                 kv = version[KV_AT:]
-                fields += PAIR_HEADS[len(kv)], kv
+                fields += KEY_VALUE_PREFIXES[len(kv)], kv
                 bytes_left -= len(kv)
                 if bytes_left <= 0 or len(fields) == 2 * limit:
                     return Page(fields, key + b"\0")

@@ -10,7 +10,7 @@ import sys
 from typing import Final
 
 from kvstore.member.child_exit import exit_with
-from kvstore.member.state.storage.process import DAMAGE, open_environment, open_tables
+from kvstore.member.state.storage.process import CORRUPTION_ERRORS, open_environment, open_tables
 from kvstore.member.state.storage.verification import check_database
 
 MAP_BYTES: Final = 1 << 40
@@ -28,5 +28,5 @@ def main() -> None:
         # A copy from a member that runs release 0.1.0 gets its missing tables and checksums here.
         check_database(env, open_tables(env, create=not is_in_use, is_whole=True))
         env.close()
-    except DAMAGE as error:
+    except CORRUPTION_ERRORS as error:
         exit_with(str(error), is_corruption=True)

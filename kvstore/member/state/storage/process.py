@@ -86,7 +86,7 @@ read stay mapped and count as memory of this process and of the member."""
 LARGE_BATCH_RECORDS = 50
 """A batch of large records is read several times, so it should fit into the CPU cache."""
 OK, FAILED, DAMAGED, WORKING = range(4)
-DAMAGE = (
+CORRUPTION_ERRORS = (
     *(lmdb.CorruptedError, lmdb.PageNotFoundError, lmdb.BadTxnError, lmdb.PanicError),
     *(lmdb.InvalidError, lmdb.VersionMismatchError, lmdb.CursorFullError, lmdb.IncompatibleError),
 )
@@ -312,7 +312,7 @@ def main() -> None:
     except Exception as error:  # report any error to the member, which must stop
         kind = "" if isinstance(error, lmdb.Error | OSError) else f"{type(error).__name__}: "
         text = f"{kind}{error}".encode()[:4096]
-        status = DAMAGED if isinstance(error, DAMAGE) else FAILED
+        status = DAMAGED if isinstance(error, CORRUPTION_ERRORS) else FAILED
         try:
             _send(int(channel), REPLY.pack(status, 0, len(text)) + text)
         except OSError:

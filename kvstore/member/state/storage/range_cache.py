@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from kvstore.member.state.encoding.key_ranges import Bounds
-from kvstore.member.state.encoding.protobuf import PAIR_HEADS
+from kvstore.member.state.encoding.protobuf import KEY_VALUE_PREFIXES
 from kvstore.member.state.encoding.records import FLAGS_AT, KV_AT, Buffer
 
 CACHE_BYTES: Final = 4 << 20
@@ -111,7 +111,7 @@ class Pairs:
     def extend(self, keys: list[bytes], kvs: list[Buffer]) -> None:
         """Appends pairs that sort after the existing ones. `kvs` holds encoded KeyValues."""
         fields: list[Buffer] = [b""] * (2 * len(kvs))
-        fields[::2] = map(PAIR_HEADS.__getitem__, map(len, kvs))
+        fields[::2] = map(KEY_VALUE_PREFIXES.__getitem__, map(len, kvs))
         fields[1::2] = kvs
         self.keys += keys
         self.fields += fields
@@ -129,7 +129,7 @@ class Pairs:
                     del self.keys[at], self.fields[2 * at : 2 * at + 2]
                 continue
             kv = record[KV_AT:]
-            self.fields[2 * at : 2 * (at + is_present)] = PAIR_HEADS[len(kv)], kv
+            self.fields[2 * at : 2 * (at + is_present)] = KEY_VALUE_PREFIXES[len(kv)], kv
             if not is_present:
                 self.keys.insert(at, key)
         if len(self.keys) >= limit:

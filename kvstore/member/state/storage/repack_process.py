@@ -20,7 +20,7 @@ from kvstore.member.state.encoding.checksums import Damaged, load_sums, store_su
 from kvstore.member.state.encoding.large_records import append_split, may_split, split_newest, whole_entries
 from kvstore.member.state.encoding.records import BODIES, HISTORY, KEYS
 from kvstore.member.state.storage.disk_room import lmdb_errors
-from kvstore.member.state.storage.process import DAMAGE, open_environment, open_tables
+from kvstore.member.state.storage.process import CORRUPTION_ERRORS, open_environment, open_tables
 from kvstore.member.state.storage.verification import check_database
 
 MAP_BYTES: Final = 1 << 40
@@ -86,7 +86,7 @@ def main() -> None:
         with lmdb_errors(os.path.dirname(target)):
             try:
                 repack(database, target)
-            except (*DAMAGE, lmdb.BadValsizeError, ValueError) as error:
+            except (*CORRUPTION_ERRORS, lmdb.BadValsizeError, ValueError) as error:
                 exit_with(str(error), is_corruption=True)
     except OSError as error:
         exit_with(str(error))

@@ -47,7 +47,12 @@ from kvstore.member.state.encoding.records import (
     records_in,
 )
 from kvstore.member.state.storage.disk_room import lmdb_errors
-from kvstore.member.state.storage.process import DAMAGE, open_environment, open_tables, store_latest
+from kvstore.member.state.storage.process import (
+    CORRUPTION_ERRORS,
+    open_environment,
+    open_tables,
+    store_latest,
+)
 from kvstore.member.state.storage.tables import APPLIED, APPLIED_KEY, Applied, attachment
 from kvstore.pb.mvccpb_pb2 import KeyValue
 from kvstore.shared.crc import crc32
@@ -56,7 +61,7 @@ MAP_BYTES: Final = 1 << 40
 REBUILDABLE_TABLES: Final = {HISTORY, KEYS, LEASE_KEYS}
 COMMIT_BYTES: Final = 4 << 20
 """The maximum size of one transaction, which LMDB holds in memory."""
-_UNREADABLE: Final = (*DAMAGE, lmdb.BadValsizeError, ValueError, IndexError, DecodeError)
+_UNREADABLE: Final = (*CORRUPTION_ERRORS, lmdb.BadValsizeError, ValueError, IndexError, DecodeError)
 """The errors that corrupt data causes, as opposed to a full disk or a lack of memory."""
 
 Entries = list[tuple[bytes, bytes]]

@@ -40,7 +40,7 @@ from kvstore.member.state.encoding.records import (
     META,
     QUOTAS,
     SHORT_MAX,
-    place_of_name,
+    db_key_for_name,
 )
 from kvstore.pb.etcdserverpb_pb2 import AlarmMember
 
@@ -118,14 +118,14 @@ def removed_key(member_id: int) -> bytes:
     return REMOVED_PREFIX + ID.pack(member_id)
 
 
-def lease_place(lease_id: int) -> bytes:
+def lease_db_key(lease_id: int) -> bytes:
     """Returns the LMDB key of a lease. Lease IDs may be negative."""
     return ID.pack(lease_id & _MASK)
 
 
 def attachment(lease_id: int, key: bytes) -> tuple[bytes, bytes]:
     """Returns the LMDB key and value that record the attachment of a key to a lease."""
-    return place_of_name(lease_place(lease_id), key, SHORT_MAX), key if len(key) > SHORT_MAX else b""
+    return db_key_for_name(lease_db_key(lease_id), key, SHORT_MAX), key if len(key) > SHORT_MAX else b""
 
 
 def load_alarms(store: Tables) -> list[AlarmMember]:

@@ -31,11 +31,13 @@ _KEY, _MOD_REVISION = b"\x0a", b"\x18"  # the tags of these fields in KeyValue
 _TOMBSTONE_DEPTH_AND_FLAGS: Final = [
     DEPTH_AND_FLAGS[(depth + 1) % ANCHOR_EVERY][TOMBSTONE] for depth in range(ANCHOR_EVERY)
 ]
-"""The depth and flags of a tombstone, indexed by the depth of the previous version."""
+"""The depth and flags of a tombstone, indexed by the depth of the previous version. The depth counts a key's versions
+modulo ANCHOR_EVERY, and an anchor is a version with depth 0 (encoding/records.py)."""
 
 
 def links_after(old: bytes) -> bytes:
-    """Returns the bytes between the position and the KeyValue of a tombstone that replaces the record `old`."""
+    """Returns the links of a tombstone that replaces the record `old`. A record is laid out as `position | previous |
+    anchor | depth | flags | KeyValue`, and its links are the four fields in the middle."""
     previous, depth = old[:POSITION_SIZE], old[DEPTH_AT]
     return b"".join(
         (previous, old[ANCHOR_AT:DEPTH_AT] if depth else previous, _TOMBSTONE_DEPTH_AND_FLAGS[depth])

@@ -41,10 +41,12 @@ async def keep_checking(probe: Probe, policy: CheckPolicy, on_change: OnChange, 
         # A reason that differs only in numbers, such as a time or a process id, is not logged again.
         comparable_reason = _NUMBERS.sub("", answer.reason or answer.note)
         if has_changed and health.state is State.FAILED:
-            on_change(State.FAILED, answer.reason[:ANSWER_CHARACTERS_MAX], health.held_s)
+            on_change(State.FAILED, answer.reason[:ANSWER_CHARACTERS_MAX], health.flap_damping_s)
             log.warning("check failed: %s: withdrawing", answer.reason)
-            if health.held_s:
-                log.warning("the instance is flapping: withdrawn and not checked for %g s", health.held_s)
+            if health.flap_damping_s:
+                log.warning(
+                    "the instance is flapping: withdrawn and not checked for %g s", health.flap_damping_s
+                )
         elif comparable_reason and comparable_reason != last_logged:
             if answer.reason and health.state is not State.READY:
                 on_change(health.state, answer.reason[:ANSWER_CHARACTERS_MAX], 0.0)

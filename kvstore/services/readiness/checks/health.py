@@ -64,7 +64,9 @@ class Health:
         self.state = state
         # How long the instance last took to become ready, counted from the first check or the failure.
         self.took_s = 0.0
-        self.held_s = 0.0  # how long flap damping holds the instance in FAILED; 0 if it is not flapping
+        self.flap_damping_s = (
+            0.0  # how long flap damping holds the instance in FAILED; 0 if it is not flapping
+        )
         self.next_probe_at = now  # on the clock of `now`
         self._state_since = now
         self._successes = 0  # consecutive successes
@@ -78,14 +80,14 @@ class Health:
         """Applies the result of a check. Returns whether the instance has become ready, or has failed."""
         self._successes = self._successes + 1 if ok else 0
         self._failures = 0 if ok else self._failures + 1
-        previous_state, self.held_s = self.state, 0.0
+        previous_state, self.flap_damping_s = self.state, 0.0
         if previous_state is State.READY:
             if self._failures >= self._policy.fall:
-                self.held_s = self._record_flip(now)
+                self.flap_damping_s = self._record_flip(now)
                 self.state, self._state_since, self._successes = State.FAILED, now, 0
         elif self._successes >= self._policy.rise:
             self.state, self.took_s, self._state_since = State.READY, now - self._state_since, now
-        self.next_probe_at = now + (self.held_s or self._pause_s(ok))
+        self.next_probe_at = now + (self.flap_damping_s or self._pause_s(ok))
         return self.state is not previous_state
 
     def _record_flip(self, now: float) -> float:

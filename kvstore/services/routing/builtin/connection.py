@@ -29,12 +29,14 @@ class Connection(asyncio.Protocol):
     def __init__(self) -> None:
         self.buffer = bytearray()
         self.received_bytes = 0
-        self.message_bytes = 0  # memory of the current message's head and body, outside `buffer`
+        self.message_bytes = 0  # memory of the current HTTP message's head and body, outside `buffer`
         self.is_ended = False  # whether nothing more will be added to the buffer
         self.on_end: Callable[[], object] | None = None  # called once, when is_ended becomes true
         self.relay: Callable[[bytes], bool] | None = None  # returns True if it consumed new data
         self.is_pooled = False  # any data, or the deadline, closes a pooled connection
-        self.sent_ahead = 0  # bytes of the next write() that were already sent as probes (client.py)
+        # While a client waits, client.py sends the first bytes of the response, which are always the same, to detect a
+        # disconnection. The next write() skips this many bytes.
+        self.sent_ahead = 0
         self.streaming_since = math.inf  # the event loop's time when a client's streamed response began
         self._loop = asyncio.get_running_loop()
         self._error: Exception | None = None

@@ -27,11 +27,13 @@ and Envoy responds with 503 to requests for it. The limit matters only if Envoy 
 class Stream:
     """One client's stream, with a Subscription for each kind that it has asked for."""
 
-    def __init__(self, variant: type[Subscription], journals: Mapping[Kind, Journal] | None = None) -> None:
+    def __init__(
+        self, subscription_class: type[Subscription], journals: Mapping[Kind, Journal] | None = None
+    ) -> None:
         self._journals = journals or {}  # without a journal, all resources are compared
-        # When to call next_replies() again because a pause ends; None: no pause.
+        # When to call next_replies() again to send a reply that is being held back, or None if there is no such reply.
         self.deadline: float | None = None
-        self.variant = variant
+        self.subscription_class = subscription_class  # selects the state-of-the-world or the delta protocol
         self._subscriptions: dict[Kind, Subscription] = {}
         self._reply_count = 0
         self._warming_clusters: set[str] = set()  # new clusters whose endpoints have not been sent
@@ -42,7 +44,7 @@ class Stream:
         kind = Kind(request.type_url)
         subscription = self._subscriptions.get(kind)
         if subscription is None:
-            subscription = self._subscriptions[kind] = self.variant(kind)
+            subscription = self._subscriptions[kind] = self.subscription_class(kind)
             subscription.begin(request)
             return None
         nack, is_last = None, request.response_nonce == subscription.nonce

@@ -34,7 +34,7 @@ STEP_WEIGHTS = {
     "fail": 2,
     "stop": 2,
     "change_routes": 3,
-    "move": 5,
+    "transfer_route": 5,
     "release": 1,
     "restart_router": 2,
     "back_up": 1,
@@ -46,21 +46,24 @@ STEP_COUNT = 60
 TTL_MS = 2000
 KEEP_S = 5.0
 QUICK_PAUSES = {"UNLISTED_S": 0.02, "YIELD_S": 0.02, "RENEW_S": 0.3}
-"""The announcers' pauses, in seconds. The product's real pauses matter only after the store has been replaced."""
+"""How long announcers wait, in seconds: before deleting a claim that no instance lists (UNLISTED_S), before claiming a
+route that another service owned (YIELD_S), and between renewals (RENEW_S).
+
+The product's real pauses matter only after the store has been replaced."""
 REAL_PAUSES = {name: getattr(route_claims, name) for name in ("UNLISTED_S", "YIELD_S")} | {"RENEW_S": 5.0}
 
 
 class Router:
     """Records every table that a proxy would get: the owner of each route, and the ready instances of each service."""
 
-    def __init__(self, endpoint, only):
-        self.only = only
+    def __init__(self, endpoint, service_filter):
+        self.service_filter = service_filter
         self.tables = []
         self.task = asyncio.create_task(self._run(endpoint))
 
     async def _run(self, endpoint):
         async with Client(endpoint) as client:
-            await DirectoryWatcher(client, self._update, self.only, keep_s=KEEP_S).run()
+            await DirectoryWatcher(client, self._update, self.service_filter, keep_s=KEEP_S).run()
 
     def _update(self, directory, changed):
         owners = {str(route): service for route, service in directory.routes.owners.items()}
@@ -75,8 +78,10 @@ class Router:
         )
 
     def expected(self, model):
-        if self.only:
-            return {}, {service: ids for service, ids in model.ready().items() if service in self.only}
+        if self.service_filter:
+            return {}, {
+                service: ids for service, ids in model.ready().items() if service in self.service_filter
+            }
         return model.owners(), model.ready()
 
 
@@ -86,7 +91,7 @@ class World:
     def __init__(self, member, client, rng, tmp_path):
         self.member, self.client, self.rng = member, client, rng
         self.model = Model()
-        self.routers = [Router(member.endpoint, only) for only in ((), (), SERVICES[:2])]
+        self.routers = [Router(member.endpoint, service_filter) for service_filter in ((), (), SERVICES[:2])]
         self.announcers = {}  # (Registration, task), by key
         self.backup_file, self.backup_claims = tmp_path / "backup", None
         self.counter = iter(range(1000))
@@ -124,7 +129,8 @@ class World:
         await stop(self.announcers.pop(instance.key)[1])
         return True
 
-    async def move(self):
+    async def transfer_route(self):
+        """Transfers a route from its owner to another service that claims it."""
         route, ready = self.rng.choice(ROUTES), self.model.ready()
         claimants = self.model.claimants(route)
         if not claimants[1:]:
@@ -147,7 +153,7 @@ class World:
     async def restart_router(self):
         number = self.rng.randrange(len(self.routers))
         await stop(self.routers[number].task)
-        self.routers[number] = Router(self.member.endpoint, self.routers[number].only)
+        self.routers[number] = Router(self.member.endpoint, self.routers[number].service_filter)
         return True
 
     async def back_up(self):
@@ -202,6 +208,7 @@ class World:
     async def settle(self, owners_before):
         """Waits until the store and every router agree with the model."""
         model, claims = self.model, []
+        # The model returns the new claims that announcers race to create. Their order is taken from the store below.
         unordered_claims = model.settle(owners_before)
 
         async def is_stored():
@@ -227,7 +234,7 @@ class World:
 
 
 def working_routes(model):
-    """Returns the owner of each route that a ready instance of its owner lists."""
+    """Maps each working route to its owner. A route works if the owning service has a ready instance that lists it."""
     listed = model.listed(by_ready=True)
     return {route: service for route, service in model.owners().items() if (service, route) in listed}
 
@@ -246,7 +253,7 @@ async def test_every_router_follows_the_model(seed, tmp_path, monkeypatch):
             while step_counts.total() < STEP_COUNT or len(step_counts) < len(STEP_WEIGHTS):
                 (step,) = rng.choices(list(STEP_WEIGHTS), list(STEP_WEIGHTS.values()))
                 is_recovery = step in ("restore", "empty")
-                if is_recovery:  # Announcers learn the outcome of a move at their next renewal.
+                if is_recovery:  # Announcers learn the outcome of a transfer at their next renewal.
                     await asyncio.sleep(REAL_PAUSES["RENEW_S"])
                 for name, seconds in (REAL_PAUSES if is_recovery else QUICK_PAUSES).items():
                     monkeypatch.setattr(route_claims, name, seconds)
@@ -257,14 +264,16 @@ async def test_every_router_follows_the_model(seed, tmp_path, monkeypatch):
                     continue
                 step_counts[step] += 1
                 print(step, world.model)
-                await world.settle({} if step in ("move", "release") else owners)
+                await world.settle({} if step in ("transfer_route", "release") else owners)
                 if step != "restore":  # A backup may hold other owners and failed instances.
                     check_no_interruption(world, owners, working_before)
 
 
 def check_no_interruption(world, owners_before, working_before):
     owners_after, working_after = world.model.owners(), working_routes(world.model)
-    for owners, ready in (table for router in world.routers if not router.only for table in router.tables):
+    for owners, ready in (
+        table for router in world.routers if not router.service_filter for table in router.tables
+    ):
         for route in ROUTES:
             if route in working_before and route in working_after:
                 assert owners.get(route) in (owners_before[route], owners_after[route]), route

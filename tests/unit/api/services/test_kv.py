@@ -7,7 +7,7 @@ from kvstore.member.state.mvcc.key_counts import PastCounts
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.shared.scheduler import STEP_BULK_ITEMS
 from tests.support.fakes import FakeCall
-from tests.unit.api.harness import Serving
+from tests.unit.api.harness import ServiceHarness
 from tests.unit.state.harness import Replica
 
 KEY_COUNT = 3 * STEP_BULK_ITEMS
@@ -15,7 +15,7 @@ WHOLE_RANGE = {"key": b"k", "range_end": b"l"}
 PAGE = WHOLE_RANGE | {"limit": 10}
 
 
-class Store(Serving):
+class Store(ServiceHarness):
     """The KV service on a replica with many keys."""
 
     def __init__(self, folder):

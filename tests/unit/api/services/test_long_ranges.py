@@ -15,7 +15,7 @@ from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.internal_pb2 import ComparedRange
 from kvstore.rpc import Status
 from kvstore.shared.scheduler import Budget
-from tests.unit.api.harness import Serving, ask
+from tests.unit.api.harness import ServiceHarness, ask
 from tests.unit.state.harness import Replica, delete, nested, put
 
 TXN, DELETE = "/etcdserverpb.KV/Txn", "/etcdserverpb.KV/DeleteRange"
@@ -27,7 +27,7 @@ ALL_ARE_V = pb.Compare(**RANGE, target="VALUE", value=b"v")
 @pytest.fixture
 def member(tmp_path):
     """A member with 30 keys, which take ten steps to read."""
-    member = Serving(Replica(str(tmp_path), budget=Budget(3, 10)))
+    member = ServiceHarness(Replica(str(tmp_path), budget=Budget(3, 10)))
     member.replica.txn(pb.TxnRequest(success=[put(b"k%02d" % number, b"v") for number in range(30)]))
     member.replica.machine.flush()
     return member

@@ -7,7 +7,7 @@ from kvstore.member.api.services.range_stream import BUFFER_BYTES_MAX, FIRST_KEY
 from kvstore.pb.etcdserverpb_pb2 import RangeRequest, RangeResponse, RangeStreamResponse
 from kvstore.rpc import Status
 from tests.support.fakes import FakeCall
-from tests.unit.api.harness import Serving
+from tests.unit.api.harness import ServiceHarness
 from tests.unit.state.harness import Replica
 
 ALL = {"key": b"k", "range_end": b"l"}
@@ -27,7 +27,7 @@ class Call(FakeCall):
         return [RangeStreamResponse.FromString(message).range_response for message in self.sent]
 
 
-class Store(Serving):
+class Store(ServiceHarness):
     def ask(self, call, **fields):
         stream = RangeStream(self.context, call)
         stream.message(RangeRequest(**fields).SerializeToString())

@@ -20,7 +20,7 @@ from kvstore.pb.etcdserverpb_pb2 import HashResponse, SnapshotResponse
 from kvstore.rpc import Status
 from kvstore.shared.scheduler import Scheduler
 from tests.support.fakes import FakeCall
-from tests.unit.api.harness import Serving
+from tests.unit.api.harness import ServiceHarness
 from tests.unit.state.harness import MAP_BYTES, Replica
 from tools.launcher.waiting import until
 
@@ -99,7 +99,7 @@ def service(exports):
     )
     machine.auth, machine.quotas, machine.meter = AuthStore(), Quotas(), StateMeter()
     machine.scheduler = Scheduler(asyncio.get_running_loop().call_soon)
-    return SnapshotService(Serving(SimpleNamespace(machine=machine, due=[])).context, exports), machine
+    return SnapshotService(ServiceHarness(SimpleNamespace(machine=machine, due=[])).context, exports), machine
 
 
 def begin(snapshots, *, reads=True):

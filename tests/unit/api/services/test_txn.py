@@ -13,17 +13,17 @@ from kvstore.member.state.apply.checks import plain_write_cost
 from kvstore.member.state.encoding.protobuf import varint
 from kvstore.pb import etcdserverpb_pb2 as pb
 from tests.support.fakes import FakeCall
-from tests.unit.api.harness import Serving
+from tests.unit.api.harness import ServiceHarness
 from tests.unit.state.harness import Replica, delete, get, nested, put
 
 UNKNOWN_FIELD = b"\x78\x00"
 KEYS = (*(b"a", b"b", b"c") * 20, b"k" * 127, b"k" * 128, b"")
 VALUES = (*(b"1", b"2", b"v" * 125, b"v" * 300) * 8, b"", b"v" * 16_370, b"v" * 16_384)
 LEASES = (*(0,) * 8, 7, 1 << 62, 99, -7)
-UNIONS = ("version", "create_revision", "mod_revision", "value", "lease")
+COMPARE_TARGET_FIELDS = ("version", "create_revision", "mod_revision", "value", "lease")
 
 
-class Member(Serving):
+class Member(ServiceHarness):
     def __init__(self, folder, max_ops=4):
         super().__init__(Replica(folder), [f"--max-txn-ops={max_ops}"])
         self._txn = self.context.guard.wrap(KvService(self.context).methods())["/etcdserverpb.KV/Txn"]
@@ -60,7 +60,11 @@ def members(tmp_path):
 
 def random_compare(random, revision):
     target = random.choice((*tuple(range(5)) * 6, 5))
-    union = UNIONS[target] if target < 5 and random.random() < 0.97 else random.choice(UNIONS)
+    union = (
+        COMPARE_TARGET_FIELDS[target]
+        if target < 5 and random.random() < 0.97
+        else random.choice(COMPARE_TARGET_FIELDS)
+    )
     numbers = (0, 0, 1, 1, 2, 2, 7, 7, revision, revision, revision - 1, 1 << 62, -1)
     fields = {union: random.choice(VALUES if union == "value" else numbers)}
     if random.random() < 0.05:
@@ -180,7 +184,7 @@ def test_both_decoders_agree_on_many_large_operations(tmp_path, seed):
 
 
 def test_a_compare_that_is_encoded_after_the_operations_is_evaluated(members):
-    """The lease is missing, but the put does not run."""
+    """The compare is false, so the put is skipped, and its missing lease causes no error."""
     put_part = pb.TxnRequest(success=[put(b"a", b"1", lease=99)])
     false_compare_part = pb.TxnRequest(compare=[pb.Compare(key=b"a", target=pb.Compare.VERSION, version=5)])
     for member in members:

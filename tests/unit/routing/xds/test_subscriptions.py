@@ -42,7 +42,7 @@ def play(stream, script):
             continue
         transcript.append(line)
         if word == ">":
-            nack = stream.receive(parse_request(stream.variant, rest), now)
+            nack = stream.receive(parse_request(stream.subscription_class, rest), now)
             if nack is not None:
                 transcript.append(f"refused {LETTERS[nack.kind]} {','.join(nack.names) or '?'}: {nack.error}")
         transcript += map(reply_text, stream.next_replies(snapshot, now))
