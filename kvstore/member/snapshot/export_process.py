@@ -110,6 +110,9 @@ def main() -> None:
         run(sys.argv[1:], sys.stdin.fileno(), lambda data: os.write(sys.stdout.fileno(), data))
     except Exception as error:  # the member reads one line from stderr
         exit_with(f"{type(error).__name__}: {error}", is_corruption=isinstance(error, CORRUPTION_ERRORS))
+    finally:
+        # The interpreter removes its signal handlers when it shuts down, so a later SIGALRM would kill the process.
+        signal.setitimer(signal.ITIMER_REAL, 0)
 
 
 if __name__ == "__main__":

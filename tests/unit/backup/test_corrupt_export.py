@@ -2,6 +2,8 @@
 
 import random
 import shutil
+import subprocess
+import sys
 from contextlib import closing, contextmanager
 from pathlib import Path
 
@@ -94,3 +96,11 @@ def test_format_1_is_verified_unless_it_has_no_checksums(tmp_path):
     with writing(database) as (txn, tables):
         txn.delete(SUMS_KEY, db=tables[records.META])
     assert b"changed" in exported(database)
+
+
+def test_the_abort_timer_does_not_kill_a_process_that_has_finished(tmp_path):
+    """With an interval of 1 ms, a timer that is still armed fires while the interpreter shuts down."""
+    program = "from kvstore.member.snapshot import export_process as p; p._CHECK_EVERY_S = 0.001; p.main()"
+    command = [sys.executable, "-c", program, "hash", new_database(tmp_path, SPLIT_VERSION), str(MAP_BYTES)]
+    result = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, check=False)
+    assert (result.returncode, result.stderr) == (0, b"")
