@@ -44,6 +44,7 @@ SOURCE_ONLY = {
     "it passes fake objects to compiled code": (
         "fuzz/test_proxy_fuzz.py",
         "unit/api",
+        "unit/client/test_permissions.py::test_the_advised_grants_authorize_the_transaction",
         "unit/console/test_overview.py",
         "unit/peers/test_snapshot_transfer.py",
         "unit/peers/test_tls.py",
@@ -54,7 +55,6 @@ SOURCE_ONLY = {
         "unit/replication/test_member_changes.py",
         "unit/replication/test_proposals.py",
         "unit/server/test_corruption_check.py",
-        "unit/api/test_space_alarm.py",
     ),
     "it patches or copies compiled code": (
         "integration/cluster/test_tracing.py",
@@ -72,6 +72,7 @@ SOURCE_ONLY = {
         "unit/test_compiled.py::test_python_is_installed_with_the_reason_if_nothing_can_be_compiled",
         "unit/test_docs.py",
         "unit/test_layout.py",
+        "unit/test_verification.py::test_counts_are_recorded",
     ),
     "its members shorten their logs by patching compiled code": (
         "integration/backup/test_archive.py::test_an_outage_is_logged_once_and_caught_up_by_the_next_leader",

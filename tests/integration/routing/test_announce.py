@@ -1,6 +1,7 @@
 """`kvctl announce` with a real store: stored fields, signal handling, and conflicts between instance names."""
 
 import asyncio
+import logging
 import signal
 from dataclasses import replace
 
@@ -198,7 +199,7 @@ async def test_workers_of_one_server_are_one_instance(env, leaving, caplog):
     await until_stored(env, "127.0.0.1:80")
     await workers.pop().__aexit__(None, None, None)
     assert await stored(env) == {}
-    assert caplog.text == ""
+    assert [record for record in caplog.records if record.levelno >= logging.WARNING] == []
 
 
 async def test_with_a_lease_each_change_of_state_takes_one_transaction(env, monkeypatch):

@@ -4,7 +4,7 @@ import contextlib
 import threading
 import time
 
-from kvstore.client import ClientError
+from kvstore.client import ClientError, StoreReplaced
 from kvstore.client.sync import Client
 from tests.support.etcd.snapshots import output_of, restore
 from tests.support.servers import SERVERS
@@ -23,7 +23,8 @@ class CounterLoad:
 
     def __init__(self, endpoints, stack, **options):
         self._client = stack.enter_context(Client(endpoints, timeout_s=1.0, **options))
-        self._watch = stack.enter_context(self._client.watch("counter"))
+        self._stack = stack.enter_context(contextlib.ExitStack())  # closes the watches
+        self._watch = self._stack.enter_context(self._client.watch("counter"))
         self._stop, self.written, self.pause_s = threading.Event(), 0, 0.0
         self.seen = []  # (revision, value)
         for work in (self._count, self._record_events):
@@ -53,9 +54,17 @@ class CounterLoad:
 
     def _record_events(self):
         while not self._stop.is_set():
-            with contextlib.suppress(TimeoutError):
+            try:
                 for event in self._watch.next(0.5).events:
                     self.seen.append((event.kv.mod_revision, int(event.kv.value)))
+            except TimeoutError:
+                continue
+            except StoreReplaced:
+                # Returning to etcd changes the cluster ID. Resume as etcd's Go client does, to check the history.
+                last_revision, _ = self.seen[-1]
+                self._watch = self._stack.enter_context(
+                    self._client.watch("counter", start_revision=last_revision + 1)
+                )
 
     def wait_for_writes(self):
         """Waits for several more writes."""

@@ -51,7 +51,9 @@ def replay_stops_at_the_first_entry_of_a_revision(patch):
 
 def gaps_are_ignored(patch):
     patch(
-        maintenance.Maintenance, "_needed", lambda self, written: self._history.without(self._bad).bases[-1:]
+        maintenance.Maintenance,
+        "_needed",
+        lambda self, written: self._history.without(self._bad_names).bases[-1:],
     )
 
 

@@ -113,7 +113,7 @@ class Machine:
 
 def migrate_there_and_back(folder):
     """Migrates from etcd to kvstore and back."""
-    text = (ROOT / "docs/how-to/from-etcd.md").read_text().partition(HEADING)[2]
+    text = (ROOT / "docs/how-to/from-etcd.md").read_text().partition(HEADING)[2].partition("\n## ")[0]
     settings, follow, status, stop_etcd, save, restore, cut_over, restore_addresses = blocks(text)
     authority = Authority(folder / "ca")
     client = authority.issue("client")

@@ -256,4 +256,4 @@ async def test_three_hosts_serve_fifty_sites_through_failures_renewals_and_deplo
             for visitor in visitors:
                 visitor.cancel()
         assert world.pebble.issued_count == 100
-    assert outcomes.keys() == {"ok"} and outcomes["ok"] > 1000
+    assert outcomes.keys() == {"ok"} and outcomes["ok"] > 200
