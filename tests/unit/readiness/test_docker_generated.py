@@ -60,7 +60,7 @@ class ModelledContainer:
         state = {
             "Running": bool(self.slot),
             "Paused": self.is_paused,
-            "StartedAt": f"{2000 + self.runs}-01-01T00:00:00Z",
+            "StartedAt": f"{2000 + self.start_count}-01-01T00:00:00Z",
         }
         description = document(self.name, id=self.id, state=state, stop_signal=self.stop_signal, **fields)
         if self.kind == "one-off":
