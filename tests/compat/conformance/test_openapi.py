@@ -59,7 +59,8 @@ def test_openapi_description_matches_the_gateway():
             assert isinstance(result, Ok), result
             check_operation(result.ok(), url, status_counts)
         assert status_counts[200] > 40 and status_counts[400] > 20, status_counts
-        assert '"true"' in fetch(f"{url}/health?exclude=NOSPACE&exclude=CORRUPT")[1]
+        # A generated request may have raised any of these alarms.
+        assert '"true"' in fetch(f"{url}/health?exclude=NOSPACE&exclude=CORRUPT&exclude=READONLY")[1]
 
 
 def check_operation(operation, url, status_counts):

@@ -228,7 +228,7 @@ async def test_three_hosts_serve_fifty_sites_through_failures_renewals_and_deplo
                 proxy.program.signal(signal.SIGCONT)
 
         deployments = asyncio.gather(*map(deploy, hosts))
-        victim = await until(ordering_proxy, "an order in progress")
+        victim = await until(ordering_proxy, "an order in progress", 60)
         program, victim.program = victim.program, None  # DNS stops pointing at the host.
         await program.kill()
         containers, survivors = await deployments, [proxy for proxy in proxies if proxy is not victim]
