@@ -25,19 +25,19 @@ from kvstore.shared.routes import RouteTable
     cls=Command,
     epilog="\b\nExamples:\n  kvctl services list\n  kvctl services list web --tag v2 -w json",
 )
-@click.argument("key_prefix", metavar="[SERVICE]", required=False, callback=service_root)
+@click.argument("root", metavar="[SERVICE]", required=False, callback=service_root)
 @tag_option
 @click.pass_obj
-def list_(settings: Settings, key_prefix: bytes, tag: str) -> None:
+def list_(settings: Settings, root: bytes, tag: str) -> None:
     """List the instances of one service or of all services."""
-    show(settings, key_prefix, tag)
+    show(settings, root, tag)
 
 
-def show(settings: Settings, key_prefix: bytes, tag: str = "") -> None:
+def show(settings: Settings, root: bytes, tag: str = "") -> None:
     form = output_format(settings)
 
     async def read(client: aio.Client) -> tuple[InstanceTable, RouteTable | None]:
-        instances = (await load(client, key_prefix))[0]
+        instances = (await load(client, root))[0]
         if any(instance.routes for _, instance in instances):
             with contextlib.suppress(PermissionDenied):
                 return instances, await load_routes(client)
@@ -57,24 +57,24 @@ def show(settings: Settings, key_prefix: bytes, tag: str = "") -> None:
     cls=Command,
     epilog="\b\nExamples:\n  kvctl services watch\n  kvctl services watch web | tee changes.log",
 )
-@click.argument("key_prefix", metavar="[SERVICE]", required=False, callback=service_root)
+@click.argument("root", metavar="[SERVICE]", required=False, callback=service_root)
 @tag_option
 @click.pass_obj
-def watch(settings: Settings, key_prefix: bytes, tag: str) -> None:
+def watch(settings: Settings, root: bytes, tag: str) -> None:
     """Show instances as they change: as a live table on a terminal, and otherwise as one line per change."""
     form = output_format(settings)
     is_live_table = form == "table" and sys.stdout.isatty()
 
     async def watch_until_stopped(client: aio.Client) -> None:
         if is_live_table:
-            await _follow_table(client, key_prefix, tag)
+            await _follow_table(client, root, tag)
         else:
-            await follow_with_routes(client, key_prefix, Changes(form, tag).show)
+            await follow_with_routes(client, root, Changes(form, tag).show)
 
     with_client(settings, watch_until_stopped)
 
 
-async def _follow_table(client: aio.Client, key_prefix: bytes, tag: str) -> None:
+async def _follow_table(client: aio.Client, root: bytes, tag: str) -> None:
     from rich.live import Live
 
     with Live(auto_refresh=False) as screen:
@@ -82,4 +82,4 @@ async def _follow_table(client: aio.Client, key_prefix: bytes, tag: str) -> None
         def on_change(instances: InstanceTable, routes: RouteTable | None) -> None:
             screen.update(table_of(instances, tag, routes, on_terminal=True), refresh=True)
 
-        await follow_with_routes(client, key_prefix, on_change)
+        await follow_with_routes(client, root, on_change)

@@ -26,7 +26,7 @@ from kvstore.shared.shares import TrafficSplit, decode_share, encode_share, shar
     "  kvctl services shift web --undo\n\n"
     "Guide: docs/tutorials/deploy.md.",
 )
-@click.argument("key_prefix", metavar="SERVICE", callback=service_root)
+@click.argument("root", metavar="SERVICE", callback=service_root)
 @flag("--tag", "Tag that identifies the instances of the version.")
 @flag(
     "--share",
@@ -35,7 +35,7 @@ from kvstore.shared.shares import TrafficSplit, decode_share, encode_share, shar
 )
 @switch("--undo", "Remove the traffic split, and distribute requests by instance weight only.")
 @click.pass_obj
-def shift(settings: Settings, key_prefix: bytes, tag: str, share: float | None, undo: bool) -> None:
+def shift(settings: Settings, root: bytes, tag: str, share: float | None, undo: bool) -> None:
     """Split traffic: send a percentage of a service's requests to one version, such as a canary.
 
     All routers apply the split immediately. The other instances receive the remaining requests and stay ready, so a
@@ -46,14 +46,14 @@ def shift(settings: Settings, key_prefix: bytes, tag: str, share: float | None, 
     """
     if undo == bool(tag and share is not None) or (undo and (tag or share is not None)):
         raise click.UsageError("give --tag and --share, or --undo alone")
-    service = service_of(key_prefix)
+    service = service_of(root)
 
     new_split = None if share is None else TrafficSplit(tag, share)
 
     async def store_split(client: aio.Client) -> tuple[list[Instance], TrafficSplit | None]:
         # The read comes before the write, so that a failed read cannot make the command report an error after the split
         # has already changed.
-        instances = [instance for _, instance in (await load(client, key_prefix))[0]]
+        instances = [instance for _, instance in (await load(client, root))[0]]
         key = share_key(service)
         if new_split is None:
             previous_kv = next(iter((await client.delete(key, prev_kv=True)).prev_kvs), None)

@@ -29,7 +29,7 @@ from kvstore.shared.instance_table import InstanceTable
     "  kvctl services wait web --ready 3 --tag v2 --stable 30s --timeout 5m\n\n"
     "Guide: docs/tutorials/deploy.md.",
 )
-@click.argument("key_prefix", metavar="SERVICE", callback=service_root)
+@click.argument("root", metavar="SERVICE", callback=service_root)
 @flag(
     "--ready N",
     "Number of instances that must be ready.",
@@ -47,7 +47,7 @@ from kvstore.shared.instance_table import InstanceTable
 )
 @flag("--timeout", "Time limit.", type=DURATION, default="60s", show_default=True)
 @click.pass_obj
-def wait(settings: Settings, key_prefix: bytes, ready: int, tag: str, stable: float, timeout: float) -> None:
+def wait(settings: Settings, root: bytes, ready: int, tag: str, stable: float, timeout: float) -> None:
     """Wait until instances of a service are ready.
 
     The exit status is 0 once enough instances are ready. If the time limit is reached, the command prints why each
@@ -58,7 +58,7 @@ def wait(settings: Settings, key_prefix: bytes, ready: int, tag: str, stable: fl
         raise click.BadParameter("must be longer than --stable", param_hint="'--timeout'")
     form = output_format(settings)
     latest_records: list[dict[str, Any]] = []
-    subject = f"instances of {service_of(key_prefix)}{f' with the tag {tag}' if tag else ''}"
+    subject = f"instances of {service_of(root)}{f' with the tag {tag}' if tag else ''}"
     changes = Changes("table", tag, to_stderr=True)
 
     stability, last_count = Stability(tag, stable), -1
@@ -77,7 +77,7 @@ def wait(settings: Settings, key_prefix: bytes, ready: int, tag: str, stable: fl
         restart = "; the --stable period will start again" if stable else ""
         click.echo(f"no contact with the store ({cause}); retrying{restart}", err=True)
 
-    waiter = Waiter(key_prefix, stability, on_change, on_outage)
+    waiter = Waiter(root, stability, on_change, on_outage)
 
     async def wait_until_ready(client: aio.Client) -> bool:
         try:
