@@ -203,7 +203,7 @@ verify-members: $(STAMP) ## simulate complete members, 1,000 schedules and a day
 	$(RUN) -m tests.simulation.member.repair
 	$(PYTEST) tests/simulation/member tests/simulation/checkers $(ALL_CORES)
 
-verify-bugs: $(STAMP) ## check that the simulators find every seeded bug
+verify-bugs: $(STAMP) ## check that a simulator or a named test finds every seeded bug
 	$(call search,mutants)
 	$(PYTEST) tests/simulation/mutants $(ALL_CORES)
 

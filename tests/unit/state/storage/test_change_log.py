@@ -1,6 +1,6 @@
-"""Tests the change log, which records the author of each revision, in memory and on disk.
+"""Tests the audit log, which records the author of each revision, in memory and on disk.
 
-A piece is one stored record of the change log, and covers several changes. "-" marks a deletion.
+A piece is one stored record of the audit log, and covers several changes. "-" marks a deletion.
 """
 
 import random
