@@ -309,17 +309,19 @@ def test_checks_reject_the_same_arguments_as_etcdctl(endpoint, short_loads):
     kvctl(endpoint, "del", "taken/1")
 
 
-def test_check_datascale_needs_the_servers_metrics(endpoint, short_loads):
+def test_check_datascale_reports_the_memory_use_and_deletes_its_keys(endpoint, short_loads):
     result = run_ours(Side(endpoint, (), b"\0none"), ["check", "datascale"])
-    if result.status == 0:
-        assert result.stdout.startswith(
-            b"Start data scale check for work load [50 key-value pairs, 1024 bytes"
-        )
-        assert b"PASS: Approximate system memory used : " in result.stdout
-    else:
-        assert result.stdout == (
-            b"FAIL: Could not read process_resident_memory_bytes before the put operations.\n"
-        )
+    assert result.status == 0, result
+    assert result.stdout.startswith(b"Start data scale check for work load [50 key-value pairs, 1024 bytes")
+    assert b"PASS: Approximate system memory used : " in result.stdout
+    assert kvctl(endpoint, "get", "/etcdctl-check-datascale/", "--prefix", "--keys-only") == ""
+
+
+def test_check_datascale_needs_the_servers_metrics(endpoint, short_loads, monkeypatch):
+    monkeypatch.setattr(check, "MEMORY_METRIC", "missing_bytes")
+    result = run_ours(Side(endpoint, (), b"\0none"), ["check", "datascale"])
+    assert result.status == 1
+    assert result.stdout == b"FAIL: Could not read missing_bytes before the put operations.\n"
     assert kvctl(endpoint, "get", "/etcdctl-check-datascale/", "--prefix", "--keys-only") == ""
 
 

@@ -47,3 +47,24 @@ async def test_renewals_continue_after_an_unexpected_exception(monkeypatch):
     caller = Caller()
     async with LeaseSession(caller, 1):
         await asyncio.wait_for(renewal_succeeded.wait(), 10)
+
+
+async def test_a_renewal_counts_from_its_request_and_not_from_its_response(monkeypatch):
+    """The server may have renewed the lease at any time in between, so only the earlier time is safe."""
+    now, renewed = [0.0], asyncio.Event()
+
+    async def renew(*_, **__):
+        if renewed.is_set():
+            await asyncio.Event().wait()
+        now[0] = 9.0
+        renewed.set()
+
+    monkeypatch.setattr(lease.Renewals, "renew", renew)
+    monkeypatch.setattr(lease, "_now", lambda: now[0])
+    async with LeaseSession(Caller(), 10) as session:
+        now[0] = 4.0  # The first renewal is due.
+        await asyncio.wait_for(renewed.wait(), 10)
+        now[0] = 13.9
+        assert not session.is_lost
+        now[0] = 14.0
+        assert session.is_lost

@@ -7,6 +7,7 @@ import pytest
 
 from kvstore.client import LeaseLost, OutcomeUnknown, PutResult, RangeResult, TxnResult, Unreachable
 from kvstore.client.recipes import Lock, View
+from kvstore.client.recipes.singleton import exclusive
 
 
 class Store:
@@ -56,6 +57,20 @@ async def test_failed_release_does_not_raise():
     async with Lock(store, "job") as lock:
         pass
     assert (lock.token, store.has_ended, store.answers) == (0, True, [])
+
+
+@pytest.mark.parametrize("error", [TimeoutError, KeyError])
+async def test_exclusive_propagates_the_error_of_its_function(error, monkeypatch):
+    """A TimeoutError of the function must not be mistaken for a lock that another caller holds."""
+
+    async def job():
+        raise error
+
+    monkeypatch.setattr(Lock, "wait_lost", lambda lock: store.lost.wait())  # The fake store has no watches.
+    store = Store(ACQUIRED, ACQUIRED)
+    with pytest.raises(error):
+        await exclusive(lambda: Lock(store, "job"), job)()
+    assert store.has_ended
 
 
 async def test_a_view_that_cannot_continue_reports_an_error():

@@ -5,7 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import select
+import socket
 import ssl
+import time
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -127,6 +130,33 @@ async def test_with_client_certificates(mutual, authority, stranger, alice, vers
         assert "tls: client didn't provide a certificate" in logged_reasons()
         await listener.rejection(untrusted)
         assert "tls: failed to verify certificate: unable to get local issuer" in logged_reasons()
+
+
+@pytest.mark.parametrize("is_trusted_client_waiting", [False, True])
+async def test_a_rejected_client_that_keeps_sending_gets_the_alert(
+    mutual, authority, alice, logged_reasons, is_trusted_client_waiting
+):
+    """An HTTP/2 client writes several times before it first reads. The server closes the connection after a while, or
+    when another handshake needs its place."""
+
+    def request(connection):
+        connection.connect(("127.0.0.1", listener.port))
+        poll = select.poll()
+        poll.register(connection, select.POLLRDHUP)
+        assert poll.poll(10_000), "the server has not finished sending"
+        for _ in range(3):
+            connection.sendall(b"request")
+        connection.recv(1)
+
+    async with serving(mutual, half_open_max=1) as listener:
+        with client(authority).wrap_socket(socket.socket(), server_hostname="127.0.0.1") as connection:
+            with pytest.raises(ssl.SSLError, match="CERTIFICATE_REQUIRED"):
+                await asyncio.to_thread(request, connection)
+            assert not listener.protocols
+            if is_trusted_client_waiting:
+                assert await listener.greeting(client(authority, alice)) == "<alice>"
+            await until(lambda: not listener.acceptor.half_open)
+    assert logged_reasons() == "tls: client didn't provide a certificate"
 
 
 async def test_trusted_ca_without_client_cert_auth(mutual, authority, alice):
@@ -313,3 +343,22 @@ def test_handshakes_that_wait_for_the_thread_are_evicted_last():
         acceptor.add(handshake)
     assert [number for number, handshake in enumerate(handshakes) if handshake.is_refused] == [0, 1, 2]
     assert len(acceptor.half_open) == 24
+
+
+async def test_a_revocation_closes_and_rejects_only_the_connections_of_its_holder(
+    mutual, authority, alice, server
+):
+    async with serving(mutual) as listener, contextlib.AsyncExitStack() as stack:
+        for pair in (alice, server):
+            reader, writer = await listener.connect(client(authority, pair))
+            stack.callback(writer.transport.abort)
+            await reader.readuntil(b">")
+        # The second revocation is older than its holder's certificate.
+        listener.acceptor.revoke({"clients/alice": int(time.time()), "clients/server": 1})
+        assert [echo.name for echo in listener.protocols if echo.transport.is_closing()] == ["alice"]
+
+        reader, writer = await listener.connect(client(authority, alice))
+        stack.callback(writer.transport.abort)
+        writer.write(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n")
+        assert b"has been revoked" in await reader.read(4096)
+        assert await listener.greeting(client(authority, server)) == "<server>"

@@ -235,3 +235,10 @@ async def test_alarms_defragment_and_save_snapshot(client, tmp_path):
     await client.defragment()
     size = await client.save_snapshot(tmp_path / "backup.db")
     assert [(path.name, path.stat().st_size) for path in tmp_path.iterdir()] == [("backup.db", size)]
+
+
+async def test_update_keeps_the_lease_of_its_key(client):
+    async with client.lease(60) as lease:
+        await client.put("leased", "old", lease=lease.id)
+        await client.update("leased", lambda old: "new")
+        assert [(kv.value, kv.lease) for kv in (await client.get("leased")).kvs] == [(b"new", lease.id)]
