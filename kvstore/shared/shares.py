@@ -102,7 +102,7 @@ def weighted(instances: Sequence[Instance], share: TrafficSplit | None) -> Seque
         return instances
     scale = MAX_WEIGHT / max(fractions.values())
     weights: dict[bytes, int] = {}
-    for has_tag in (True, False):
+    for has_tag, percent in ((True, share.percent), (False, 100 - share.percent)):
         # Carry the rounding error over to the next instance, so that many small weights add up correctly. A side with a
         # nonzero percentage is never rounded down to zero.
         carry = 0.0
@@ -115,7 +115,7 @@ def weighted(instances: Sequence[Instance], share: TrafficSplit | None) -> Seque
             exact = fractions[key] * scale + carry
             weights[key] = round(exact)
             carry = exact - weights[key]
-        if side and fractions[side[0]] and not any(weights[key] for key in side):
+        if side and percent and not any(weights[key] for key in side):
             weights[side[0]] = 1
     return [
         _with_weight(instance, weights[instance.key]) if instance.key in weights else instance

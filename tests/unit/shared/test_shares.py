@@ -6,7 +6,7 @@ A TrafficSplit is the percentage of traffic for the instances that have one tag.
 from dataclasses import replace
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from kvstore.services.routing.view import View
@@ -37,6 +37,7 @@ def share_of(instances, tag, zone=None):
     st.lists(st.integers(1, MAX_WEIGHT), min_size=1, max_size=30),
     st.floats(0, 100),
 )
+@example([1], [1], 5e-324)  # dividing this percentage by 100 gives 0
 def test_the_weights_give_a_version_its_share(old, new, percent):
     instances = version("v1", *old) + version("v2", *new)
     reweighted = weighted(instances, TrafficSplit("v2", percent))
