@@ -63,6 +63,9 @@ def start_forked(member, program, **environment):
     member.program = (sys.executable, "-m", program)
 
     def start(**extra_environment):
+        # As in Process.start(), wait_output() must not find a line of an earlier start.
+        with member.log_path.open("ab") as log:
+            member._lines, member._read_offset = [], log.tell()
         member.process = Forked(member.command, member.log_path, {**environment, **extra_environment})
 
     member.start = start

@@ -24,6 +24,7 @@ import grpc
 from tests.support.forked import preload, start_forked
 from tests.support.programs import argument_parser
 from tools.launcher.cluster import new_member
+from tools.launcher.process import ProgramFailed
 
 ERROR_MESSAGES = {
     "full": "No space left on device",
@@ -60,6 +61,8 @@ class Trials:
             FAIL_AT=str(fail_at),
         )
         calls, acknowledged, problem = self._syscall_count(), self._acknowledged, ""
+        if not calls:
+            return calls, "no system call was intercepted", output
         if not fail_at or calls < fail_at:
             return calls, "" if acknowledged == PUTS and status is None else "failure without a fault", output
         if status is not None:
@@ -79,7 +82,7 @@ class Trials:
         member, puts = self._member, None
         member.log_path.write_bytes(b"")
         member.start(**environment)
-        with contextlib.suppress(AssertionError):  # the member exited before it was ready
+        with contextlib.suppress(ProgramFailed):  # the member exited before it was ready
             member.wait_output("ready to serve client requests", START_LIMIT_S)
             puts = work(member.calls)
         status = member.stop()
@@ -149,14 +152,14 @@ def search(kinds, first, every, verbose):
             number = first
             while True:
                 syscall_count, problem, output = trials.run(kind, number)
-                if syscall_count < number:
-                    print(f"{kind}: {syscall_count} calls", flush=True)
-                    break
-                failure_count += 1
                 violations += bool(problem)
                 if problem or verbose:
                     last_line = output.strip().rpartition("\n")[2][:900]
                     print(f"{kind} {number}: {problem or 'right'}\n  {last_line}", flush=True)
+                if syscall_count < number:
+                    print(f"{kind}: {syscall_count} calls", flush=True)
+                    break
+                failure_count += 1
                 number += every
     return failure_count, violations
 
