@@ -84,7 +84,9 @@ def search(name, seeds, options):
 def run_check(name, options):
     """Runs a check and prints its counts. Returns True if there was no violation."""
     check, started = CHECKS[name], time.monotonic()
-    first = next_seed(name) if options.record and not check.is_fixed else options.first_seed
+    first = next_seed(name) if options.record else options.first_seed
+    if check.is_fixed:  # `make verify SEED=n` passes its seed to every check
+        first = 1
     count = options.seeds or check.usual
     if options.scale and not check.is_fixed:
         count = max(1, round(options.scale * check.published))
@@ -116,7 +118,8 @@ def main():
         "--first-seed",
         type=int,
         default=1,
-        help="the first seed (default: 1; with --record, the first unrecorded seed)",
+        help="the first seed (default: 1; with --record, the first unrecorded seed); "
+        "mutants uses it only with --trace",
     )
     add(
         "--seeds",
