@@ -6,7 +6,13 @@ import base64
 import contextlib
 import json
 import os
+import time
 from typing import Any
+
+from kvstore.shared.system.durable import write_file
+
+SAVE_INTERVAL_S = 0.1
+"""Syncing the file after every revision would keep a migration from catching up with a busy source."""
 
 
 class BadJournal(ValueError):
@@ -21,6 +27,7 @@ class Journal:
         cluster IDs. Raises BadJournal."""
         self._path = path
         self._clusters = {"source": f"{source:x}", "target": f"{target:x}"}
+        self._saved_revision, self._saved_at = 0, 0.0
         self._is_written = False
         self.revision = 0
         """The source revision that is being copied. After the copy, it is the last revision applied to the target."""
@@ -48,23 +55,28 @@ class Journal:
     def note(self, **progress: Any) -> None:
         """Updates `revision`, `next_key`, `copied` or `continues`, and replaces the file atomically.
 
-        The file is not synced: if a crash loses an update, the migration only repeats some steps. For the
-        same reason a failed write, as on a full disk, is ignored. Only a failure of the first write raises
-        OSError.
+        A failed write, as on a full disk, is ignored, because a lost update only makes the migration repeat some steps.
+        Only a failure of the first write raises OSError.
         """
         vars(self).update(progress)
+        self._saved_revision, self._saved_at = self.revision, time.monotonic()
         if not self._path:
             return
         content = {name: getattr(self, name) for name in ("revision", "copied", "continues")}
         content |= {**self._clusters, "next_key": base64.b64encode(self.next_key).decode()}
         try:
-            with open(f"{self._path}.part", "w", encoding="utf-8") as file:
-                json.dump(content, file)
-            os.replace(f"{self._path}.part", self._path)
+            write_file(self._path, json.dumps(content).encode())
         except OSError:
             if not self._is_written:
                 raise
         self._is_written = True
+
+    def save_progress(self, *, now: bool = False) -> None:
+        """Saves a changed `revision`, at most once per SAVE_INTERVAL_S unless `now` is set."""
+        if self.revision != self._saved_revision and (
+            now or time.monotonic() >= self._saved_at + SAVE_INTERVAL_S
+        ):
+            self.note()
 
     def remove(self) -> None:
         with contextlib.suppress(FileNotFoundError):

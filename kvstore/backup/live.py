@@ -208,12 +208,16 @@ class Migration:
         async with self._source.client.watch(
             b"\0", from_key=True, start_revision=journal.revision + 1
         ) as watch:
-            while not self._leases.is_lost and (journal.revision < goal_revision or follow):
-                with contextlib.suppress(TimeoutError):
-                    await self._apply(await watch.next(STOP_POLL_S))
-                if follow and stop.is_set():
-                    follow, goal_revision = False, (await self._source.header()).revision
-                self._report("follow", journal.revision, max(goal_revision, journal.revision))
+            try:
+                while not self._leases.is_lost and (journal.revision < goal_revision or follow):
+                    with contextlib.suppress(TimeoutError):
+                        await self._apply(await watch.next(STOP_POLL_S))
+                    journal.save_progress()
+                    if follow and stop.is_set():
+                        follow, goal_revision = False, (await self._source.header()).revision
+                    self._report("follow", journal.revision, max(goal_revision, journal.revision))
+            finally:
+                journal.save_progress(now=True)
 
     async def _cut_over(self, stop: asyncio.Event) -> int:
         """Makes the source read-only and copies its last writes. If the source has a successor (an address of
@@ -297,7 +301,7 @@ class Migration:
             await self._write(revisions, follow=True)
             self.followed_revisions += len(revisions)
         if batch.revision > self._journal.revision:  # a lagging member may report an older revision
-            self._journal.note(revision=batch.revision)
+            self._journal.revision = batch.revision
             self._leases.followed = batch.revision
 
     async def _write(self, revisions: Mapping[int, Sequence[Change]], *, follow: bool) -> None:

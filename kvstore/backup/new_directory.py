@@ -14,7 +14,7 @@ from kvstore.backup import import_etcd
 from kvstore.backup.import_etcd import Loaded
 from kvstore.etcd_db.reader import Database
 from kvstore.member.commands import ETCD_ORIGIN
-from kvstore.member.settings.data_dir import DataDir, link_log, sync_directory
+from kvstore.member.settings.data_dir import DataDir, link_log
 from kvstore.member.state.encoding.records import ALARMS, MEMBERS, META
 from kvstore.member.state.machine import MAP_BYTES
 from kvstore.member.state.storage import tables
@@ -25,6 +25,7 @@ from kvstore.member.wal.disk import RealDisk
 from kvstore.member.wal.log import Batch, Wal, WalFailed, WalMetadata
 from kvstore.pb.etcdserverpb_pb2 import AlarmMember, Member
 from kvstore.pb.internal_pb2 import MemberRecord
+from kvstore.shared.disk_sync import sync_directory
 from raft import ConfState, HardState, SnapshotMeta, membership
 
 SYNC_PAUSE_S = 0.05

@@ -23,13 +23,14 @@ from kvstore.etcd_db import member_dir
 from kvstore.etcd_db.member_dir import EtcdFiles, EtcdIsRunning, EtcdMember
 from kvstore.etcd_db.pages import BadDatabase
 from kvstore.etcd_db.wal import BadLog
-from kvstore.member.settings.data_dir import DataDirError, acquire, sync_directory
+from kvstore.member.settings.data_dir import DataDirError, acquire
 from kvstore.member.snapshot import export_process
 from kvstore.member.state.machine import MAP_BYTES, StateMachine
 from kvstore.member.state.storage.backend import DATABASE
 from kvstore.member.state.storage.disk_room import lmdb_errors
 from kvstore.member.state.storage.process import CORRUPTION_ERRORS, open_environment, open_tables
 from kvstore.shared.scheduler import STEP_BULK_ITEMS
+from kvstore.shared.system.durable import move_into_place
 
 MIN_LEASE_TTL_S = 2  # etcd's minimum with its default election timeout
 
@@ -71,7 +72,6 @@ def save(
             else:
                 raise SaveFailed(f"{data_dir} is not a data directory of etcd or kvstore")
             _export(os.path.join(database_dir(source), DATABASE), temp_dir, path)
-        sync_directory(output_dir)
         return warning
     except EtcdIsRunning as error:
         raise SaveFailed(
@@ -116,10 +116,10 @@ def _export(database: str, temp_dir: str, path: str) -> None:
         with contextlib.suppress(Exception):
             os.unlink(temp_path)
             export_process.save(database, MAP_BYTES, temp_path, verify=False)
-            os.replace(temp_path, f"{path}.corrupt")
+            move_into_place(temp_path, f"{path}.corrupt")
             reason += f". As a last resort, restore {path}.corrupt with --skip-hash-check; it contains the corrupt data"
         raise SaveFailed(reason) from None
-    os.replace(temp_path, path)
+    move_into_place(temp_path, path)
 
 
 def _with_all_tables(database: str, temp_dir: str) -> str:

@@ -25,11 +25,11 @@ from kvstore.backup.replay_etcd import decode, raft_conf
 from kvstore.etcd_db import member_dir, schema, wal
 from kvstore.etcd_db.member_dir import EtcdFiles, EtcdMember
 from kvstore.etcd_db.reader import Database
-from kvstore.member.settings.data_dir import sync_directory
 from kvstore.member.state.storage import tables
 from kvstore.member.state.storage.disk_room import lmdb_errors
 from kvstore.pb.etcdserverpb_pb2 import AlarmMember
-from kvstore.shared import disk_sync
+from kvstore.shared.disk_sync import sync_directory
+from kvstore.shared.system.durable import write_file
 
 FOLDER = "kvstore"
 RECORD = "etcd.json"
@@ -179,13 +179,7 @@ def new_record(
 
 def write_record(data_dir: str, record: TakeoverRecord) -> None:
     """Replaces the record atomically."""
-    path = os.path.join(data_dir, RECORD)
-    with open(f"{path}.part", "w", encoding="utf-8") as file:
-        json.dump(asdict(record), file)
-        file.flush()
-        disk_sync.fsync(file.fileno())
-    os.rename(f"{path}.part", path)
-    sync_directory(data_dir)
+    write_file(os.path.join(data_dir, RECORD), json.dumps(asdict(record)).encode(), mode=0o644)
 
 
 def is_unchanged(files: EtcdFiles, record: TakeoverRecord) -> bool:

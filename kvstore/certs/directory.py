@@ -21,6 +21,7 @@ from kvstore.certs.authority import CLOCK_SKEW, Authority, Identity, has_issued,
 from kvstore.certs.ledger import Ledger, Record, start_of
 from kvstore.certs.names import CertsError
 from kvstore.shared.certs_layout import CA_CERT, CA_KEY
+from kvstore.shared.disk_sync import sync_directory
 
 Kind = Literal["member", "client"]
 KINDS: tuple[Kind, ...] = ("member", "client")
@@ -176,7 +177,7 @@ class Directory:
                 draft.path.rename(holder.path)
             finally:
                 shutil.rmtree(draft.path, ignore_errors=True)
-            files.sync_directory(holder.path.parent)
+            sync_directory(holder.path.parent)
 
     def identity(self, holder: Holder) -> Identity:
         """Returns the identity to renew. A certificate from an unknown CA is rejected, because signing it would grant

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import tempfile
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -13,6 +11,7 @@ from cryptography.hazmat.primitives import serialization
 
 from kvstore.certs.authority import Key
 from kvstore.certs.names import CertsError
+from kvstore.shared.system.durable import write_file
 
 
 def read_certificates(path: Path) -> list[x509.Certificate]:
@@ -52,30 +51,4 @@ def write_key(path: Path, key: Key, *, replace: bool = False) -> None:
 def write(path: Path, content: bytes, *, mode: int = 0o644, replace: bool = True) -> None:
     """Writes a file atomically and durably. A replaced file keeps its owner, so that a service can still read it after
     root has renewed it."""
-    descriptor, temp_path = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
-    try:
-        with open(descriptor, "wb") as file:
-            file.write(content)
-            file.flush()
-            os.fsync(descriptor)
-        os.chmod(temp_path, mode)
-        if os.name == "posix" and os.geteuid() == 0 and path.exists():
-            old_stat, new_stat = path.stat(), os.stat(temp_path)
-            if (old_stat.st_uid, old_stat.st_gid) != (new_stat.st_uid, new_stat.st_gid):
-                # chown is called only if needed, because kvstore-up.service forbids that system call.
-                os.chown(temp_path, old_stat.st_uid, old_stat.st_gid)
-        (os.replace if replace else os.link)(temp_path, path)
-    finally:
-        Path(temp_path).unlink(missing_ok=True)
-    sync_directory(path.parent)
-
-
-def sync_directory(path: Path) -> None:
-    """Makes the renames in a directory durable, so that a crash preserves their order."""
-    if os.name != "posix":
-        return
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
+    write_file(path, content, mode=mode, replace=replace, keep_owner=True)

@@ -23,6 +23,7 @@ from kvstore.certs.authority import Authority, has_issued, new_key
 from kvstore.certs.directory import Directory
 from kvstore.certs.names import CertsError
 from kvstore.shared.certs_layout import CA_CERT, CA_KEY
+from kvstore.shared.disk_sync import sync_directory
 
 NEXT_KEY = "ca.next.key"
 
@@ -74,7 +75,7 @@ def reissue(directory: Directory, valid_for: timedelta, *, keeps_periods: bool =
     directory.renew(outdated, valid_for, new_keys=True, keeps_periods=keeps_periods, authority=authority)
     if stage == "reissue":
         (directory.path / NEXT_KEY).replace(directory.path / CA_KEY)
-        files.sync_directory(directory.path)
+        sync_directory(directory.path)
 
 
 def finish(directory: Directory) -> None:

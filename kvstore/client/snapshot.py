@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
 import logging
-import os
-import tempfile
 from collections.abc import AsyncIterator, Callable
 
 from kvstore.client.endpoints import Endpoint
@@ -15,6 +12,7 @@ from kvstore.client.rpc.caller import Caller
 from kvstore.client.rpc.methods import RANGE, SNAPSHOT, STATUS
 from kvstore.client.rpc.permissions import advise
 from kvstore.pb import etcdserverpb_pb2 as pb
+from kvstore.shared.system.durable import new_file
 
 DIGEST_BYTES = 32
 ATTEMPTS = 5
@@ -91,25 +89,10 @@ async def save(
 ) -> int:
     """Saves a snapshot to a file, which appears only when it is complete and synced. advance(done, total) is called
     with the progress in bytes. Returns the size."""
-    directory, name = os.path.split(os.path.abspath(path))
-    descriptor, part = tempfile.mkstemp(prefix=f"{name}.", suffix=".part", dir=directory)
     done = 0
-    try:
-        with open(descriptor, "wb") as file:  # noqa: ASYNC230  a local disk keeps up with the download
-            async for chunk, remaining in snapshot(caller, endpoint):
-                file.write(chunk)
-                done += len(chunk)
-                advance(done, done + remaining)
-            file.flush()
-            os.fsync(file.fileno())
-        os.replace(part, path)
-    finally:
-        with contextlib.suppress(FileNotFoundError):
-            os.unlink(part)
-    if hasattr(os, "O_DIRECTORY"):
-        directory_fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            os.fsync(directory_fd)
-        finally:
-            os.close(directory_fd)
+    with new_file(path) as file:
+        async for chunk, remaining in snapshot(caller, endpoint):
+            file.write(chunk)  # A local disk keeps up with the download.
+            done += len(chunk)
+            advance(done, done + remaining)
     return done

@@ -14,6 +14,8 @@ import weakref
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from kvstore.shared.system.memory_files import memory_file
+
 if TYPE_CHECKING:
     import asyncio
 
@@ -164,13 +166,8 @@ def _copy_of_pipe(path: str) -> str:
     only once."""
     if sys.platform != "linux":
         return path
-    if hasattr(os, "memfd_create"):
-        copy = os.memfd_create("tls")
-    else:  # Python builds for old systems, such as conda's, lack memfd_create.
-        copy = os.open("/dev/shm", os.O_TMPFILE | os.O_RDWR, 0o600)
-    with open(path, "rb") as pipe:
-        os.write(copy, pipe.read())
-    return f"/proc/self/fd/{copy}"
+    with open(path, "rb") as pipe, memory_file(pipe.read()) as copy:
+        return f"/proc/self/fd/{os.dup(copy.fileno())}"
 
 
 def _readable(path: str) -> str:

@@ -29,6 +29,20 @@ else:
     fdatasync = getattr(os, "fdatasync", os.fsync)
 
 
+def sync_directory(path: str | os.PathLike[str]) -> None:
+    """Makes the creations, renames and deletions in a directory durable. Raises OSError."""
+    if os.name != "posix":
+        return
+    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        fsync(descriptor)
+    except OSError as error:
+        error.filename = os.fspath(path)
+        raise
+    finally:
+        os.close(descriptor)
+
+
 def preallocate(descriptor: int, size: int) -> None:
     """Extends a file with zeros to at least `size` bytes, and allocates their blocks. Raises OSError, for example if
     the disk is full."""

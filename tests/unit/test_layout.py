@@ -37,6 +37,7 @@ ALLOWED = {
     "kvstore/transport/tls": {
         "kvstore.transport.tls",
         "kvstore.log",
+        "kvstore.shared.system",
         "kvstore.shared.token_bucket",
         "kvstore.transport.wire.frames",
     },
@@ -214,6 +215,24 @@ def test_tests_import_what_exists():
         if name.split(".")[0] in ("kvstore", "raft", "tests", "benchmarks", "tools") and not exists(name)
     ]
     assert violations == [], "helpers of the tests are in tests/support"
+
+
+@pytest.mark.parametrize(
+    ("pattern", "owners"),
+    [
+        (r"memfd_create|O_TMPFILE", {"shared/system/memory_files.py"}),
+        (r'get\("NOTIFY_SOCKET"', {"shared/system/sd_notify.py"}),
+        (r"os\.fsync|def sync_directory", {"shared/disk_sync.py"}),
+        # The last two move a database that another process has written.
+        (
+            r"os\.replace\(",
+            {"shared/system/durable.py", "member/replication/repair.py", "member/state/storage/snapshot.py"},
+        ),
+    ],
+)
+def test_each_system_utility_has_one_implementation(pattern, owners):
+    users = [path for path in modules("kvstore") if re.search(pattern, path.read_text())]
+    assert {str(path.relative_to(ROOT / "kvstore")) for path in users} == owners
 
 
 def test_raft_needs_only_the_standard_library():

@@ -13,7 +13,8 @@ from typing import NamedTuple
 from kvstore.backup import take_over
 from kvstore.backup.staging.work_directory import PREFIX, remove_abandoned, work_directory
 from kvstore.etcd_db import member_dir
-from kvstore.member.settings.data_dir import DataDir, DataDirError, link_log, sync_directory
+from kvstore.member.settings.data_dir import DataDir, DataDirError, link_log
+from kvstore.shared.disk_sync import sync_directory
 
 _LEGACY_PREFIX = ".restoring-"
 """The prefix of the work directories of earlier releases."""

@@ -6,7 +6,6 @@ import contextlib
 import json
 import os
 import sys
-import tempfile
 from collections.abc import Iterator
 
 import click
@@ -17,6 +16,7 @@ from kvstore.cli.options import CommandGroup, Settings, switch, takes
 from kvstore.client import contexts
 from kvstore.client.contexts import PATHS, TLS_FILES, ConfigFile
 from kvstore.shared.context_file import FIELDS, is_name, location
+from kvstore.shared.system.durable import write_file
 
 HEADER = ("CURRENT", "NAME", "ENDPOINTS", "USER", "CERTIFICATES")
 
@@ -198,18 +198,9 @@ def _locked(directory: str) -> Iterator[None]:
 
 
 def _save(file: ConfigFile, target: str) -> None:
-    """Replaces the file atomically. mkstemp() gives it mode 0600."""
+    """Replaces the file atomically, with mode 0600."""
     document = {"current-context": file.current, "contexts": file.contexts}
     text = yaml.safe_dump(
         {key: value for key, value in document.items() if value}, sort_keys=False, width=2**20
     )
-    descriptor, temp_path = tempfile.mkstemp(dir=os.path.dirname(target), prefix=".config-")
-    try:
-        with open(descriptor, "w", encoding="utf-8") as stream:
-            stream.write(text)
-            stream.flush()
-            os.fsync(descriptor)
-        os.replace(temp_path, target)
-    except BaseException:
-        os.unlink(temp_path)
-        raise
+    write_file(target, text.encode())

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
-import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 
@@ -26,6 +25,7 @@ from kvstore.cli.run import with_client, write
 from kvstore.client.requests import prefix_end
 from kvstore.client.rpc.paging import PageSize, read_pages
 from kvstore.shared import key_files
+from kvstore.shared.system.durable import new_file
 from kvstore.shared.text_files import DATA_BYTES_MAX
 
 PAGE_KEYS = 500
@@ -112,16 +112,8 @@ def _open_output(output: str) -> Iterator[Callable[[bytes], object]]:
     if os.path.exists(path) and not os.path.isfile(path):
         raise CommandFailed(f"{output} is not a regular file; omit --output to write to standard output")
     try:
-        descriptor, temp_path = tempfile.mkstemp(".part", os.path.basename(path), os.path.dirname(path))
-        try:
-            with open(descriptor, "wb") as file:
-                yield file.write
-                file.flush()
-                os.fsync(descriptor)
-            os.replace(temp_path, path)
-        finally:
-            with contextlib.suppress(FileNotFoundError):
-                os.unlink(temp_path)
+        with new_file(path) as file:
+            yield file.write
     except OSError as error:
         raise CommandFailed(f"cannot write {output}: {error.strerror}") from None
 

@@ -9,7 +9,6 @@ import errno
 import io
 import os
 import re
-import secrets
 import stat
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -20,8 +19,8 @@ from urllib.parse import unquote, urlsplit
 
 from kvstore.member.settings.values import archive_url
 from kvstore.member.settings.values import redacted as redacted
-from kvstore.member.state.storage.process import sync_directory
-from kvstore.shared import disk_sync
+from kvstore.shared.disk_sync import sync_directory
+from kvstore.shared.system.durable import new_file
 
 LEFTOVER_S: Final = 24 * 3600.0
 """A temporary file that has not been modified for this many seconds was left by a process that has exited."""
@@ -132,33 +131,20 @@ class Folder:
     def write(self, path: str, parts: Iterable[bytes]) -> None:
         target = os.path.join(self._path, path)
         directory = os.path.dirname(target)
-        temporary = f"{target}.kvstore-{secrets.token_hex(8)}.part"
         with self._errors(directory):
             self._check_mounted()
             with contextlib.suppress(FileExistsError):
                 os.mkdir(directory, mode=0o700)
                 sync_directory(self._path)
-            descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-        try:
-            try:
-                # This is outside _errors, because an OSError from the caller's iterator is not a storage error.
-                for part in parts:
-                    unwritten = memoryview(part)
-                    with self._errors(directory):
-                        while unwritten:
-                            unwritten = unwritten[os.write(descriptor, unwritten) :]
-                with self._errors(directory):
-                    disk_sync.fsync(descriptor)
-            finally:
-                with contextlib.suppress(OSError):  # fsync has reported any delayed write error
-                    os.close(descriptor)
+        with contextlib.ExitStack() as unfinished:
             with self._errors(directory):
-                os.rename(temporary, target)
-                sync_directory(directory)
-        except BaseException:
-            with contextlib.suppress(OSError):
-                os.unlink(temporary)
-            raise
+                file = unfinished.enter_context(new_file(target))
+            # The loop is outside _errors, because an OSError from the caller's iterator is not a storage error.
+            for part in parts:
+                with self._errors(directory):
+                    file.write(part)
+            with self._errors(directory):
+                unfinished.close()
 
     @contextlib.contextmanager
     def open(self, path: str) -> Iterator[BinaryIO]:

@@ -18,6 +18,7 @@ from kvstore.member.settings.config import Config
 from kvstore.member.state.apply.applier import Outcome
 from kvstore.member.state.machine import StateMachine
 from kvstore.pb.etcdserverpb_pb2 import Member
+from kvstore.shared.system.durable import write_file
 
 RETRY_INTERVAL_S = 5.0
 
@@ -77,10 +78,4 @@ class PeerAddress:
         asyncio.get_running_loop().run_in_executor(None, call_or_fail, self._write)
 
     def _write(self) -> None:
-        try:
-            with open(self._path + ".tmp", "w", encoding="utf-8") as file:
-                file.write("\n".join(self._urls) + "\n")
-        except OSError as error:
-            error.filename = self._path  # errors from write() have no filename
-            raise
-        os.replace(self._path + ".tmp", self._path)
+        write_file(self._path, ("\n".join(self._urls) + "\n").encode())

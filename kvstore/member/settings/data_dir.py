@@ -25,7 +25,7 @@ from dataclasses import dataclass
 
 from kvstore import log
 from kvstore.member.large_files import delete_in_background
-from kvstore.shared import disk_sync
+from kvstore.shared.disk_sync import sync_directory
 
 LOCK_TIMEOUT_S = 5.0
 _TRANSFERRED = re.compile(
@@ -161,17 +161,6 @@ def create_directory(path: str) -> None:
     for directory in reversed(missing_directories):
         os.mkdir(directory, mode=0o700)
         sync_directory(os.path.dirname(directory))
-
-
-def sync_directory(path: str) -> None:
-    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        disk_sync.fsync(fd)
-    except OSError as error:
-        error.filename = path
-        raise
-    finally:
-        os.close(fd)
 
 
 def link_log(directory: DataDir, wal_dir: str) -> None:

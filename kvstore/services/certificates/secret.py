@@ -6,10 +6,9 @@ import contextlib
 import hashlib
 import os
 import secrets
-import tempfile
 from dataclasses import dataclass, field
 
-from kvstore.shared.disk_sync import fsync
+from kvstore.shared.system.durable import write_file
 from kvstore.shared.text_files import decode_text
 
 SECRET_BYTES = 32
@@ -41,15 +40,5 @@ def create_secret(path: str) -> None:
     """Writes a new secret that only the current user can read, unless the file exists. Raises OSError."""
     if os.path.lexists(path):
         return
-    parent = os.path.dirname(path) or "."
-    with tempfile.NamedTemporaryFile("w", dir=parent, prefix=".secret-") as file:
-        file.write(secrets.token_hex(SECRET_BYTES) + "\n")
-        file.flush()
-        fsync(file.fileno())
-        with contextlib.suppress(FileExistsError):  # Another process was faster.
-            os.link(file.name, path)
-    directory = os.open(parent, os.O_RDONLY)
-    try:
-        fsync(directory)
-    finally:
-        os.close(directory)
+    with contextlib.suppress(FileExistsError):  # Another process was faster.
+        write_file(path, f"{secrets.token_hex(SECRET_BYTES)}\n".encode(), replace=False)

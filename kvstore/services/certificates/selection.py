@@ -5,12 +5,8 @@ A handshake only reads what is in memory. It never orders a certificate, and nev
 
 from __future__ import annotations
 
-import contextlib
 import logging
-import os
 import ssl
-import sys
-import tempfile
 import textwrap
 import time
 from collections.abc import Iterator, Mapping
@@ -25,6 +21,7 @@ from kvstore.services.certificates.records import (
 )
 from kvstore.services.certificates.secret import Secret
 from kvstore.services.routing.builtin.certificates import server_context
+from kvstore.shared.system.memory_files import as_path
 
 log = logging.getLogger(__name__)
 
@@ -118,22 +115,9 @@ class ServedCertificates:
         key = f"-----BEGIN {label}-----\n{textwrap.fill(certificate.key, 64)}\n-----END {label}-----\n"
         context = server_context()
         try:
-            with _as_file((certificate.chain + key).encode(errors="replace")) as path:
+            with as_path((certificate.chain + key).encode(errors="replace")) as path:
                 context.load_cert_chain(path, password=self._secret.password)
         except ssl.SSLError as error:
             log.error("a certificate of %s cannot be used: %s", host, error.reason or "it is malformed")
             return None
         return context
-
-
-@contextlib.contextmanager
-def _as_file(content: bytes) -> Iterator[str]:
-    """Yields the path of a temporary file, because the ssl module loads certificates only from files."""
-    if sys.platform == "linux":  # This also works if the disk is full or read-only.
-        with open(os.memfd_create("certificate"), "wb", buffering=0) as memory:
-            memory.write(content)
-            yield f"/proc/self/fd/{memory.fileno()}"
-    else:
-        with tempfile.NamedTemporaryFile(buffering=0) as file:
-            file.write(content)
-            yield file.name

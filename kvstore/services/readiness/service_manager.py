@@ -9,8 +9,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import socket
 from collections.abc import Mapping
+
+from kvstore.shared.system import sd_notify
 
 # The variables in the command's sd_notify messages that also apply to the unit. MAINPID, FDSTORE and BARRIER are left
 # out, because they refer to a process or to file descriptors.
@@ -27,12 +28,7 @@ class ServiceManager:
 
     def __init__(self, environment: Mapping[str, str] = os.environ) -> None:
         self._environment = environment
-        path = environment.get("NOTIFY_SOCKET", "")
-        self._address = "\0" + path[1:] if path.startswith("@") else path
-        microseconds = environment.get("WATCHDOG_USEC", "")
-        is_ours = environment.get("WATCHDOG_PID", str(os.getpid())) == str(os.getpid())
-        # Maximum seconds that systemd allows between two WATCHDOG=1 messages, or 0 without a watchdog.
-        self.watchdog_s = int(microseconds) / 1e6 if path and is_ours and microseconds.isdigit() else 0.0
+        self.watchdog_s = sd_notify.watchdog_s(environment)
 
     def command_environment(self) -> dict[str, str]:
         """Returns the environment for the command, without the watchdog variables, which are meant for this process."""
@@ -43,14 +39,10 @@ class ServiceManager:
         }
 
     def notify(self, message: bytes) -> None:
-        if not self._address:
-            return
-        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
-            sender.setblocking(False)
-            try:
-                sender.sendto(message, self._address)
-            except OSError as error:
-                log.warning("cannot send %s to systemd: %s", message.decode(errors="replace").strip(), error)
+        try:
+            sd_notify.send(message, self._environment)
+        except OSError as error:
+            log.warning("cannot send %s to systemd: %s", message.decode(errors="replace").strip(), error)
 
     def forward(self, message: bytes) -> None:
         """Forwards the variables of a command's message that also apply to the unit."""

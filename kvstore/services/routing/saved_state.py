@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 import json
 import logging
-import os
 import socket
 from collections.abc import Callable, Set
 from pathlib import Path
@@ -18,8 +17,8 @@ from typing import Any
 
 from kvstore.services.routing.directory import Directory, DirectoryUpdate
 from kvstore.shared import instance
-from kvstore.shared.disk_sync import fsync
 from kvstore.shared.routes import Claim, RouteTable, parse_route
+from kvstore.shared.system.durable import write_file
 
 VERSION = 1
 DELAY_S = 0.25
@@ -75,16 +74,7 @@ class SavedFile:
                     self._write(self._content())
 
     def _write(self, content: object) -> None:
-        # The name is unique because two proxies write to the same location during a --take-over.
-        temporary = self._path.with_suffix(f".{os.urandom(4).hex()}.part")
-        try:
-            with open(temporary, "x") as file:
-                file.write(json.dumps({"version": VERSION, "content": content}))
-                file.flush()
-                fsync(file.fileno())
-            temporary.replace(self._path)
-        finally:
-            temporary.unlink(missing_ok=True)
+        write_file(self._path, json.dumps({"version": VERSION, "content": content}).encode())
 
 
 class SavedDirectory:

@@ -38,6 +38,8 @@ from kvstore.services.routing.template_rendering import (
     unused_names,
     variables,
 )
+from kvstore.shared.disk_sync import fsync
+from kvstore.shared.system.durable import move_into_place
 
 FIELDS = {Setting.WEIGHTS: "weight", Setting.TLS: "protocol", Setting.HTTP2: "protocol", **ROUTE_OPTIONS}
 """The field of an instance that a template must read to honor each setting."""
@@ -250,7 +252,7 @@ def _file_beside(path: str, content: bytes) -> Iterator[str]:
         with os.fdopen(descriptor, "wb") as file:
             file.write(content)
             file.flush()
-            os.fsync(file.fileno())
+            fsync(file.fileno())
         if os.path.exists(path):
             old = os.stat(path)
             for owner in (old.st_uid, -1):  # -1 changes only the group
@@ -272,12 +274,13 @@ def _replace(path: str, new: str) -> None:
     instead if renaming would change its group or is impossible, as for a file that is mounted into a container."""
     try:
         if not os.path.exists(path) or os.stat(path).st_gid == os.stat(new).st_gid:
-            os.replace(new, path)
+            move_into_place(new, path)
             return
     except OSError:
-        pass
+        if not os.path.exists(new):  # The file was renamed, but the directory could not be synced.
+            raise
     with open(new, "rb") as source, open(path, "r+b") as target:
         shutil.copyfileobj(source, target)
         target.truncate()
         target.flush()
-        os.fsync(target.fileno())
+        fsync(target.fileno())

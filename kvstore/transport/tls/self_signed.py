@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from kvstore import log
+from kvstore.shared.system.durable import write_file
 from kvstore.transport.tls.errors import TlsError
 from kvstore.transport.tls.settings import TlsSettings
 
@@ -109,8 +110,8 @@ def _create_certificate(cert_file: str, key_file: str, hosts: Sequence[str], yea
     pem = key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
-    _write(key_file, pem, mode=0o600)
-    _write(cert_file, certificate.public_bytes(serialization.Encoding.PEM), mode=0o644)
+    write_file(key_file, pem, mode=0o600)
+    write_file(cert_file, certificate.public_bytes(serialization.Encoding.PEM), mode=0o644)
     log.info("created cert file", path=cert_file)
     log.info("created key file", path=key_file)
 
@@ -130,17 +131,3 @@ def _alternative_name(host: str):  # type: ignore[no-untyped-def]  # the return 
     with contextlib.suppress(ValueError):
         return x509.IPAddress(ipaddress.ip_address(host))
     return x509.DNSName(host)
-
-
-def _write(path: str, data: bytes, *, mode: int) -> None:
-    """Writes a file atomically. The temporary file already has `mode`, so a key is never readable by other users."""
-    temporary = path + ".tmp"
-    with contextlib.suppress(FileNotFoundError):
-        os.unlink(temporary)
-    fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
-    try:
-        os.write(fd, data)
-        os.fsync(fd)
-    finally:
-        os.close(fd)
-    os.replace(temporary, path)

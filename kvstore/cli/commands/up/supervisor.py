@@ -1,7 +1,7 @@
 """Starts the child processes (*parts*) of `kvctl up`, restarts those that exit, and stops them in order.
 
 `kvctl up` replaces itself with this script, which stays in memory as long as the parts run. It therefore imports only
-a few small modules of the standard library, and nothing from kvstore.
+a few small modules.
 
 Invariants: no part outlives this process, and once the proxy has started, the exit of a part affects no other part.
 """
@@ -15,6 +15,11 @@ import signal
 import socket
 import sys
 import time
+
+if __name__ == "__main__":  # The script runs without site-packages.
+    sys.path.append(__file__.rsplit("/", 5)[0])
+
+from kvstore.shared.system import sd_notify
 
 MEMBER, SETUP, ANNOUNCER, PROXY = "member", "setup", "announcer", "proxy"
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
@@ -283,14 +288,10 @@ def _write(data: bytes) -> None:
 
 def _notify(message: str) -> None:
     """Sends an sd_notify message, if systemd has started this process."""
-    if path := os.environ.get("NOTIFY_SOCKET"):
-        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
-            try:
-                sender.sendto(
-                    message.encode(), socket.MSG_DONTWAIT, "\0" + path[1:] if path[0] == "@" else path
-                )
-            except OSError as error:
-                log(f"warning: cannot send {message} to systemd: {error.strerror}")
+    try:
+        sd_notify.send(message.encode())
+    except OSError as error:
+        log(f"warning: cannot send {message} to systemd: {error.strerror}")
 
 
 def main() -> int:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import math
 import os
-import socket
 import threading
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
 from kvstore import log
+from kvstore.shared.system import sd_notify
 
 READY, STOPPING = b"READY=1", b"STOPPING=1"
 
@@ -24,16 +24,14 @@ class Watchdog:
 
     def __init__(self, environment: Mapping[str, str] = os.environ) -> None:
         self._environment = environment
-        pid = str(os.getpid())
-        limit_us = environment.get("WATCHDOG_USEC", "") if environment.get("WATCHDOG_PID", pid) == pid else ""
-        self._interval_s = int(limit_us) / 1e6 / 2 if limit_us.isdigit() else math.inf
+        self._interval_s = sd_notify.watchdog_s(environment) / 2 or math.inf
         self._next_report_at = -math.inf if math.isfinite(self._interval_s) else math.inf
 
     def tick(self, now: float) -> None:
         """Sends a report if one is due. `now` is in monotonic seconds."""
         if now >= self._next_report_at:
             self._next_report_at = now + self._interval_s
-            notify(b"WATCHDOG=1", self._environment, socket.MSG_DONTWAIT)
+            notify(b"WATCHDOG=1", self._environment, wait=False)
 
     @contextmanager
     def while_starting(self) -> Iterator[None]:
@@ -43,10 +41,10 @@ class Watchdog:
 
         def report() -> None:
             while not done.wait(self._interval_s):
-                notify(b"WATCHDOG=1", self._environment, socket.MSG_DONTWAIT)
+                notify(b"WATCHDOG=1", self._environment, wait=False)
 
         if math.isfinite(self._interval_s):
-            notify(b"WATCHDOG=1", self._environment, socket.MSG_DONTWAIT)
+            notify(b"WATCHDOG=1", self._environment, wait=False)
             threading.Thread(target=report, name="watchdog", daemon=True).start()
         try:
             yield
@@ -54,14 +52,9 @@ class Watchdog:
             done.set()
 
 
-def notify(message: bytes, environment: Mapping[str, str] = os.environ, flags: int = 0) -> None:
-    """Sends a message to NOTIFY_SOCKET, if that variable is set. `flags` are passed to sendto()."""
-    path = environment.get("NOTIFY_SOCKET")
-    if not path:
-        return
-    address = "\0" + path[1:] if path.startswith("@") else path  # "@" denotes an abstract socket
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
-        try:
-            sock.sendto(message, flags, address)
-        except OSError as error:
-            log.warn("cannot notify the service manager", error=str(error))
+def notify(message: bytes, environment: Mapping[str, str] = os.environ, *, wait: bool = True) -> None:
+    """Sends a message with sd_notify.send(), and logs a failure."""
+    try:
+        sd_notify.send(message, environment, wait=wait)
+    except OSError as error:
+        log.warn("cannot notify the service manager", error=str(error))

@@ -29,6 +29,7 @@ from kvstore.member.state.storage.process import open_environment
 from kvstore.member.wal.disk import Disk
 from kvstore.pb.etcdserverpb_pb2 import Member, MemberListResponse
 from kvstore.pb.internal_pb2 import MemberRecord, PeerHello, PeerWelcome
+from kvstore.shared.system.durable import write_file
 from raft.messages import InstallSnapshot
 
 if TYPE_CHECKING:
@@ -189,9 +190,7 @@ class RepairHost:
 def save_members(path: str, members: Sequence[Member]) -> None:
     """Records the members outside the database, so that a member that loses its database can still find them."""
     try:
-        with open(path + ".new", "wb") as file:
-            file.write(MemberListResponse(members=members).SerializeToString())
-        os.replace(path + ".new", path)
+        write_file(path, MemberListResponse(members=members).SerializeToString())
     except OSError as error:
         log.warn("cannot save the list of members", error=str(error))
 

@@ -66,6 +66,7 @@ from kvstore.member.state.encoding.records import (
 from kvstore.member.state.storage.verification import check_database
 from kvstore.shared import disk_sync
 from kvstore.shared.crc import adler32
+from kvstore.shared.disk_sync import sync_directory
 
 TYPE_CHECKING = False  # instead of typing.TYPE_CHECKING, to save the import
 if TYPE_CHECKING:
@@ -254,17 +255,6 @@ def _drop(txn: Any, tables: list[Any], positions: memoryview, sums: list[int]) -
 
 def _sum_of_one(key: Buffer, value: Buffer | None) -> int:
     return 0 if value is None else adler32(value, adler32(key))
-
-
-def sync_directory(path: str) -> None:
-    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        disk_sync.fsync(descriptor)
-    except OSError as error:
-        error.filename = path
-        raise
-    finally:
-        os.close(descriptor)
 
 
 def serve(channel: int, path: str, *, map_bytes: int, sync: bool, is_whole: bool) -> None:

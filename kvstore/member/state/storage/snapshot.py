@@ -16,7 +16,7 @@ from kvstore.member.large_files import delete
 from kvstore.member.state.encoding.records import META, TABLES
 from kvstore.member.state.storage import file_checksum
 from kvstore.member.state.storage.backend import DATABASE
-from kvstore.member.state.storage.process import lock_folder, sync_directory
+from kvstore.member.state.storage.process import lock_folder
 from kvstore.member.state.storage.tables import (
     APPLIED,
     APPLIED_KEY,
@@ -26,6 +26,7 @@ from kvstore.member.state.storage.tables import (
     known_feature_version,
 )
 from kvstore.shared import disk_sync
+from kvstore.shared.disk_sync import sync_directory
 
 UNCONFIRMED = ".unconfirmed"
 """The suffix of a marker file. It marks a database that was copied from another member and has not been compared with a

@@ -20,7 +20,6 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-import tempfile
 from collections.abc import Callable, Sequence
 from typing import IO
 
@@ -36,6 +35,7 @@ from kvstore.services.readiness.checks.probe import (
 )
 from kvstore.services.readiness.process import Children, CommandNotStarted
 from kvstore.shared.instance import InvalidInstance
+from kvstore.shared.system.memory_files import memory_file
 
 SHELL = "/bin/sh"
 KINDS = (
@@ -92,7 +92,7 @@ class CommandProbe(Probe):
         self._children = children
 
     async def _ask(self) -> Answer:
-        with _output_file() as output:
+        with memory_file() as output:  # A pipe would block the command when full.
             try:
                 child = self._children.start(
                     [SHELL, "-c", self._command],
@@ -179,14 +179,6 @@ def make_network_probe(check: str, address: str, timeout_s: float, *, verify: bo
     if kind in ("http", "https") and rest.startswith("//") and len(rest) > 2:
         return HttpProbe(check, timeout_s, verify=verify)
     raise InvalidCheck(f"check {without_password(check)!r} is not one of: {', '.join(KINDS)}")
-
-
-def _output_file() -> IO[bytes]:
-    """Returns a file for a command's output, in memory if possible because a container's disk may be read-only. A pipe
-    is unsuitable because it would block the command when full."""
-    if hasattr(os, "memfd_create"):
-        return os.fdopen(os.memfd_create("check output"), "w+b", buffering=0)
-    return tempfile.TemporaryFile(buffering=0)
 
 
 def _last_line(output: IO[bytes]) -> str:
