@@ -10,8 +10,7 @@ import errno
 import os
 import shlex
 import sys
-from collections.abc import Callable, Collection, Mapping
-from dataclasses import replace
+from collections.abc import Callable, Collection
 from functools import partial
 from typing import Any
 
@@ -21,7 +20,7 @@ from kvstore import log
 from kvstore.member.commands import FromNewerMember
 from kvstore.member.replication import repair
 from kvstore.member.replication.recovery import OlderDataDirectory
-from kvstore.member.settings.config import Config
+from kvstore.member.server.startup.one_time import RESTARTED
 from kvstore.member.settings.data_dir import DataDir
 from kvstore.member.state.storage.backend import DatabaseDamaged
 from kvstore.member.state.storage.process import CORRUPTION_ERRORS
@@ -33,8 +32,6 @@ REMOVED_TEXT = (
 )
 
 
-RESTARTED = "_KVSTORE_RESTARTED"
-"""The environment variable that a member sets when it restarts itself."""
 _REPLACE_MEMBER = (
     "replace this member, with a new data directory. If it is the only one, save the contents of its database "
     "(`kvctl snapshot save FILE --data-dir DIR`), and restore that snapshot into a new data directory"
@@ -85,13 +82,6 @@ def watch_database(loop: asyncio.AbstractEventLoop, path: str) -> None:
 
     log.on_unexpected = check
     loop.set_exception_handler(handle)
-
-
-def without_one_time_actions(config: Config, environment: Mapping[str, str]) -> Config:
-    """Returns the configuration to run with. After the member has restarted itself for a repair, --force-new-cluster is
-    ignored. The operator meant that flag for one start only, and repeating it would evict every member that has joined
-    since."""
-    return replace(config, force_new_cluster=False) if RESTARTED in environment else config
 
 
 def with_advice(reason: str) -> str:

@@ -51,7 +51,7 @@ from kvstore.member.server.process.systemd import STOPPING, Watchdog, notify
 from kvstore.member.server.publish import MemberPublisher
 from kvstore.member.server.replica import Replica
 from kvstore.member.server.services import bind, by_address, listen, open_tokens, token_options
-from kvstore.member.server.startup import bootstrap
+from kvstore.member.server.startup import bootstrap, one_time
 from kvstore.member.server.startup.data_directory import Predecessor, TakeOver, has_etcd, open_directory
 from kvstore.member.server.startup.first_election import wait_for_leader
 from kvstore.member.server.startup.repair_host import RepairHost
@@ -108,7 +108,7 @@ def run(config: Config, take_over: TakeOver) -> int:
 
 
 async def _run(config: Config, take_over: TakeOver) -> int:
-    member = MemberServer(fatal.without_one_time_actions(config, os.environ), take_over)
+    member = MemberServer(config, take_over)
     try:
         with Watchdog().while_starting():
             await member.start()
@@ -149,7 +149,8 @@ class MemberServer:
     """Builds the components of one member in dependency order, ticks them, and shuts them down."""
 
     def __init__(self, config: Config, take_over: TakeOver) -> None:
-        self.config = config
+        self._requested_config = config
+        self.config = one_time.without_one_time_actions(config, os.environ)
         self._take_over = take_over
         self._given_data_dir = config.data_dir  # etcd's directory, if this member replaces an etcd member
         self._loop = asyncio.get_running_loop()
@@ -220,6 +221,7 @@ class MemberServer:
         if config.force_new_cluster and predecessor is None:
             log.warn("forcing a new cluster of this member alone", member_id=f"{start.metadata.member_id:x}")
             start = recovery.force_new_cluster(wal, start)
+        one_time.record_one_time_actions(self._requested_config, os.environ)
         log.routine(
             "starting local member",
             local_member_id=f"{start.metadata.member_id:x}",

@@ -119,11 +119,43 @@ def test_the_first_start_creates_a_secure_store_and_stops_in_order(host):
     assert run_kvctl([*anonymous_flags, "--command-timeout=200ms", "get", "a"])[0] == 1
     with pytest.raises(ConnectionRefusedError):
         socket.create_connection(("127.0.0.1", host.web_port))
-    assert up.stop() == 0
+    certs = f"--dir={host.directory}/certs"
+    for words in ("create-client shop", "revoke shop", "status"):  # The last two connect with the context.
+        status, _, errors = host.kvctl("certs", *words.split(), certs)
+        assert status == 0, errors
+    os.kill(pids(up)["proxy"], signal.SIGSTOP)
+    up.signal(signal.SIGTERM)
+    wait_for(lambda: (host.directory / "up.lock").read_text() == "stopping\n", up.log_tail)
+    for _ in range(5):
+        assert host.kvctl("put", "a", "b")[0] == 0, "the member must outlast the proxy"
+    os.kill(pids(up)["proxy"], signal.SIGCONT)
+    assert up.wait_exit() == 0
     assert re.findall(r"the (\w+) has stopped", "\n".join(up.lines)) == ["proxy", "member"]
 
 
-@pytest.mark.deep
+@pytest.mark.slow
+def test_no_restart_repeats_force_new_cluster(host):
+    def start(**variables):
+        up = host.up(**variables)
+        up.wait_output(READY, 60)
+        return up
+
+    def member_count():
+        return len(host.kvctl("member", "list")[1].splitlines())
+
+    up = start(KVSTORE_FORCE_NEW_CLUSTER="true")
+    assert host.kvctl("member", "add", "second", "--learner", "--peer-urls=https://127.0.0.1:1")[0] == 0
+    os.kill(pids(up)["member"], signal.SIGKILL)
+    wait_for(lambda: sum(READY in line for line in up.lines) == 2, up.log_tail)
+    assert member_count() == 2
+    # Docker restarts a container with the same variables. Only a start without the variable rearms it.
+    for value, expected in (("true", 2), ("false", 2), ("true", 1)):
+        assert up.stop() == 0
+        up = start(KVSTORE_FORCE_NEW_CLUSTER=value)
+        assert member_count() == expected
+
+
+@pytest.mark.slow
 def test_a_crashed_part_is_restarted_without_affecting_the_others(host):
     up = host.up(f"--engine=unix://{host.folder}/absent.sock")
     up.wait_output(READY)
@@ -141,7 +173,7 @@ def test_a_crashed_part_is_restarted_without_affecting_the_others(host):
     wait_for(lambda: not any(map(is_alive, pids(up).values())), "no part outlives the supervisor")
 
 
-@pytest.mark.deep
+@pytest.mark.slow
 def test_the_proxy_serves_its_saved_sites_if_the_member_cannot_start(host):
     up = host.up()
     up.wait_output(READY)
@@ -175,7 +207,7 @@ def test_a_failed_first_start_gives_the_reason_and_can_be_repeated(host):
     assert b"Status: true" in host.kvctl("auth", "status")[1]
 
 
-@pytest.mark.deep
+@pytest.mark.slow
 def test_a_host_with_another_secret_or_none_does_not_start(host):
     pair = Authority(host.folder).issue("shop", hosts=["shop.example"])
     flags = [f"--tls-cert={pair.cert}", f"--tls-key={pair.key}", "--listen-https=127.0.0.1:0"]

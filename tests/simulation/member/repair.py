@@ -26,7 +26,7 @@ import lmdb
 from kvstore import log
 from kvstore.member.peers.messages import PeerMessage
 from kvstore.member.replication import recovery, repair, state_comparison
-from kvstore.member.server import fatal
+from kvstore.member.server.startup import one_time
 from kvstore.member.settings.config import load
 from kvstore.member.state.encoding.checksums import CHECK_SIZE, load_sums, store_sums, with_check
 from kvstore.member.state.encoding.records import HISTORY, KEYS
@@ -117,7 +117,7 @@ class RepairingMember(SimulatedMember):
             process.schedule(coroutine.send(None), lambda: self._continue(process, coroutine))
 
     async def _open(self, process):
-        self.config = fatal.without_one_time_actions(load(self.flags, {}), self.environment)
+        self.config = one_time.without_one_time_actions(load(self.flags, {}), self.environment)
         self.machine, wal, start, self._bad_sources = await repair.open_state(
             self, self.directory, WAL, self.disk, self.options.segment_bytes
         )
@@ -150,7 +150,7 @@ class RepairingMember(SimulatedMember):
         self.schedule.repair_begins(self, cause)
         flags = self.flags
         self.crash()
-        self.flags, self.environment = flags, {fatal.RESTARTED: "1"}
+        self.flags, self.environment = flags, {one_time.RESTARTED: "1"}
 
     def kill_repair(self):
         if self.starting is not None:

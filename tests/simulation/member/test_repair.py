@@ -3,7 +3,7 @@
 import pytest
 
 from kvstore.member.replication import repair, state_comparison
-from kvstore.member.server import fatal
+from kvstore.member.server.startup import one_time
 from tests.simulation.member.repair import RepairingMember, run
 from tests.support.depth import scaled
 
@@ -14,7 +14,7 @@ def test_repair_loses_no_write_and_no_quorum(seed):
 
 
 def restart_forces_a_new_cluster(patch):
-    patch(fatal, "without_one_time_actions", lambda config, environment: config)
+    patch(one_time, "without_one_time_actions", lambda config, environment: config)
 
 
 def learners_are_witnesses(patch):

@@ -17,6 +17,7 @@ from kvstore.member.replication.snapshots import SnapshotExchange
 from kvstore.member.server import fatal
 from kvstore.member.server.member import THAW_EVERY_S, freeze_gc_survivors
 from kvstore.member.server.peer_handshake import PeerHandshake
+from kvstore.member.server.startup import one_time
 from kvstore.member.settings.config import load
 from kvstore.pb.internal_pb2 import MemberRecord, PeerHello
 from raft import ConfState, InstallSnapshot, SnapshotMeta
@@ -169,8 +170,8 @@ def test_a_member_that_restarts_itself_does_not_force_a_new_cluster_again(monkey
     monkeypatch.setattr(log, "close", lambda: None)
     fatal.restart_for_repair("a flipped bit")
     for config in (load(["--force-new-cluster"], {}), load([], {"ETCD_FORCE_NEW_CLUSTER": "true"})):
-        assert fatal.without_one_time_actions(config, os.environ).force_new_cluster
-        assert not fatal.without_one_time_actions(config, environments[0]).force_new_cluster
+        assert one_time.without_one_time_actions(config, os.environ).force_new_cluster
+        assert not one_time.without_one_time_actions(config, environments[0]).force_new_cluster
 
 
 def test_the_garbage_collector_visits_objects_once(monkeypatch):

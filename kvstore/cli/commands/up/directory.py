@@ -6,6 +6,7 @@
     kvctl.yaml       a context for kvctl on this host
     up.lock          locked while `kvctl up` runs; contains its status
     setup-pending    exists until the users of a new cluster have been added
+    cluster-forced   exists while KVSTORE_FORCE_NEW_CLUSTER is still set, but has been carried out
 
 Operations raise CertsError and OSError.
 """
@@ -50,6 +51,7 @@ class HostDirectory:
         self.context_file = path / os.path.basename(UP_FILE)
         self.lock_file = path / "up.lock"
         self.setup_marker = path / "setup-pending"
+        self.forced_marker = path / "cluster-forced"
 
     @property
     def has_member_data(self) -> bool:

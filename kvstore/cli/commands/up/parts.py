@@ -34,6 +34,7 @@ def member(directory: HostDirectory, holder: Holder) -> Part:
     """Returns the member's process. Variables of the form KVSTORE_* override the settings in its directory."""
     variables = settings.read(holder)
     del variables["ETCD_CERTS_DIR"]
+    variables["_KVSTORE_FORCED_FILE"] = str(directory.forced_marker)
     listen_url = urlsplit(variables["ETCD_LISTEN_CLIENT_URLS"])
     address = ip_address(listen_url.hostname or "")
     if address is not None and not (address.is_loopback or address.is_unspecified):

@@ -1,0 +1,43 @@
+"""Keeps an automatic restart from repeating --force-new-cluster.
+
+The operator means that flag for one start. Repeating it would evict every member that has joined since, and lose the
+writes that only those members have.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from dataclasses import replace
+
+from kvstore import log
+from kvstore.member.settings.config import Config
+from kvstore.shared.system.durable import write_file
+
+RESTARTED = "_KVSTORE_RESTARTED"
+"""The environment variable that a member sets when it restarts itself."""
+FORCED_FILE = "_KVSTORE_FORCED_FILE"
+"""The environment variable in which `kvctl up` names a file. The file exists from the start that has forced a new
+cluster until the next start without the flag, so it also covers restarts by Docker and systemd."""
+
+
+def without_one_time_actions(config: Config, environment: Mapping[str, str]) -> Config:
+    """Returns the configuration without the actions that an earlier start has carried out."""
+    if config.force_new_cluster and os.path.exists(path := environment.get(FORCED_FILE, "")):
+        log.warn(
+            "ignoring force-new-cluster, which an earlier start has carried out: remove the setting. To force a new "
+            f"cluster again, delete {path} and restart"
+        )
+    elif RESTARTED not in environment:
+        return config
+    return replace(config, force_new_cluster=False)
+
+
+def record_one_time_actions(requested: Config, environment: Mapping[str, str]) -> None:
+    """Records that the actions of the operator's configuration are done. A member calls this before it serves, and so
+    before another member can join. Raises OSError."""
+    if (path := environment.get(FORCED_FILE)) and requested.force_new_cluster != os.path.exists(path):
+        if requested.force_new_cluster:
+            write_file(path, b"")
+        else:
+            os.unlink(path)
