@@ -1,28 +1,43 @@
-"""Describes the public interface as data: names, parameters, flags, commands, RPCs and HTTP paths.
+"""Describes the public interfaces (docs/reference/interfaces.md) as data, and compares them with surface.json.
 
-surface.json is this module's output at the newest release, and includes the interface of all earlier releases:
-python -m tests.compat.released.surface > tests/compat/released/surface.json
+That file records the interfaces of all releases. --record adds to it, and never removes an entry.
 """
 
 import importlib
 import inspect
 import json
 import pkgutil
+import re
+import sys
 from enum import Enum
+from pathlib import Path
 
 import click
 
+import kvstore
 from kvstore.cli.main import root
+from kvstore.cli.options import NAMES
+from kvstore.client import recipes
 from kvstore.client.moved import MOVED
 from kvstore.member.http.paths import table
 from kvstore.member.settings.flags import FLAGS, WITHOUT_EFFECT
+from kvstore.member.settings.sources import DEFAULTS, PREFIXES
+from kvstore.services.readiness.docker import labels
+from tests.compat.released.json_fields import json_fields
+from tests.support.programs import argument_parser
+from tools import metrics_page, python_page
 
+RECORD = Path(__file__).with_name("surface.json")
 MODULES = (
     *("kvstore.client", "kvstore.client.errors", "kvstore.client.sync", "kvstore.discovery"),
     *("kvstore.testing", "kvstore.rpc", "kvstore.client.concurrency"),
 )
 PACKAGES = ("client", "discovery", "testing", "pb")
-"""Programs may import any module in these packages of kvstore, so none may disappear."""
+"""The packages of kvstore whose modules stay importable, unless their names begin with an underscore."""
+PROTOCOLS = (
+    *("etcdserverpb", "mvccpb", "authpb", "v3lockpb", "v3electionpb", "health"),
+    *("readiness", "quota", "changes", "certificates", "overview"),
+)
 MADE_BY_CLIENT = {"Watch", "LeaseSession"}
 """The constructors of these classes are not public, because only the client calls them."""
 
@@ -48,10 +63,10 @@ def modules():
     for package in (importlib.import_module(f"kvstore.{name}") for name in PACKAGES):
         names += [package.__name__]
         names += [module.name for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}.")]
-    return sorted(name for name in (*names, *MOVED) if importlib.import_module(name))
+    return sorted(name for name in (*names, *MOVED) if "._" not in name and importlib.import_module(name))
 
 
-def describe_object(value):
+def describe_object(value, is_made_by_client=False):
     if inspect.isclass(value):
         methods = {
             name: parameters(getattr(value, name))
@@ -59,9 +74,16 @@ def describe_object(value):
             if (not name.startswith("_") or name == "__init__")
             and callable(getattr(value, name, None))
             and not inspect.isclass(getattr(value, name))
-            and not (name == "__init__" and (value.__name__ in MADE_BY_CLIENT or issubclass(value, Enum)))
+            and not (
+                name == "__init__"
+                and (is_made_by_client or value.__name__ in MADE_BY_CLIENT or issubclass(value, Enum))
+            )
         }
         fields = [*getattr(value, "__dataclass_fields__", ()), *getattr(value, "__members__", ())]
+        fields += getattr(value, "_fields", ())
+        fields += [
+            name for name in dir(value) if name[0] != "_" and isinstance(getattr(value, name, None), property)
+        ]
         return {"methods": {k: v for k, v in methods.items() if v is not None}, "fields": sorted(fields)}
     return parameters(value) if callable(value) else None
 
@@ -94,25 +116,109 @@ def describe_command(command, context):
 def surface():
     return {
         "python": {name: describe_module(name) for name in MODULES},
+        "documented": {
+            value.__name__: describe_object(value, is_made_by_client=value not in python_page.INSTANTIATED)
+            for section in python_page.SECTIONS
+            for value in section.others
+        },
+        "recipes": {
+            name: describe_object(getattr(recipes, name), is_made_by_client=True) for name in recipes.__all__
+        },
         "modules": modules(),
         "kvstore": sorted({*FLAGS, *WITHOUT_EFFECT}),
         "kvctl": describe_command(root, click.Context(root)),
         "calls": calls(),
+        "messages": {
+            message.full_name: [f"{field.name}={field.number}" for field in message.fields]
+            for protocol in protocols()
+            for message in protocol.message_types_by_name.values()
+        },
         "paths": sorted(table()),
+        "variables": variables(),
+        "labels": [labels.SERVICE, *(labels.PREFIX + field for field in labels.FIELDS)],
+        "metrics": metrics(),
+        "json": json_fields(),
     }
 
 
+def protocols():
+    return [importlib.import_module(f"kvstore.pb.{name}_pb2").DESCRIPTOR for name in PROTOCOLS]
+
+
 def calls():
-    paths = []
-    for name in "etcdserverpb v3lockpb v3electionpb health readiness quota changes".split():
-        descriptor = importlib.import_module(f"kvstore.pb.{name}_pb2").DESCRIPTOR
-        for service in descriptor.services_by_name.values():
-            paths += [f"/{service.full_name}/{method.name}" for method in service.methods]
-    return sorted(paths)
+    services = [service for protocol in protocols() for service in protocol.services_by_name.values()]
+    return sorted(f"/{service.full_name}/{method.name}" for service in services for method in service.methods)
+
+
+def variables():
+    """Returns the environment variables that the programs read or set. A prefix stands for all flags of a member."""
+    names = {*PREFIXES, DEFAULTS}
+    names |= {f"{prefix}_{name.upper()}" for prefix in ("KVCTL", "ETCDCTL") for name in NAMES}
+    for path in Path(kvstore.__file__).parent.rglob("*.py"):
+        names.update(re.findall(r'"((?:KVCTL|ETCDCTL|ETCD_LOCK|ETCD_WATCH)_[A-Z_]+)"', path.read_text()))
+    return sorted(names)
+
+
+def metrics():
+    """Returns the type and the labels of each metric."""
+    described = {}
+    for name, kind, names in re.findall(r"(?m)^\| `(\w+)` \| (\w+) \|(.*?)\|", metrics_page.page()):
+        described[name] = merged(described.get(name), [kind, *re.findall(r"\w+", names)])
+    return described
+
+
+def missing(expected, actual, where=""):
+    """Yields a description of each entry of `expected` that `actual` lacks. `where` is the dotted path so far."""
+    if isinstance(expected, dict):
+        for name, value in expected.items():
+            path = f"{where}.{name}".lstrip(".")
+            if not isinstance(actual, dict) or name not in actual:
+                yield path
+            else:
+                yield from missing(value, actual[name], path)
+    elif isinstance(expected, list):
+        yield from (f"{where}: {name}" for name in expected if name not in (actual or ()))
+
+
+def merged(old, new):
+    """Returns a description with the entries of both."""
+    if isinstance(old, dict) and isinstance(new, dict):
+        return {name: merged(old.get(name), new.get(name)) for name in old | new}
+    if isinstance(old, list) and isinstance(new, list):
+        return [*dict.fromkeys(old + new)]
+    return new if old is None else old
+
+
+def differences(recorded, present):
+    """Returns the reasons why this version cannot be released with this record."""
+    removed = [f"removed since a release: {entry}" for entry in missing(recorded, present)]
+    return removed + [f"not recorded: {entry}" for entry in missing(present, recorded)]
+
+
+def formatted(value, depth=3):
+    """Returns JSON with one line for each entry down to `depth`, so that a diff shows which name was added."""
+    if not (depth and value and isinstance(value, dict)):
+        return json.dumps(value, sort_keys=True)
+    return (
+        "{\n" + ",\n".join(f'"{name}": {formatted(value[name], depth - 1)}' for name in sorted(value)) + "\n}"
+    )
+
+
+def main():
+    parser = argument_parser(__doc__)
+    action = parser.add_mutually_exclusive_group(required=True)
+    action.add_argument("--check", action="store_true", help="fail unless the record matches this version")
+    action.add_argument("--record", action="store_true", help="add this version's interfaces to the record")
+    arguments = parser.parse_args()
+    recorded, present = json.loads(RECORD.read_text()), surface()
+    if arguments.record:
+        recorded = merged(recorded, present)
+        RECORD.write_text(formatted(recorded) + "\n")
+    if problems := differences(recorded, present):
+        sys.exit(
+            "\n".join([*problems, f"Restore what was removed, and add the rest with: {parser.prog} --record"])
+        )
 
 
 if __name__ == "__main__":
-    # one line per part, so that a diff shows which part changed
-    for part, value in sorted(surface().items()):
-        print("{" if part == "calls" else ",", json.dumps(part), ":", json.dumps(value, sort_keys=True))
-    print("}")
+    main()

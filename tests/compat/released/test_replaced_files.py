@@ -14,7 +14,6 @@ from tools.launcher.programs import KVCTL
 from tools.launcher.waiting import wait_for
 
 ROOT = Path(__file__).parents[3]
-RELEASE = "86b229e5"
 PACKAGES = ("kvstore", "raft")
 
 
@@ -33,11 +32,12 @@ def test_the_entry_points_of_child_processes_remain(module):
 
 
 @pytest.mark.deep  # needs the git history
-def test_lazy_imports_work_with_the_new_files(tmp_path):
+@pytest.mark.parametrize("release", ["86b229e5", "59827af6", "83926786"])
+def test_lazy_imports_work_with_the_new_files(release, tmp_path):
     tree, (port, peer_port) = tmp_path / "installed", free_ports(2)
     tree.mkdir()
     git_archive = subprocess.run(
-        ["git", "archive", RELEASE, *PACKAGES], cwd=ROOT, check=True, capture_output=True
+        ["git", "archive", release, *PACKAGES], cwd=ROOT, check=True, capture_output=True
     )
     subprocess.run(["tar", "-x"], cwd=tree, input=git_archive.stdout, check=True)
     url, peer_url = f"http://127.0.0.1:{port}", f"http://127.0.0.1:{peer_port}"

@@ -1,20 +1,17 @@
-"""Every name, parameter, flag, RPC and path of a release still exists in this version."""
+"""Every public interface of a release still exists in this version."""
 
 import json
 import pkgutil
 import subprocess
 import sys
-from pathlib import Path
 
 from kvstore.client import compare
-from tests.compat.released.surface import modules, surface
-
-RELEASED = Path(__file__).with_name("surface.json")
+from tests.compat.released.surface import RECORD, differences, merged, missing, modules, surface
 
 
 def test_released_interface_still_exists():
     present = json.loads(json.dumps(surface()))
-    assert list(missing(json.loads(RELEASED.read_text()), present, "")) == []
+    assert list(missing(json.loads(RECORD.read_text()), present, "")) == []
 
 
 def test_missing_name_is_detected():
@@ -31,7 +28,7 @@ def test_missing_module_is_detected(monkeypatch):
     monkeypatch.setattr(
         pkgutil, "walk_packages", lambda *args: [module for module in walk(*args) if module.name != removed]
     )
-    assert list(missing(json.loads(RELEASED.read_text())["modules"], modules(), "")) == [f": {removed}"]
+    assert list(missing(json.loads(RECORD.read_text())["modules"], modules(), "")) == [f": {removed}"]
 
 
 def test_a_moved_module_is_the_same_object_under_its_released_name():
@@ -44,14 +41,8 @@ def test_helpers_of_the_first_release_are_still_in_their_module():
     assert (compare.prefix_end(b"a"), compare.EVERYTHING) == (b"b", b"\0")
 
 
-def missing(released, present, where):
-    """Yields a description of each entry of `released` that `present` lacks. `where` is the dotted path so far."""
-    if isinstance(released, dict):
-        for name, value in released.items():
-            path = f"{where}.{name}".lstrip(".")
-            if not isinstance(present, dict) or name not in present:
-                yield path
-            else:
-                yield from missing(value, present[name], path)
-    elif isinstance(released, list):
-        yield from (f"{where}: {name}" for name in released if name not in (present or ()))
+def test_a_stale_record_blocks_a_release_and_recording_removes_nothing():
+    recorded, present = {"flags": ["old", "kept"]}, {"flags": ["kept", "new"], "labels": ["route"]}
+    removed = ["removed since a release: flags: old"]
+    assert differences(recorded, present) == [*removed, "not recorded: flags: new", "not recorded: labels"]
+    assert differences(merged(recorded, present), present) == removed
