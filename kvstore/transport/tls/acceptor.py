@@ -38,6 +38,8 @@ HALF_OPEN_BACKLOG_FACTOR = 8
 """The factor by which open handshakes may exceed `half_open_max` if all of them are waiting for the thread."""
 HANDSHAKE_BYTES_MAX = 256 << 10
 """The input limit during a handshake. OpenSSL accepts 100 KiB of certificates, and the first request may follow."""
+LINGER_S = 2.0
+"""The seconds that a rejected client has to read the alert, which is enough for a round trip and a retransmission."""
 NAMES_TIMEOUT_S = 5.0
 """The time limit in seconds for the DNS lookups that compare a peer's address with the names in its certificate."""
 _HANDSHAKE_RECORD = b"\x16"  # RFC 8446, 5.1; neither HTTP/2 nor HTTP/1.1 begins with it
@@ -148,6 +150,8 @@ class Handshake(asyncio.Protocol):
         self._received_bytes = 0
         self.is_computing = False  # the thread uses the SSL object: the loop must not touch it
         self._is_done = False
+        self._has_responded = False
+        self._is_lingering = False
         self._address = ""
 
     # From the socket
@@ -234,11 +238,16 @@ class Handshake(asyncio.Protocol):
             if not step.cancelled():
                 step.exception()  # marks it as retrieved; the connection was closed during the step
             return
+        is_tls_client = self._has_responded  # an earlier step accepted its ClientHello
         if self._outgoing.pending:
             self._transport.write(self._outgoing.read())
+            self._has_responded = True
         error = step.exception()
         if isinstance(error, Refused | OSError):  # SSLError is an OSError
-            self.refuse(explain(error))
+            if is_tls_client:
+                self._refuse_and_linger(explain(error))
+            else:
+                self.refuse(explain(error))
         elif error is not None:
             self.drop()
             raise error
@@ -311,10 +320,24 @@ class Handshake(asyncio.Protocol):
         """Closes the connection after sending pending data. `reason` is logged unless it is empty."""
         if self._transport is None:
             return
-        if reason:
+        if reason and not self._is_lingering:
             self._acceptor.log_refusal(self._address, reason)
         self._end()
         self._transport.close()
+
+    def _refuse_and_linger(self, reason: str) -> None:
+        """Logs `reason`, stops sending, and ignores input until the client closes the connection or LINGER_S passes.
+
+        With TLS 1.3, a client sends its request before it learns that its certificate is rejected. A closed socket
+        would respond with a reset, and the client would report a network error instead of the alert. The connection
+        still counts as half-open, so the limits of handshakes apply to it."""
+        assert self._transport is not None and self._timer is not None, "the handshake is in progress"
+        self._acceptor.log_refusal(self._address, reason)
+        self._is_done = self._is_lingering = True
+        self._timer.cancel()
+        self._timer = self._loop.call_later(LINGER_S, self.drop)
+        with contextlib.suppress(OSError):  # the client may have reset the connection
+            self._transport.write_eof()
 
     def drop(self) -> None:
         """Aborts the connection without sending pending data or logging."""
