@@ -25,6 +25,13 @@ def authority(tmp_path_factory):
     return Authority(tmp_path_factory.mktemp("ca"))
 
 
+def replace_file(path, source):
+    """Replaces a file atomically. A member also checks its files periodically, and would report a half-written one."""
+    temporary = path.with_suffix(".new")
+    temporary.write_bytes(source.read_bytes())
+    temporary.replace(path)
+
+
 def served_serial(port):
     """Returns the serial number of the certificate that the server on this port currently presents."""
     pem = ssl.get_server_certificate(("127.0.0.1", port), timeout=10)
@@ -142,12 +149,12 @@ async def test_certificates_are_replaced_during_a_watch(authority, tmp_path):
             await client.put("k", "under the first")
             assert (await anext(watch)).events[0].kv.value == b"under the first"
             assert await asyncio.to_thread(served_serial, tls_port) == first.serial
-            key.write_bytes(second.key.read_bytes())  # the key temporarily does not match the certificate
+            replace_file(key, second.key)  # the key temporarily does not match the certificate
             assert await asyncio.to_thread(served_serial, tls_port) == first.serial
-            cert.write_bytes(second.cert.read_bytes())
+            replace_file(cert, second.cert)
             assert await asyncio.to_thread(served_serial, tls_port) == second.serial
             stranger = Authority(tmp_path / "stranger", "stranger")
-            ca.write_bytes(stranger.cert.read_bytes())
+            replace_file(ca, stranger.cert)
             async with Client(
                 f"https://127.0.0.1:{tls_port}", tls=alice_tls, wait_for_endpoints=False
             ) as other:
@@ -155,11 +162,15 @@ async def test_certificates_are_replaced_during_a_watch(authority, tmp_path):
                     await other.get("k")
             await client.put("k", "still there")
             assert (await anext(watch)).events[0].kv.value == b"still there"
-        tls_lines = [
+        failure, *reloads = [
             line for line in member.log_lines() if re.search("TLS (files|certificates)", line["msg"])
         ]
-        assert [line["level"] for line in tls_lines] == ["error", "info", "info"]
-        assert "does not match public key" in tls_lines[0]["error"]
+        assert failure["level"] == "error" and "does not match public key" in failure["error"]
+        assert {line["level"] for line in reloads} == {"info"}
+        # Each change is logged once. A periodic check may report the key separately from its certificate.
+        assert sorted(path for line in reloads for path in line["changed"]) == sorted(
+            map(str, (cert, key, ca))
+        )
 
 
 async def test_a_password_takes_precedence_over_a_certificate(authority):

@@ -43,5 +43,5 @@ async def test_custom_image_is_announced(clean_engine, env, tmp_path):
 
 def test_page_documents_every_label():
     assert {SERVICE, *(PREFIX + field for field in FIELDS)} <= set(
-        re.findall(r"`(kvstore\.[a-z]+)`", PAGE.read_text())
+        re.findall(r"`(kvstore\.[a-z-]+)`", PAGE.read_text())
     )
