@@ -9,7 +9,9 @@ import pytest
 from hypothesis import HealthCheck
 
 from kvstore.version import COMPILED
+from tests.support import skips
 from tests.support.depth import scaled
+from tests.support.programs import preserved_logging
 from tools.launcher.programs import NO_SLOW_LEADER_TRANSFER, MissingRequirement
 
 # Generated examples are the same in every run, so that no test fails by chance. Use --hypothesis-profile=search to try
@@ -70,6 +72,7 @@ SOURCE_ONLY = {
     "it reads the source tree": (
         "unit/state/storage/test_storage_process.py::test_storage_process_has_few_imports",
         "unit/test_compiled.py::test_python_is_installed_with_the_reason_if_nothing_can_be_compiled",
+        "unit/test_coverage.py",
         "unit/test_docs.py",
         "unit/test_layout.py",
         "unit/test_verification.py::test_counts_are_recorded",
@@ -117,6 +120,22 @@ def pytest_collection_modifyitems(items):
         # EXCEPT=wheel` still runs it.
         if is_listed(item, ON_WHEEL) and (COMPILED or not reasons):
             item.add_marker("wheel")
+        if is_listed(item, ["unit"]) and not item.get_closest_marker("root"):
+            item.add_marker("unprivileged")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol():
+    """Keeps a test's logging configuration from reaching later tests."""
+    with preserved_logging():
+        return (yield)
+
+
+def pytest_terminal_summary(terminalreporter):
+    if reports := terminalreporter.stats.get("skipped"):
+        terminalreporter.section("skipped tests (pytest -rs lists them)")
+        for line in skips.summary(report.longrepr[2] for report in reports):
+            terminalreporter.line(line)
 
 
 @pytest.hookimpl(wrapper=True)

@@ -15,6 +15,7 @@ import contextlib
 import os
 import re
 import select
+import shutil
 import signal
 import subprocess
 import time
@@ -22,7 +23,7 @@ from pathlib import Path
 
 from tools.code_blocks import Block, blocks
 from tools.launcher.ports import free_ports
-from tools.launcher.programs import BIN, clean_environment
+from tools.launcher.programs import BIN, clean_environment, debian_packages, require_program
 
 ROOT = Path(__file__).parents[2]
 MANUAL_PAGES = sorted(page for page in ROOT.glob("docs/*/*.md") if page.parent.name != "measurements")
@@ -40,6 +41,9 @@ _END_OF_BLOCK = "=== next block ==="
 # A background proxy may print its address at any time, and the IDs of containers and networks are random.
 _NOT_SHOWN = re.compile(r"^(listening on .*|[0-9a-f]{64})\n", re.MULTILINE)
 _QUERY = re.compile(r"curl|dig")
+_COMMAND = re.compile(
+    r"(?:^|[|;&(]) *(?:(?:if|then|until|while|do|!|\w+=\w*) +)*([\w-]+)(?=\s)", re.MULTILINE
+)
 TIMEOUT_S = 100.0
 RETRY_S = 10.0
 STOP_TIMEOUT_S = 10.0
@@ -55,6 +59,7 @@ def run(page, folder, *, replaced=None, varying=(), more="", only="", endpoints=
     """Runs the blocks of a page, and returns the output of each.
 
     The test fails if an output differs from the page, or if a command fails in a block that shows no output.
+    MissingRequirement is raised if a block needs a program of a Debian package that is not installed.
 
     Args:
         folder: The working directory, which is also searched first for programs.
@@ -81,6 +86,7 @@ def run(page, folder, *, replaced=None, varying=(), more="", only="", endpoints=
     runnable_blocks = [
         block for block in (blocks(_replace_ports(only, ports)) if only else page_blocks) if block.is_runnable
     ]
+    _require_programs(runnable_blocks, folder)
     with _session(folder, ports, varying, ",".join(endpoints), variables or {}) as session:
         if not endpoints and not starts_kvstore(page):
             session.run(Block("sh", "", "kvstore --data-dir store.etcd &\nkvctl get started\n", None))
@@ -98,6 +104,13 @@ def starts_kvstore(page):
     """Returns whether the page's own commands start a member."""
     runnable_blocks = filter(lambda block: block.is_runnable, blocks((ROOT / page).read_text()))
     return any(re.search(r"^\s*kvstore\b", block.text, re.MULTILINE) for block in runnable_blocks)
+
+
+def _require_programs(runnable_blocks, folder):
+    script = "\n".join(block.text for block in runnable_blocks if block.language != "python")
+    for name in sorted(debian_packages().keys() & _COMMAND.findall(script)):
+        if not shutil.which(name, path=f"{folder}:{BIN}"):
+            require_program(name)
 
 
 def _replace_ports(text, ports):

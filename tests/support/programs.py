@@ -3,6 +3,7 @@
 import argparse
 import contextlib
 import io
+import logging
 import os
 import sys
 from unittest import mock
@@ -19,6 +20,20 @@ def argument_parser(description):
     )
 
 
+@contextlib.contextmanager
+def preserved_logging():
+    """Restores the logging configuration after the block. A command that runs in this process may install a handler
+    for its own stderr, and later messages would go to that stream after it is closed."""
+    loggers = logging.getLogger(), logging.getLogger("kvstore")
+    saved = [(logger, logger.handlers[:], logger.level, logger.propagate) for logger in loggers]
+    try:
+        yield
+    finally:
+        for logger, handlers, level, propagate in saved:
+            logger.handlers, logger.propagate = handlers, propagate
+            logger.setLevel(level)
+
+
 def run_kvctl(words, stdin=b"", variables=None):
     """Runs kvctl, and returns its exit status, stdout and stderr. It runs in this process, because starting Python
     would take longer than most commands."""
@@ -27,6 +42,7 @@ def run_kvctl(words, stdin=b"", variables=None):
     stdin_stream, out = (io.TextIOWrapper(io.BytesIO(data)) for data in (stdin, b""))
     err = io.TextIOWrapper(io.BytesIO(), errors="backslashreplace")  # like the real sys.stderr
     with (
+        preserved_logging(),
         mock.patch.object(sys, "stdin", stdin_stream),
         mock.patch.object(sys, "argv", ["kvctl", *words]),
         contextlib.redirect_stdout(out),

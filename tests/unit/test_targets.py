@@ -1,5 +1,6 @@
 """Every test belongs to a make target, and no target passes because a requirement is missing."""
 
+import logging
 import os
 import re
 import shlex
@@ -9,7 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from tools.launcher.programs import PIP_PROGRAMS, debian_packages
+from tests.support import pages, skips
+from tests.support.programs import run_kvctl
+from tools.launcher.programs import PIP_PROGRAMS, MissingRequirement, debian_packages
 
 ROOT = Path(__file__).parents[2]
 NEEDS_NSPAWN = """
@@ -75,3 +78,29 @@ def test_a_missing_program_names_its_package(tmp_path, variables, outcome):
     result = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
     assert outcome in result.stdout
     assert "apt-get install systemd-container" in result.stdout
+    assert ("sudo tools/install-packages verify" in result.stdout) == (outcome == "1 skipped")
+
+
+def test_skipped_tests_are_summarized():
+    reasons = [f"x is not installed: run `apt-get install {name}`" for name in ("gcc", "caddy", "caddy")]
+    reasons += ["root is required to mount", "root is required to boot", "Skipped: no IPv6"]
+    assert skips.summary(reasons) == [
+        "3 skipped: a Debian package is missing",
+        "2 skipped: root is required",
+        "1 skipped: no IPv6",
+        "Missing packages: caddy, gcc",
+        "To install them, run: sudo tools/install-packages test",
+    ]
+
+
+@pytest.mark.parametrize("command", ["dig -v", "true | dig -v", "a=$(dig -v)", "if ! A=1 dig -v; then :; fi"])
+def test_a_page_requires_the_programs_that_it_runs(command, tmp_path, monkeypatch):
+    monkeypatch.setattr("shutil.which", lambda *arguments, **options: None)
+    with pytest.raises(MissingRequirement, match="bind9-dnsutils"):
+        pages.run("README.md", tmp_path, only=f"```sh\n{command}\n```\n")
+
+
+def test_kvctl_in_the_test_process_leaves_no_log_handler(tmp_path):
+    handlers = logging.getLogger().handlers[:]
+    run_kvctl(["route", "dns", "--zone=test", "--listen=127.0.0.1:0", f"--certs-dir={tmp_path}"])
+    assert logging.getLogger().handlers == handlers

@@ -23,10 +23,14 @@ class MissingRequirement(Exception):
     """A program, library or privilege is not available. tests/conftest.py decides whether a test skips or fails."""
 
 
+def package_rows() -> list[list[str]]:
+    """Returns the rows of system-packages.txt. A row has a group, a package, and the package's programs."""
+    return [line.split() for line in PACKAGE_LIST.read_text().splitlines() if line and line[0] != "#"]
+
+
 def debian_packages() -> dict[str, str]:
     """Returns the Debian package of each program in system-packages.txt."""
-    rows = [line.split() for line in PACKAGE_LIST.read_text().splitlines() if not line.startswith("#")]
-    return {program: row[1] for row in rows for program in row[2:]}
+    return {program: package for _, package, *programs in package_rows() for program in programs}
 
 
 def find_program(name: str) -> str | None:

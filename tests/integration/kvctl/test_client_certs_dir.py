@@ -29,7 +29,7 @@ def try_read(client):
 
 
 def test_kvctl_and_python_connect_and_use_renewed_files(tmp_path):
-    authority = Authority(tmp_path / "ca")
+    authority = Authority(tmp_path / "ca", days=365)  # kvctl warns about a certificate that expires soon
     endpoint, peer = (f"127.0.0.1:{port}" for port in free_ports(2))
     flags = member_flags("a", tmp_path / "data", f"https://{endpoint}", f"http://{peer}", f"a=http://{peer}")
     flags += [*authority.issue("member").flags(), "--client-cert-auth", f"--trusted-ca-file={authority.cert}"]

@@ -5,9 +5,7 @@ A script is a coroutine function that receives a Peer and handles one connection
 
 import asyncio
 import contextlib
-import ctypes
 import socket
-import struct
 import sys
 from dataclasses import dataclass
 
@@ -20,15 +18,14 @@ from kvstore.transport.wire.frames import frame
 from tests.unit.client.wire import Server
 from tests.unit.wire.peer import framed, read_frame
 
-SO_ATTACH_FILTER = 26  # asm-generic/socket.h
+IP_MINTTL = 21  # linux/in.h
 
 
 def drop_packets(sock):
-    """Makes the kernel drop this socket's incoming packets before TCP sees them. For a listening socket, this drops
+    """Makes the kernel drop an IPv4 socket's incoming packets before TCP sees them. For a listening socket, this drops
     connection attempts."""
-    drop_all = ctypes.create_string_buffer(struct.pack("HBBI", 0x06, 0, 0, 0))  # BPF: return 0
-    program = struct.pack("HP", 1, ctypes.addressof(drop_all))
-    sock.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, program)
+    # Packets are sent with a TTL of 64. Unlike a socket filter, this option needs no privilege on any kernel.
+    sock.setsockopt(socket.IPPROTO_IP, IP_MINTTL, 255)
 
 
 class Peer(Server):

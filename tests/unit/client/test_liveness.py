@@ -134,22 +134,18 @@ def test_a_silent_server_is_pinged_while_calls_wait() -> None:
 @contextlib.asynccontextmanager
 async def client_with_dead_connection(**options: Any) -> AsyncIterator[Client]:
     """Yields a client whose established connection silently drops all packets. New connections work."""
-    used, vanished = asyncio.Event(), asyncio.Event()
+    peers: list[Peer] = []
 
     async def vanishes(peer: Peer) -> None:
-        answering = asyncio.ensure_future(answers(peer))
-        await used.wait()
-        peer.vanish()
-        vanished.set()
-        await answering
+        peers.append(peer)
+        await answers(peer)
 
     async with (
         serving(vanishes, answers) as running,
         Client(running.endpoint, timeout_s=30, **options) as client,
     ):
         await client.get("a")
-        used.set()
-        await vanished.wait()
+        peers[0].vanish()
         yield client
         assert running.connections == 2
 

@@ -39,6 +39,7 @@ async def running_updater(output, *instances, text="{{ instances | length }}", r
             await task
 
 
+@pytest.mark.root
 async def test_symbolic_link_and_file_mode_are_kept(tmp_path):
     file, link = tmp_path / "file", tmp_path / "link"
     file.write_text("old")
