@@ -22,8 +22,8 @@ RUN := tools/with-tmpdir $(BIN)/python
 PYTEST := $(RUN) -m pytest
 ALL_CORES := -n $(WORKERS) --dist worksteal
 
-VERIFY := simulation members bugs crash archive differential generated cluster conformance takeover abuse routing python console compiled speed containers packages
-.PHONY: chaos help venv compiled wheel wheels deb release simulator site versions proto demo quick test check fix docs sim test-install test-wheel verify $(VERIFY:%=verify-%) programs bench \
+VERIFY := simulation members bugs crash archive differential generated cluster conformance takeover abuse routing python console compiled speed containers packages minimal
+.PHONY: chaos help venv compiled wheel wheels deb release simulator site versions proto demo quick test check fix docs sim test-install test-wheel test-unprivileged coverage verify $(VERIFY:%=verify-%) programs bench \
 	ready-to-routed clean verify-ci mutants test-compiled test-routing containers bench-smoke
 
 help:            ## list the targets
@@ -84,6 +84,7 @@ RELEASE := dist/kvstore-$(VERSION)
 release: $(LIGHT) $(ACTIONLINT)/.got $(UV)/.got ## build and test all release files in dist/kvstore-VERSION/; needs VERSION=n and root; WHEELS="…" adds wheels from other hosts
 	$(ACTIONLINT)/bin/actionlint
 	$(BIN)/python -m tools.release "$(VERSION)" # before minutes of compiling
+	$(RUN) -m tests.compat.released.surface --check
 	@for version in $(PYTHONS); do uv python find --quiet --system $$version || { \
 		echo "CPython $$version is not on this machine. PYTHONS=\"3.11 3.12\" makes wheels for those alone"; exit 1; }; done
 	@$(if $(NO_IMAGE),,docker info >/dev/null || { echo "The image needs a Docker engine. NO_IMAGE=1 skips it"; exit 1; })
@@ -137,12 +138,24 @@ demo: $(STAMP)   ## route traffic to a service, kill the leader and lose nothing
 	$(BIN)/python -m tools.demo $(if $(KEEP),--keep)
 
 quick: $(LIGHT)  ## run the unit tests that need only Python (under a minute)
-	DEPTH=$(or $(DEPTH),0.25) $(PYTEST) tests/unit --ignore tests/unit/benchmarks -m "not deep" -n $$(nproc) --dist worksteal \
+	DEPTH=$(or $(DEPTH),0.25) $(PYTEST) tests/unit --ignore tests/unit/benchmarks -m "not deep and not slow" -n $$(nproc) --dist worksteal \
 		-W error::pytest.PytestUnraisableExceptionWarning
 
-test: $(STAMP)   ## run the unit, conformance, cluster and proxy tests and a short simulation; EXCEPT=wheel omits what test-wheel runs
-	PYTHONHASHSEED=1 $(RUN) -m tests.verification simulation --seeds $(or $(SEEDS),300)
-	TEST_SERVERS=kvstore $(PYTEST) tests -m "not deep$(EXCEPT:%= and not %)" $(ALL_CORES)
+# EXCEPT="wheel unprivileged" omits what test-wheel and test-unprivileged run.
+test: $(STAMP)   ## run the unit, conformance, cluster and proxy tests and a short simulation; SLOW=1 adds the rest of CI's tests, TESTS=… selects some
+	$(if $(TESTS),,PYTHONHASHSEED=1 $(RUN) -m tests.verification simulation --seeds $(or $(SEEDS),300))
+	TEST_SERVERS=kvstore $(PYTEST) -m "not deep$(if $(SLOW),, and not slow)$(EXCEPT:%= and not %)" $(ALL_CORES) $(or $(TESTS),tests)
+
+test-unprivileged: $(STAMP) ## run the unit tests as an ordinary user, even if root calls make; TESTS=… selects some
+	TEST_SERVERS=kvstore $(BIN)/python -m tests.system.as_user pytest -m "unprivileged and not deep" $(ALL_CORES) $(or $(TESTS),tests/unit)
+
+# Measuring slows programs down and adds imports, which fails some tests. Those failures do not stop the report.
+coverage: $(STAMP) ## report the branch coverage of CI's tests by package, including child processes; TESTS=… selects some
+	rm -rf build/coverage
+	-TEST_SERVERS=kvstore $(RUN) -m coverage run -m pytest -m "not deep" --timeout 600 $(ALL_CORES) $(or $(TESTS),tests)
+	$(BIN)/coverage combine --quiet
+	$(BIN)/coverage json --quiet -o build/coverage/report.json
+	$(BIN)/python -m tests.support.coverage.report build/coverage/report.json
 
 check: $(LIGHT)  ## check format, lint and types without changing files
 	$(BIN)/ruff format --check .
@@ -205,7 +218,7 @@ verify-members: $(STAMP) ## simulate complete members, 1,000 schedules and a day
 
 verify-bugs: $(STAMP) ## check that a simulator or a named test finds every seeded bug
 	$(call search,mutants)
-	$(PYTEST) tests/simulation/mutants $(ALL_CORES)
+	$(PYTEST) tests/simulation/mutants tests/verification $(ALL_CORES)
 
 verify-crash: $(STAMP) ## test power failures, disk errors and bit flips; EVERY=1 fails every system call in turn
 	$(call search,crash)
@@ -272,6 +285,9 @@ chaos: $(STAMP)  ## inject concurrent faults into real clusters; needs root (25 
 
 verify-packages: $(STAMP) ## test the units, the Debian package and cloud-init under a real systemd; needs root
 	$(PYTEST) tests/system/deploy --timeout 1800
+
+verify-minimal: $(STAMP) ## run `make demo test` as an ordinary user on a minimal Debian 12; needs root; TESTS=… selects some
+	$(RUN) -m tests.system.minimal demo test $(if $(TESTS),TESTS="$$TESTS")
 
 # Former names.
 verify-ci: $(addprefix verify-,simulation members bugs crash differential)

@@ -8,6 +8,8 @@ permissions:
 jobs:
   ci:
     uses: ./.github/workflows/ci.yml
+  verify:
+    uses: ./.github/workflows/verify.yml
   arm64:
     runs-on: ubuntu-24.04-arm
     container: debian:12
@@ -22,7 +24,7 @@ jobs:
           name: arm64
           path: dist/*.whl
   release:
-    needs: [ci, arm64]
+    needs: [ci, verify, arm64]
     runs-on: ubuntu-24.04
     container:
       image: debian:12 # whose Python the Debian package is for

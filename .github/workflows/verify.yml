@@ -1,0 +1,24 @@
+# Runs the long suites every night. release.yml calls this workflow before it publishes.
+name: verify
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+  workflow_call:
+permissions:
+  contents: read
+jobs:
+  verify:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 360
+    container:
+      image: debian:12
+      options: --privileged --init # the tests start Docker engines and boot systemd
+      volumes:
+        - /tmp # an overlay file system cannot keep its changes on the container's own overlay
+    steps:
+      - run: apt-get update -q && apt-get install -q -y ca-certificates git # for the checkout
+      - uses: actions/checkout@v6
+      - run: git config --global --add safe.directory "$PWD"
+      - run: tools/install-packages verify
+      - run: make --keep-going verify

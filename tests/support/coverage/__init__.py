@@ -1,0 +1,1 @@
+"""The parts of `make coverage` that coverage.py does not provide."""
