@@ -133,6 +133,8 @@ def choose(
         if target_field(span.base) <= target
     ]
     covering_spans = [(entry, span) for entry, span in started_spans if target <= target_field(span.end)]
+    # If the target lies in a gap, the error describes the span that ends nearest to the target.
+    started_spans.sort(key=lambda pair: pair[1].end.last)
     return (covering_spans or started_spans)[-1][0] if started_spans else store[0]
 
 

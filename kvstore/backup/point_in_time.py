@@ -269,11 +269,7 @@ class _Recovery:
         if last is not None:
             return last
         if all(crossing.next_ms is None for crossing in crossings):
-            hint = (
-                "; omit --at to restore the newest state"
-                if crossings and crossings[-1].last == self._listed_history.last
-                else ""
-            )
+            hint = self._time_hint(crossings[-1].last) if crossings else ""
             raise self._unavailable(format_time(at_ms), hint)
         candidates = " or ".join(f"--position {self._position(crossing.last)}" for crossing in crossings[-5:])
         raise NotArchived(
@@ -343,6 +339,13 @@ class _Recovery:
                     continue
                 replay.recorded.add(file, header)
                 self._checkpoint_files.add(file.name)
+
+    def _time_hint(self, last: int) -> str:
+        """Returns the end of an error message for a time that the archive does not cover. `last` is the last index that
+        can be restored before that time."""
+        if all(history.last <= last for history in (self._listed_history, *self._siblings)):
+            return "; omit --at to restore the newest state"
+        return f"; the last archived state before that time is --position {self._position(last)}"
 
     def _gap_hint(self, history: History, base: Base, last: int) -> str:
         """Returns the end of an error message that names the last position before a gap, or "" if there is no gap."""

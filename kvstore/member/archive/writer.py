@@ -122,6 +122,8 @@ class Writer:
         them since their entries were archived."""
         self._file_age_ms = 0
         """The age of the last file that this writer stored."""
+        self._has_unused_id = False
+        """Whether this writer has given the store a new ID, and has not yet stored a file under that ID."""
 
     @property
     def restorable(self) -> int:
@@ -170,6 +172,10 @@ class Writer:
         if self.session is None and not (self._observations and self._open()):
             return False
         assert self.session is not None
+        if is_final and self._has_unused_id and not self._repository.history(self.session.history_id).files:
+            # The next leader may have chosen another ID already, and the store would then look like two stores. No base
+            # snapshot will follow, so the entries could not be restored anyway.
+            return False
         try:
             self._read()
         except LogGap as gap:
@@ -240,6 +246,7 @@ class Writer:
             if not _is_unchanged(continued_entry.header.checkpoints, newest.checkpoints):
                 identity = replace(identity, min_base_age_ms=continued_entry.history.age_ms + 1)
         identity = replace(identity, store_ids=tuple(dict.fromkeys([*choice.store_ids, history_id])))
+        self._has_unused_id = not choice.store_ids
         session = Session(
             history_id,
             identity,
@@ -359,6 +366,7 @@ class Writer:
         header = Header(session.identity, term, key_count, self._witness, checkpoints=self._checkpoints)
         self._repository.write(session.history_id, file, header, encode_blocks(entries))
         self._checkpoints = thinned(self._checkpoints, 1)
+        self._has_unused_id = False
 
 
 def _is_unchanged(recorded: Sequence[Checkpoint], current: Sequence[Checkpoint]) -> bool:

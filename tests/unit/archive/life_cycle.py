@@ -14,6 +14,7 @@ Invariants:
   6. A store keeps its first ID through upgrades, returns of an old leader, key changes and retention. A restore can
      use any of the store's IDs to reach the newest state and every retained position, revision and time.
   7. A member that lacks the key of the store's newest file changes nothing.
+  8. If a time cannot be restored, the advice in the error does not lead to a write that was made after that time.
 
 Which positions are restorable is computed here from the file names and the injected faults, independently of the
 product's planning.
@@ -25,6 +26,7 @@ import os
 import random
 import sys
 import tempfile
+import traceback
 import zlib
 from collections import Counter
 from functools import partial
@@ -35,6 +37,8 @@ from kvstore.backup.point_in_time import Moment, Position, replayed, save
 from kvstore.backup.restore import RestoreFailed
 from kvstore.member.archive import layout, maintenance
 from kvstore.member.archive.format import LENGTH, decode, key_id
+from kvstore.member.archive.repository import Repository
+from kvstore.member.archive.store_ids import HANDOVER_MS
 from kvstore.member.archive.stores import StoreFailed
 from kvstore.member.commands import Kind
 from kvstore.pb import etcdserverpb_pb2 as pb
@@ -403,8 +407,28 @@ class LifeCycle:
         with self.acting(cluster):
             self.elect(cluster, is_old=False)
 
+    def looks_deposed(self, cluster):
+        """Returns whether a copy has begun a continuation of the cluster's history, and the cluster has written nothing
+        since the handover period. The archive then looks exactly as after an election, so its newest state is the
+        copy's."""
+        if cluster not in self.copied:
+            return False
+        catalog = Repository(self.world.store, self.all_keys if cluster.keys else ()).catalog()
+        return cluster.history in catalog and any(
+            entry.id not in cluster.histories
+            and (parent := entry.identity.parent)
+            and (parent.id, parent.reason) == (cluster.history, "continuation")
+            and catalog[cluster.history].history.age_ms <= parent.age_ms + HANDOVER_MS
+            for entry in catalog.values()
+        )
+
     def can_restore_current_state(self, cluster):
-        result = cluster.history and self.read(Moment(self.world.archive(cluster.keys, cluster.history)))
+        if not cluster.history:
+            return False
+        moment = Moment(self.world.archive(cluster.keys, cluster.history))
+        result = (
+            self.read_alone(cluster.history, moment) if self.looks_deposed(cluster) else self.read(moment)
+        )
         return isinstance(result, tuple) and (result[0], result[1].position.last) == (
             cluster.states[cluster.index],
             cluster.index,
@@ -486,6 +510,18 @@ class LifeCycle:
                     assert result[0] in states or cluster.unstamped, "the restored state is wrong"
                 elif states:
                     assert "encrypted" in str(result) or cluster.unstamped, result
+                if "at_ms" in target and isinstance(result, NotArchived) and not cluster.unstamped:
+                    self.check_advice(str(result), cluster, target["at_ms"], last)
+
+    def check_advice(self, reason, cluster, at_ms, newest_index):
+        """Checks invariant 8."""
+        position = reason.partition("before that time is --position ")[2]
+        if position or "omit --at" in reason:
+            self.counts["times with advice"] += 1
+            last = Position.parse(position).last if position else newest_index
+            assert all(time_ms <= at_ms for index, time_ms in cluster.written_at.items() if index <= last), (
+                f"the advice leads to a later write: {reason}"
+            )
 
     def read_alone(self, history, moment):
         """Like read(), as if the archive had only this history."""
@@ -663,5 +699,13 @@ def run(seed):
 
 if __name__ == "__main__":
     count, first = (*map(int, sys.argv[1:]), *(2000, 1)[len(sys.argv) - 1 :])
-    totals = sum((run(seed) for seed in range(first, first + count)), Counter())
+    totals, failed_seeds = Counter(), []
+    for seed in range(first, first + count):
+        try:
+            totals += run(seed)
+        except AssertionError:
+            traceback.print_exc()
+            failed_seeds.append(seed)
+    if failed_seeds:
+        sys.exit(f"these seeds failed: {failed_seeds}")
     print(f"{count} seeds passed:", ", ".join(f"{number} {name}" for name, number in sorted(totals.items())))

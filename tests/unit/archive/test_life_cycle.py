@@ -8,10 +8,15 @@ from kvstore.member.archive.repository import Repository
 from tests.support.depth import scaled
 from tests.unit.archive.life_cycle import run
 
+REACH_LAG_0 = {*range(1, 25), 721, 7018}
+"""Seeds in which a check finds a lag of 0 even before the archiver has repaired anything. In some other schedules,
+every check follows a fault."""
 
-@pytest.mark.parametrize("seed", [*range(1, scaled(24) + 1), 721])
+
+@pytest.mark.parametrize("seed", sorted({*range(1, scaled(24) + 1), 29, 721, 7018, 7106}))
 def test_every_restore_matches_the_model(seed):
-    assert run(seed)["checks with lag 0"] > 0
+    counts = run(seed)
+    assert counts["checks with lag 0"] or (seed not in REACH_LAG_0 and counts["checks with lag above 0"])
 
 
 # Each of these functions seeds one bug, using `patch` to replace an attribute of the product.

@@ -4,11 +4,13 @@ An ID is the name of a history, which is one directory of the archive. life_cycl
 """
 
 import random
+from unittest import mock
 
 import pytest
 
 from kvstore.backup.archive import NotArchived
-from kvstore.backup.point_in_time import Moment
+from kvstore.backup.point_in_time import Moment, Position
+from kvstore.member.archive.stores import StoreFailed
 from tests.unit.archive.world import World, put, restored_state
 
 KEY, OTHER_KEY = bytes(range(32)), bytes(32)
@@ -91,3 +93,48 @@ def test_a_restored_cluster_may_use_another_key_and_names_the_original_store(wor
         store_id,
         "restore",
     )
+
+
+@pytest.mark.parametrize("has_tried", [True, False], ids=["failed upload", "no upload"])
+def test_a_deposed_leader_does_not_give_a_new_store_a_second_id(world, has_tried):
+    """The first two leaders both find an empty archive, so each of them chooses an ID."""
+
+    def reject_writes(verb, path):
+        if verb == "write":
+            raise StoreFailed("503 Slow Down")
+
+    cluster = world.start()
+    put(cluster, b"first")
+    with mock.patch.object(world.store, "before_request", reject_writes):
+        if has_tried:
+            cluster.upload()
+        cluster.elect()
+        cluster.upload()
+    cluster.upload(cluster.deposed, is_final=True)
+    cluster.settle()
+    assert restored_state(Moment(world.archive())) == cluster.states[cluster.index]
+    assert directories(world) == {cluster.history}
+
+
+def test_a_stopping_leader_completes_a_history_that_has_only_a_base_snapshot(world):
+    cluster = world.start()
+    cluster.machine.flush()
+    cluster.tick()
+    cluster.upload()
+    cluster.maintain("inspect", "take_base")
+    assert [path.rpartition(".")[2] for path in world.store.files] == ["base"]
+    put(cluster, b"last")
+    cluster.upload(is_final=True)
+    assert restored_state(Moment(world.archive())) == cluster.states[cluster.index]
+
+
+@pytest.mark.parametrize("is_old", [True, False], ids=["upgraded", "encrypted"])
+def test_a_time_before_a_continuation_leads_to_the_state_at_that_time(world, is_old):
+    cluster = world.start(is_old=is_old)
+    elect_and_write(cluster)
+    at_ms, expected = cluster.wall_ms + 1000, cluster.states[cluster.index]
+    elect_and_write(cluster, restart=True, is_old=False, keys=() if is_old else (KEY,))
+    with pytest.raises(NotArchived, match=r"before that time is --position \S+$") as caught:
+        restored_state(Moment(world.archive(), at_ms=at_ms))
+    position = Position.parse(str(caught.value).split()[-1])
+    assert restored_state(Moment(world.archive(), position=position)) == expected
