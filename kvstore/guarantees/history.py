@@ -132,6 +132,8 @@ class History:
     log: list[Revision] = field(default_factory=list)  # every revision, ascending
     # Whether unrelated clients also write to the store. Their revisions are missing from the log, or have no events.
     shared: bool = False
+    # The last revision that was collected, if the run ended before the log was complete.
+    log_ends_at: int | None = None
     operations: list[Operation] = field(default_factory=list)
     watches: list[WatchRecord] = field(default_factory=list)
     renewals: list[Renewal] = field(default_factory=list)

@@ -16,7 +16,7 @@ from multiprocessing.sharedctypes import Synchronized
 from typing import Any
 
 from kvstore.client import Client
-from kvstore.client.errors import ClientError
+from kvstore.client.errors import ClientError, StoreReplaced
 from kvstore.client.rpc.methods import LEASE_KEEP_ALIVE, WATCH
 from kvstore.guarantees.history import (
     FOREVER,
@@ -326,12 +326,21 @@ class RevisionLog:
     def __init__(self, prefix: bytes = b"", first: int = 2) -> None:
         self.prefix, self.first, self.last = prefix, first, first - 1
         self.revisions: dict[int, Events] = {}
+        self.is_complete = False
+        """Whether the log has reached the final write. Until then, nothing is known about revisions after `last`."""
 
     async def follow(self, client: Client) -> None:
-        watch = client.watch(self.prefix, prefix=True, start_revision=self.first)
-        async for batch in watch:
-            self.add(batch.events)
-            self.last = max(self.last, batch.revision)
+        """Collects revisions until the client is closed. Raises ClientError if the next revision is unavailable."""
+        while True:
+            try:
+                async for batch in client.watch(self.prefix, prefix=True, start_revision=self.last + 1):
+                    self.add(batch.events)
+                    self.last = max(self.last, batch.revision)
+                return
+            except StoreReplaced as error:
+                # A migration changes the cluster ID but keeps the revisions. The checkers find out whether it did.
+                if error.compact_revision < self.last:
+                    raise
 
     def add(self, events: Iterable[Any]) -> None:
         """Adds events to the log. Raises Violation if a revision differs from an earlier read of it."""

@@ -96,6 +96,7 @@ class Session:
             ).revision
         async with _time_limit(f"a watch of all keys lacks changes up to revision {final_revision}", limit_s):
             await _until(lambda: self.log.last >= final_revision)
+        self.log.is_complete = True
         open_watches = self.recording.open_watches
         async with _time_limit("a watch does not receive the last write", limit_s):
             await _until(

@@ -3,6 +3,8 @@ kvstore."""
 
 import pytest
 
+from kvstore.client.errors import Compacted
+from kvstore.guarantees.recording import RevisionLog
 from tests.support.depth import scaled
 from tests.support.guarantees import checking_guarantees
 from tests.support.programs import run_kvctl
@@ -54,6 +56,25 @@ def test_a_user_restricted_to_the_prefix_can_run_the_checker_with_tls(tmp_path):
         status, _, errors = run_kvctl([*words, "--prefix", "/theirs/"])
         assert status == 1
         assert b"permission denied" in errors
+
+
+def test_no_write_is_called_lost_because_the_checker_stopped_watching(monkeypatch):
+    add = RevisionLog.add
+
+    def add_until_compacted(log, events):
+        if log.last > 100:
+            raise Compacted()
+        add(log, events)
+
+    monkeypatch.setattr(RevisionLog, "add", add_until_compacted)
+    with running_cluster() as cluster:
+        status, output, errors = run_kvctl(
+            ["check", "guarantees", "--for=60s", "--endpoints", cluster.endpoints[0]]
+        )
+    assert status == 1 and b"the check ended early" in errors
+    assert output.startswith(b"VIOLATION: follow: ended: Compacted") and output.endswith(b" 1 violation\n"), (
+        output
+    )
 
 
 def test_an_empty_prefix_is_refused():

@@ -54,6 +54,12 @@ class GuaranteeCheck:
             await session.close()
             await self._clean_up(client)
         history = session.recording.history(log.revisions, shared=True)
+        if not log.is_complete:
+            history.log_ends_at = log.last
+            click.echo(
+                f"the check ended early, so leases and responses after revision {log.last} are not verified",
+                err=True,
+            )
         return self._report(history, violations, elections=len(session.recording.terms) - 1)
 
     def _connect(self, *endpoints: str) -> aio.Client:
