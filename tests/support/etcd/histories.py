@@ -303,7 +303,16 @@ class History:
             request = pb.MemberPromoteRequest(ID=self._id_of(member))
 
             def is_promoted(request=request):
-                self.request("Cluster/MemberPromote", request)
+                # A follower of etcd 3.5.1 forwards a promotion without the token, so with authentication the leader
+                # rejects it until it times out. The leader may change, so every attempt looks for it again.
+                for voter in self.voters:
+                    with (
+                        contextlib.suppress(grpc.RpcError),
+                        contextlib.closing(Session(voter.endpoint)) as calls,
+                    ):
+                        status = calls("Maintenance/Status", pb.StatusRequest())
+                        if status.leader == status.header.member_id:
+                            calls("Cluster/MemberPromote", request)
                 return not any(listed.isLearner for listed in self._member_list())
 
             wait_for(is_promoted, "a promotion")
