@@ -32,6 +32,8 @@ ERROR_MESSAGES = {
     "sync": "Input/output error",
 }
 """Maps each kind of fault in failing_disk.c to the operating system's error message."""
+HARMLESS_WARNING = "cannot save the list of members"
+"""The member may keep running if the only failed call caused this warning, because that file holds no writes."""
 PUTS = 12
 START_LIMIT_S, STOP_LIMIT_S = 60.0, 5.0
 
@@ -67,7 +69,7 @@ class Trials:
             return calls, "" if acknowledged == PUTS and status is None else "failure without a fault", output
         if status is not None:
             problem = self._check_exit(status, output, kind)
-        elif self._syscalls_after_puts >= fail_at:
+        elif self._syscalls_after_puts >= fail_at and not (kind != "full" and HARMLESS_WARNING in output):
             problem = "the member kept running"  # acknowledged writes could be lost in a power failure
         status, restart_output, recovered_puts = self._run_member(self._read)
         if status is not None or recovered_puts is None or recovered_puts < acknowledged:
