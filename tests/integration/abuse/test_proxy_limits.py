@@ -24,7 +24,6 @@ from tools.launcher.cluster import running_cluster
 from tools.launcher.process import Program, Programs
 from tools.launcher.waiting import until
 
-pytestmark = pytest.mark.deep
 both_schemes = pytest.mark.parametrize("scheme", ["http", "https"])
 
 GREEDY, OTHER = "127.0.0.2", "127.0.0.3"
@@ -175,6 +174,7 @@ async def until_closed(streams, first=b"", trickle=b""):
     return time.monotonic() - started, int(received[9:12]) if received.startswith(b"HTTP") else None
 
 
+@pytest.mark.deep
 async def test_idle_connections_slow_headers_and_slow_handshakes_are_closed(start):
     cases = []
     for scheme in ("http", "https"):
@@ -195,6 +195,7 @@ async def test_idle_connections_slow_headers_and_slow_handshakes_are_closed(star
         assert await close_task == (pytest.approx(limit_s + 1, abs=3), status)
 
 
+@pytest.mark.slow
 @both_schemes
 async def test_slow_bodies_get_408(start, scheme):
     proxy = await start(scheme, "--timeout=1s")
@@ -210,6 +211,7 @@ async def test_slow_bodies_get_408(start, scheme):
     assert [status for _, status in results] == [status for *_, status in cases]
 
 
+@pytest.mark.deep
 @both_schemes
 async def test_chunked_body_may_be_a_slow_stream(start, scheme):
     reader, writer = await (await start(scheme, "--timeout=1s")).connect()
@@ -221,6 +223,7 @@ async def test_chunked_body_may_be_a_slow_stream(start, scheme):
     assert b" 200 " in await read_head(reader)
 
 
+@pytest.mark.slow
 @both_schemes
 @pytest.mark.parametrize("requests", [get("/endless"), get(site="unrouted") * 50_000], ids=["large", "many"])
 async def test_client_that_does_not_read_is_disconnected(start, scheme, requests):
@@ -234,6 +237,7 @@ async def test_client_that_does_not_read_is_disconnected(start, scheme, requests
     assert proxy.peak_mib() - before_mib < 8
 
 
+@pytest.mark.slow
 @both_schemes
 async def test_header_sizes(start, scheme):
     proxy = await start(scheme)
@@ -246,6 +250,7 @@ async def test_header_sizes(start, scheme):
     assert [await proxy.status(request) for request in accepted + rejected] == [200] * 4 + [400] * 4
 
 
+@pytest.mark.slow
 async def test_oversized_handshake_is_rejected(start):
     proxy = await start("https")
     message = b"\x01" + (120_000).to_bytes(3) + bytes(5 * 16384 - 4)
@@ -254,6 +259,7 @@ async def test_oversized_handshake_is_rejected(start):
     assert took_s < 8, "only the timeout has closed the connection"
 
 
+@pytest.mark.slow
 @both_schemes
 @pytest.mark.parametrize("kind", ["silent", "websockets of one site", "websockets of all sites"])
 async def test_one_client_cannot_take_all_descriptors(start, scheme, kind):
@@ -270,6 +276,7 @@ async def test_one_client_cannot_take_all_descriptors(start, scheme, kind):
     await proxy.check_other_client()
 
 
+@pytest.mark.deep
 @both_schemes
 async def test_trusted_proxy_may_use_more_descriptors_than_a_client(start, scheme):
     counts = []
@@ -283,6 +290,7 @@ async def test_trusted_proxy_may_use_more_descriptors_than_a_client(start, schem
     assert counts == [pytest.approx((FILE_LIMIT - 32) * 8 / 9, abs=1), FILE_LIMIT - 32]
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(
     ("scheme", "kind"),
     [

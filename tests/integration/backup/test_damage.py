@@ -235,7 +235,7 @@ def test_only_the_operator_discards_a_corrupt_history():
             member.calls.range(b"k", revision=revision)
 
 
-@pytest.mark.deep
+@pytest.mark.slow
 def test_a_repair_reports_a_full_disk_and_loses_nothing_once_there_is_room(tmp_path):
     require_root("mount a small file system")
     with running_cluster(prepare=shorten_log) as cluster:

@@ -160,7 +160,7 @@ def histories(url):
     return json.loads(kvctl("archive", "list", url, "-w", "json"))
 
 
-@pytest.mark.deep
+@pytest.mark.slow
 def test_the_guide_recovers_a_cluster_with_tls_and_authentication(tmp_path):
     with running_bucket_server(tmp_path / "buckets") as url_of, contextlib.ExitStack() as stack:
         url = url_of("backup/production")

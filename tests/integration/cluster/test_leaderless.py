@@ -110,7 +110,7 @@ def log_end(member):
     return int(match[1]), int(match[2])
 
 
-@pytest.mark.deep
+@pytest.mark.slow
 def test_acknowledged_writes_are_in_the_log_with_the_highest_term_not_in_the_longest():
     with running_cluster(size=3) as cluster:
         former_leader = cluster.leader()

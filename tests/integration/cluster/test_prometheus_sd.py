@@ -91,7 +91,7 @@ def test_permissions_apply(endpoint):
     assert [targets(endpoint, "?service=web", login)[0] for login in ("app:a", "app:b")] == [401, 200]
 
 
-@pytest.mark.deep
+@pytest.mark.slow
 def test_loss_of_quorum_is_an_error_and_not_an_empty_list():
     with running_cluster(size=2) as cluster:
         cluster.members[1].kill()

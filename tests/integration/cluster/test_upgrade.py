@@ -62,7 +62,7 @@ def test_new_commands_are_allowed_when_the_last_member_is_upgraded():
         assert len({member.calls.range(b"k").header.revision for member in cluster.members}) == 1
 
 
-@pytest.mark.deep
+@pytest.mark.slow
 def test_older_member_refuses_a_cluster_with_unknown_state():
     """The log has been trimmed, so the older member never sees the unknown command itself."""
     with running_cluster(size=3, flags=["--snapshot-count=50"], prepare=shorten_log) as cluster:

@@ -108,7 +108,7 @@ def test_console_shows_services_and_members_while_the_leader_dies():
         assert script_errors == []
 
 
-@pytest.mark.deep
+@pytest.mark.slow
 @pytest.mark.timeout(180)
 def test_users_log_in_and_see_what_they_may_read():
     with running_cluster(size=3) as cluster, chromium() as browser:
@@ -212,7 +212,7 @@ def test_console_switches_from_a_hanging_member():
         browser.see("2 of 2 instances ready")
 
 
-@pytest.mark.deep
+@pytest.mark.slow
 @pytest.mark.timeout(180)
 def test_pages_of_other_sites_cannot_write(tmp_path):
     """A page can write neither across origins nor through a host name that resolves to the member (DNS rebinding)."""

@@ -382,7 +382,7 @@ def test_time_without_a_logged_revision_is_not_guessed(plain_world):
         assert (status, out, "the audit log has no times" in err) == (1, "", True)
 
 
-@pytest.mark.deep
+@pytest.mark.slow
 def test_changes_in_a_gap_of_the_log_are_reported_as_unknown():
     with running_cluster(flags=("--change-log-size", "10000000")) as cluster:
         (member,) = cluster.members

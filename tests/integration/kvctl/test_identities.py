@@ -21,7 +21,7 @@ from tools.launcher.process import Process
 from tools.launcher.programs import program_path, require_program
 from tools.launcher.waiting import wait_for
 
-pytestmark = pytest.mark.deep
+pytestmark = pytest.mark.slow
 PRESETS_BY_USER = {
     "app": ["application=app/"],
     "announcer": ["announcer"],
@@ -207,6 +207,7 @@ def test_invalid_preset_creates_no_user(store, preset):
     assert "new" not in store.output("root", "user list").split()
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(
     "words", ["get 'a b'", "put b c", "del c --prefix --prev-kv", "get d f", "lock g true", "compaction 1"]
 )
@@ -222,6 +223,7 @@ def test_the_advice_after_a_denial_makes_the_command_work(store, words):
     assert run_kvctl(command)[0] == 0
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(
     ("user", "words", "advice"),
     [
@@ -258,6 +260,7 @@ def test_preset_works_with_a_password(store):
     store.output("stranger", "--user ci:secret put ci/a b")
 
 
+@pytest.mark.deep
 @pytest.mark.timeout(180)
 def test_browser_logs_in_with_the_guides_pkcs12_file(store, tmp_path, monkeypatch):
     certutil, pk12util = require_program("certutil"), require_program("pk12util")

@@ -22,7 +22,7 @@ from tools.launcher.process import Process
 from tools.launcher.programs import KVSTORE, clean_environment, program_path
 from tools.launcher.waiting import wait_for
 
-pytestmark = pytest.mark.deep
+pytestmark = pytest.mark.slow
 FIRST_HOST, SECOND_HOST = "127.0.0.1", "127.0.0.2"
 
 
@@ -222,6 +222,7 @@ def test_status_names_the_repair_after_a_restore(site):
     site.kvctl("get a", holder="certs/clients/web")
 
 
+@pytest.mark.deep
 def test_status_works_without_the_directory_of_the_ca(site):
     Path("certs").rename("elsewhere")
     assert "not compared with a CA" in site.kvctl("certs status", holder="elsewhere/clients/root")

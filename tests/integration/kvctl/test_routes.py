@@ -112,7 +112,7 @@ async def test_watch_reports_a_new_owner_and_an_announced_route(endpoint):
         await watch.wait_line(rf"web b .* ready \[www.example, {ROUTE} \(owned by new\)\]$")
 
 
-@pytest.mark.deep
+@pytest.mark.slow
 async def test_user_who_may_read_only_the_services(endpoint):
     for line in (
         *("user add root:r", "user grant-role root root", "user add app:a", "role add app"),

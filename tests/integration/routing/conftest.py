@@ -1,7 +1,5 @@
 """Fixtures of the routing tests, which run against both kvstore and etcd unless their module sets STORES."""
 
-from pathlib import Path
-
 import pytest
 
 from tests.support.routing.backends import fleet
@@ -10,7 +8,8 @@ from tools.launcher.routing import environment
 
 
 def pytest_generate_tests(metafunc):
-    stores = getattr(metafunc.module, "STORES", ("kvstore", "etcd"))
+    # The run against etcd doubles a test's duration, and checks the same rule again.
+    stores = getattr(metafunc.module, "STORES", ("kvstore", pytest.param("etcd", marks=pytest.mark.deep)))
     if "store" in metafunc.fixturenames:
         metafunc.parametrize("store", stores, indirect=True, scope="module")
 
@@ -35,12 +34,3 @@ async def backends(env):
     """Instances of the service in the test process."""
     async with fleet(env) as instances:
         yield instances
-
-
-@pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items):
-    """Marks all tests as deep, except each proxy's smoke test against kvstore, which `make test` runs too."""
-    for item in items:
-        is_smoke = item.get_closest_marker("smoke") and "[etcd]" not in item.name
-        if Path(__file__).parent in item.path.parents and not is_smoke:
-            item.add_marker("deep")

@@ -17,6 +17,7 @@ from tools.launcher.ports import free_ports
 from tools.launcher.waiting import until
 
 
+@pytest.mark.slow
 async def test_stored_instance_has_the_given_fields(env):
     port = free_ports(1)[0]
     options = ["--weight=7", "--zone=z1", "--tag=blue", "--tag=fast", "--protocol=h2c", "--check=none"]
@@ -44,6 +45,7 @@ async def announced_script(env, script, *options):
     return announcer
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["TERM", "QUIT", "WINCH"])
 async def test_signal_withdraws_the_instance_before_the_command_stops(env, name):
     """`docker stop` sends SIGTERM to Traefik's image, SIGQUIT to nginx's, and SIGWINCH to Apache's."""
@@ -55,6 +57,7 @@ async def test_signal_withdraws_the_instance_before_the_command_stops(env, name)
     assert events[1] == "stopping"
 
 
+@pytest.mark.slow
 async def test_command_that_survives_sigquit_is_announced_again(env):
     """A JVM prints a thread dump on SIGQUIT and keeps running, so the announcer must not follow SIGQUIT with
     SIGKILL."""
@@ -70,6 +73,7 @@ async def test_command_that_survives_sigquit_is_announced_again(env):
     assert await announcer.stop() == 3
 
 
+@pytest.mark.slow
 async def test_other_signals_are_only_forwarded(env):
     script = "trap 'echo got HUP' HUP; trap 'echo got QUIT' QUIT; trap 'echo got INT; exit 0' INT"
     announcer = await announced_script(env, script, "--stop-signal=INT")
@@ -82,6 +86,7 @@ async def test_other_signals_are_only_forwarded(env):
     assert await announcer.wait_exit() == 0
 
 
+@pytest.mark.slow
 async def test_instance_whose_key_was_deleted_by_hand_is_announced_again(env):
     await env.announce("a", "--ttl=1s")
     async with Client(env.endpoint) as client:
@@ -99,7 +104,6 @@ async def until_state(env, state):
     await until(has_state, f"the state {state}")
 
 
-@pytest.mark.smoke
 async def test_instance_that_is_not_ready_is_shown_with_the_reason(env, tmp_path):
     marker = tmp_path / "ready"
     words = ["announce", env.service, "--address=:1", f"--check=file:{marker}", *FAST_CHECK_FLAGS]
@@ -116,6 +120,7 @@ async def test_instance_that_is_not_ready_is_shown_with_the_reason(env, tmp_path
     assert await stored(env) == {}
 
 
+@pytest.mark.slow
 async def test_ready_instance_takes_the_name_of_one_that_is_not(env, tmp_path):
     """An example is a database and its replica that share a name, and whose check passes only on the primary."""
     markers = [tmp_path / "first", tmp_path / "second"]
@@ -139,6 +144,7 @@ async def test_ready_instance_takes_the_name_of_one_that_is_not(env, tmp_path):
             marker.unlink()
 
 
+@pytest.mark.slow
 async def test_name_of_another_hosts_instance_is_refused(env):
     """The two announcers stand for different hosts, because their addresses differ."""
     first = await env.kvctl(
@@ -160,6 +166,7 @@ async def test_name_of_another_hosts_instance_is_refused(env):
     assert [instance.address for instance in (await stored(env)).values()] == ["10.0.0.8:80"]
 
 
+@pytest.mark.slow
 async def test_instance_name_can_be_taken_over(env, store):
     words = ["announce", env.service, "--id=a", "--check=none", "--ttl=1s", "--take-over"]
     first = await env.kvctl("first", *words, "--address=10.0.0.7:80")
@@ -173,6 +180,7 @@ async def test_instance_name_can_be_taken_over(env, store):
     assert [instance.address for instance in (await stored(env)).values()] == ["10.0.0.8:80"]
 
 
+@pytest.mark.slow
 async def test_key_that_was_put_by_hand_is_taken_or_reported(env, store):
     """kvstore lets an announcer take over a key without a lease. On etcd, kvctl reports that the key exists, and
     waits."""

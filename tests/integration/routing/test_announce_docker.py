@@ -14,6 +14,8 @@ from tests.support.fixtures.docker import document, labelled, published
 from tools.launcher.routing import http_server
 from tools.launcher.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 class FakeDocker:
     """A fake engine that runs the containers `a` and `b`, and a client of the store."""
@@ -86,6 +88,7 @@ async def test_instances_outlive_a_restart(docker, overlaps):
     await until(is_empty)
 
 
+@pytest.mark.deep
 async def test_successor_withdraws_a_container_that_stopped_meanwhile(docker):
     await (await docker.announcer()).stop()
     assert list(await docker.stored()) == ["alpha:a", "alpha:b"]
@@ -103,12 +106,14 @@ async def test_instances_expire_without_a_successor(docker):
     await until(is_empty)
 
 
+@pytest.mark.deep
 async def test_container_keeps_the_id_under_which_an_earlier_version_drained_it(docker):
     await docker.client.put(drain_key(docker.root + b"127.0.0.1:8001"), b"{}")
     await docker.announcer()
     assert list(await docker.stored()) == ["127.0.0.1:8001", "127.0.0.1:8001/drain", "alpha:b"]
 
 
+@pytest.mark.deep
 async def test_every_service_of_a_container_survives_a_restart_and_is_drained(docker):
     service = f"{docker.env.service}-admin"
     admin_key = prefix(service) + b"alpha:a"

@@ -4,6 +4,8 @@ a quorum has stored it."""
 import asyncio
 from contextlib import AsyncExitStack
 
+import pytest
+
 from kvstore.client import Client, ClientError
 from kvstore.client.rpc.methods import ANNOUNCE
 from kvstore.pb.readiness_pb2 import Announcement, AnnounceRequest, AnnounceResponse
@@ -15,6 +17,7 @@ from tests.support.metrics import scrape
 from tools.launcher.cluster import running_cluster
 from tools.launcher.waiting import until
 
+pytestmark = pytest.mark.deep
 TTL_MS = 2000
 
 

@@ -10,8 +10,9 @@ from kvstore.shared.instance import Instance, State
 from tests.support.routing.announcements import stored, until_stored
 from tools.launcher.waiting import until
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.smoke
+
 async def test_services_of_a_folder_that_changes(env, tmp_path):
     def write(name, *lines):
         text = "\n".join((f"service: {env.service}", f"id: {name}", "check: none", *lines))

@@ -19,6 +19,7 @@ from tools.launcher.process import Programs
 from tools.launcher.programs import KVCTL, require_program
 from tools.launcher.waiting import until
 
+pytestmark = pytest.mark.deep
 STORE, ADDRESS = "127.0.0.1:2379", "10.77.0.1"
 
 

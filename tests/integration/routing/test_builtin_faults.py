@@ -114,6 +114,7 @@ async def test_least_requests_avoids_slow_instances():
         assert await slow_request == {"slow": 1}
 
 
+@pytest.mark.slow
 async def test_stop_finishes_requests_and_closes_idle_connections():
     async def slow(request):
         if request.raw_path != "/slow":
@@ -201,6 +202,7 @@ async def test_the_status_page():
 STORES = ("kvstore",)
 
 
+@pytest.mark.slow
 async def test_proxy_and_announcers_continue_without_the_store(store, env):
     await env.announce("a")
     await env.announce("b")
@@ -216,6 +218,7 @@ async def test_proxy_and_announcers_continue_without_the_store(store, env):
         assert traffic.failures == []
 
 
+@pytest.mark.slow
 async def test_every_listen_address_is_served(env):
     await env.announce("a")
     first, second = (f"127.0.0.1:{port}" for port in free_ports(2))
@@ -230,6 +233,7 @@ async def test_every_listen_address_is_served(env):
     assert "address already in use" in other.tail().lower()
 
 
+@pytest.mark.slow
 async def test_websockets_of_one_site_do_not_exhaust_the_limit_on_open_files(env):
     command = [
         "sh",
@@ -264,6 +268,7 @@ async def test_websockets_of_one_site_do_not_exhaust_the_limit_on_open_files(env
         assert await websockets[0].receive_str() == "hello"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
 async def test_proxy_without_free_descriptors_ejects_no_instance(env, backends, host):
     async with http_server(name_responder("a")) as address:
@@ -301,6 +306,7 @@ async def curl(*words):
     return process.returncode, out.decode()
 
 
+@pytest.mark.slow
 async def test_tls_with_a_renewed_certificate(env, backends, tmp_path):
     async def respond(request):
         if "Upgrade" in request.headers:

@@ -34,6 +34,7 @@ async def until_stalled(count):
     return last
 
 
+@pytest.mark.slow
 async def test_response_is_streamed_at_the_speed_of_the_client():
     sent_bytes = [0]
 
@@ -54,6 +55,7 @@ async def test_response_is_streamed_at_the_speed_of_the_client():
         assert received_bytes == sent_bytes[0] == 1024 * len(CHUNK)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("length", [None, 1024 * len(CHUNK)])
 async def test_request_body_is_streamed_at_the_speed_of_the_instance(length):
     sent_bytes, may_read = [0], asyncio.Event()
@@ -215,6 +217,7 @@ async def test_responses_without_a_body():
                 assert (response.status, await response.read()) == (status, b"")
 
 
+@pytest.mark.slow
 async def test_disconnected_client_cancels_its_request():
     began, cancelled = asyncio.Event(), asyncio.Event()
 
@@ -290,6 +293,7 @@ async def test_too_long_header_is_refused():
             assert (await local.exchange(request)).split()[1] == status
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("starts_response", "status"), [(False, 504), (True, None)])
 async def test_instance_without_a_response_times_out(starts_response, status):
     async def silent(request):
@@ -308,6 +312,7 @@ async def test_instance_without_a_response_times_out(starts_response, status):
                 await reply.read()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [100, 1_000_000])
 async def test_client_that_does_not_send_its_body_times_out(size):
     async with local_proxy(name_responder("a"), timeouts=Timeouts(read_s=0.2)) as local:
@@ -315,6 +320,7 @@ async def test_client_that_does_not_send_its_body_times_out(size):
         assert response.startswith(b"HTTP/1.1 408 ")
 
 
+@pytest.mark.slow
 async def test_instance_that_does_not_read_the_body_times_out():
     async def ignore(request):
         await asyncio.Event().wait()

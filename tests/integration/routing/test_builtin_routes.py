@@ -33,7 +33,6 @@ async def start_proxy(env, *options):
     return proxy, f"http://{(await proxy.wait_line('listening on (.*)'))[1]}"
 
 
-@pytest.mark.smoke
 async def test_requests_are_routed_by_host_and_path(env, client):
     _, early_proxy_url = await start_proxy(env)
     async with sites.all_sites(env.endpoint):
@@ -43,6 +42,7 @@ async def test_requests_are_routed_by_host_and_path(env, client):
         await sites.check_adding_a_site(client, early_proxy_url)
 
 
+@pytest.mark.slow
 async def test_the_established_service_keeps_its_route_while_all_its_instances_are_replaced(env, client):
     proxy, url = await start_proxy(env)
     async with sites.site(client, "shop", ["shop.example"]):
@@ -57,6 +57,7 @@ async def test_the_established_service_keeps_its_route_while_all_its_instances_a
         await sites.check_matching(url, [("shop.example", "/", "other")])
 
 
+@pytest.mark.deep
 async def test_a_route_ends_when_no_instance_lists_it_unless_an_operator_pinned_it(env, client):
     _, url = await start_proxy(env)
     await client.put(f"{ROUTES_ROOT}shop/pinned.example/", CLAIM_VALUE)
@@ -67,6 +68,7 @@ async def test_a_route_ends_when_no_instance_lists_it_unless_an_operator_pinned_
         await sites.check_matching(url, expected)
 
 
+@pytest.mark.deep
 async def test_a_claim_is_renewed_and_restored_while_an_instance_lists_it(client, monkeypatch):
     monkeypatch.setattr(route_claims, "RENEW_S", 0.1)
     instance = Instance("shop", "a", "127.0.0.1:9", routes=("shop.example",))
@@ -84,6 +86,7 @@ async def test_a_claim_is_renewed_and_restored_while_an_instance_lists_it(client
     keeper_task.cancel()
 
 
+@pytest.mark.slow
 async def test_an_invalid_claim_is_ignored_and_logged(env, client):
     proxy, url = await start_proxy(env)
     await client.put(f'{ROUTES_ROOT}shop/x.example/"; return 200;/', CLAIM_VALUE)
@@ -92,6 +95,7 @@ async def test_an_invalid_claim_is_ignored_and_logged(env, client):
         await sites.check_matching(url, [("shop.example", "/", "shop"), ("x.example", "/", 404)])
 
 
+@pytest.mark.slow
 async def test_the_access_log_has_a_line_per_request_and_follows_a_rotation(env, client, tmp_path):
     path = tmp_path / "access.log"
     async with sites.site(client, "shop", ["shop.example"]):
@@ -111,6 +115,7 @@ async def test_the_access_log_has_a_line_per_request_and_follows_a_rotation(env,
     assert (unknown_entry["status"], unknown_entry["service"]) == (404, "")
 
 
+@pytest.mark.slow
 async def test_a_full_disk_under_the_access_log_fails_no_request(env, client):
     async with sites.site(client, "shop", ["shop.example"]):
         proxy, url = await start_proxy(env, "--access-log=/dev/full")
@@ -118,11 +123,13 @@ async def test_a_full_disk_under_the_access_log_fails_no_request(env, client):
         await proxy.wait_line("cannot write the access log /dev/full: No space left")
 
 
+@pytest.mark.deep
 async def test_requests_get_503_until_the_routes_are_loaded(env):
     _, url = await start_proxy(env, f"--endpoints=127.0.0.1:{free_ports(1)[0]}")
     await sites.check_matching(url, [("shop.example", "/", 503)])
 
 
+@pytest.mark.slow
 async def test_permissions_limit_which_routes_a_user_may_claim(env):
     with running_cluster(flags=["--bcrypt-cost=4"]) as cluster:
         env.endpoint = cluster.members[0].endpoint

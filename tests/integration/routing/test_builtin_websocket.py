@@ -111,6 +111,7 @@ async def test_end_of_one_side_closes_the_other():
         await until(lambda: local.proxy.busy_connections == set(), "the proxy releases the connection")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("action", ["drain", "withdraw", "stop"])
 async def test_both_ends_get_code_1001_at_the_limit(action):
     """The WebSocket keeps working until the drain or stop timeout expires."""
@@ -129,6 +130,7 @@ async def test_both_ends_get_code_1001_at_the_limit(action):
             await stop_task
 
 
+@pytest.mark.slow
 async def test_cancelled_drain_closes_no_websocket():
     async with (
         proxy_with_echo(timeouts=Timeouts(drain_s=0.8)) as (local, _),
@@ -141,6 +143,7 @@ async def test_cancelled_drain_closes_no_websocket():
         assert await socket.receive_str() == "still here"
 
 
+@pytest.mark.slow
 async def test_close_frame_is_sent_between_fragments():
     """The close frame is sent between two frames of a message. A client that does not read does not delay the close."""
 

@@ -7,6 +7,7 @@ import pytest
 from tests.support.routing.clients import sending_requests, several_clients
 from tools.launcher.proxies import Caddy
 
+pytestmark = pytest.mark.deep
 STORES = ("kvstore",)  # other modules test the router's watch against both stores
 
 

@@ -207,11 +207,12 @@ async def until_share(clients, version, share):
     await until(lambda: share / 2 <= fraction() <= 1.5 * share, lambda: f"{share}, not {fraction()}")
 
 
-@pytest.mark.smoke
+@pytest.mark.slow
 async def test_a_version_is_deployed_and_a_bad_one_rolled_back(env, tmp_path):
     await run_deployments("builtin", env, tmp_path, [good, never_ready])
 
 
+@pytest.mark.deep
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("kind", PROXIES)
 async def test_ten_deployments_and_a_reload_lose_no_request(env, tmp_path, kind):

@@ -23,6 +23,7 @@ from tools.launcher.proxies import Haproxy
 from tools.launcher.routing import http_server
 from tools.launcher.waiting import until
 
+pytestmark = pytest.mark.deep
 STORES = ("kvstore",)  # these tests are about HAProxy, not the store
 
 

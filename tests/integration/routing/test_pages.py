@@ -15,6 +15,7 @@ from tools.launcher.programs import require_program
 BIN = Path(sys.executable).parent
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize(
     ("page", "programs"),
     [
@@ -64,7 +65,7 @@ dig @127.0.0.1 -p 5353 +tcp web.kv.internal | grep 127.0.0.1$
 
 @pytest.mark.parametrize(
     ("program", "more"),
-    [pytest.param("dig", TCP_QUERY_STEPS, marks=pytest.mark.smoke), ("unbound", UNBOUND_STEPS)],
+    [("dig", TCP_QUERY_STEPS), pytest.param("unbound", UNBOUND_STEPS, marks=pytest.mark.deep)],
 )
 def test_dns(program, more, tmp_path):
     """Unbound validates responses with the root zone's key, as a packaged Unbound does."""
@@ -73,6 +74,7 @@ def test_dns(program, more, tmp_path):
     run("docs/how-to/route-dns.md", tmp_path, replaced={"/run/haproxy": str(tmp_path)}, more=more)
 
 
+@pytest.mark.deep
 def test_nginx(tmp_path):
     with nginx(tmp_path):
         run("docs/how-to/route-nginx.md", tmp_path, replaced={"/etc/nginx/kvstore": str(tmp_path)})
@@ -123,6 +125,7 @@ kvctl services wait web --ready 3 --tag v1 --timeout 1s
 """
 
 
+@pytest.mark.deep
 def test_deploy_script(tmp_path: Path) -> None:
     """The script runs with stand-ins for systemctl and docker. One version never becomes ready."""
     for name, text in {

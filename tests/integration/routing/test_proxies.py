@@ -13,7 +13,6 @@ from tools.launcher.proxies import PROXIES, start_proxy
 from tools.launcher.waiting import until
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize("kind", PROXIES)
 async def test_ready_instances_get_requests_until_they_drain_or_die(env, tmp_path, kind):
     proxy = await start_proxy(kind, env, tmp_path)
@@ -40,6 +39,7 @@ async def text_of(request):
         return response.status, await response.text()
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("kind", PROXIES)
 async def test_no_request_fails_and_connections_stay_with_their_instance(env, store, tmp_path, kind):
     """Instances are replaced, fail, and return under an old address. The proxy, its router and the store are

@@ -27,6 +27,7 @@ STORES = ("kvstore",)  # etcd does not implement these RPCs
 ROOT = Path(__file__).parents[3]
 
 
+@pytest.mark.deep
 def test_the_benchmark_measures_both_stores(tmp_path):
     output = tmp_path / "figures.json"
     command = [sys.executable, "-m", "benchmarks", "routed", "--quick", "--rows=HAProxy", f"--json={output}"]
@@ -43,6 +44,7 @@ def routed_times(endpoint):
     return tuple(metric(endpoint, f"kvstore_ready_to_routed_seconds_{part}") for part in ("sum", "count"))
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("kind", ["builtin", "haproxy"])
 async def test_the_time_of_each_new_instance_is_reported(env, tmp_path, kind):
     await env.announce("early")
@@ -66,6 +68,7 @@ def wait_blocking(env, instance_ids):
             assert time.monotonic() < deadline, f"the store does not hold {instance_ids}"
 
 
+@pytest.mark.slow
 async def test_changes_are_sent_without_waiting_for_the_event_loop(env, caplog):
     caplog.set_level(logging.INFO)
     instance = Instance(env.service, "a", "127.0.0.1:1")

@@ -36,7 +36,6 @@ async def client(store):
         yield store_client
 
 
-@pytest.mark.smoke
 async def test_requests_are_routed_by_host_and_path(env, client, tmp_path):
     proxy = PooledHaproxy(env, tmp_path)
     await proxy.start()
@@ -47,6 +46,7 @@ async def test_requests_are_routed_by_host_and_path(env, client, tmp_path):
         await sites.check_adding_a_site(client, proxy.url)
 
 
+@pytest.mark.deep
 async def test_restarts_and_reloads_fail_no_request_with_two_routers(env, client, tmp_path):
     proxy = PooledHaproxy(env, tmp_path)
     await proxy.start()
@@ -76,6 +76,7 @@ async def test_restarts_and_reloads_fail_no_request_with_two_routers(env, client
     assert outcomes == set(cases)
 
 
+@pytest.mark.deep
 async def test_an_exhausted_pool_gives_503_until_a_backend_has_finished_its_requests(env, client, tmp_path):
     proxy = PooledHaproxy(env, tmp_path, size=1)
     await proxy.start()
@@ -109,6 +110,7 @@ async def test_an_exhausted_pool_gives_503_until_a_backend_has_finished_its_requ
                 )
 
 
+@pytest.mark.deep
 async def test_a_change_to_an_instance_is_applied_without_a_full_comparison(env, client, tmp_path):
     proxy = PooledHaproxy(env, tmp_path)
     await proxy.start()
@@ -125,6 +127,7 @@ async def test_a_change_to_an_instance_is_applied_without_a_full_comparison(env,
         )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("obstacle", [None, "reassigned", "locked", "suspended"])
 async def test_commands_are_sent_early_only_to_the_verified_backend(env, tmp_path, monkeypatch, obstacle):
     """update() sends its commands early, without waiting for the full comparison in converge(), unless there is an
@@ -166,6 +169,7 @@ async def test_commands_are_sent_early_only_to_the_verified_backend(env, tmp_pat
     assert (settled_reports[0] is not None) == (obstacle is None)
 
 
+@pytest.mark.deep
 async def test_a_configuration_without_the_pool_is_reported(env, client, tmp_path):
     proxy = Haproxy(env, tmp_path)
     await proxy.start()
@@ -175,6 +179,7 @@ async def test_a_configuration_without_the_pool_is_reported(env, client, tmp_pat
     assert await router.wait_exit() == 0
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("option", ["--backend=web", "--service=web", "--slots=web"])
 async def test_service_and_backend_are_required_together(env, option):
     router = await env.kvctl("router", "route", "haproxy", "--socket=unused", option)

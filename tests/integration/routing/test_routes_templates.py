@@ -84,7 +84,6 @@ async def running_caddy(env, folder, more="", server_name="shop.example"):
         yield f"http://127.0.0.1:{listener.sockets[0].getsockname()[1]}"
 
 
-@pytest.mark.smoke
 async def test_nginx_routes_by_host_and_path(env, client, tmp_path):
     url = (await start_nginx(env, tmp_path)).url
     await sites.check_matching(url, [("shop.example", "/", 404)])
@@ -94,12 +93,14 @@ async def test_nginx_routes_by_host_and_path(env, client, tmp_path):
         await sites.check_adding_a_site(client, url, keep_alive=False)
 
 
+@pytest.mark.slow
 async def test_caddy_routes_by_host_and_path(env, client, tmp_path):
     async with running_caddy(env, tmp_path) as url, sites.all_sites(env.endpoint), odd_sites(client):
         await sites.check_matching(url, ODD_CASES)
         await sites.check_matching(url)
 
 
+@pytest.mark.slow
 async def test_caddy_serves_new_sites_despite_a_stored_claim_with_invalid_punycode(env, client, tmp_path):
     await client.put(f"{ROUTES_ROOT}books/xn--bcher-kv.example/", CLAIM_VALUE)
     idn_host = "xn--strae-oqa.example"  # straße.example, which is valid only since IDNA 2008
@@ -110,6 +111,7 @@ async def test_caddy_serves_new_sites_despite_a_stored_claim_with_invalid_punyco
         await sites.check_matching(url, [(idn_host, "/", "street"), ("xn--bcher-kv.example", "/", 404)])
 
 
+@pytest.mark.deep
 async def test_nginx_sends_an_upload_to_another_instance_if_one_refuses_the_connection(env, client, tmp_path):
     async with http_server(name_responder("a")) as address, aiohttp.ClientSession() as session:
         for instance_address in (address, f"127.0.0.1:{free_ports(1)[0]}"):
@@ -122,6 +124,7 @@ async def test_nginx_sends_an_upload_to_another_instance_if_one_refuses_the_conn
                 assert (response.status, await response.text()) == (200, "a")
 
 
+@pytest.mark.slow
 async def test_nginx_uses_tls_for_instances_with_the_protocol_https(env, client, tmp_path):
     pair = Authority(tmp_path).issue("instance")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -132,6 +135,7 @@ async def test_nginx_uses_tls_for_instances_with_the_protocol_https(env, client,
         await sites.check_matching((await start_nginx(env, tmp_path)).url, [("shop.example", "/", "shop")])
 
 
+@pytest.mark.deep
 async def test_caddy_keeps_sessions_and_its_configuration_while_instances_change(env, client, tmp_path):
     await client.put(claim_key("shop", parse_route("shop.example")), CLAIM_VALUE)
     async with (
@@ -161,6 +165,7 @@ async def test_caddy_keeps_sessions_and_its_configuration_while_instances_change
         assert (tmp_path / "Caddyfile").stat().st_mtime_ns == mtime_ns
 
 
+@pytest.mark.deep
 async def test_caddy_serves_a_wildcard_with_the_site_block_of_the_tutorial(env, client, tmp_path):
     Authority(tmp_path).issue("apps", hosts=["*.apps.example"])
     page = (ROOT / "docs/how-to/caddy-https.md").read_text()
@@ -178,6 +183,7 @@ async def call_or_none(function, *arguments):
         return await function(*arguments)
 
 
+@pytest.mark.deep
 async def test_keys_can_be_combined_with_all_services(env, client, tmp_path):
     template, output = tmp_path / "template", tmp_path / "output"
     template.write_text(
@@ -197,6 +203,7 @@ async def test_keys_can_be_combined_with_all_services(env, client, tmp_path):
     )
 
 
+@pytest.mark.slow
 async def test_the_file_is_kept_while_the_store_is_unreachable(env, tmp_path):
     template, output = tmp_path / "template", tmp_path / "output"
     template.write_text("{{ hosts }}")

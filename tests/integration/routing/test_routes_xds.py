@@ -28,7 +28,7 @@ async def start_router(env, control_plane, *options):
 
 
 @pytest.mark.parametrize(
-    "flags", [pytest.param((), marks=pytest.mark.smoke), ("--delta",)], ids=["sotw", "delta"]
+    "flags", [(), pytest.param(("--delta",), marks=pytest.mark.deep)], ids=["sotw", "delta"]
 )
 async def test_requests_are_routed_by_host_and_path(env, client, tmp_path, flags):
     envoy = Envoy(env, tmp_path)
@@ -41,6 +41,7 @@ async def test_requests_are_routed_by_host_and_path(env, client, tmp_path, flags
     assert not [line for line in router.lines if "rejected" in line]
 
 
+@pytest.mark.deep
 async def test_odd_services_and_a_restart_do_not_affect_other_sites(env, client, tmp_path):
     envoy = Envoy(env, tmp_path)
     longest_suffix = ".".join(["a" * 19] * (MAX_WILDCARD_LABELS - 1))
@@ -67,6 +68,7 @@ async def test_odd_services_and_a_restart_do_not_affect_other_sites(env, client,
             await sites.check_matching(envoy.url, [*cases, ("shop.example", "/api", "api")])
 
 
+@pytest.mark.deep
 async def test_a_grpc_client_resolves_a_service_that_appears_later(env, client, tmp_path):
     async def name(request, context):
         return b"greeter-1"

@@ -3,8 +3,6 @@
 import asyncio
 import json
 
-import pytest
-
 from kvstore.client import Client
 from kvstore.discovery import Instances
 from kvstore.shared.instance import Instance, State, encode
@@ -18,7 +16,6 @@ def instance(env, name, tag, state=State.READY, answer=""):
     return Instance(env.service, name, "10.0.0.7:80", tags=(tag,), state=state, answer=answer)
 
 
-@pytest.mark.smoke
 async def test_wait_ends_when_enough_of_the_version_are_ready_and_stay_so(env):
     words = ["services", "wait", env.service, "--ready=2", "--tag=v2", "--stable=50ms"]
     wait_command = await env.kvctl("wait", *words)
@@ -36,7 +33,6 @@ async def test_wait_ends_when_enough_of_the_version_are_ready_and_stay_so(env):
         assert await wait_command.wait_exit() == 0
 
 
-@pytest.mark.smoke
 async def test_wait_names_the_reason_of_each_instance_that_is_not_ready(env):
     async with Client(env.endpoint) as client:
         for new_instance in (
@@ -57,7 +53,6 @@ async def test_wait_names_the_reason_of_each_instance_that_is_not_ready(env):
     assert "of another version" not in err.decode()
 
 
-@pytest.mark.smoke
 async def test_a_shift_is_seen_and_followed_until_it_is_undone(env):
     async with (
         Client(env.endpoint) as client,
@@ -90,7 +85,6 @@ async def test_a_shift_is_seen_and_followed_until_it_is_undone(env):
         )
 
 
-@pytest.mark.smoke
 async def test_a_shift_warns_when_a_rolled_back_version_gets_traffic_again(env):
     async with Client(env.endpoint) as client:
         for new_instance in (instance(env, "a", "v1"), instance(env, "b", "v2")):

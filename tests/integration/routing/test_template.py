@@ -1,5 +1,8 @@
 """`kvctl route template`: when files are rendered, what they contain, and that an invalid file is never loaded."""
 
+import asyncio
+import time
+
 import pytest
 
 from kvstore.client import Client
@@ -9,6 +12,7 @@ from tools.launcher.proxies import Nginx
 from tools.launcher.waiting import until
 
 
+@pytest.mark.slow
 async def test_file_that_fails_its_check_is_reverted(env, tmp_path):
     nginx = Nginx(env, tmp_path)
     nginx.template.write_text(nginx.template.read_text().replace(" if one.weight", ""))
@@ -44,6 +48,7 @@ def output(tmp_path):
     return tmp_path / "out.txt"
 
 
+@pytest.mark.deep
 async def test_temporary_copy_is_checked_before_the_file_is_replaced(env, start_router, output):
     text = "{% for one in instances %}{{ one.id }} {% endfor %}{{ draining | length }}\n"
     copy = output.with_suffix(".copy")
@@ -60,7 +65,6 @@ async def test_temporary_copy_is_checked_before_the_file_is_replaced(env, start_
     assert output.stat().st_mode & 0o777 == 0o640
 
 
-@pytest.mark.smoke
 async def test_two_services_and_keys_are_in_one_file(env, start_router, output):
     text = (
         "{{ instances | length }} {{ draining | length }}"
@@ -83,6 +87,7 @@ async def test_two_services_and_keys_are_in_one_file(env, start_router, output):
         await until(lambda: output.read_text() == f"{expected}more", "the new key")
 
 
+@pytest.mark.deep
 async def test_a_file_is_written_once(env, start_router, output):
     options = ["{{ instances | length }} {{ keys['once/url'] }}", "--keys=once/", "--once"]
     assert await (await start_router(*options)).wait_exit() == 1, "a missing key must be an error"
@@ -94,14 +99,16 @@ async def test_a_file_is_written_once(env, start_router, output):
     assert output.read_text() == "0 http://a"
 
 
+@pytest.mark.slow
 async def test_close_changes_are_combined(backends, start_router, output):
-    reload_log = output.with_suffix(".told")
-    text = "{% for one in instances %}{{ one.id }} {% endfor %}"
-    route = await start_router(text, f"--reload=wc -w {output} >> {reload_log}", "--debounce=2s")
+    reload_log, debounce_s = output.with_suffix(".log"), 2
+    text = "[{% for one in instances %}{{ one.id }} {% endfor %}]"
+    route = await start_router(text, f"--reload=cat {output} >> {reload_log}", f"--debounce={debounce_s}s")
     await route.wait_line("reloaded")
+    started = time.monotonic()
     for number in range(5):
         await backends.put(Instance(backends.service, f"i{number}", f"127.0.0.1:{1 + number}"))
-    await until(
-        lambda: output.read_text() == "i0 i1 i2 i3 i4 " and len(reload_log.read_text().splitlines()) <= 3,
-        "all five changes, with at most two more reloads",
-    )
+        await asyncio.sleep(0.1)  # Changes during a reload would be combined even without --debounce.
+    await until(lambda: "[i0 i1 i2 i3 i4 ]" in reload_log.read_text(), "the reload with all five changes")
+    further_reloads = reload_log.read_text().count("[") - 1
+    assert further_reloads <= 1 + (time.monotonic() - started) // debounce_s

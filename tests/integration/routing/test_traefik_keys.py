@@ -50,6 +50,7 @@ async def until_keys(env, expected):
     await until(matches, f"the keys for Traefik are {expected}")
 
 
+@pytest.mark.slow
 async def test_keys_of_an_instance_are_deleted_with_it(env):
     first, second = free_ports(2)
     common_keys = expected_shared_keys(env, "Host(`w`)")
@@ -69,6 +70,7 @@ async def test_keys_of_an_instance_are_deleted_with_it(env):
     await until_keys(env, common_keys)
 
 
+@pytest.mark.deep
 async def test_traefik_keys_after_a_lost_lease_and_a_killed_announcer(env):
     port = free_ports(1)[0]
     expected = expected_shared_keys(env, "Host(`w`)") | expected_server_keys(env, "a", port)
@@ -83,6 +85,7 @@ async def test_traefik_keys_after_a_lost_lease_and_a_killed_announcer(env):
     await until_keys(env, expected_shared_keys(env, "Host(`w`)"))
 
 
+@pytest.mark.slow
 async def test_latest_rule_is_used_and_other_keys_are_kept(env):
     port = free_ports(1)[0]
     middleware = f"{ROOT}/routers/{env.service}/middlewares/0"
@@ -98,6 +101,7 @@ async def test_latest_rule_is_used_and_other_keys_are_kept(env):
     await until_keys(env, foreign_keys | keys_of_a | expected_shared_keys(env, "Host(`new`)", "other"))
 
 
+@pytest.mark.deep
 async def test_traefik_entry_points_and_weights(env, tmp_path):
     traefik = Traefik(env, tmp_path)
     await traefik.start()
@@ -139,7 +143,6 @@ async def until_weights(client, expected):
     await until(matches, f"the weights are {expected}")
 
 
-@pytest.mark.smoke
 async def test_route_traefik_routes_by_host_and_path(env, client, tmp_path):
     traefik = Traefik(env, tmp_path)
     await traefik.start()
@@ -159,6 +162,7 @@ async def test_route_traefik_routes_by_host_and_path(env, client, tmp_path):
         await sites.check_adding_a_site(client, traefik.url)
 
 
+@pytest.mark.deep
 async def test_it_coexists_with_the_keys_of_an_announcer(env, client, tmp_path):
     traefik = Traefik(env, tmp_path)
     await traefik.start()
@@ -174,6 +178,7 @@ async def test_it_coexists_with_the_keys_of_an_announcer(env, client, tmp_path):
             await until(partial(serves, host), f"{host} is served")
 
 
+@pytest.mark.deep
 async def test_drains_and_traffic_splits_change_the_servers(env, client):
     await env.kvctl("router", "route", "traefik")
     old, new = Instance("web", "a", "127.0.0.1:1"), Instance("web", "b", "127.0.0.1:2", tags=("v2",))
@@ -193,6 +198,7 @@ async def only_port(client, port):
     ]
 
 
+@pytest.mark.deep
 async def test_another_copy_takes_over_and_removes_only_its_own_stale_keys(env, client):
     foreign_keys = {
         "traefik/http/routers/mine/rule": "Path(`/`)",

@@ -53,7 +53,6 @@ def plane(env, tmp_path):
     return ControlPlane(env, tmp_path)
 
 
-@pytest.mark.smoke
 async def test_grpc_clients_call_announced_instances_only(env, plane, backends):
     await plane.route("--service=web", "--service=api")
     bootstrap = await plane.bootstrap("grpc")
@@ -75,6 +74,7 @@ async def test_grpc_clients_call_announced_instances_only(env, plane, backends):
     await web.program.wait_line("! UNAVAILABLE .*", start=len(web.program.lines))
 
 
+@pytest.mark.deep
 async def test_weights_and_in_flight_calls_of_a_draining_instance(env, plane, backends):
     await plane.route()
     a = await backends.announce("a", protocol="grpc", weight=30)
@@ -103,6 +103,7 @@ async def test_weights_and_in_flight_calls_of_a_draining_instance(env, plane, ba
     assert client.failures == []
 
 
+@pytest.mark.slow
 async def test_clients_prefer_their_zone_over_mutual_tls(env, plane, backends):
     """Clients use the instances of other zones only while their own zone has none."""
     authority = Authority(plane.folder / "ca")
@@ -127,6 +128,7 @@ async def test_clients_prefer_their_zone_over_mutual_tls(env, plane, backends):
     assert client.failures == []
 
 
+@pytest.mark.deep
 async def test_calls_continue_without_the_store_and_the_control_plane(store, env, plane, backends):
     for name in "ab":
         await backends.announce(name, protocol="grpc")
@@ -151,6 +153,7 @@ async def test_calls_continue_without_the_store_and_the_control_plane(store, env
     assert client.failures[before:] == []
 
 
+@pytest.mark.deep
 async def test_used_address_is_reported(env):
     words = ["route", "xds", "--service=web"]
     with socket.socket() as other:
@@ -166,6 +169,7 @@ def envoy(env, tmp_path):
     return Envoy(env, tmp_path)
 
 
+@pytest.mark.deep
 async def test_envoy_weights_and_in_flight_requests_of_a_draining_instance(envoy, backends):
     await envoy.route()
     a = await backends.announce("a", weight=30)
@@ -213,6 +217,7 @@ def static_listener(address, service):
     }
 
 
+@pytest.mark.deep
 async def test_several_services_host_names_tcp_and_a_static_listener(envoy, backends):
     web, api, raw, static = (f"127.0.0.1:{port}" for port in free_ports(4))
     listeners = [f"web={web}", f"api={api}", f"raw=tcp://{raw}"]
@@ -227,6 +232,7 @@ async def test_several_services_host_names_tcp_and_a_static_listener(envoy, back
             await traffic.until_served_by(name)
 
 
+@pytest.mark.deep
 async def test_envoy_uses_http2_for_grpc_instances(env, envoy, backends):
     await envoy.route()
     await backends.announce("a", protocol="grpc")
@@ -235,6 +241,7 @@ async def test_envoy_uses_http2_for_grpc_instances(env, envoy, backends):
     await calls.until_served_by("a")
 
 
+@pytest.mark.deep
 async def test_rejected_resource_is_logged_and_affects_no_other(env, envoy, backends):
     bad_address = "192.0.2.1:10000"  # an address reserved for documentation, which Envoy cannot bind
     listeners = [f"--envoy-listener={env.service}={address}" for address in (envoy.address, bad_address)]
@@ -257,6 +264,7 @@ async def test_rejected_resource_is_logged_and_affects_no_other(env, envoy, back
     assert await route.stop() == 0
 
 
+@pytest.mark.deep
 async def test_one_of_two_control_planes_is_enough(env, envoy, backends, tmp_path):
     """Both control planes configure Envoy to prefer its own zone."""
     authority = Authority(tmp_path / "ca")

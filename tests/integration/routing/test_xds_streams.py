@@ -89,7 +89,6 @@ async def test_unknown_resource_type_is_ignored(channel, caplog):
     assert messages == ["n asks for type.googleapis.com/nosuch, which this control plane does not have"]
 
 
-@pytest.mark.smoke
 async def test_too_many_names_end_their_stream(channel):
     call = open_stream(channel)
     names = [str(number) for number in range(10_001)]
@@ -101,6 +100,7 @@ async def test_too_many_names_end_their_stream(channel):
     await assert_serves(channel)
 
 
+@pytest.mark.slow
 async def test_broken_streams_do_not_delay_others(channel, plane):
     calls = [open_stream(channel, METHODS[number % 2]) for number in range(60)]
     for number, call in enumerate(calls):
@@ -115,6 +115,7 @@ async def test_broken_streams_do_not_delay_others(channel, plane):
     assert {(await next_reply(call)).nonce for call in surviving_calls} == {"2"}
 
 
+@pytest.mark.slow
 async def test_slow_client_gets_only_the_latest_version(channel, plane):
     call = open_stream(channel)
     await call.write(request())
@@ -130,6 +131,7 @@ async def test_slow_client_gets_only_the_latest_version(channel, plane):
     assert (await next_reply(call)).nonce == "3"
 
 
+@pytest.mark.deep
 async def test_clients_may_ping_while_nothing_is_sent(address):
     """The test writes HTTP/2 frames itself, because gRPC's client does not send pings this often."""
     host, _, port = address.partition(":")
@@ -156,6 +158,7 @@ def frame(kind, payload=b""):
     return len(payload).to_bytes(3) + bytes((kind, 0, 0, 0, 0, 0)) + payload
 
 
+@pytest.mark.slow
 async def test_equal_rejections_are_logged_once(channel, caplog):
     for _ in range(3):
         call = open_stream(channel)

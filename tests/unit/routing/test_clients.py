@@ -1,7 +1,10 @@
 """How the built-in proxy tells its clients apart, and which connections it closes when memory runs out."""
 
 import asyncio
+import contextlib
 import random
+import ssl
+import time
 
 import pytest
 
@@ -75,3 +78,23 @@ async def test_tiny_chunks_do_not_block_the_event_loop():
     for _ in range(100):
         assert await request.read() == b"x"
     assert iterations
+
+
+@pytest.mark.parametrize(
+    ("is_tls", "start", "limit_s"),
+    [(False, b"GET / HTTP/1.1\r\nX: ", 75), (True, b"\x16\x03\x01\x10\x00", 60)],
+    ids=["header", "handshake"],
+)
+async def test_trickling_bytes_does_not_extend_the_time_limit(is_tls, start, limit_s, monkeypatch):
+    loop, skipped_s = asyncio.get_running_loop(), 0
+    monkeypatch.setattr(loop, "time", lambda: time.monotonic() + skipped_s)
+    async with local_proxy(tls=ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER) if is_tls else None) as local:
+        reader, writer = await local.connect()
+        with contextlib.closing(writer):
+            for data in (start, b"x"):
+                writer.write(data)
+                for _ in range(20):  # enough iterations for the proxy to accept and read
+                    await asyncio.sleep(0)
+                assert len(local.proxy.connections) == 1 and not reader.at_eof()
+                skipped_s += limit_s / 2
+            assert await asyncio.wait_for(reader.read(), 10) == b""

@@ -27,6 +27,7 @@ from tests.support.routing.sites import site
 from tools.launcher.waiting import until
 
 
+@pytest.mark.deep
 @pytest.mark.parametrize("path", ["/sign-me-up", "/order-plz", "/chalZ/", "/finalize-order/", "/certZ/"])
 async def test_another_proxy_finishes_the_order_of_one_that_was_killed(world, relay, path):
     first, killed = await world.proxy(*relay.flags).start(), asyncio.Event()
@@ -46,6 +47,7 @@ async def test_another_proxy_finishes_the_order_of_one_that_was_killed(world, re
     assert world.pebble.issued_count == 1 and world.pebble.failed_validations <= (path == "/chalZ/")
 
 
+@pytest.mark.deep
 async def test_a_proxy_that_lost_its_lock_while_paused_stores_nothing(world, relay):
     first, resumed = await world.proxy(*relay.flags).start(), asyncio.Event()
 
@@ -65,6 +67,7 @@ async def test_a_proxy_that_lost_its_lock_while_paused_stores_nothing(world, rel
     assert world.pebble.issued_count == 1
 
 
+@pytest.mark.deep
 async def test_the_error_of_a_name_that_points_elsewhere_is_shown_and_survives_restarts(world):
     world.pebble.resolve("typo.example", "127.0.0.2")
     proxy = await world.proxy(*world.pebble.flags).start()
@@ -91,6 +94,7 @@ async def test_the_error_of_a_name_that_points_elsewhere_is_shown_and_survives_r
         assert (await proxy.status())["certificates"]["typo.example"]["error"] is None
 
 
+@pytest.mark.deep
 async def test_an_outage_and_a_rate_limit_of_the_ca_postpone_the_order(world, relay):
     problem = {"type": "urn:ietf:params:acme:error:rateLimited", "detail": "too many\nnew orders"}
     responses = [
@@ -110,6 +114,7 @@ async def test_an_outage_and_a_rate_limit_of_the_ca_postpone_the_order(world, re
     assert order.rejections == 0 and order.retry_ms - order.updated_ms == pytest.approx(2 * HOUR, abs=1000)
 
 
+@pytest.mark.slow
 async def test_an_unreachable_or_untrusted_ca_is_named(world):
     email, directory, _ = world.pebble.flags
     proxy = await world.proxy(email, directory).start()
@@ -121,6 +126,7 @@ async def test_an_unreachable_or_untrusted_ca_is_named(world):
         await proxy.program.wait_line("cannot connect to 127.0.0.1:.*: Connection refused")
 
 
+@pytest.mark.slow
 async def test_a_certificate_is_renewed_when_the_ca_suggests_it(world, relay):
     now_ms = time.time_ns() // 10**6
     relay.window = format_time(now_ms + 10 * DAY), format_time(now_ms + 11 * DAY)
@@ -148,6 +154,7 @@ async def test_a_certificate_is_renewed_when_the_ca_suggests_it(world, relay):
     assert [order.get("replaces") for order in orders] == [None, renewal_id]
 
 
+@pytest.mark.deep
 async def test_an_invalid_name_stays_within_the_rate_limit_for_a_week_and_delays_no_other(world, monkeypatch):
     """Three issuers share a simulated clock. One issuer is restarted each time the clock advances."""
     monkeypatch.setattr(issuer, "PAUSE_S", 0.01)
@@ -196,6 +203,7 @@ async def test_an_invalid_name_stays_within_the_rate_limit_for_a_week_and_delays
     assert max(sum(first <= at < first + HOUR for at in failure_times_ms) for first in failure_times_ms) == 4
 
 
+@pytest.mark.deep
 @pytest.mark.timeout(400)
 async def test_three_hosts_serve_fifty_sites_through_failures_renewals_and_deployments(tmp_path):
     hosts, outcomes = [f"site{number}.example" for number in range(50)], Counter()

@@ -24,7 +24,6 @@ def children(proxy):
     return [pid for task in tasks for pid in task.read_text().split()]
 
 
-@pytest.mark.smoke
 async def test_a_routed_host_gets_a_certificate_and_other_names_do_not(world):
     proxy = await world.proxy(*world.pebble.flags).start()
     async with site(world.client, "shop", ["shop.example", "*.apps.example", "localhost", "127.0.0.1"]):
@@ -37,6 +36,8 @@ async def test_a_routed_host_gets_a_certificate_and_other_names_do_not(world):
         assert (
             redirect.startswith("HTTP/1.1 308") and "Location: https://shop.example/cart?a=1\r\n" in redirect
         )
+        forged = await proxy.get("shop.example", is_plain=True, headers="X-Forwarded-Proto: https\r\n")
+        assert forged.startswith("HTTP/1.1 308"), "only a trusted proxy may claim to have terminated TLS"
         port_redirect = await proxy.get("shop.example:8080", is_plain=True)
         assert f"Location: https://shop.example:{proxy.ports[1]}/\r\n" in port_redirect
         assert "503 Service Unavailable" in await proxy.get("a.apps.example", is_plain=True)
@@ -50,6 +51,7 @@ async def test_a_routed_host_gets_a_certificate_and_other_names_do_not(world):
     assert world.pebble.issued_count == world.pebble.count("Added order") == 1
 
 
+@pytest.mark.deep
 async def test_the_acme_library_is_loaded_only_while_it_is_needed(world):
     proxy = await world.proxy(*world.pebble.flags).start()
     assert children(proxy) == []
@@ -60,6 +62,7 @@ async def test_the_acme_library_is_loaded_only_while_it_is_needed(world):
     assert "cryptography" not in Path(f"/proc/{proxy.program.pid}/maps").read_text()
 
 
+@pytest.mark.slow
 async def test_no_file_or_key_contains_an_unencrypted_private_key(world):
     proxy = await world.proxy(*world.pebble.flags).start()
     async with site(world.client, "shop", ["shop.example"]):
@@ -78,6 +81,7 @@ async def test_no_file_or_key_contains_an_unencrypted_private_key(world):
     assert [secret_bytes for secret_bytes in secret_fragments if secret_bytes in content] == []
 
 
+@pytest.mark.slow
 async def test_sites_survive_a_restart_of_the_proxy_while_the_store_and_the_ca_are_down(world):
     proxy, [member] = await world.proxy(*world.pebble.flags).start(), world.cluster.members
     async with site(world.client, "shop", ["shop.example"]):
@@ -108,6 +112,7 @@ async def test_sites_survive_a_restart_of_the_proxy_while_the_store_and_the_ca_a
         assert (await proxy.get("shop.example")).endswith("shop /")
 
 
+@pytest.mark.slow
 async def test_corrupt_saved_state_is_ignored(world):
     proxy = world.proxy(*world.pebble.flags)
     proxy.state_dir.mkdir()
@@ -118,6 +123,7 @@ async def test_corrupt_saved_state_is_ignored(world):
         await proxy.until_served("shop.example")
 
 
+@pytest.mark.deep
 async def test_a_deleted_or_corrupt_certificate_is_served_until_it_is_replaced(world):
     proxy = await world.proxy(*world.pebble.flags).start()
     async with site(world.client, "shop", ["shop.example"]):
@@ -138,6 +144,7 @@ async def test_a_deleted_or_corrupt_certificate_is_served_until_it_is_replaced(w
             assert world.pebble.issued_count == count
 
 
+@pytest.mark.slow
 async def test_a_supplied_wildcard_is_shared_reloaded_and_never_ordered(world):
     authority = Authority(world.folder / "own")
     pair = authority.issue("apps", hosts=["*.apps.example", "exact.example"])
@@ -167,6 +174,7 @@ async def test_a_supplied_wildcard_is_shared_reloaded_and_never_ordered(world):
     assert world.pebble.issued_count == 1
 
 
+@pytest.mark.slow
 async def test_sessions_are_resumed_with_a_certificate_that_is_selected_by_name(world):
     authority = Authority(world.folder / "own")
     pair = authority.issue("shop", hosts=["shop.example"])
@@ -188,6 +196,7 @@ async def test_sessions_are_resumed_with_a_certificate_that_is_selected_by_name(
         assert is_resumed, version
 
 
+@pytest.mark.slow
 async def test_an_expired_supplied_certificate_is_replaced_by_an_issued_one(world):
     pair = Authority(world.folder / "own").issue("old", hosts=["shop.example"], expired=True)
     proxy = await world.proxy(*world.pebble.flags, f"--tls-cert={pair.cert}", f"--tls-key={pair.key}").start()
@@ -196,6 +205,7 @@ async def test_an_expired_supplied_certificate_is_replaced_by_an_issued_one(worl
         assert await proxy.until_served("shop.example") != pair.serial
 
 
+@pytest.mark.slow
 async def test_a_proxy_with_another_secret_exits_and_changes_nothing(world):
     proxy = await world.proxy(*world.pebble.flags).start()
     async with site(world.client, "shop", ["shop.example"]):
@@ -210,6 +220,7 @@ async def test_a_proxy_with_another_secret_exits_and_changes_nothing(world):
     assert (after.issued, after.accounts) == (before.issued, before.accounts)
 
 
+@pytest.mark.slow
 async def test_the_preset_proxy_suffices_and_the_preset_router_is_explained(world):
     for words in (
         ("user", "add", "root:secret"),
@@ -228,6 +239,7 @@ async def test_the_preset_proxy_suffices_and_the_preset_router_is_explained(worl
     await proxy.until_served("shop.example")
 
 
+@pytest.mark.slow
 async def test_requests_behind_a_trusted_load_balancer_are_not_redirected(world):
     proxy = await world.proxy(*world.pebble.flags, "--trust=127.0.0.1").start()
     async with site(world.client, "shop", ["shop.example"]):

@@ -3,11 +3,14 @@
 import asyncio
 import json
 
+import pytest
+
 from tests.support.programs import run_kvctl
 from tests.support.routing.sites import site
 from tools.launcher.waiting import until
 
 
+@pytest.mark.slow
 async def test_the_routes_show_the_expiry_and_the_error_of_a_name_that_points_elsewhere(world):
     async def routes(*flags):
         words = [f"--endpoints={world.env.endpoint}", "services", "routes", *flags]

@@ -239,6 +239,7 @@ def working_routes(model):
     return {route: service for route, service in model.owners().items() if (service, route) in listed}
 
 
+@pytest.mark.deep
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("seed", [1, 3])
 async def test_every_router_follows_the_model(seed, tmp_path, monkeypatch):

@@ -1,12 +1,15 @@
 """Routers keep routes through trouble with the store, and are replaced without failed requests."""
 
 import aiohttp
+import pytest
 
 from kvstore.client import Client
 from kvstore.shared.routes import ROUTES_ROOT
 from tests.support.routing import sites
 from tools.launcher.ports import free_ports
 from tools.launcher.waiting import until
+
+pytestmark = pytest.mark.slow
 
 
 async def test_a_proxy_that_takes_over_does_not_listen_before_it_has_the_routes(env):

@@ -59,7 +59,6 @@ async def visit(local, cookie=""):
     return body.split()[0], (header(head, "Set-Cookie") or "").partition(";")[0]
 
 
-@pytest.mark.smoke
 async def test_the_prefix_of_the_matching_route_is_stripped():
     async with local_proxy(reporter("a")) as local:
         configure(
@@ -95,7 +94,6 @@ async def test_each_instance_gets_the_path_that_it_expects_even_in_a_retry():
         assert local.proxy.services["web"].retry_budget.retry_count
 
 
-@pytest.mark.smoke
 async def test_a_redirect_changes_only_the_host():
     async with local_proxy(reporter("a"), trusted=TRUSTED) as local:
         routes = ("shop.example", "*.shop.example", "old.example/api")
@@ -129,6 +127,7 @@ async def test_a_redirect_applies_exactly_while_the_ready_instances_agree(caplog
     assert "web is not redirected until all its ready instances name the same host" in caplog.text
 
 
+@pytest.mark.deep
 async def test_an_instances_timeout_replaces_the_proxys_in_both_directions():
     async def slow(request):
         await request.read()
@@ -161,7 +160,6 @@ async def sticky_proxy(*instances, salt="salt", **options):
         yield local
 
 
-@pytest.mark.smoke
 async def test_a_cookie_selects_the_same_instance_on_every_proxy():
     async with (
         sticky_proxy(*map(reporter, "abc")) as local,
@@ -218,6 +216,7 @@ async def test_an_instance_that_is_not_sticky_sets_no_cookie():
         assert cookies["a"] and cookies["b"] == ""
 
 
+@pytest.mark.slow
 async def test_options_apply_to_websockets_and_streams_and_keep_the_applications_cookies():
     async def application(request):
         if request.path == "/socket":
@@ -235,6 +234,7 @@ async def test_options_apply_to_websockets_and_streams_and_keep_the_applications
             assert await socket.receive_str() == "hello"
 
 
+@pytest.mark.slow
 async def test_options_reach_the_routers_from_the_command_line(env):
     flags = (
         "--strip-prefix",
