@@ -40,13 +40,13 @@ def test_the_data_is_served_to_the_users_of_the_stored_certificates(fixture, tmp
         member.close()
 
 
-@pytest.mark.deep
+@pytest.mark.slow
 def test_the_archive_is_restored(fixture, tmp_path):
     installation, history, contents = unpack(fixture, tmp_path)
     assert installation.restored(history) == contents
 
 
-@pytest.mark.deep
+@pytest.mark.slow
 def test_the_archive_continues_under_its_id(fixture, tmp_path):
     installation, history, _ = unpack(fixture, tmp_path)
     # The fixture will become older than the default retention period.
@@ -62,7 +62,7 @@ def test_the_archive_continues_under_its_id(fixture, tmp_path):
     assert installation.restored(history) == newest
 
 
-@pytest.mark.deep
+@pytest.mark.slow
 def test_the_stored_ca_renews_and_issues_certificates(fixture, tmp_path):
     installation, _, contents = unpack(fixture, tmp_path)
     certificate = tmp_path / "certs/members/n1/member.crt"

@@ -1,0 +1,65 @@
+"""Runs the hosts of a `kvctl up` installation in network namespaces. The caller must have called isolate()."""
+
+import json
+import subprocess
+import sys
+
+from tools.launcher import hosts
+from tools.launcher.process import Process
+from tools.launcher.programs import KVCTL
+
+SITE, SITE_PORT = "shop.example", 8000
+_SERVE = f"""import http.server as s; s.HTTPServer.server_bind = s.socketserver.TCPServer.server_bind
+s.ThreadingHTTPServer(("", {SITE_PORT}), s.SimpleHTTPRequestHandler).serve_forever()"""
+
+
+class UpHost(hosts.Host):
+    """A host whose directory is host1/, host2/ and so on, inside the directory of an Installation."""
+
+    def __init__(self, installation, number):
+        super().__init__(f"host{number}", hosts.address(number + 1))
+        self.enter += ["unshare", "--uts", "sh", "-c", f'hostname {self.name} && exec "$@"', "sh"]
+        self._installation = installation
+        self.directory = installation.directory / self.name
+        self.context = {"KVCTL_CONFIG": str(self.directory / "kvctl.yaml")}
+
+    def spawn(self, name, *command, **variables):
+        log, options = self.directory.with_suffix(f".{name}.log"), self._installation.options(**variables)
+        process = Process(name, "", [*self.enter, *command], log, options=options)
+        process.start()
+        return process
+
+    def start(self, *flags):
+        self.up = self.spawn("up", *KVCTL, "up", f"--dir={self.directory}", "--engine=none", *flags)
+
+    def start_site(self):
+        (self._installation.directory / "index.html").write_text("shop\n")
+        self.spawn("site", sys.executable, "-c", _SERVE)
+
+    def wait_ready(self):
+        self.up.wait_output("all parts are ready", 90)
+
+    def kvctl(self, *words):
+        """Runs kvctl with the host's context, asserts that it succeeded, and returns its stdout."""
+        options = self._installation.options(**self.context) | {"cwd": self.directory}
+        result = subprocess.run([*self.enter, *KVCTL, *words], capture_output=True, text=True, **options)
+        assert result.returncode == 0, f"{words}: {result.stderr}"
+        return result.stdout
+
+    def keys(self):
+        """Returns the application's keys and the certificate records, as kvctl prints them."""
+        prefixes = ("app/", "/kvstore/certificates/")
+        return [
+            kv
+            for prefix in prefixes
+            for kv in json.loads(self.kvctl("get", prefix, "--prefix", "-wjson"))["kvs"]
+        ]
+
+    def voters(self):
+        members = json.loads(self.kvctl("member", "list", "-wjson"))["members"]
+        return sorted(member["name"] for member in members if not member.get("isLearner"))
+
+    def serves_site(self, root):
+        """Returns whether the site responds over HTTPS, with a certificate from the CA in the file `root`."""
+        curl = ["curl", "-sm5", "--noproxy", "*", "--cacert", root, "--resolve", f"{SITE}:443:{self.address}"]
+        return subprocess.run([*curl, f"https://{SITE}/"], capture_output=True).stdout == b"shop\n"
