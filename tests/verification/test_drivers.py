@@ -48,7 +48,7 @@ def one_seed(check, flags="", setup=""):
 
 def require_chaos():
     require_namespaces()
-    for program in ("cc", "iptables"):
+    for program in ("cc", "iptables", "mkfs.ext4", "mount"):
         require_program(program)
 
 
