@@ -1,1 +1,1 @@
-"""The only implementations of durable file replacement, in-memory files and sd_notify."""
+"""The only implementations of durable file replacement, in-memory files, listening sockets and sd_notify."""

@@ -4,18 +4,33 @@ from __future__ import annotations
 
 import os
 import socket
+import sys
 from collections.abc import Mapping
 
+_sender: socket.socket | None = None
 
-def send(message: bytes, environment: Mapping[str, str] = os.environ, *, wait: bool = False) -> None:
-    """Sends a message to NOTIFY_SOCKET, if that variable is set. Raises OSError, which includes a full queue at the
-    receiver unless `wait` is set."""
-    if path := environment.get("NOTIFY_SOCKET"):
-        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
-            sender.setblocking(wait)
-            sender.sendto(
-                message, "\0" + path[1:] if path[0] == "@" else path
-            )  # "@" denotes an abstract socket
+
+def send(
+    message: bytes,
+    environment: Mapping[str, str] = os.environ,
+    *,
+    wait: bool = False,
+    descriptor: int | None = None,
+) -> None:
+    """Sends a message, and optionally a file descriptor, to NOTIFY_SOCKET if that variable is set. Raises OSError,
+    which includes a full queue at the receiver unless `wait` is set."""
+    global _sender
+    if not (path := environment.get("NOTIFY_SOCKET")):
+        return
+    # The socket stays open, so that a process that has run out of descriptors does not appear to hang.
+    _sender = _sender or socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+    rights = [] if descriptor is None else [descriptor.to_bytes(4, sys.byteorder)]
+    _sender.sendmsg(
+        [message],
+        [(socket.SOL_SOCKET, socket.SCM_RIGHTS, data) for data in rights],
+        0 if wait else socket.MSG_DONTWAIT,
+        "\0" + path[1:] if path[0] == "@" else path,  # "@" denotes an abstract socket.
+    )
 
 
 def watchdog_s(environment: Mapping[str, str] = os.environ) -> float:
