@@ -180,3 +180,14 @@ def test_an_offline_snapshot_after_a_takeover_saves_kvstores_data(tmp_path):
         etcd.stop()
         status, _, error = run_kvctl(save_command)
         assert status and b"holds two histories" in error
+
+
+@pytest.mark.slow
+def test_an_alarm_of_etcd_stays_active():
+    with etcd_and_successor() as (etcd, kvstore):
+        alarm = pb.AlarmRequest(action="ACTIVATE", alarm="NOSPACE", memberID=etcd.status().header.member_id)
+        [raised] = etcd.calls("Maintenance/Alarm", alarm).alarms
+        etcd.stop()
+        kvstore.start()
+        kvstore.wait_ready()
+        assert list(kvstore.calls("Maintenance/Alarm", pb.AlarmRequest()).alarms) == [raised]
