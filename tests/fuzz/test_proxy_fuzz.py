@@ -30,6 +30,7 @@ from kvstore.services.routing.builtin.proxy import BuiltinProxy
 from kvstore.services.routing.builtin.service import Options
 from kvstore.services.routing.directory import Directory
 from kvstore.shared.routes import Claim, RouteTable, parse_route
+from kvstore.shared.system.listening import listen
 from tests.fuzz.http_reference import Incomplete, Malformed, Reader
 from tests.support.depth import scaled
 from tests.support.routing.instances import instance
@@ -127,8 +128,8 @@ async def send(writer, data, random):
 class Harness:
     """A proxy with one instance. It records what the instance and the proxy see during one case."""
 
-    def __init__(self):
-        self.proxy = BuiltinProxy("", Options(), self)
+    def __init__(self, intercept_plain):
+        self.proxy = BuiltinProxy("", Options(), self, intercept_plain)
         self.port = 0
         self.open_count = 0  # the number of open connections to the instance
         self.begin(Random(), mutates_responses=False)
@@ -266,9 +267,7 @@ async def mutated_responses(harness, random):
         assert (request.start[0], request.body) in [(original.start[0], original.body) for original in sent]
 
 
-async def plain_http(harness, random):
-    """Sends mutated requests to the plain HTTP port of a proxy that redirects to HTTPS and serves ACME challenges."""
-
+def plain_interceptor():
     async def challenge_response(host, token):
         return f"{token}.key" if (host, token) == ("shop.example", TOKEN.decode()) else ""
 
@@ -279,9 +278,11 @@ async def plain_http(harness, random):
         mirror=SimpleNamespace(challenge_response=challenge_response),
         served=SimpleNamespace(for_host=for_host),
     )
-    plain = PlainHttp(manager)
-    plain.https_port = 8443
-    harness.proxy.intercept_plain = plain.intercept
+    return PlainHttp(manager, lambda: 8443).intercept
+
+
+async def plain_http(harness, random):
+    """Sends mutated requests to the plain HTTP port of a proxy that redirects to HTTPS and serves ACME challenges."""
     for response in await mutated_requests(harness, random):
         if response.start == (b"308",):
             [location] = response.values(b"location")
@@ -327,16 +328,17 @@ async def tls_records(harness, random):
 
 
 async def run_cases(case, count, folder):
-    harness, tls, idle_at_start = Harness(), None, set(idle_connections)
+    harness = Harness(plain_interceptor() if case is plain_http else None)
+    tls, idle_at_start = None, set(idle_connections)
     if case is tls_records:
         authority = Authority(folder)
         pair, harness.trust = authority.issue("proxy"), client_context(authority.cert)
         tls = Certificates(str(pair.cert), str(pair.key)).context()
-    listener = Listener(harness.proxy, "127.0.0.1", 0, stop_timeout_s=0.0, tls=tls)
+    listener = Listener(harness.proxy, stop_timeout_s=0.0, tls=tls)
     routes = [Claim("web", parse_route(text), 1) for text in ("shop.example", "*.apps.example", "localhost")]
     async with tcp_server(harness.serve) as address:
         harness.proxy.update(Directory({"web": [instance("a", address)]}, RouteTable(routes)), {"web"})
-        await listener.start()
+        await listener.start(listen([("127.0.0.1", 0)]))
         harness.port = int(listener.address.rpartition(":")[2])
         try:
             for number in range(count):

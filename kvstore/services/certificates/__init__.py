@@ -8,6 +8,7 @@
 
     records.py    the keys and values in the store
     schedule.py   when to order, renew and retry
+    context.py    the TLS settings
     secret.py     the secret that encrypts private keys
     keys.py       creates and encrypts private keys, and reads certificates
 

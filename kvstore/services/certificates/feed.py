@@ -11,7 +11,7 @@ from kvstore.client import Client
 from kvstore.client.errors import PermissionDenied
 from kvstore.client.results import Event, KeyValue
 from kvstore.services.certificates.records import ROOT, Records
-from kvstore.services.routing.prefix_follower import PrefixFollower
+from kvstore.services.prefix_follower import PrefixFollower
 
 CHALLENGE_WAIT_S = 3.0
 """How long a request for an unknown challenge waits, because the CA may be faster than this proxy's watch."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence, Set
+from collections.abc import Callable, Sequence
 
 from kvstore.client import Client
 from kvstore.services.certificates.feed import CertificateFeed, Mirror
@@ -14,7 +14,6 @@ from kvstore.services.certificates.secret import Secret
 from kvstore.services.certificates.selection import ServedCertificates
 from kvstore.services.certificates.supplied import SuppliedCertificates
 from kvstore.services.certificates.worker_process import AuthoritySettings, WorkerProcess
-from kvstore.services.routing.directory import Directory
 from kvstore.shared.routes import RouteTable
 
 WRONG_SECRET = (
@@ -29,14 +28,18 @@ class CertificateManager:
     """Serves, shares and obtains certificates. run() continues until it is canceled."""
 
     def __init__(
-        self, secret: Secret, pairs: Sequence[tuple[str, str]], authority: AuthoritySettings | None
+        self,
+        secret: Secret,
+        pairs: Sequence[tuple[str, str]],
+        authority: AuthoritySettings | None,
+        on_change: Callable[[], None],
     ) -> None:
         """`pairs` are the files of supplied certificates and their keys. Without an `authority`, the proxy orders
-        nothing, but still answers the challenges of other proxies. Raises TlsError."""
+        nothing, but still answers the challenges of other proxies. `on_change` is called when the served certificates
+        have changed. Raises TlsError."""
         self.mirror = Mirror()
         self.served = ServedCertificates(secret)
-        self.on_change: Callable[[], None] = lambda: None
-        """Called when the served certificates have changed."""
+        self._on_change = on_change
         self.has_wrong_secret = False
         self.is_listening = asyncio.Event()
         """Set by the proxy when it can answer challenges. Nothing is ordered before then."""
@@ -50,12 +53,12 @@ class CertificateManager:
             self._issuer = Issuer(self.mirror, self._worker, name, secret.id, self._is_supplied)
         self.mirror.listeners.append(self.refresh)
 
-    def update(self, directory: Directory, changed: Set[str]) -> None:
+    def set_routes(self, routes: RouteTable) -> None:
         """Takes the hosts that need certificates from the routes."""
-        if directory.routes is not self._routes:
-            self._routes = directory.routes
+        if routes is not self._routes:
+            self._routes = routes
             if self._issuer is not None:
-                self._issuer.set_hosts(directory.routes.hosts)
+                self._issuer.set_hosts(routes.hosts)
 
     async def run(self, client: Client) -> None:
         async with asyncio.TaskGroup() as group:
@@ -72,7 +75,7 @@ class CertificateManager:
         """Updates the served certificates from the store's records and the supplied files."""
         store_records = self.mirror.records if self.mirror.listed.is_set() else None
         if self.served.update(store_records, self._supplied.by_name):
-            self.on_change()
+            self._on_change()
         had_wrong_secret = self.has_wrong_secret
         self.has_wrong_secret = not self.mirror.accepts(self._secret.id)
         if self.has_wrong_secret and not had_wrong_secret:

@@ -11,6 +11,7 @@ import textwrap
 import time
 from collections.abc import Iterator, Mapping
 
+from kvstore.services.certificates.context import server_context
 from kvstore.services.certificates.records import (
     Certificate,
     Records,
@@ -20,7 +21,6 @@ from kvstore.services.certificates.records import (
     supplied_key,
 )
 from kvstore.services.certificates.secret import Secret
-from kvstore.services.routing.builtin.certificates import server_context
 from kvstore.shared.system.memory_files import as_path
 
 log = logging.getLogger(__name__)

@@ -10,10 +10,10 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from kvstore.client import Client, ClientError, Compare, Op
+from kvstore.services.certificates.context import server_context
 from kvstore.services.certificates.feed import Mirror
 from kvstore.services.certificates.records import Certificate, Stored, encode, supplied_key
 from kvstore.services.certificates.secret import Secret
-from kvstore.services.routing.builtin.certificates import server_context
 from kvstore.transport.tls.contexts import load_pair
 from kvstore.transport.tls.errors import TlsError
 from kvstore.transport.tls.reloaded import ReloadableValue

@@ -5,13 +5,12 @@ The model
     service_feed.py    follows the instances
     view.py            pure: builds one service's set of instances from a list and the watch events after it
     route_feed.py      follows the routes
-    prefix_follower.py lists and watches a prefix, and recovers from outages and restores
     hints.py           receives announcements that are not in the store's log yet
   host_names.py        resolves host names, for proxies that accept only IP addresses
   setting_warnings.py  warns of settings that a proxy cannot honor
 
 Proxies
-  builtin/             the built-in HTTP proxy; proxy.py handles requests
+  builtin/             the built-in HTTP proxy; server.py assembles it, and proxy.py handles requests
   proxy_updater.py     the base class for updaters of external proxies
   haproxy/             HAProxy, through its runtime API
   caddy.py             Caddy, through its admin API

@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 
 from kvstore.client import Client
 from kvstore.client.results import Event, KeyValue
-from kvstore.services.routing.prefix_follower import PrefixFollower
+from kvstore.services.prefix_follower import PrefixFollower
 from kvstore.shared.routes import ROUTES_ROOT, Claim, Route, RouteTable, parse_claim
 
 log = logging.getLogger(__name__)

@@ -16,8 +16,8 @@ from functools import partial
 from kvstore.client import Client
 from kvstore.client.results import Event, KeyValue
 from kvstore.pb.readiness_pb2 import Hint
+from kvstore.services.prefix_follower import PrefixFollower
 from kvstore.services.routing.hints import receive_hints
-from kvstore.services.routing.prefix_follower import PrefixFollower
 from kvstore.services.routing.view import View
 from kvstore.shared.instance import ROOT, Instance, service_from_key
 from kvstore.shared.instance_table import Item

@@ -17,6 +17,7 @@ from kvstore.services.routing.builtin.ejection import EjectionPolicy
 from kvstore.services.routing.builtin.retry import Fault, RetryBudget
 from kvstore.services.routing.builtin.status import StatusServer
 from kvstore.shared.instance import Instance
+from kvstore.shared.system.listening import listen
 from tests.support.routing import sites
 from tests.support.routing.clients import count_responses, sending_requests
 from tests.support.routing.instances import (
@@ -154,8 +155,8 @@ async def test_stop_finishes_requests_and_closes_idle_connections():
 
 async def test_the_status_page():
     async with http_server(name_responder("a")) as good_address, local_proxy(ejection=LONG_EJECTION) as local:
-        status = StatusServer(local.proxy, "127.0.0.1", 0)
-        await status.start()
+        status = StatusServer(local.proxy)
+        await status.start(listen([("127.0.0.1", 0)]))
         async with aiohttp.ClientSession(f"http://{status.address}") as client:
             async with client.get("/ready") as response:
                 assert response.status == 503

@@ -12,6 +12,7 @@ from kvstore.services.routing.builtin.listener import Listener
 from kvstore.services.routing.builtin.proxy import BuiltinProxy
 from kvstore.services.routing.builtin.service import Options
 from kvstore.shared.instance import Instance, State
+from kvstore.shared.system.listening import listen
 from tests.support.routing.directories import set_instances
 from tests.support.tcp_server import tcp_server
 from tools.launcher.routing import http_server
@@ -104,9 +105,9 @@ async def local_proxy(*instances, **options):
     handler (recognized by its two parameters). `options` are passed to Options or Listener."""
     listener_options = {name: options.pop(name) for name in signature(Listener).parameters if name in options}
     proxy = BuiltinProxy("web", Options(**options))
-    listener = Listener(proxy, "127.0.0.1", 0, **{"stop_timeout_s": 0.0, **listener_options})
+    listener = Listener(proxy, **{"stop_timeout_s": 0.0, **listener_options})
     async with contextlib.AsyncExitStack() as stack:
-        await listener.start()
+        await listener.start(listen([("127.0.0.1", 0)]))
         stack.push_async_callback(listener.stop)
         client = await stack.enter_async_context(aiohttp.ClientSession(f"http://{listener.address}"))
         harness = LocalProxy(proxy, listener, client)

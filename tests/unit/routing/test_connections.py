@@ -16,6 +16,7 @@ from kvstore.services.routing.builtin.pool import Pool, idle_connections
 from kvstore.services.routing.builtin.proxy import BuiltinProxy
 from kvstore.services.routing.builtin.service import Options
 from kvstore.services.routing.builtin.upstreams import Timeouts
+from kvstore.shared.system.listening import listen
 from tests.support.routing.instances import local_proxy, name_responder, raw_responder, read_head
 from tests.support.tcp_server import tcp_server
 from tools.launcher.waiting import until
@@ -46,8 +47,8 @@ async def status_at(host, port):
 @contextlib.asynccontextmanager
 async def listening(host, port):
     """Yields the port of a proxy that has no instances."""
-    listener = Listener(BuiltinProxy("web", Options()), host, port, stop_timeout_s=0.0)
-    await listener.start()
+    listener = Listener(BuiltinProxy("web", Options()), stop_timeout_s=0.0)
+    await listener.start(listen([(host, port)]))
     try:
         yield int(listener.address.rpartition(":")[2])
     finally:

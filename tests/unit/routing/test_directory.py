@@ -11,7 +11,8 @@ from kvstore.client import Event, Header, KeyValue
 from kvstore.client.errors import Unimplemented
 from kvstore.client.rpc.settings import Settings
 from kvstore.pb.overview_pb2 import RoutedResponse
-from kvstore.services.routing import prefix_follower, routed_reporter
+from kvstore.services import prefix_follower
+from kvstore.services.routing import routed_reporter
 from kvstore.services.routing.directory import DirectoryWatcher
 from kvstore.services.routing.routed_reporter import RoutedReporter
 from kvstore.shared.instance import Instance, State, encode

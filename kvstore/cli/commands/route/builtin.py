@@ -3,36 +3,28 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
-from pathlib import Path
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import click
 
+from kvstore.cli.commands.announce.options import client_maker
 from kvstore.cli.commands.route import https
 from kvstore.cli.commands.route.shared import (
-    FIRST_SET_TIMEOUT_S,
-    Work,
-    following,
     keep_empty_option,
     listen_address,
     optional_service_option,
     refuse,
     route_command,
-    start_server,
 )
 from kvstore.cli.failures import CommandFailed
 from kvstore.cli.options import PERCENT, Settings, duration, flag, setting, switch
-from kvstore.cli.signals import until_any
+from kvstore.cli.signals import stopping, until_any
 
 if TYPE_CHECKING:
-    import ssl
-
-    from kvstore.services.certificates.manager import CertificateManager
-    from kvstore.services.routing.builtin.listener import Listener
-    from kvstore.services.routing.builtin.proxy import BuiltinProxy
+    from kvstore.services.routing.builtin.config import ProxyConfig
+    from kvstore.services.routing.builtin.server import ProxyServer
     from kvstore.services.routing.builtin.service import Options
-    from kvstore.services.routing.saved_state import SavedFile
 
 ALL_IPV4_ADDRESSES = "0.0.0.0"
 
@@ -145,7 +137,7 @@ async def builtin(settings: Settings, /, **options: Any) -> int:
     Requests are routed by host and path, according to the routes that services announce (`kvctl announce --route`).
     """
     from kvstore.services.routing.builtin.access_log import AccessLog
-    from kvstore.services.routing.builtin.proxy import BuiltinProxy
+    from kvstore.services.routing.builtin.server import ProxyServer, StartFailed
     from kvstore.transport.tls.errors import TlsError
 
     if options["acme_email"]:
@@ -155,16 +147,15 @@ async def builtin(settings: Settings, /, **options: Any) -> int:
         }
     if not options["listen"] and not options["listen_https"]:
         raise click.UsageError("Missing option '--listen'.")
-    proxy_options, state_dir = _proxy_options(options), https.state_directory(options)
+    config = _config(options)
     try:
         access_log = AccessLog(options["access_log"]) if options["access_log"] else None
     except OSError as error:
         refuse("--access-log", f"cannot open {options['access_log']}: {error.strerror}")
     try:
-        proxy = BuiltinProxy(options["service"], proxy_options, access_log)
-        certificates = https.certificate_manager(options, state_dir) if options["listen_https"] else None
-        await _serve(settings, options, _listener(options, proxy, certificates), certificates, state_dir)
-    except TlsError as error:
+        async with stopping() as stopped, client_maker(settings)() as client:
+            await _serve(ProxyServer(config, client, access_log), stopped)
+    except (StartFailed, TlsError, ValueError) as error:  # ValueError: an endpoint cannot be parsed
         raise CommandFailed(str(error)) from None
     finally:
         if access_log is not None:
@@ -199,139 +190,54 @@ def _proxy_options(options: Mapping[str, Any]) -> Options:
     )
 
 
-def _listener(
-    options: Mapping[str, Any], proxy: BuiltinProxy, certificates: CertificateManager | None
-) -> Listener:
-    """Returns the listener for --listen and --listen-https. Raises click.UsageError and TlsError."""
+def _config(options: Mapping[str, Any]) -> ProxyConfig:
+    """Validates the flags. Raises click.UsageError and CommandFailed."""
     from kvstore.member.settings.memory import available_bytes
-    from kvstore.services.routing.builtin.certificates import Certificates
-    from kvstore.services.routing.builtin.listener import Listener
+    from kvstore.services.routing.builtin.config import Ports, ProxyConfig
+    from kvstore.shared.system import listening
 
-    def parse_addresses(option: str, texts: tuple[str, ...]) -> list[tuple[str, int]]:
-        return [*dict.fromkeys(listen_address(option, text, "*") for text in texts)]
+    inherited = listening.inherited()
 
-    addresses, plain_addresses = parse_addresses("--listen", options["listen"]), []
-    tls: ssl.SSLContext | None
-    if certificates is not None:
-        addresses, plain_addresses = parse_addresses("--listen-https", options["listen_https"]), addresses
-        tls = certificates.served.listening_context()
+    def ports(name: str, texts: Sequence[str], default_host: str = listening.ALL_ADDRESSES) -> Ports:
+        addresses = [listen_address(f"--{name.replace('_', '-')}", text, default_host) for text in texts]
+        return Ports(addresses, inherited.get(name, ()))
+
+    proxy_options, state_dir = _proxy_options(options), https.state_directory(options)
+    https_config, pairs, status = None, [], options["status_listen"]
+    if options["listen_https"]:
+        https_config = https.https_config(options, ports("listen_https", options["listen_https"]), state_dir)
     else:
         https.authority_settings(options)  # rejects the other --acme flags
         if len(set(options["tls_cert"])) > 1:
             click.echo("using the last --tls-cert; pass --listen-https to select one by host name", err=True)
         pairs = https.key_pairs({name: options[name][-1:] for name in ("tls_cert", "tls_key")})
-        tls = Certificates(*pairs[0]).context() if pairs else None
-    return Listener(
-        proxy,
-        *addresses[0],
-        options["stop_timeout"],
-        tls,
-        options["max_header"],
-        options["take_over"],
-        more_addresses=addresses[1:],
-        plain_addresses=plain_addresses,
+    return ProxyConfig(
+        ports=ports("listen", options["listen"]),
+        https=https_config,
+        key_pair=pairs[0] if pairs else None,
+        status_ports=ports("status_listen", [status], ALL_IPV4_ADDRESSES) if status else None,
+        only_service=options["service"],
+        options=proxy_options,
+        state_dir=state_dir,
+        keep_empty_s=options["keep_empty"],
+        stop_timeout_s=options["stop_timeout"],
+        max_header_bytes=options["max_header"],
         max_memory_bytes=available_bytes() // 2,
+        takes_over=options["take_over"],
     )
 
 
-async def _serve(
-    settings: Settings,
-    options: Mapping[str, Any],
-    listener: Listener,
-    certificates: CertificateManager | None,
-    state_dir: Path | None,
-) -> None:
-    """Follows the store and serves requests until a signal arrives. Raises CommandFailed."""
-    from kvstore.services.routing.routed_reporter import RoutedReporter
-    from kvstore.services.routing.saved_state import SavedDirectory, SavedFile
-    from kvstore.services.routing.setting_warnings import Setting, SettingWarnings
-    from kvstore.shared.routes import RouteTable
-
-    proxy, reporter, status = listener.proxy, RoutedReporter(), None
-    if options["status_listen"]:
-        from kvstore.services.routing.builtin.status import StatusServer  # aiohttp uses much memory
-
-        status = StatusServer(
-            proxy, *listen_address("--status-listen", options["status_listen"], ALL_IPV4_ADDRESSES)
-        )
-    reason = "the built-in proxy uses only plain HTTP/1.1"
-    warnings = SettingWarnings({Setting.TLS: reason, Setting.HTTP2: reason})
-    saved_directory = (
-        None if state_dir is None else SavedDirectory(state_dir / "directory.json", proxy.update)
-    )
-    update_callbacks = [
-        (saved_directory or proxy).update,
-        reporter.update,
-        lambda *_: reporter.settled(),
-        warnings.update,
-    ]
-    background_jobs: list[Work] = (
-        [reporter.run] if saved_directory is None else [reporter.run, _saving(saved_directory.file)]
-    )
-    if certificates is not None:
-        if state_dir is not None:
-            file = SavedFile(state_dir / "certificates.json", certificates.served.dump)
-            file.restore(certificates.served.restore)
-            certificates.on_change = file.changed
-            background_jobs.append(_saving(file))
-        certificates.refresh()
-        update_callbacks.append(certificates.update)
-        background_jobs.append(certificates.run)
-        if status is not None:
-            status.certificates = lambda: certificates.statuses(proxy.routes or RouteTable())
-    store_follower = following(
-        settings,
-        update_callbacks,
-        *background_jobs,
-        service=options["service"],
-        keep_empty=options["keep_empty"],
-        # With --take-over, the kernel divides new connections between the old proxy and this one, so this
-        # proxy must know the instances before it listens.
-        must_be_known=options["take_over"],
-    )
+async def _serve(server: ProxyServer, stopped: asyncio.Event) -> None:
+    """Prints the server's addresses, and serves requests until `stopped` is set. Raises StartFailed."""
     try:
-        async with store_follower as stopped:
-            if certificates is not None and proxy.routes is not None:
-                await _wait_for_certificates(certificates, stopped)
-            if stopped.is_set():
-                return
-            if saved_directory is not None:
-                saved_directory.restore()
-            if status is not None:
-                await start_server(status, options["status_listen"], "status on")
-            await _start(listener, options, certificates)
+        if await until_any(server.start(), stopped):
+            for label, address in (
+                ("status on", server.status_address),
+                ("HTTPS on", server.https_address),
+                ("listening on", server.address),
+            ):
+                if address:
+                    click.echo(f"{label} {address}")
             await stopped.wait()
     finally:
-        await listener.stop()
-        if status is not None:
-            await status.stop()
-
-
-def _saving(file: SavedFile) -> Work:
-    return lambda _: file.run()
-
-
-async def _wait_for_certificates(certificates: CertificateManager, stopped: asyncio.Event) -> None:
-    """Waits briefly for the store's certificates. Raises CommandFailed if this proxy cannot decrypt them."""
-    await until_any(asyncio.sleep(FIRST_SET_TIMEOUT_S), certificates.mirror.listed, stopped)
-    if certificates.has_wrong_secret:
-        raise CommandFailed("cannot serve HTTPS with this proxy's secret")
-
-
-async def _start(
-    listener: Listener, options: Mapping[str, Any], certificates: CertificateManager | None
-) -> None:
-    """Opens the ports and prints their addresses. Raises CommandFailed."""
-    address_list = ", ".join((*options["listen"], *options["listen_https"]))
-    if certificates is None:
-        await start_server(listener, address_list)
-        return
-    from kvstore.services.routing.builtin.plain_http import PlainHttp
-
-    plain_http = PlainHttp(certificates)
-    listener.proxy.intercept_plain = plain_http.intercept
-    await start_server(listener, address_list, "HTTPS on")
-    plain_http.https_port = int(listener.address.rpartition(":")[2])
-    if listener.plain_address:
-        click.echo(f"listening on {listener.plain_address}")
-    certificates.is_listening.set()
+        await server.stop()

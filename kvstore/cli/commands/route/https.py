@@ -16,9 +16,9 @@ from kvstore.cli.failures import CommandFailed
 from kvstore.cli.options import all_of, flag
 
 if TYPE_CHECKING:
-    from kvstore.services.certificates.manager import CertificateManager
     from kvstore.services.certificates.secret import Secret
     from kvstore.services.certificates.worker_process import AuthoritySettings
+    from kvstore.services.routing.builtin.config import HttpsConfig, Ports
 
 LETS_ENCRYPT = "https://acme-v02.api.letsencrypt.org/directory"
 SECRET_NAME = "proxy.secret"
@@ -105,14 +105,14 @@ def authority_settings(options: Mapping[str, Any]) -> AuthoritySettings | None:
     return AuthoritySettings(url or LETS_ENCRYPT, email, ca_file and os.path.abspath(ca_file))
 
 
-def certificate_manager(options: Mapping[str, Any], state_dir: Path | None) -> CertificateManager:
-    """Returns the manager of a proxy with --listen-https. Raises click.UsageError, CommandFailed and TlsError."""
-    from kvstore.services.certificates.manager import CertificateManager
+def https_config(options: Mapping[str, Any], ports: Ports, state_dir: Path | None) -> HttpsConfig:
+    """Returns the settings of a proxy with --listen-https. Raises click.UsageError and CommandFailed."""
+    from kvstore.services.routing.builtin.config import HttpsConfig
 
     authority = authority_settings(options)
     if authority is not None and options["service"]:
         raise click.UsageError("--acme-email obtains certificates for routes, which --service ignores")
-    return CertificateManager(_secret(options["secret_file"], state_dir), key_pairs(options), authority)
+    return HttpsConfig(ports, _secret(options["secret_file"], state_dir), key_pairs(options), authority)
 
 
 def _secret(path: str, state_dir: Path | None) -> Secret:

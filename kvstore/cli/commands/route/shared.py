@@ -178,7 +178,6 @@ async def following(
     keep_empty: float,
     zone: str = "",
     resolve: Filter = lambda update: update,
-    must_be_known: bool = False,
 ) -> AsyncIterator[Stop]:
     """Passes every change of the service directory (all services with their instances and routes) to each
     function in `updates` while the block runs. Yields an event that is set by SIGINT or SIGTERM. `others` are
@@ -186,7 +185,7 @@ async def following(
 
     `service`, `keep_empty` and `zone` are the values of the flags; if `service` is None, only `others` run.
     `resolve` handles the host names of instances. The block starts when the directory has been read or a
-    signal has arrived. Unless `must_be_known` is true, it starts after FIRST_SET_TIMEOUT_S at the latest.
+    signal has arrived. It starts after FIRST_SET_TIMEOUT_S at the latest.
     """
     from kvstore.services.routing.directory import DirectoryWatcher
     from kvstore.services.routing.proxy_updater import in_zone
@@ -208,9 +207,6 @@ async def following(
                     watcher = DirectoryWatcher(client, notify, services, keep_s=keep_empty, filtered=filtered)
                     tasks.append(group.create_task(watcher.run(), name="directory"))
                     await until_any(asyncio.sleep(FIRST_SET_TIMEOUT_S), watcher.listed, stopped)
-                    if must_be_known and not (watcher.listed.is_set() or stopped.is_set()):
-                        log.warning("not accepting connections until the store has responded")
-                        await until_any(watcher.listed.wait(), stopped)
                 yield stopped
                 for task in tasks:
                     task.cancel()

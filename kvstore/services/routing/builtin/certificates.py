@@ -9,20 +9,12 @@ from __future__ import annotations
 import logging
 import ssl
 
+from kvstore.services.certificates.context import server_context
 from kvstore.transport.tls.contexts import load_pair
 from kvstore.transport.tls.errors import TlsError
 from kvstore.transport.tls.reloaded import ReloadableValue
 
 log = logging.getLogger(__name__)
-
-
-def server_context() -> ssl.SSLContext:
-    """Returns a context with the proxy's protocol settings, and without a certificate."""
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.minimum_version = ssl.TLSVersion.TLSv1_2
-    context.options |= ssl.OP_NO_RENEGOTIATION | ssl.OP_NO_COMPRESSION
-    context.set_alpn_protocols(["http/1.1"])
-    return context
 
 
 class Certificates:

@@ -20,6 +20,7 @@ from kvstore.services.routing.builtin.proxy import BuiltinProxy
 from kvstore.services.routing.builtin.tls import TlsConnection
 from kvstore.services.routing.builtin.tunnel import CLOSE_TIMEOUT_S
 from kvstore.shared.instance import join_address
+from kvstore.shared.system.listening import BACKLOG
 
 IDLE_GRACE_S = 0.25
 FLUSH_S = 0.5  # time allowed for flushing completed responses
@@ -34,64 +35,42 @@ class Listener:
     """Accepts the proxy's client connections and drains them on shutdown."""
 
     proxy: BuiltinProxy
-    host: str  # "*": all IPv4 and IPv6 addresses
-    port: int  # 0: any free port
     stop_timeout_s: float = 10.0
     tls: ssl.SSLContext | None = None
     max_header_bytes: int = 16 * 1024  # limit for each header and for the request line
-    takes_over: bool = False  # whether to share the port with a running proxy, in order to replace it
     idle_grace_s: float = IDLE_GRACE_S
-    more_addresses: Sequence[tuple[str, int]] = ()  # further hosts and ports
-    plain_addresses: Sequence[tuple[str, int]] = ()  # further hosts and ports, which do not use `tls`
     max_memory_bytes: int = 1 << 30  # for all connections together
     address: str = ""  # HOST:PORT of the first socket, set by start()
-    plain_address: str = ""  # HOST:PORT of the first socket of `plain_addresses`
     _servers: list[asyncio.Server] = field(default_factory=list)
 
-    async def start(self) -> None:
-        """Starts listening. Raises OSError if a port cannot be opened."""
+    async def start(
+        self, sockets: Sequence[socket.socket], plain_sockets: Sequence[socket.socket] = ()
+    ) -> None:
+        """Starts accepting connections on listening sockets. `plain_sockets` do not use `tls`."""
         self.proxy.max_descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)[0] - RESERVED_FILES
         self.proxy.clients.max_memory_bytes = self.max_memory_bytes
         # Freeing a large block raises glibc's thresholds for returning memory to the kernel (see mallopt(3)).
         # Otherwise the buffers of every large response are returned and faulted in again.
         bytes(LARGE_BLOCK_BYTES)
-        self.address, *others = await self._listen_on(
-            [(self.host, self.port), *self.more_addresses], self.tls
+        self.address, *others = (
+            join_address(*sock.getsockname()[:2]) for sock in (*sockets, *plain_sockets[1:])
         )
-        if self.plain_addresses:
-            self.plain_address, *more = await self._listen_on(self.plain_addresses, None)
-            others += more
+        for sock in sockets:
+            await self._accept_on(sock, self.tls)
+        for sock in plain_sockets:
+            await self._accept_on(sock, None)
         if others:
             log.info("also serving %s", ", ".join(others))
 
-    async def _listen_on(self, addresses: Sequence[tuple[str, int]], tls: ssl.SSLContext | None) -> list[str]:
-        """Returns HOST:PORT of each socket that it has opened."""
-        first_index = len(self._servers)
-        for host, port in addresses:
-            await self._listen("0.0.0.0" if host == "*" else host, port, tls)
-        for (host, _), server in zip(addresses, self._servers[first_index:], strict=True):
-            if host == "*" and ("::", port := server.sockets[0].getsockname()[1]) not in addresses:
-                try:
-                    await self._listen("::", port, tls)
-                except OSError as error:  # the host has no IPv6, or another proxy serves IPv6
-                    log.warning("port %d serves only IPv4: %s", port, error.strerror or error)
-        sockets = [sock for server in self._servers[first_index:] for sock in server.sockets]
-        return [join_address(*sock.getsockname()[:2]) for sock in sockets]
-
-    async def _listen(self, host: str, port: int, tls: ssl.SSLContext | None) -> None:
+    async def _accept_on(self, sock: socket.socket, tls: ssl.SSLContext | None) -> None:
         def accept() -> ClientConnection:
             if tls is None:
                 return ClientConnection(self.proxy, self.max_header_bytes)
             return TlsConnection(self.proxy, self.max_header_bytes, tls)
 
-        server = await asyncio.get_running_loop().create_server(
-            accept, host, port, backlog=1024, reuse_port=self.takes_over
+        self._servers.append(
+            await asyncio.get_running_loop().create_server(accept, sock=sock, backlog=BACKLOG)
         )
-        self._servers.append(server)
-        for sock in server.sockets:
-            # Set only after binding, so that only a proxy with takes_over can bind a port that is in use.
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)  # accepted sockets inherit it
 
     async def stop(self) -> None:
         """Shuts down gracefully, and closes the proxy. May be called again."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 
 from kvstore.services.certificates.manager import CertificateManager
 from kvstore.services.certificates.records import is_certifiable
@@ -16,8 +17,8 @@ _CHALLENGE = re.compile(rb"/\.well-known/acme-challenge/([A-Za-z0-9_-]{22,})")
 class PlainHttp:
     """Decides which plain HTTP requests the proxy answers itself."""
 
-    def __init__(self, certificates: CertificateManager) -> None:
-        self.https_port = 443
+    def __init__(self, certificates: CertificateManager, https_port: Callable[[], int]) -> None:
+        self._https_port = https_port
         self._certificates = certificates
 
     async def intercept(self, exchange: Exchange, is_routed: bool) -> bool:
@@ -37,7 +38,7 @@ class PlainHttp:
         if self._certificates.served.for_host(host) is not None:
             # If the client used port 80, a port mapping may be in front of the proxy. That mapping presumably forwards
             # port 443 too, so the redirect uses 443 instead of the proxy's own HTTPS port.
-            port = self.https_port if b":" in request.authority.removesuffix(b":80") else 443
+            port = self._https_port() if b":" in request.authority.removesuffix(b":80") else 443
             authority = host.encode(errors="replace") + (b"" if port == 443 else b":%d" % port)
             path = request.target if request.target.startswith(b"/") else b"/"
             exchange.redirect(b"https://" + authority + path)

@@ -44,8 +44,15 @@ SERVICE_HELD_PER_FREE: Final = 16  # all clients together get 94% for one servic
 class BuiltinProxy:
     """Passes each request to its service. Updates may come at any time, and take effect before they return."""
 
-    def __init__(self, only_service: str, options: Options, access_log: AccessLog | None = None) -> None:
-        """If `only_service` is given, it receives every request. Otherwise requests are matched against the routes."""
+    def __init__(
+        self,
+        only_service: str,
+        options: Options,
+        access_log: AccessLog | None = None,
+        intercept_plain: Callable[[Exchange, bool], Awaitable[bool]] | None = None,
+    ) -> None:
+        """If `only_service` is given, it receives every request. Otherwise requests are matched against the routes.
+        `intercept_plain` is PlainHttp.intercept() if the proxy serves HTTPS alongside plain HTTP."""
         self.only_service = only_service
         # The services that have a route, an instance or a request in progress.
         self.services: dict[str, ServiceProxy] = {}
@@ -57,8 +64,7 @@ class BuiltinProxy:
         self.busy_connections: set[Connection] = set()  # connections with a request in progress
         self.is_stopping = False  # set by the listener; connections then close after each response
         self.options = options
-        self.intercept_plain: Callable[[Exchange, bool], Awaitable[bool]] | None = None
-        """PlainHttp.intercept() if the proxy serves HTTPS alongside plain HTTP."""
+        self._intercept_plain = intercept_plain
         self._access_log = access_log
         self._owners: set[str] = set()  # services that have a route
         # Services that are kept only for their requests in progress.
@@ -127,9 +133,9 @@ class BuiltinProxy:
                 self.clients.warn(f"503: {client.name} has too many open connections")
                 exchange.reject(503, "this client has too many open connections")
             elif (
-                self.intercept_plain is not None
+                self._intercept_plain is not None
                 and exchange.peer.scheme == b"http"
-                and await self.intercept_plain(exchange, bool(service))
+                and await self._intercept_plain(exchange, bool(service))
             ):
                 pass
             elif service:

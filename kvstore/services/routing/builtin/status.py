@@ -7,8 +7,9 @@ GET /ready    200 once the routes are loaded (with --service: while an instance 
 
 from __future__ import annotations
 
+import socket
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -21,6 +22,7 @@ from kvstore.services.certificates.records import Status
 from kvstore.services.routing.builtin.proxy import BuiltinProxy
 from kvstore.services.routing.builtin.service import ServiceProxy
 from kvstore.shared.instance import join_address
+from kvstore.shared.routes import RouteTable
 
 CertificateStatuses = Callable[[], Mapping[str, Status]]
 """Returns the status of each routed host's certificate."""
@@ -139,25 +141,21 @@ class StatusServer:
     """Serves the status page."""
 
     proxy: BuiltinProxy
-    host: str
-    port: int
-    certificates: CertificateStatuses | None = None  # None unless the proxy has --listen-https
+    certificates: Callable[[RouteTable], Mapping[str, Status]] | None = None  # None without --listen-https
     address: str = ""  # HOST:PORT, set by start()
     _runner: web.AppRunner | None = None
 
-    async def start(self) -> None:
-        """Raises OSError if the port cannot be opened."""
+    async def start(self, sockets: Sequence[socket.socket]) -> None:
+        """Starts accepting connections on the listening sockets."""
         registry = CollectorRegistry()
         registry.register(ProxyMetrics(self.proxy))
         if self.certificates is not None:
-            registry.register(CertificateMetrics(self.certificates))
+            registry.register(CertificateMetrics(self._statuses))
 
         async def show(_: web.Request) -> web.Response:
             page = describe(self.proxy, time.monotonic())
             if self.certificates is not None:
-                page["certificates"] = {
-                    host: status.to_json() for host, status in self.certificates().items()
-                }
+                page["certificates"] = {host: status.to_json() for host, status in self._statuses().items()}
             return web.json_response(page)
 
         async def metrics(_: web.Request) -> web.Response:
@@ -173,9 +171,13 @@ class StatusServer:
         app.add_routes([web.get("/", show), web.get("/metrics", metrics), web.get("/ready", ready)])
         self._runner = web.AppRunner(app, access_log=None, shutdown_timeout=0.1)
         await self._runner.setup()
-        await web.TCPSite(self._runner, self.host, self.port).start()
+        for sock in sockets:
+            await web.SockSite(self._runner, sock).start()
         host, port = self._runner.addresses[0][:2]
         self.address = join_address(host, port)
+
+    def _statuses(self) -> Mapping[str, Status]:
+        return self.certificates(self.proxy.routes) if self.certificates and self.proxy.routes else {}
 
     async def stop(self) -> None:
         if self._runner is not None:

@@ -1,0 +1,46 @@
+"""Checks whether the proxy can read the store. Its watches cannot tell, because a stalled store looks like an idle
+one."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+
+from kvstore.client import Client, ClientError
+from kvstore.client.errors import AuthenticationFailed, NoUserName, PermissionDenied, Unauthenticated
+
+CHECK_S = 2.0
+"""The seconds between two checks, and the time limit of each."""
+MIN_FAILURES = 2
+"""The number of consecutive failed checks that make a problem, so that a quick restart of the member does not."""
+
+
+class StoreCheck:
+    """Reads one key of each prefix periodically. `problem` is the cause and the remedy of a lasting failure, or ""."""
+
+    def __init__(self, client: Client, prefixes: Sequence[bytes]) -> None:
+        self.problem = ""
+        self._client = client
+        self._prefixes = prefixes
+
+    async def run(self) -> None:
+        failure_count = 0
+        while True:
+            problem = await self._check()
+            failure_count = failure_count + 1 if problem else 0
+            self.problem = problem if failure_count >= MIN_FAILURES else ""
+            await asyncio.sleep(CHECK_S / 4 if problem else CHECK_S)
+
+    async def _check(self) -> str:
+        try:
+            async with asyncio.timeout(CHECK_S):
+                for prefix in self._prefixes:
+                    await self._client.get(prefix, count_only=True, serializable=True)
+        except (AuthenticationFailed, NoUserName, PermissionDenied, Unauthenticated) as error:
+            return (
+                f"the store rejects the proxy ({error.message}), so routes are not updated: "
+                "check that its user exists and has the preset `proxy`"
+            )
+        except (ClientError, OSError):
+            return "cannot reach the store, so routes are not updated: check the member and the proxy's log"
+        return ""

@@ -1,0 +1,221 @@
+"""Assembles the built-in proxy, and starts and stops its components in order."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import socket
+from collections.abc import Awaitable, Callable, Set
+from functools import partial
+from typing import TYPE_CHECKING
+
+from kvstore.client import Client
+from kvstore.services.certificates import records
+from kvstore.services.routing.builtin.access_log import AccessLog
+from kvstore.services.routing.builtin.certificates import Certificates
+from kvstore.services.routing.builtin.config import Ports, ProxyConfig
+from kvstore.services.routing.builtin.health import StoreCheck
+from kvstore.services.routing.builtin.listener import Listener
+from kvstore.services.routing.builtin.proxy import BuiltinProxy
+from kvstore.services.routing.directory import Directory, DirectoryWatcher
+from kvstore.services.routing.routed_reporter import RoutedReporter
+from kvstore.services.routing.saved_state import SavedDirectory, SavedFile
+from kvstore.services.routing.setting_warnings import Setting, SettingWarnings
+from kvstore.shared import instance
+from kvstore.shared.routes import ROUTES_ROOT
+from kvstore.shared.system import listening, sd_notify
+from kvstore.shared.system.heartbeat import Heartbeat
+
+if TYPE_CHECKING:
+    from kvstore.services.certificates.manager import CertificateManager
+
+STORE_WAIT_S = 2.0
+"""The most seconds that the start waits for the routes, and then for the certificates."""
+RESTART_S = 1.0
+"""The seconds before a background job that has failed is restarted."""
+
+log = logging.getLogger(__name__)
+
+
+class StartFailed(Exception):
+    """The proxy cannot start. The message is meant for the operator."""
+
+
+class ProxyServer:
+    """A complete proxy in the running event loop. Call stop() even if start() has failed or was canceled."""
+
+    def __init__(self, config: ProxyConfig, client: Client, access_log: AccessLog | None = None) -> None:
+        """Raises TlsError if a certificate's files cannot be used."""
+        # The first HOST:PORT of each kind, once start() has returned.
+        self.address = self.https_address = self.status_address = ""
+        self._config, self._client = config, client
+        self._certificates: CertificateManager | None = None
+        self._saved_certificates: SavedFile | None = None
+        tls = Certificates(*config.key_pair).context() if config.key_pair else None
+        intercept_plain = None
+        if (https := config.https) is not None:
+            from kvstore.services.certificates import manager
+            from kvstore.services.routing.builtin.plain_http import PlainHttp
+
+            self._certificates = manager.CertificateManager(
+                https.secret, https.key_pairs, https.authority, self._save_certificates
+            )
+            served = self._certificates.served
+            if config.state_dir is not None:
+                self._saved_certificates = SavedFile(config.state_dir / "certificates.json", served.dump)
+                self._saved_certificates.restore(served.restore)
+            self._certificates.refresh()
+            tls = served.listening_context()
+            intercept_plain = PlainHttp(self._certificates, self._https_port).intercept
+        self.proxy = BuiltinProxy(config.only_service, config.options, access_log, intercept_plain)
+        self._listener = Listener(
+            self.proxy,
+            config.stop_timeout_s,
+            tls,
+            config.max_header_bytes,
+            max_memory_bytes=config.max_memory_bytes,
+        )
+        self._saved_directory = (
+            SavedDirectory(config.state_dir / "directory.json", self.proxy.update)
+            if config.state_dir
+            else None
+        )
+        self._reporter = RoutedReporter()
+        reason = "the built-in proxy uses only plain HTTP/1.1"
+        self._warnings = SettingWarnings({Setting.TLS: reason, Setting.HTTP2: reason})
+        self._store_check = StoreCheck(client, _followed_prefixes(config))
+        self._cleanup = contextlib.AsyncExitStack()
+        self._certificate_job: asyncio.Task[None] | None = None
+
+    async def start(self) -> None:
+        """Returns once the proxy accepts connections. Raises StartFailed."""
+        heartbeat = Heartbeat(self.problem)
+        self._spawn("heartbeat", heartbeat.run)
+        if sd_notify.watchdog_s():
+            self._spawn("store check", self._store_check.run)
+        self._spawn("routing reports", partial(self._reporter.run, self._client))
+        if self._saved_certificates is not None:
+            self._spawn("saved certificates", self._saved_certificates.run)
+        if self._certificates is not None:
+            self._certificate_job = self._spawn("certificates", partial(self._certificates.run, self._client))
+        await self._follow_store()
+        if self._saved_directory is not None:
+            self._saved_directory.restore()
+            self._spawn("saved routes", self._saved_directory.file.run)
+        await self._serve_status()
+        await self._serve()
+        heartbeat.set_ready()
+
+    async def stop(self) -> None:
+        """Drains the connections, and then stops following the store. May be called again."""
+        if self._certificate_job is not None:
+            self._certificate_job.cancel()  # Another proxy can take over the orders while this one drains.
+        async with self._cleanup:
+            await self._listener.stop()
+
+    def problem(self) -> str:
+        """Returns why the proxy cannot do all of its work now and what the operator should do, or ""."""
+        if self._certificates is not None and self._certificates.has_wrong_secret:
+            return "cannot decrypt the private keys in the store: pass the --secret-file of the other proxies"
+        return self._store_check.problem
+
+    async def _follow_store(self) -> None:
+        """Starts following the directory, and waits for the store's first responses."""
+        config = self._config
+        only = [config.only_service] if config.only_service else []
+        watcher = DirectoryWatcher(self._client, self._update, only, keep_s=config.keep_empty_s)
+        self._spawn("directory", watcher.run)
+        await _wait_briefly(watcher.listed)
+        if config.takes_over and not watcher.listed.is_set():
+            # The kernel would divide new connections between the old proxy and this one, which has no instances.
+            log.warning("not accepting connections until the store has responded")
+            await watcher.listed.wait()
+        if self._certificates is not None and watcher.listed.is_set():
+            await _wait_briefly(self._certificates.mirror.listed)
+            if self._certificates.has_wrong_secret:
+                raise StartFailed("cannot serve HTTPS with this proxy's secret")
+
+    def _update(self, directory: Directory, changed: Set[str]) -> None:
+        (self._saved_directory or self.proxy).update(directory, changed)
+        self._reporter.update(directory, changed)
+        self._reporter.settled()
+        self._warnings.update(directory, changed)
+        if self._certificates is not None:
+            self._certificates.set_routes(directory.routes)
+
+    async def _serve_status(self) -> None:
+        if self._config.status_ports is None:
+            return
+        from kvstore.services.routing.builtin.status import StatusServer  # aiohttp uses much memory
+
+        sockets = self._open(self._config.status_ports, takes_over=False)
+        status = StatusServer(self.proxy, self._certificates.statuses if self._certificates else None)
+        self._cleanup.push_async_callback(status.stop)
+        await status.start(sockets)
+        self.status_address = status.address
+
+    async def _serve(self) -> None:
+        config = self._config
+        sockets = self._open(config.ports, config.takes_over)
+        if sockets:
+            self.address = instance.join_address(*sockets[0].getsockname()[:2])
+        if config.https is None or self._certificates is None:
+            await self._listener.start(sockets)
+        else:
+            await self._listener.start(self._open(config.https.ports, config.takes_over), sockets)
+            self.https_address = self._listener.address
+            self._certificates.is_listening.set()
+
+    def _open(self, ports: Ports, takes_over: bool) -> list[socket.socket]:
+        try:
+            sockets = ports.inherited or listening.listen(ports.addresses, takes_over=takes_over)
+        except OSError as error:
+            addresses = ", ".join(
+                instance.join_address(*address).removeprefix(listening.ALL_ADDRESSES)
+                for address in ports.addresses
+            )
+            raise StartFailed(f"cannot listen on {addresses}: {error.strerror or error}") from None
+        return [self._cleanup.enter_context(sock) for sock in sockets]
+
+    def _https_port(self) -> int:
+        return instance.split_address(self._listener.address)[1]
+
+    def _save_certificates(self) -> None:
+        if self._saved_certificates is not None:
+            self._saved_certificates.changed()
+
+    def _spawn(self, name: str, job: Callable[[], Awaitable[None]]) -> asyncio.Task[None]:
+        task = asyncio.create_task(_keep_running(name, job), name=name)
+        self._cleanup.push_async_callback(_cancel, task)
+        return task
+
+
+def _followed_prefixes(config: ProxyConfig) -> list[bytes]:
+    prefixes = [records.ROOT.encode()] if config.https else []
+    if config.only_service:
+        return [*prefixes, instance.prefix(config.only_service)]
+    return [*prefixes, instance.ROOT.encode(), ROUTES_ROOT.encode()]
+
+
+async def _keep_running(name: str, job: Callable[[], Awaitable[None]]) -> None:
+    """Restarts a job after any error, such as a lack of memory or descriptors, because no job is worth the sites."""
+    task = asyncio.current_task()
+    while task is not None and not task.cancelling():
+        try:
+            return await job()
+        except Exception:
+            log.exception("the job %r has failed; restarting it", name)
+        await asyncio.sleep(RESTART_S)
+
+
+async def _cancel(task: asyncio.Task[None]) -> None:
+    if not task.cancelling():  # A second cancellation would interrupt the task's cleanup.
+        task.cancel()
+    await asyncio.wait([task])
+
+
+async def _wait_briefly(event: asyncio.Event) -> None:
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(STORE_WAIT_S):
+            await event.wait()
