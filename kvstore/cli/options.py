@@ -500,7 +500,8 @@ class Command(_CommonFlags, click.Command):
         return super().parse_args(ctx, args)
 
     def invoke(self, ctx: click.Context) -> Any:
-        if isinstance(ctx.obj, Settings) and not is_among(command_name(ctx), OFFLINE):
+        # `kvctl up` may be about to create the configuration file, so it selects a context itself.
+        if isinstance(ctx.obj, Settings) and not is_among(command_name(ctx), (*OFFLINE, "up")):
             ctx.obj = ctx.obj.with_context()
         settings = ctx.obj
         if isinstance(settings, Settings) and settings.discovery_srv:

@@ -71,6 +71,7 @@ ALLOWED = {
     | {"kvstore.backup", "kvstore.etcd_db", "kvstore.member.archive", "kvstore.member.server"},
     "kvstore/etcd_db": {"kvstore.etcd_db", "kvstore.pb"},
     "kvstore/certs": {"kvstore.certs", "kvstore.shared"},
+    "kvstore/up": SERVICES | {"kvstore.up", "kvstore.certs"},
     "kvstore/guarantees": CLIENT | {"kvstore.guarantees"},
     "kvstore/cli": SERVICES
     | {
@@ -79,6 +80,7 @@ ALLOWED = {
         "kvstore.backup",
         "kvstore.etcd_db",
         "kvstore.guarantees",
+        "kvstore.up",
         "kvstore.member.archive.layout",
         "kvstore.member.archive.repository",
         "kvstore.member.settings.memory",

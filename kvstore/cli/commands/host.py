@@ -25,10 +25,10 @@ from kvstore.cli.commands.certs import (
 )
 from kvstore.cli.commands.member import PROMOTE, members_of
 from kvstore.cli.commands.up import growth
-from kvstore.cli.commands.up.directory import VALIDITY
 from kvstore.cli.lazy import methods, pb
 from kvstore.cli.options import CommandGroup
 from kvstore.cli.run import with_client
+from kvstore.up.directory import VALIDITY
 
 GUIDE = "Guide: docs/how-to/members.md."
 

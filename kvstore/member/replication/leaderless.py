@@ -29,6 +29,11 @@ class LeaderlessWarning:
         self._now = now
         self._warn_at = 0.0  # 0: there is a leader; infinity: the warning was logged
 
+    @property
+    def has_warned(self) -> bool:
+        """Whether there has been no leader for the last WARN_AFTER_S."""
+        return self._warn_at == float("inf")
+
     def tick(self) -> None:
         driver, now = self._driver, self._now()
         voters = voters_of(driver.node.conf)

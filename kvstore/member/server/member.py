@@ -67,7 +67,7 @@ from kvstore.member.state.storage.database_file import is_corrupt, stored_conf
 from kvstore.member.state.storage.snapshot import BadSnapshot
 from kvstore.member.wal.disk import Disk, RealDisk
 from kvstore.member.wal.log import Wal, WalError, WalMetadata
-from kvstore.pb.etcdserverpb_pb2 import CompactionRequest, Member
+from kvstore.pb.etcdserverpb_pb2 import AlarmType, CompactionRequest, Member
 from kvstore.shared.memory_budget import MemoryBudget
 from kvstore.shared.open_files import raise_limit
 from kvstore.shared.scheduler import Scheduler
@@ -509,6 +509,16 @@ class MemberServer:
         due_at = max(previous_due + interval, self._loop.time() + interval / 2)
         self._tick_timer = self._loop.call_at(due_at, fatal.call_or_fail, lambda: self._tick(due_at))
 
+    def _problem(self) -> str:
+        """Returns why the member cannot accept writes and what to do, or ""."""
+        if self._replica.leaderless.has_warned:
+            return "the cluster has no leader: start the other members, or recover from the loss of quorum"
+        for alarm in self.machine.alarms:
+            name = AlarmType.Name(alarm.alarm)
+            remedy = "free disk space, or raise the quota" if name == "NOSPACE" else "see `kvctl alarm list`"
+            return f"the {name} alarm blocks writes: {remedy}"
+        return ""
+
     def _tick(self, due_at: float) -> None:
         self._schedule_tick(due_at)
         replica, driver = self._replica, self._replica.driver
@@ -523,7 +533,7 @@ class MemberServer:
         self._tokens.tick()
         self._weekly_check.tick(self._loop.time())
         self._monitoring.tick()
-        self._watchdog.tick(self._loop.time())
+        self._watchdog.tick(self._loop.time(), self._problem)
         replica.reconcile_peers()
         self._publisher.publish(driver)
         if self._publisher.is_ready:

@@ -9,19 +9,25 @@ import re
 import shutil
 import signal
 import socket
+import ssl
 import subprocess
 import sys
+import tempfile
 import urllib.request
 from pathlib import Path
 
 import pytest
 
+import kvstore
 from kvstore.certs.names import CertsError
-from kvstore.cli.commands.up.directory import HostDirectory
 from kvstore.shared import context_file
+from kvstore.up.confinement import USER_ID
+from kvstore.up.directory import HostDirectory
+from kvstore.up.status import query
 from tests.support.programs import run_kvctl
 from tools.launcher.certificates import Authority
 from tools.launcher.cluster import running_cluster
+from tools.launcher.hosts import require_namespaces
 from tools.launcher.ports import free_ports
 from tools.launcher.process import Process
 from tools.launcher.programs import KVCTL, clean_environment
@@ -35,15 +41,36 @@ class Host:
         self._stack, self.folder, self.directory = stack, folder, folder / "up"
         self.client_port, self.peer_port, self.http_port, self.web_port = free_ports(4)
         self.variables = {"KVCTL_CONFIG": str(self.directory / "kvctl.yaml")}
-        self._count = 0
+        self._count, self._kvctl = 0, KVCTL
 
     def start(self, *words, **variables):
         self._count += 1
         log, options = self.folder / f"{self._count}.log", {"env": clean_environment() | variables}
-        process = Process(words[0], "", [*KVCTL, *words], log, options=options)
+        process = Process(words[0], "", [*self._kvctl, *words], log, options=options)
         self._stack.callback(process.close)
         process.start()
         return process
+
+    def install_for_all_users(self):
+        """Makes start() use a view of the packages that every user can read, even if the checkout is under /root."""
+        require_namespaces()
+        view = Path(self._stack.enter_context(tempfile.TemporaryDirectory(dir="/tmp")))
+        view.chmod(0o755)
+        roots = [str(Path(package.__file__).parents[1]) for package in (kvstore, pytest)]
+        script = 'cd "$0"; mkdir 1 2; mount --bind "$1" 1; mount --bind "$2" 2; shift 2; PYTHONPATH=$0/1:$0/2 exec "$@"'
+        python = os.path.realpath(sys.executable)
+        self._kvctl = [
+            "unshare",
+            "--mount",
+            "sh",
+            "-ec",
+            script,
+            str(view),
+            *roots,
+            python,
+            "-m",
+            "kvstore.cli",
+        ]
 
     def up(self, *flags, **variables):
         base_flags = [f"--dir={self.directory}", "--engine=none", f"--listen=127.0.0.1:{self.http_port}"]
@@ -66,10 +93,18 @@ class Host:
         )
         with (
             contextlib.suppress(OSError),
-            urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=5) as response,
+            urllib.request.build_opener(urllib.request.ProxyHandler({})).open(
+                request, timeout=40
+            ) as response,
         ):
             return response.read() == b"shop\n"
         return False
+
+    def states(self):
+        """Returns the state of each part, or {} if the supervisor does not run yet."""
+        with contextlib.suppress(OSError):
+            return {part["name"]: part["state"] for part in query(self.directory)["parts"]}
+        return {}
 
     def kvctl(self, *words):
         return run_kvctl(words, variables=self.variables)
@@ -104,7 +139,7 @@ def wait_for_failure(up):
 def test_the_first_start_creates_a_secure_store_and_stops_in_order(host):
     # the container image sets this variable
     insecure_default = {"KVSTORE_DEFAULT_LISTEN_CLIENT_URLS": f"http://127.0.0.1:{host.web_port}"}
-    up = host.up(**insecure_default)
+    up = host.up(**insecure_default, **host.variables)  # KVCTL_CONFIG names the file that it will create.
     up.wait_output(READY)
     assert b"Status: true" in host.kvctl("auth", "status")[1]
     for user in ("announcer", "proxy"):
@@ -158,19 +193,85 @@ def test_no_restart_repeats_force_new_cluster(host):
 @pytest.mark.slow
 def test_a_crashed_part_is_restarted_without_affecting_the_others(host):
     up = host.up(f"--engine=unix://{host.folder}/absent.sock")
-    up.wait_output(READY)
+    states = {"member": "ready", "announcer": "failing", "proxy": "ready"}
+    wait_for(lambda: host.states() == states, up.log_tail, 60)
+    assert query(host.directory)["status"] == "unhealthy"
     host.announce()
     rng, names = random.Random(1), ["member", "announcer", "proxy"]
-    for count, name in enumerate([*names, *rng.choices(names, k=4)], 2):
+    for name in [*names, *rng.choices(names, k=4)]:
         before = pids(up)
         os.kill(before[name], signal.SIGKILL)
-        assert name == "proxy" or host.is_served()
-        wait_for(lambda count=count: sum(READY in line for line in up.lines) == count, up.log_tail)
+        wait_for(lambda name=name, before=before: not is_alive(before[name]), "the part exits")
+        assert host.is_served()  # While the proxy restarts, the request waits on the supervisor's socket.
+        wait_for(lambda before=before: pids(up) != before and host.states() == states, up.log_tail)
         assert {part for part, pid in pids(up).items() if pid != before[part]} == {name}
         wait_for(host.is_served, "the site")
     assert "the member was killed by signal 9; restarting it in 0.2 s" in "\n".join(up.lines)
     up.kill()
     wait_for(lambda: not any(map(is_alive, pids(up).values())), "no part outlives the supervisor")
+
+
+@pytest.mark.slow
+def test_a_hung_proxy_is_reported_and_replaced_while_new_requests_wait(host):
+    up = host.up()
+    up.wait_output(READY, 60)
+    host.announce()
+    os.kill(pids(up)["proxy"], signal.SIGSTOP)
+    address = re.search(rb"NOTIFY_SOCKET=@(\w+)", Path(f"/proc/{pids(up)['member']}/environ").read_bytes())[1]
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as stranger:
+        stranger.sendto(b"STATUS=not from a part", b"\0" + address)
+    assert "not from a part" not in str(query(host.directory))
+    wait_for(lambda: host.states()["proxy"] == "stalled", up.log_tail)
+    assert query(host.directory)["status"] == "unhealthy"
+    assert host.is_served()
+    wait_for(lambda: query(host.directory)["status"] == "ready", up.log_tail)
+
+
+@pytest.mark.slow
+def test_the_proxy_is_unprivileged_but_follows_files_that_only_root_can_use(host):
+    host.install_for_all_users()
+    authority, [https_port], access_log = Authority(host.folder), free_ports(1), host.folder / "access.log"
+    pair = authority.issue("old", hosts=["old.example"])
+    flags = [f"--tls-cert={pair.cert}", f"--tls-key={pair.key}", f"--listen-https=127.0.0.1:{https_port}"]
+    up = host.up(*flags, "--", "--access-log", str(access_log), AWS_SECRET_ACCESS_KEY="fake")
+    up.wait_output(READY, 60)
+    assert query(host.directory)["warnings"] == []
+    proxy = Path(f"/proc/{pids(up)['proxy']}")
+    status = {name: values for name, *values in map(str.split, (proxy / "status").read_text().splitlines())}
+    assert {*status["Uid:"], *status["Gid:"], *status["Groups:"]} == {str(USER_ID)}
+    assert int(status["CapPrm:"][0], 16) == 0 and status["NoNewPrivs:"] == ["1"]
+    assert b"AWS_" not in (proxy / "environ").read_bytes()
+    state_directory = re.findall("--state-dir=([^\0]+)", (proxy / "cmdline").read_text())[-1]
+    host.directory.chmod(0o755)  # as Docker creates it
+
+    def can_read(path):
+        command = ["test", "-r", f"{state_directory}/../{path}"]
+        return subprocess.run(command, user=USER_ID, group=USER_ID, extra_groups=[]).returncode == 0
+
+    private = (
+        "certs/ca.key",
+        "certs/clients/root/client.key",
+        "certs/members/local/member.key",
+        "member.etcd",
+    )
+    assert all((host.directory / path).exists() and not can_read(path) for path in private) and can_read(
+        "proxy"
+    )
+
+    def has_certificate(name):
+        with contextlib.suppress(ssl.SSLError), socket.create_connection(("127.0.0.1", https_port)) as plain:
+            ssl.create_default_context(cafile=authority.cert).wrap_socket(plain, server_hostname=name).close()
+            return True
+
+    wait_for(lambda: has_certificate("old.example"), up.log_tail)
+    renewed = authority.issue("new", hosts=["new.example"])
+    os.replace(renewed.cert, pair.cert)
+    os.replace(renewed.key, pair.key)
+    wait_for(lambda: has_certificate("new.example"), up.log_tail)
+    access_log.unlink()  # as logrotate does
+    host.is_served()
+    wait_for(lambda: access_log.exists() and "shop.example" in access_log.read_text(), up.log_tail)
+    assert "/proc/" not in up.log_tail(10**6)
 
 
 @pytest.mark.slow
@@ -188,7 +289,7 @@ def test_the_proxy_serves_its_saved_sites_if_the_member_cannot_start(host):
     with socket.create_server(("127.0.0.1", host.peer_port)):
         up = host.up()
         wait_for(host.is_served, up.log_tail)
-        assert (host.directory / "up.lock").read_text() == "waiting for: member\n"
+        assert (host.directory / "up.lock").read_text().startswith("waiting for: member")
     up.wait_output(READY, 40)
     assert "setup" not in pids(up)
 
@@ -244,6 +345,7 @@ def test_no_member_runs_with_the_endpoints_of_a_cluster(host):
             "--access-log=-",
             NOTIFY_SOCKET="@" + systemd.getsockname()[1:].decode(),
         )
+        assert systemd.recv(99).startswith(b"FDSTORE=1\n")
         assert [systemd.recv(99) for _ in range(2)] == [b"STATUS=waiting for: proxy", b"READY=1"]
         assert b"KVCTL_DIAL_TIMEOUT=1.5s\0" in Path(f"/proc/{pids(up)['proxy']}/environ").read_bytes()
         host.announce(endpoints)

@@ -30,7 +30,7 @@ def test_watchdog_is_notified_twice_per_interval(systemd):
     watchdog = Watchdog({**variables, "WATCHDOG_USEC": "10000000"})
     for tenth in range(200):
         watchdog.tick(1000 + tenth / 10)
-    assert notifications(systemd) == [b"WATCHDOG=1"] * 4
+    assert notifications(systemd) == [b"WATCHDOG=1\nSTATUS="] * 4
     for other in ({}, {"WATCHDOG_USEC": "10", "WATCHDOG_PID": "1"}):  # no watchdog, or another process's
         Watchdog({"NOTIFY_SOCKET": systemd.getsockname(), **other}).tick(1000.0)
     assert notifications(systemd) == []

@@ -1,1 +1,1 @@
-"""kvctl up: prepares a host's directory, and supervises a member, the Docker announcer and the built-in proxy."""
+"""The command `kvctl up`, and the parts of other commands that concern it. kvstore.up has its implementation."""

@@ -5,14 +5,12 @@ The supervisor's child processes are called *parts*: the member, the one-time se
 
 from __future__ import annotations
 
-import marshal
+import errno
 import os
-import signal
-import sys
-import tempfile
+import socket
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any
 
 import click
 
@@ -20,12 +18,18 @@ from kvstore.certs.names import CertsError
 from kvstore.certs.settings import Ports
 from kvstore.cli.commands.certs import port_options
 from kvstore.cli.commands.route import https
-from kvstore.cli.commands.up import docker, parts, supervisor
-from kvstore.cli.commands.up.directory import DEFAULT_PATH, GUIDE, USERS, HostDirectory
+from kvstore.cli.commands.route.shared import listen_address
+from kvstore.cli.commands.up import docker
 from kvstore.cli.failures import CommandFailed, bad_arguments
 from kvstore.cli.options import CONNECTION, DURATIONS, Command, Settings, flag
 from kvstore.cli.text import format_duration
 from kvstore.shared.context_file import location
+from kvstore.shared.system import listening
+from kvstore.up import confinement, parts, ports, supervisor
+from kvstore.up.decisions import MEMBER
+from kvstore.up.directory import DEFAULT_PATH, GUIDE, USERS, HostDirectory
+from kvstore.up.output import Log
+from kvstore.up.plan import Program
 
 EXAMPLES = f"""\b
 Examples:
@@ -83,23 +87,34 @@ def up(settings: Settings, /, path: str, proxy_flags: Sequence[str], **options: 
     """
     if not path:
         raise bad_arguments("--dir is empty: expected a directory")
-    flags = _proxy_flags(options, proxy_flags)
+    flags, proxy_options = _proxy_flags(options, proxy_flags)
+    addresses = _addresses(proxy_options)
     engine, connection = docker.find_engine(options["engine"]), _given_connection(settings)
     _export_client_flags(settings)
     directory = HostDirectory(Path(os.path.abspath(path)))
     try:
         lock = directory.lock()
+        sockets = _listen(
+            addresses, proxy_options["take_over"]
+        )  # early, so that visitors can already connect
         if not connection:
             directory.create_cluster(Ports(options["client_port"], options["peer_port"]))
-        plan = _plan(directory, connection, engine, flags)
-        first_part, _, _ = plan[0]
-        if first_part != supervisor.MEMBER:
-            supervisor.log("running without a member; connecting to an existing cluster")
+        awaits_docker = not (engine or options["engine"] or os.environ.get("DOCKER_HOST"))
+        plan = _plan(directory, connection, f"unix://{docker.SOCKET}" if awaits_docker else engine, flags)
+        log, proxy = Log(), plan[-1]
+        if awaits_docker:
+            plan[-2].awaited_path = docker.SOCKET
+        proxy.environment |= listening.variables_for(sockets)
+        proxy.sockets = [sock.fileno() for group in sockets.values() for sock in group]
+        warning = confinement.confine(proxy, proxy_options["state_dir"] or str(directory.proxy_state))
+        if plan[0].name != MEMBER:
+            log.say("running without a member; connecting to an existing cluster")
         if not engine:
-            supervisor.log("running without Docker; announce services with `kvctl announce`")
+            log.say("running without Docker; announce services with `kvctl announce`")
         if directory.context_file.exists() and location(os.environ) != str(directory.context_file):
-            supervisor.log(f"to use kvctl with this cluster: export KVCTL_CONFIG={directory.context_file}")
-        _supervise(plan, lock, directory)
+            log.say(f"to use kvctl with this cluster: export KVCTL_CONFIG={directory.context_file}")
+        warnings = [warning] if warning else []
+        supervisor.execute(plan, str(directory.path), lock, not directory.has_member_data, warnings)
     except CertsError as error:
         raise CommandFailed(str(error)) from None
     except OSError as error:
@@ -107,8 +122,8 @@ def up(settings: Settings, /, path: str, proxy_flags: Sequence[str], **options: 
         raise CommandFailed(f"{error.filename or path}: {error.strerror}{remedy}") from None
 
 
-def _proxy_flags(options: Mapping[str, Any], extra_flags: Sequence[str]) -> list[str]:
-    """Returns the flags for `kvctl route builtin`. Raises click.UsageError and CommandFailed."""
+def _proxy_flags(options: Mapping[str, Any], extra_flags: Sequence[str]) -> tuple[list[str], dict[str, Any]]:
+    """Returns the flags for `kvctl route builtin`, and their values. Raises click.UsageError and CommandFailed."""
     from kvstore.cli.commands.route.builtin import builtin
 
     has_certificates = https.authority_settings(options) is not None or bool(https.key_pairs(options))
@@ -126,8 +141,34 @@ def _proxy_flags(options: Mapping[str, Any], extra_flags: Sequence[str]) -> list
         if item
     ]
     # Parsing rejects invalid flags before anything is changed.
-    builtin.make_context("kvctl route builtin", [*flags, *extra_flags])
-    return [*flags, *extra_flags]
+    flags += extra_flags
+    return flags, builtin.make_context("kvctl route builtin", [*flags]).params
+
+
+def _addresses(proxy_options: Mapping[str, Any]) -> ports.Addresses:
+    """Returns the hosts and ports of each of the proxy's flags. Raises click.BadParameter."""
+    addresses = {
+        name: [listen_address(f"--{name.replace('_', '-')}", text, "*") for text in proxy_options[name]]
+        for name in ("listen", "listen_https")
+    }
+    if text := proxy_options["status_listen"]:
+        addresses["status_listen"] = [listen_address("--status-listen", text, "0.0.0.0")]
+    return addresses
+
+
+def _listen(addresses: ports.Addresses, takes_over: bool) -> dict[str, list[socket.socket]]:
+    """Opens the proxy's ports. Raises CommandFailed."""
+    try:
+        return ports.open_ports(addresses, takes_over)
+    except OSError as error:
+        remedies: dict[int | None, str] = {
+            errno.EACCES: "run as root, or ",
+            errno.EADDRINUSE: "stop the program that `ss -ltnp` shows on that port, or ",
+        }
+        raise CommandFailed(
+            f"{error.filename}: {error.strerror}; {remedies.get(error.errno, '')}choose other addresses with --listen "
+            "and --listen-https"
+        ) from None
 
 
 def _given_connection(settings: Settings) -> dict[str, str]:
@@ -137,6 +178,7 @@ def _given_connection(settings: Settings) -> dict[str, str]:
         if source := next((settings.sources[name] for name in CONNECTION if name in settings.sources), None):
             raise bad_arguments(f"{source} is for connecting to an existing cluster: also pass --endpoints")
         return {}
+    settings = settings.with_context()
     settings.tls()
     values = {name: getattr(settings, name) for name in CONNECTION if name != "discovery_srv"}
     values["endpoints"] = ",".join(settings.endpoints)
@@ -148,7 +190,11 @@ def _given_connection(settings: Settings) -> dict[str, str]:
 
 
 def _export_client_flags(settings: Settings) -> None:
-    """Passes --debug and the timeouts on to the child processes, which inherit this process's environment."""
+    """Passes --debug and the timeouts on to the child processes, which inherit this process's environment. The
+    connection settings are removed from it, because each part gets its own."""
+    for name in ("context", *CONNECTION):
+        for prefix in ("KVCTL", "ETCDCTL"):
+            os.environ.pop(f"{prefix}_{name.upper()}", None)
     for name in settings.sources.keys() & DURATIONS:
         os.environ[f"KVCTL_{name.upper()}"] = format_duration(getattr(settings, f"{name}_s"))
     if settings.debug:
@@ -157,7 +203,7 @@ def _export_client_flags(settings: Settings) -> None:
 
 def _plan(
     directory: HostDirectory, connection: dict[str, str], engine: str, flags: list[str]
-) -> list[parts.Part]:
+) -> list[Program]:
     """Returns the child processes to run, and writes the context for kvctl. Raises CertsError and OSError."""
     plan = []
     if connection and directory.has_member_data:
@@ -181,17 +227,3 @@ def _plan(
     if engine:
         plan.append(parts.announcer(connections["announcer"], engine))
     return [*plan, parts.proxy(directory, connections["proxy"], flags)]
-
-
-def _supervise(plan: list[parts.Part], lock: int, directory: HostDirectory) -> NoReturn:
-    """Replaces this process with the supervisor, which needs far less memory."""
-    with tempfile.TemporaryFile(dir=directory.path) as file:
-        marshal.dump((plan, lock, not directory.has_member_data), file)
-        file.seek(0)
-        for descriptor in (file.fileno(), lock):
-            os.set_inheritable(descriptor, True)
-        signal.pthread_sigmask(signal.SIG_BLOCK, supervisor.STOP_SIGNALS)  # until the supervisor handles them
-        # The supervisor ignores the last argument. The container image's health check reads it from the command line to
-        # find the status file.
-        arguments = [supervisor.__file__, str(file.fileno()), str(directory.lock_file)]
-        os.execv(sys.executable, [sys.executable, "-I", "-S", *arguments])

@@ -15,8 +15,8 @@ from kvstore import client as aio
 from kvstore.certs.directory import Directory
 from kvstore.certs.names import CertsError, Member, ip_address
 from kvstore.cli.commands.up import docker
-from kvstore.cli.commands.up.directory import DEFAULT_PATH, GUIDE, USERS, HostDirectory
 from kvstore.shared.instance import ROOT, is_loopback, split_address
+from kvstore.up.directory import DEFAULT_PATH, GUIDE, USERS, HostDirectory
 
 
 def belongs_to_up(directory: Directory) -> bool:

@@ -10,13 +10,13 @@ import os
 import sys
 
 from kvstore import client as aio
-from kvstore.cli.commands.up.directory import USERS
 from kvstore.cli.commands.user import USER_EXISTS
 from kvstore.cli.failures import CommandFailed
 from kvstore.cli.lazy import methods, pb
 from kvstore.cli.main import main as kvctl
 from kvstore.cli.options import from_environment
 from kvstore.cli.run import with_client
+from kvstore.up.directory import USERS
 
 
 async def _add_root(client: aio.Client) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import os
 import threading
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 
 from kvstore import log
@@ -27,11 +27,11 @@ class Watchdog:
         self._interval_s = sd_notify.watchdog_s(environment) / 2 or math.inf
         self._next_report_at = -math.inf if math.isfinite(self._interval_s) else math.inf
 
-    def tick(self, now: float) -> None:
-        """Sends a report if one is due. `now` is in monotonic seconds."""
+    def tick(self, now: float, problem: Callable[[], str] = str) -> None:
+        """Sends a report if one is due. `now` is in monotonic seconds, and `problem` returns the status text."""
         if now >= self._next_report_at:
             self._next_report_at = now + self._interval_s
-            notify(b"WATCHDOG=1", self._environment, wait=False)
+            notify(f"WATCHDOG=1\nSTATUS={problem()}".encode(), self._environment, wait=False)
 
     @contextmanager
     def while_starting(self) -> Iterator[None]:

@@ -4,7 +4,8 @@
     member.etcd/     the member's data
     proxy/           the proxy's saved state
     kvctl.yaml       a context for kvctl on this host
-    up.lock          locked while `kvctl up` runs; contains its status
+    up.lock          locked while `kvctl up` runs; contains a summary of its state
+    status.sock      the socket at which `kvctl up` reports the state of its parts
     setup-pending    exists until the users of a new cluster have been added
     cluster-forced   exists while KVSTORE_FORCE_NEW_CLUSTER is still set, but has been carried out
 

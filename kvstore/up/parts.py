@@ -10,19 +10,15 @@ from urllib.parse import urlsplit
 from kvstore.certs import settings
 from kvstore.certs.directory import Holder
 from kvstore.certs.names import ip_address
-from kvstore.cli.commands.up.directory import HostDirectory
-from kvstore.cli.commands.up.supervisor import ANNOUNCER, MEMBER, PROXY, SETUP
-from kvstore.cli.options import CONNECTION
-
-Part = tuple[str, list[str], dict[str, str]]
-"""The name, the command and the environment of a part."""
+from kvstore.up.decisions import ANNOUNCER, MEMBER, PROXY, SETUP
+from kvstore.up.directory import HostDirectory
+from kvstore.up.plan import Program
 
 _PYTHON = (sys.executable, "-P", "-m")
 _KVCTL = (*_PYTHON, "kvstore.cli")
 _NOT_INHERITED = {
     *("NOTIFY_SOCKET", "WATCHDOG_PID", "WATCHDOG_USEC", "KVCTL_CONFIG"),
     *("KVSTORE_CONFIG_FILE", "ETCD_CONFIG_FILE"),  # With a file, the member would ignore --certs-dir.
-    *(f"{prefix}_{name.upper()}" for prefix in ("KVCTL", "ETCDCTL") for name in ("context", *CONNECTION)),
 }
 _MEMBER_DEFAULTS = {
     "KVSTORE_DEFAULT_LOG_FORMAT": "console",
@@ -30,7 +26,7 @@ _MEMBER_DEFAULTS = {
 }
 
 
-def member(directory: HostDirectory, holder: Holder) -> Part:
+def member(directory: HostDirectory, holder: Holder) -> Program:
     """Returns the member's process. Variables of the form KVSTORE_* override the settings in its directory."""
     variables = settings.read(holder)
     del variables["ETCD_CERTS_DIR"]
@@ -41,26 +37,26 @@ def member(directory: HostDirectory, holder: Holder) -> Part:
         # Clients that were started before the host got its address still connect to loopback.
         variables["ETCD_LISTEN_CLIENT_URLS"] += f",https://127.0.0.1:{listen_url.port}"
     command = [*_PYTHON, "kvstore", f"--certs-dir={holder.path}", f"--data-dir={directory.member_data}"]
-    return MEMBER, command, _MEMBER_DEFAULTS | _environment({}) | variables
+    return Program(MEMBER, command, _MEMBER_DEFAULTS | _environment({}) | variables)
 
 
-def setup(directory: HostDirectory) -> Part:
+def setup(directory: HostDirectory) -> Program:
     command = [*_PYTHON, "kvstore.cli.commands.up.setup", str(directory.setup_marker)]
-    return SETUP, command, _environment(directory.connection("root"))
+    return Program(SETUP, command, _environment(directory.connection("root")))
 
 
-def announcer(connection: Mapping[str, str], engine: str) -> Part:
-    return ANNOUNCER, [*_KVCTL, "announce", "docker", f"--engine={engine}"], _environment(connection)
+def announcer(connection: Mapping[str, str], engine: str) -> Program:
+    return Program(ANNOUNCER, [*_KVCTL, "announce", "docker", f"--engine={engine}"], _environment(connection))
 
 
-def proxy(directory: HostDirectory, connection: Mapping[str, str], flags: Sequence[str]) -> Part:
+def proxy(directory: HostDirectory, connection: Mapping[str, str], flags: Sequence[str]) -> Program:
     # `docker stop` kills the container after 10 s. The proxy gets 7 s, which leaves time to stop the member.
     defaults = [f"--state-dir={directory.proxy_state}", "--stop-timeout=7s"]
-    return PROXY, [*_KVCTL, "route", "builtin", *defaults, *flags], _environment(connection)
+    return Program(PROXY, [*_KVCTL, "route", "builtin", *defaults, *flags], _environment(connection))
 
 
 def _environment(connection: Mapping[str, str]) -> dict[str, str]:
-    """Returns this process's variables, with only the given connection settings. The settings are not passed as flags,
+    """Returns this process's variables, with the given connection settings. The settings are not passed as flags,
     because every user can read a command line."""
     inherited = {name: value for name, value in os.environ.items() if name not in _NOT_INHERITED}
     return inherited | {f"KVCTL_{key.upper().replace('-', '_')}": value for key, value in connection.items()}

@@ -1,0 +1,164 @@
+"""Decides when the parts of `kvctl up` start, stop and count as healthy. Pure.
+
+Invariants: once the proxy has started, the failure of a part affects no other part, and the part is restarted until it
+works. The member stops last. The host is healthy only while every part has recently reported that it works.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+
+MEMBER, SETUP, ANNOUNCER, PROXY = "member", "setup", "announcer", "proxy"
+START, TERMINATE, KILL = "start", "terminate", "kill"
+FIRST_DELAY_S, MAX_DELAY_S = 0.1, 10.0
+"""The range of the delay before a restart, which doubles with each consecutive failure."""
+STABLE_S = 30.0
+"""A part that has run for this many seconds is restarted after the shortest delay."""
+MEMBER_WAIT_S = 5.0
+"""The most seconds that the other parts wait for the member, so that the proxy can start without a quorum."""
+HEARTBEAT_S = 1.0
+STALLED_S = 4.0
+"""A part that has been silent for this many seconds makes the host unhealthy."""
+HUNG_S = {PROXY: 10.0, ANNOUNCER: 10.0, MEMBER: 30.0}
+"""The seconds of silence after which a part is killed. A member may be waiting for a slow disk."""
+START_HUNG_S = 60.0
+"""The same limit for a part that is still starting, which takes long on a host that is booting."""
+
+
+class Part:
+    """What the supervisor knows about a part."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.is_running = self.is_ready = self.was_ready = False
+        self.start_at = self.started_at = self.heard_at = 0.0
+        self.delay_s = FIRST_DELAY_S
+        self.start_count = 0
+        self.last_action = ""
+        self.problem = ""  # as the part has reported it, or the reason for its last exit
+
+    def condition(self, now: float) -> tuple[str, str]:
+        """Returns the part's state, and its problem or ""."""
+        if not self.is_running and self.last_action == TERMINATE:
+            return "stopping", ""
+        if not self.is_running:
+            return "restarting" if self.start_count else "starting", self.problem
+        if self.is_ready and now - self.heard_at >= STALLED_S:
+            return "stalled", f"does not respond; it is restarted after {HUNG_S[self.name]:g} s"
+        if self.last_action == TERMINATE:
+            return "stopping", ""
+        return "failing" if self.problem else "ready" if self.is_ready else "starting", self.problem
+
+
+class Supervision:
+    """Receives the parts' events, and returns the actions that are due. Times are seconds since the supervisor started.
+    `is_new` means that the member has no data yet."""
+
+    def __init__(self, names: Iterable[str], is_new: bool, log: Callable[[str], None]) -> None:
+        self.parts = {name: Part(name) for name in names}
+        self.exit_status: int | None = None  # set when stopping begins
+        self._is_new, self._log = is_new, log
+        self._kills_all = False
+
+    @property
+    def is_finished(self) -> bool:
+        return self.exit_status is not None and not any(part.is_running for part in self.parts.values())
+
+    def add(self, name: str) -> None:
+        self.parts[name] = Part(name)
+
+    def actions(self, now: float) -> list[tuple[str, str]]:
+        """Returns each due action with the name of its part. The caller reports a failed start with exited()."""
+        due = [(action, part) for part in self.parts.values() if (action := self._action(part, now))]
+        for action, part in due:
+            part.last_action = action
+            if action == START:
+                part.is_running, part.started_at, part.heard_at = True, now, now
+                part.start_count += 1
+            elif action == KILL and not self._kills_all:
+                self._log(
+                    f"warning: the {part.name} has not responded for {now - part.heard_at:.0f} s; killing it"
+                )
+        return [(action, part.name) for action, part in due]
+
+    def _action(self, part: Part, now: float) -> str:
+        if not part.is_running:
+            return START if self.exit_status is None and self._may_start(part, now) else ""
+        if part.last_action == KILL:
+            return ""
+        if self._kills_all or now - part.heard_at >= (HUNG_S[part.name] if part.is_ready else START_HUNG_S):
+            return KILL
+        # The other parts use the member while they stop.
+        is_in_use = part.name == MEMBER and sum(other.is_running for other in self.parts.values()) > 1
+        return (
+            TERMINATE if self.exit_status is not None and part.last_action == START and not is_in_use else ""
+        )
+
+    def _may_start(self, part: Part, now: float) -> bool:
+        if part.start_count or part.name == MEMBER:
+            return now >= part.start_at
+        has_store = MEMBER not in self.parts or self.parts[MEMBER].is_ready
+        if SETUP in self.parts:
+            return part.name == SETUP and has_store
+        return has_store or now >= MEMBER_WAIT_S
+
+    def pause_s(self, now: float) -> float:
+        """Returns the most seconds until actions() must be called again."""
+        return min(
+            [HEARTBEAT_S, *(part.start_at - now for part in self.parts.values() if part.start_at > now)]
+        )
+
+    def heard(self, name: str, variables: Mapping[str, str], now: float) -> None:
+        """Applies an sd_notify message of a running part. STATUS is its problem."""
+        part = self.parts[name]
+        part.heard_at = now
+        if variables.get("READY") == "1" and not part.is_ready:
+            part.is_ready = part.was_ready = True
+            part.problem = ""
+        part.problem = variables.get("STATUS", part.problem)
+
+    def exited(self, name: str, status: int, last_line: str, now: float) -> None:
+        """Applies the exit of a part. `status` is negative for a signal, and `last_line` is its last output."""
+        part = self.parts[name]
+        part.is_running = part.is_ready = False
+        reason = f"exited with status {status}" if status >= 0 else f"was killed by signal {-status}"
+        # An existing member or an announcer that cannot start must not stop the proxy, which has its saved state.
+        is_needed = name in (PROXY, SETUP) or (name == MEMBER and self._is_new)
+        if self.exit_status is not None:
+            self._log(f"the {name} has stopped")
+        elif status == 0 and name in (SETUP, MEMBER):
+            if name == MEMBER:
+                self._log("the member has left the cluster, and is not restarted")
+            del self.parts[name]
+        elif status > 0 and is_needed and not (part.was_ready or self.parts[PROXY].was_ready):
+            self._log(f"error: the {name} {reason} while it was starting")
+            self.exit_status = 1
+        else:
+            if now - part.started_at >= STABLE_S:
+                part.delay_s = FIRST_DELAY_S
+            self._log(f"warning: the {name} {reason}; restarting it in {part.delay_s:g} s")
+            part.problem = f"{reason}: {last_line}" if status > 0 and last_line else reason
+            part.start_at, part.delay_s = now + part.delay_s, min(2 * part.delay_s, MAX_DELAY_S)
+
+    def stop(self, signal_name: str) -> None:
+        """Stops the parts in order. A second call kills them."""
+        if self.exit_status is None:
+            self._log(f"{signal_name} received: stopping; a second signal kills all parts")
+            self.exit_status = 0
+        else:
+            self._kills_all = True
+
+    def status(self, now: float) -> str:
+        """Returns "starting", "ready", "unhealthy" or "stopping"."""
+        if self.exit_status is not None:
+            return "stopping"
+        states = {part.condition(now)[0] for part in self.parts.values()} - {"ready"}
+        return "ready" if not states else "starting" if states == {"starting"} else "unhealthy"
+
+    def summary(self, now: float) -> str:
+        """Returns "ready", "stopping", or a line that names the parts that do not work."""
+        if (status := self.status(now)) in ("ready", "stopping"):
+            return status
+        return "waiting for: " + ", ".join(
+            name for name, part in self.parts.items() if part.condition(now)[0] != "ready"
+        )

@@ -1,0 +1,94 @@
+"""The description of each part's process, which `kvctl up` passes to the supervisor, and the code that starts it."""
+
+from __future__ import annotations
+
+import os
+import signal
+
+STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+DESCRIPTORS = "/proc/{pid}/fd/"
+"""Stands for the directory of a part's own descriptors in its command and environment. /proc/self would not work in the
+part's child processes."""
+_PR_SET_PDEATHSIG, _PR_SET_NO_NEW_PRIVS = 1, 38
+
+
+class Program:
+    """How to run a part. All attributes are plain data, so that they can be marshaled."""
+
+    def __init__(self, name: str, command: list[str], environment: dict[str, str]) -> None:
+        self.name, self.command, self.environment = name, command, environment
+        self.awaited_path = ""  # The part is added only once this path exists.
+        self.user_id: int | None = None  # the user and group, unless they are those of the supervisor
+        self.sockets: list[int] = []  # the listening sockets that it inherits
+        self.paths: dict[
+            int, str
+        ] = {}  # the other descriptors that it inherits, and the path that each stands for
+        self.copies: list[int] = []  # those of `paths` that are in-memory copies
+        self.appended: dict[int, str] = {}  # the pipes whose output the supervisor appends to a file
+
+    def spawn(self, output: int) -> int:
+        """Starts a process that the kernel kills when this process dies, and returns its ID. Raises OSError."""
+        parent = os.getpid()
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)  # The child must not run our handlers.
+        try:
+            if pid := os.fork():
+                return pid
+            try:
+                self._execute(output, parent)
+            except Exception as error:
+                os.write(output, f"cannot run {self.command[0]}: {error}\n".encode())
+            finally:
+                os._exit(127)
+        finally:
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+    def _execute(self, output: int, parent: int) -> None:
+        import ctypes  # only in the child, to keep the supervisor small
+
+        def prctl(option: int, value: int) -> None:
+            ctypes.CDLL(None).prctl(option, *map(ctypes.c_ulong, (value, 0, 0, 0)))
+
+        os.setsid()  # Otherwise Ctrl-C would stop all parts concurrently.
+        os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+        os.dup2(output, 1)
+        os.dup2(output, 2)
+        for descriptor in (*self.sockets, *self.paths):
+            os.set_inheritable(descriptor, True)
+        for number in STOP_SIGNALS:
+            signal.signal(number, signal.SIG_DFL)
+        signal.pthread_sigmask(signal.SIG_SETMASK, ())
+        own = DESCRIPTORS.format(pid=os.readlink("/proc/self"))
+        if self.user_id is not None:
+            os.chdir("/")
+            os.setgroups([])
+            os.setgid(self.user_id)
+            os.setuid(self.user_id)
+            prctl(_PR_SET_NO_NEW_PRIVS, 1)
+        prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)  # after setuid(), which clears it
+        environment = {name: value.replace(DESCRIPTORS, own) for name, value in self.environment.items()}
+        environment["WATCHDOG_PID"] = str(os.getpid())
+        if os.getppid() == parent:
+            os.execve(self.command[0], [word.replace(DESCRIPTORS, own) for word in self.command], environment)
+
+    def refresh_copies(self) -> list[str]:
+        """Updates the copies of the files that have changed. Returns a warning for each file that cannot be read."""
+        warnings = []
+        for copy in self.copies:
+            try:
+                with open(self.paths[copy], "rb") as file:
+                    content = file.read()
+                if content != os.pread(copy, len(content) + 1, 0):
+                    os.ftruncate(copy, os.pwrite(copy, content, 0))
+            except OSError as error:
+                warnings.append(
+                    f"cannot read {self.paths[copy]}: {error.strerror}; the {self.name} uses its last content"
+                )
+        return warnings
+
+    def with_real_paths(self, text: bytes, pid: int) -> bytes:
+        """Replaces the paths of descriptors in the part's output with the paths that the operator knows."""
+        prefix = DESCRIPTORS.format(pid=pid).encode()
+        if prefix in text:
+            for descriptor in sorted(self.paths, reverse=True):
+                text = text.replace(b"%s%d" % (prefix, descriptor), os.fsencode(self.paths[descriptor]))
+        return text

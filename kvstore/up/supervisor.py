@@ -1,0 +1,269 @@
+"""The process into which `kvctl up` turns: it carries out the decisions about the parts, and reports their state.
+
+Invariant: no part outlives this process.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import marshal
+import os
+import select
+import signal
+import socket
+import sys
+import time
+
+if __name__ == "__main__":  # The script runs without site-packages, which saves memory.
+    sys.path.append(__file__.rsplit("/", 3)[0])
+
+from kvstore.shared.system import sd_notify
+from kvstore.up import status
+from kvstore.up.decisions import HEARTBEAT_S, KILL, PROXY, START, Supervision
+from kvstore.up.output import LineReader, Log
+from kvstore.up.plan import STOP_SIGNALS, Program
+
+_MESSAGE_BYTES_MAX = 1 << 17
+_SO_PASSCRED = getattr(socket, "SO_PASSCRED", 0)  # only on Linux
+_CREDENTIALS_BYTES = 12  # struct ucred, which begins with the process ID
+
+
+class Child:
+    """The current process of a part, and the pipe that all its processes write to."""
+
+    def __init__(self, program: Program) -> None:
+        self.program = program
+        self.pid = 0  # 0 while the part is not running
+        reader, self.output_pipe = os.pipe()
+        self.output = LineReader(reader)
+        self.appended = {LineReader(pipe): path for pipe, path in program.appended.items()}
+        self.last_line = ""
+        self.details: object = {}
+
+
+class Supervisor:
+    """Runs the programs. `lock` is the descriptor of the directory's lock file, which also gets a summary of the state.
+    `is_new` means that the member has no data yet, and `warnings` apply to the whole run."""
+
+    def __init__(
+        self, programs: list[Program], directory: str, lock: int, is_new: bool, warnings: list[str]
+    ) -> None:
+        self._log = Log()
+        self._children = {program.name: Child(program) for program in programs}
+        names = [program.name for program in programs if not program.awaited_path]
+        self._decisions = Supervision(names, is_new, self._log.say)
+        self._directory, self._lock, self._summary = directory, lock, ""
+        self._has_reported_ready = False
+        self._warnings: dict[str, list[str]] = {}  # by cause
+        self._warn("start", warnings)
+        self._now = self._next_check_at = 0.0
+        self._woken_at = time.monotonic()
+        self._status_socket: socket.socket | None = None
+        self._notifications = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+        self._notifications.bind("")  # The kernel chooses an abstract address.
+        self._notifications.setsockopt(socket.SOL_SOCKET, _SO_PASSCRED, 1)
+        for program in programs:
+            program.environment["NOTIFY_SOCKET"] = "@" + self._notifications.getsockname()[1:].decode()
+            program.environment["WATCHDOG_USEC"] = str(int(2e6 * HEARTBEAT_S))
+
+    def run(self) -> int:
+        """Returns the exit status, after all parts have exited."""
+        signals, wakeup = os.pipe()
+        for descriptor in (signals, wakeup):
+            os.set_blocking(descriptor, False)
+        signal.set_wakeup_fd(wakeup)
+        for number in (*STOP_SIGNALS, signal.SIGCHLD):
+            signal.signal(number, lambda *_: None)
+        signal.pthread_sigmask(signal.SIG_SETMASK, ())
+        while not self._decisions.is_finished:
+            if self._now >= self._next_check_at:
+                self._next_check_at = self._now + HEARTBEAT_S
+                self._check_surroundings()
+            self._act()
+            self._report()
+            self._wait(signals)
+        if self._decisions.exit_status:
+            self._log.pending += b"Error: kvctl up could not start; the reason is in the log above\n"
+        self._log.flush(timeout_s=1.0)
+        with contextlib.suppress(OSError):
+            os.unlink(os.path.join(self._directory, status.SOCKET_NAME))
+        return self._decisions.exit_status or 0
+
+    def _act(self) -> None:
+        for action, name in self._decisions.actions(self._now):
+            child = self._children[name]
+            if action == START:
+                self._start(child)
+                continue
+            os.kill(child.pid, signal.SIGKILL if action == KILL else signal.SIGTERM)
+            # Connections must not wait on a port that no later process will serve. systemd has its own descriptors.
+            while self._decisions.exit_status is not None and child.program.sockets:
+                os.close(child.program.sockets.pop())
+
+    def _start(self, child: Child) -> None:
+        name = child.program.name
+        try:
+            child.pid = child.program.spawn(child.output_pipe)
+            self._log.say(f"started the {name}, process {child.pid}")
+        except OSError as error:
+            self._log.say(f"warning: cannot start the {name}: {error.strerror}")
+            self._decisions.exited(name, 127, str(error.strerror), self._now)
+
+    def _wait(self, signals: int) -> None:
+        """Waits for events, and handles them."""
+        owners = {
+            reader: child for child in self._children.values() for reader in (child.output, *child.appended)
+        }
+        sources: list[int | socket.socket | LineReader] = [signals, self._notifications, *owners]
+        sources += filter(None, [self._status_socket])
+        writing = [self._log.descriptor] if self._log.pending else []
+        readable = select.select(sources, writing, [], self._decisions.pause_s(self._now))[0]
+        # If this process was suspended, the parts probably were too, so that time does not count as their silence.
+        before, self._woken_at = self._woken_at, time.monotonic()
+        self._now += min(self._woken_at - before, HEARTBEAT_S)
+        self._log.flush()
+        for child in {child for reader, child in owners.items() if reader in readable}:
+            self._forward(child)
+        if self._notifications in readable:
+            self._receive()
+        if signals in readable:
+            for received in os.read(signals, 4096):
+                if received in STOP_SIGNALS:
+                    self._decisions.stop(signal.Signals(received).name)
+            self._reap()
+        if self._status_socket is not None and self._status_socket in readable:
+            status.respond(self._status_socket, self._state())
+
+    def _forward(self, child: Child, *, is_final: bool = False) -> None:
+        if text := child.program.with_real_paths(child.output.read(is_final=is_final), child.pid):
+            self._log.add(child.program.name, text)
+            child.last_line = text.splitlines()[-1][-500:].decode(errors="replace")
+        for reader, path in child.appended.items():
+            if lines := reader.read(is_final=is_final):
+                try:
+                    with open(path, "ab") as file:  # opened each time, because it may have been rotated
+                        file.write(lines)
+                    self._warn(path, [])
+                except OSError as error:
+                    self._warn(path, [f"cannot write {path}: {error.strerror}"])
+
+    def _receive(self) -> None:
+        """Applies one sd_notify message. Every local process can send one, so the kernel identifies the sender."""
+        message, ancillary, *_ = self._notifications.recvmsg(
+            _MESSAGE_BYTES_MAX, socket.CMSG_LEN(_CREDENTIALS_BYTES)
+        )
+        if child := self._child_with(int.from_bytes(ancillary[0][2][:4], sys.byteorder) if ancillary else 0):
+            lines = child.program.with_real_paths(message, child.pid).decode(errors="replace").split("\n")
+            variables = dict(line.partition("=")[::2] for line in lines)
+            with contextlib.suppress(KeyError, ValueError, RecursionError):
+                child.details = json.loads(variables["X_DETAILS"])
+            self._decisions.heard(child.program.name, variables, self._now)
+
+    def _child_with(self, pid: int) -> Child | None:
+        return next((child for child in self._children.values() if child.pid == pid != 0), None)
+
+    def _reap(self) -> None:
+        """Collects all children that have exited. As process 1 of a container, the supervisor also has orphans."""
+        with contextlib.suppress(ChildProcessError):
+            while (result := os.waitpid(-1, os.WNOHANG))[0]:
+                if child := self._child_with(result[0]):
+                    self._forward(child, is_final=True)
+                    exit_status = os.waitstatus_to_exitcode(result[1])
+                    self._decisions.exited(child.program.name, exit_status, child.last_line, self._now)
+                    child.pid, child.last_line, child.details = 0, "", {}
+
+    def _check_surroundings(self) -> None:
+        """Follows the changes that cause no event."""
+        for name, child in self._children.items():
+            self._warn(name, child.program.refresh_copies())
+            if os.path.exists(child.program.awaited_path) and name not in self._decisions.parts:
+                self._decisions.add(name)
+        if self._status_socket is None or not os.path.exists(
+            os.path.join(self._directory, status.SOCKET_NAME)
+        ):
+            try:
+                self._status_socket = status.listen(self._directory)
+                self._warn("status", [])
+            except OSError as error:
+                self._warn(
+                    "status", [f"cannot create {self._directory}/{status.SOCKET_NAME}: {error.strerror}"]
+                )
+        if sd_notify.watchdog_s():
+            self._notify("WATCHDOG=1")
+
+    def _warn(self, cause: str, warnings: list[str]) -> None:
+        """Replaces the warnings that have one cause, and logs the new ones."""
+        for warning in warnings:
+            if warning not in self._warnings.get(cause, ()):
+                self._log.say(f"warning: {warning}")
+        self._warnings[cause] = warnings
+
+    def _state(self) -> dict[str, object]:
+        parts = []
+        for name, part in self._decisions.parts.items():
+            child, (state, problem) = self._children[name], part.condition(self._now)
+            fields = {"name": name, "pid": child.pid, "state": state, "problem": problem}
+            parts.append(fields | {"restarts": max(part.start_count - 1, 0), "details": child.details})
+        warnings = [warning for warnings in self._warnings.values() for warning in warnings]
+        return {"status": self._decisions.status(self._now), "parts": parts, "warnings": warnings}
+
+    def _report(self) -> None:
+        """Publishes a changed summary to systemd and in the lock file."""
+        if self._decisions.parts[PROXY].was_ready and not self._has_reported_ready:
+            self._has_reported_ready = self._notify("READY=1")
+        if (summary := self._decisions.summary(self._now)) == self._summary:
+            return
+        if summary == "stopping":
+            self._notify("STOPPING=1")
+        elif summary == "ready":
+            self._log.say("all parts are ready")
+        elif self._summary == "ready":
+            self._log.say(f"warning: {summary}; `kvctl status` shows the reason")
+        self._summary = summary
+        self._notify(f"STATUS={summary}")
+        with contextlib.suppress(OSError):  # The status socket also works on a full disk.
+            os.ftruncate(self._lock, os.pwrite(self._lock, f"{summary}\n".encode(), 0))
+
+    def _notify(self, message: str) -> bool:
+        try:
+            sd_notify.send(message.encode())
+            self._warn("systemd", [])
+        except OSError as error:
+            self._warn("systemd", [f"cannot notify systemd: {error.strerror}"])
+        return not self._warnings["systemd"]
+
+
+def execute(programs: list[Program], directory: str, lock: int, is_new: bool, warnings: list[str]) -> None:
+    """Replaces this process with a Supervisor, which needs far less memory. Raises OSError."""
+    from kvstore.shared.system.memory_files import memory_file
+
+    with memory_file(
+        marshal.dumps(([vars(program) for program in programs], lock, is_new, warnings))
+    ) as file:
+        for descriptor in (file.fileno(), lock, *_descriptors(programs)):
+            os.set_inheritable(descriptor, True)
+        signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)  # until the supervisor handles them
+        # The image's health check finds the directory in this command line.
+        os.execv(sys.executable, [sys.executable, "-I", "-S", __file__, str(file.fileno()), directory])
+
+
+def _descriptors(programs: list[Program]) -> list[int]:
+    return [
+        number for program in programs for number in (*program.sockets, *program.paths, *program.appended)
+    ]
+
+
+def _main(plan_descriptor: str, directory: str) -> int:
+    with open(int(plan_descriptor), "rb") as file:
+        descriptions, lock, is_new, warnings = marshal.load(file)
+    programs = [Program("", [], {}) for _ in descriptions]
+    for program, attributes in zip(programs, descriptions):
+        vars(program).update(attributes)
+    for descriptor in (lock, *_descriptors(programs)):
+        os.set_inheritable(descriptor, False)
+    return Supervisor(programs, directory, lock, is_new, warnings).run()
+
+
+if __name__ == "__main__":
+    sys.exit(_main(*sys.argv[1:]))
