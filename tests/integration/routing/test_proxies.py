@@ -12,6 +12,9 @@ from tools.launcher.ports import free_ports
 from tools.launcher.proxies import PROXIES, start_proxy
 from tools.launcher.waiting import until
 
+# Announcers fall back to leases on etcd, so CI routes through both stores here.
+STORES = ("kvstore", pytest.param("etcd", marks=pytest.mark.slow))
+
 
 @pytest.mark.parametrize("kind", PROXIES)
 async def test_ready_instances_get_requests_until_they_drain_or_die(env, tmp_path, kind):
