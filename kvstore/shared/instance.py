@@ -18,6 +18,10 @@ The optional object `route_options` tells proxies how to treat the instance's re
 
     {"strip_prefix":true,"redirect_to":"shop.example","response_timeout_ms":5000,"sticky":true,"sticky_salt":"5f0c"}
 
+The optional object `guard` lets a proxy on a container's host verify that the address still leads to that container:
+
+    {"boot":"9c1d0e6a7b3f2a41","namespace":4026531840,"run":"41f0c2d7","interface":"veth3fa01bc","host_only":true}
+
 Readers reject a known field with a wrong type or range, and ignore unknown fields. An unknown state is read as UNKNOWN,
 which gets no requests. Newer versions may add fields and states, but may not change the meaning of existing ones.
 `service` and `id` must be the same in the value as in the key.
@@ -64,6 +68,7 @@ _ROUTE_OPTIONS: dict[str, type] = {
     "sticky": bool,
     "sticky_salt": str,
 }
+_GUARD: dict[str, type] = {"boot": str, "namespace": int, "run": str, "interface": str, "host_only": bool}
 _TYPE_DESCRIPTIONS = {int: "a number", str: "text", bool: "true or false", dict: "a JSON object"}
 
 _LINK_LOCAL = re.compile(r"fe[89ab][0-9a-f]:|.*%", re.IGNORECASE)  # fe80::/10, or with an interface
@@ -86,6 +91,17 @@ class State(StrEnum):
     DRAINING = "draining"
     FAILED = "failed"
     UNKNOWN = "unknown"  # a state that a newer version has written
+
+
+@dataclass(frozen=True, slots=True)
+class Guard:
+    """The circumstances under which a container's address is valid. system/address_guard.py verifies them."""
+
+    boot: str = ""  # identifies the running kernel of the announcer's host
+    namespace: int = 0  # the inode of the announcer's network namespace
+    run: str = ""  # identifies the run of `kvctl up`; "" for any other announcer
+    interface: str = ""  # the host's end of the container's veth pair; "" if it is unknown
+    host_only: bool = False  # whether the address is meaningless on other hosts
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,6 +128,7 @@ class Instance:
     response_timeout_ms: int = 0  # 0: the proxy's default
     sticky: bool = False  # whether a cookie keeps a client on this instance
     sticky_salt: str = ""  # a salt for the cookie's hash, so that clients cannot derive the instance's ID
+    guard: Guard | None = None  # None unless the instance was announced from container labels
 
     @property
     def has_route_options(self) -> bool:
@@ -317,6 +334,8 @@ def encode(instance: Instance) -> bytes:
         fields["route_options"] = {
             name: value for name in _ROUTE_OPTIONS if (value := getattr(instance, name))
         }
+    if instance.guard is not None:
+        fields["guard"] = {name: value for name in _GUARD if (value := getattr(instance.guard, name))}
     if instance.held_until_ms:
         fields["held_until"] = format_time(instance.held_until_ms)
     return _JSON.encode(fields).encode()
@@ -350,6 +369,7 @@ def decode(key: bytes, value: bytes) -> Instance:
             held_until_ms=_parse_time(fields, "held_until"),
             name=_field(fields, "name", str, ""),
             routes=_strings(fields, "routes"),
+            guard=_guard(_field(fields, "guard", dict, None)) if "guard" in fields else None,
             **{
                 name: _field(options, name, _ROUTE_OPTIONS[name], None)
                 for name in options
@@ -370,6 +390,10 @@ def _field(fields: dict[str, Any], name: str, kind: type, default: Any) -> Any:
     if type(value) is not kind:
         raise InvalidInstance(name, f"{value!r} is not {_TYPE_DESCRIPTIONS[kind]}")
     return value
+
+
+def _guard(fields: dict[str, Any]) -> Guard:
+    return Guard(**{name: _field(fields, name, kind, kind()) for name, kind in _GUARD.items()})
 
 
 def _strings(fields: dict[str, Any], name: str) -> tuple[str, ...]:

@@ -128,6 +128,19 @@ class Announcer:
         self._check_task: asyncio.Task[None] | None = None
         self._published_instance: Instance | None = None  # the value last passed to the registration
         self._state = State.STARTING
+        self._answer = ""  # the reason for the state
+
+    @property
+    def error(self) -> Exception | None:
+        """See Registration.error."""
+        return self._registration.error if self._registration is not None else None
+
+    @property
+    def problem(self) -> str:
+        """Why the instance gets no traffic, or ""."""
+        if self._state is not State.READY:
+            return self._answer or "its first check has not finished yet"
+        return str(self.error or "")
 
     async def run(
         self, on_child: Callable[[Child], None] = lambda child: None, stdin: int | None = None
@@ -243,7 +256,7 @@ class Announcer:
         if self._registration is None or self._shutdown.reason.done():
             return
         if has_moved:
-            self._state = State.STARTING
+            self._state, self._answer = State.STARTING, ""
             self._registration.want(None)
             self._published_instance = None
         elif self._published_instance is not None and self._plan.check and self._plan.instance.is_ready:
@@ -271,7 +284,7 @@ class Announcer:
         """Called when the state or the reason for not being ready changes. See keep_checking()."""
         if self._shutdown.reason.done() or self._registration is None:
             return  # the instance is being withdrawn
-        self._state = state
+        self._state, self._answer = state, answer
         if state is State.READY or self._plan.show_unready:
             self._publish(state, answer, flap_damping_s)
         else:

@@ -10,6 +10,7 @@ import subprocess
 from collections.abc import AsyncIterator, Callable, Mapping
 from typing import TYPE_CHECKING
 
+from kvstore.client.errors import InstanceTaken
 from kvstore.services.readiness import console
 from kvstore.services.readiness.announcer import Announcer, MakeClient, Plan
 from kvstore.services.readiness.process import Children, CommandNotStarted
@@ -27,10 +28,13 @@ log = logging.getLogger(__name__)
 
 
 @contextlib.asynccontextmanager
-async def announcing_many(make_client: Callable[[], Client]) -> AsyncIterator[tuple[AnnouncerPool, Shutdown]]:
+async def announcing_many(
+    make_client: Callable[[], Client], *, notifies: bool = True
+) -> AsyncIterator[tuple[AnnouncerPool, Shutdown]]:
     """Yields a pool, and a Shutdown that is triggered by signals. The `async with` block should run until
-    `shutdown.reason` is set. On exit, all instances are withdrawn and their commands are stopped."""
-    manager = ServiceManager()
+    `shutdown.reason` is set. On exit, all instances are withdrawn and their commands are stopped. If `notifies` is
+    false, the caller reports to systemd itself."""
+    manager = ServiceManager(os.environ if notifies else {})
     with contextlib.closing(Terminal()) as terminal:
         shutdown = Shutdown(None, has_terminal=terminal.exists)
     async with make_client() as client, Children() as children:
@@ -80,6 +84,15 @@ class AnnouncerPool:
             task.add_done_callback(lambda done, key=key: self._on_task_done(key, done))  # type: ignore[misc]
             self._services[key] = service, task
 
+    def problem(self, key: bytes) -> str:
+        """Returns why the instance with this key gets no traffic, or ""."""
+        return self._services[key][0].announcer.problem if key in self._services else ""
+
+    def store_error(self) -> Exception | None:
+        """Returns an error that currently keeps an instance from being stored, other than a conflict of names."""
+        errors = (service.announcer.error for service, _ in self._services.values())
+        return next((error for error in errors if error and not isinstance(error, InstanceTaken)), None)
+
     def linger(self, linger_ms: int) -> None:
         """Keeps the instances that are serving registered for `linger_ms` after the pool exits."""
         self.is_lingering = True
@@ -113,19 +126,19 @@ class _Service:
 
     def _create_announcer(self) -> None:
         self._shutdown = Shutdown(self._plan.stop_signal, has_terminal=False)
-        self._announcer = Announcer(
+        self.announcer = Announcer(
             self._plan, self._make_client, self._children, self._shutdown, self._manager
         )
 
     def update(self, plan: Plan) -> bool:
         """See Announcer.update()."""
-        if not self._announcer.update(plan):
+        if not self.announcer.update(plan):
             return False
         self._plan = plan
         return True
 
     def linger(self, linger_ms: int) -> None:
-        self._announcer.linger(linger_ms)
+        self.announcer.linger(linger_ms)
 
     async def run(self, predecessor: asyncio.Task[None] | None = None) -> None:
         """Runs until canceled, and then withdraws the instance.
@@ -155,7 +168,7 @@ class _Service:
         while not self._is_stopped.is_set():
             started_at = clock()
             try:
-                await self._announcer.run(stdin=subprocess.DEVNULL)
+                await self.announcer.run(stdin=subprocess.DEVNULL)
             except CommandNotStarted as error:
                 log.error("%s", error)
             except Exception:

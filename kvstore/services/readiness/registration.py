@@ -79,6 +79,11 @@ class Registration:
         return self._backend.announced
 
     @property
+    def error(self) -> Exception | None:
+        """The error that currently keeps the instance from being stored. With etcd, errors are only logged."""
+        return self._backend.error if isinstance(self._backend, StreamRegistration) else None
+
+    @property
     def is_lingering(self) -> bool:
         return self._backend.linger_ms > 0
 

@@ -35,6 +35,7 @@ class RetryBackoff:
         self._failing_since: float | None = None
         self._is_name_taken = False
         self._logged_at = 0.0
+        self.error: Exception | None = None  # the latest failure since the last success
         self.ttl_s = 0.0  # for store_backoff()
         self._pauses = store_backoff()
 
@@ -42,6 +43,7 @@ class RetryBackoff:
         """Logs the error, at most once per LOG_INTERVAL_S, and sleeps for an increasing time. Errors other than
         ClientError are unexpected and are logged with a traceback."""
         now = asyncio.get_running_loop().time()
+        self.error = problem
         is_name_taken = isinstance(problem, InstanceTaken)
         if self._failing_since is None or is_name_taken != self._is_name_taken:
             self._failing_since, self._is_name_taken = now, is_name_taken
@@ -64,6 +66,7 @@ class RetryBackoff:
 
     def succeeded(self) -> None:
         """Logs the recovery if requests were failing, and resets the backoff."""
+        self.error = None
         if self._failing_since is not None:
             failing_s = asyncio.get_running_loop().time() - self._failing_since
             summary = "the name is free" if self._is_name_taken else "the store is available again"

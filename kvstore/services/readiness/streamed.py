@@ -66,6 +66,11 @@ class StreamRegistration:
         """The instance as the store holds it, or None if it is not announced."""
         return self._machine.announced
 
+    @property
+    def error(self) -> Exception | None:
+        """The error that currently keeps the wanted instance from being stored, if any."""
+        return self._backoff.error if self._machine.wanted is not None else None
+
     def hold(self, instance: Instance | None) -> None:
         """Sets the instance to register, or None to withdraw it. If the stream is idle, the request is sent
         immediately, because waking the task would take half a millisecond on a busy event loop."""

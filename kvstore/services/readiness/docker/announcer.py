@@ -17,10 +17,14 @@ from kvstore.services.readiness.checks.probe import InvalidCheck
 from kvstore.services.readiness.docker.containers import Containers
 from kvstore.services.readiness.docker.engine import Engine
 from kvstore.services.readiness.docker.handover import take_over
+from kvstore.services.readiness.docker.store_contact import StoreContact
 from kvstore.services.readiness.own_address import own_host, store_addresses
 from kvstore.services.readiness.registration import advertised_urls
 from kvstore.services.readiness.retry_backoff import RetryBackoff
 from kvstore.shared.instance import ROOT
+from kvstore.shared.system import sd_notify
+from kvstore.shared.system.address_guard import own_guard
+from kvstore.shared.system.heartbeat import Heartbeat
 
 if TYPE_CHECKING:
     from kvstore.client import Client
@@ -41,7 +45,7 @@ async def run(
     withdraw them. `engine` is the engine's URL; if it is empty, DOCKER_HOST or the local engine is used. `make_plan`
     takes an instance and its check.
     """
-    async with announcing_many(make_client) as (pool, shutdown):
+    async with announcing_many(make_client, notifies=False) as (pool, shutdown):
         follow_task = asyncio.create_task(_follow(engine, containers, make_plan, pool))
         try:
             await asyncio.wait((shutdown.reason, follow_task), return_when=asyncio.FIRST_COMPLETED)
@@ -67,12 +71,18 @@ async def _follow(
             pool.announce(plans())
 
     engine = Engine(url, containers, announce)
+    contact = StoreContact(pool, needs_all_services=bool(own_guard().run))
+    heartbeat = Heartbeat(lambda: engine.problem or (contact.problem if sd_notify.watchdog_s() else ""))
     async with asyncio.TaskGroup() as group:
+        if sd_notify.watchdog_s():
+            group.create_task(heartbeat.run())
+            group.create_task(contact.run())
         group.create_task(engine.run())
         await engine.listed.wait()
         await _prepare(pool.client, containers)
         is_prepared = True
         announce()
+        heartbeat.set_ready()
 
 
 async def _prepare(client: Client, containers: Containers) -> None:

@@ -33,6 +33,10 @@ MAX_INSPECTIONS = 8  # the maximum number of concurrent container inspections
 REQUEST_TIMEOUT_S = 10.0
 SILENCE_S = 25.0  # shorter than the idle timeouts of usual proxies and firewalls
 _EXPECTED_ERRORS = (DockerError, aiohttp.ClientError, OSError, TimeoutError, ValueError)
+_REMEDY = (
+    "check that Docker is running and that this user may use its socket, and if the socket is mounted into this "
+    "container, restart the container"
+)
 _FILTERS = json.dumps({"type": ["container", "network"]})
 
 log = logging.getLogger(__name__)
@@ -53,6 +57,7 @@ class Engine:
         self._inspections = asyncio.Semaphore(MAX_INSPECTIONS)
         self._networks_lock = asyncio.Lock()  # so that an older response never replaces a newer one
         self._logged_count: int | None = None  # the number of labelled containers that was last logged
+        self.problem = ""  # why the engine cannot be watched now, with the remedy
         self.listed = asyncio.Event()  # set once all containers of the first list have been inspected
 
     async def run(self) -> None:
@@ -67,6 +72,7 @@ class Engine:
                 problem = _first_error_message(caught)
             if not problem:
                 continue
+            self.problem = f"cannot watch the Docker engine ({problem}); {_REMEDY}"
             if clock() - started_at >= STABLE_S:
                 backoff.reset()
                 logged_at = -LOG_INTERVAL_S
@@ -154,6 +160,7 @@ class Engine:
             running = await docker.containers.list()  # the engine cannot filter by the prefix of a label
         ids = [container.id for container in running if _may_have_services(container)]
         self._containers.remove_all_but(ids)
+        self.problem = ""
         if len(ids) != self._logged_count:
             self._logged_count = len(ids)
             log.info("the Docker engine runs %d labelled containers", len(ids))
