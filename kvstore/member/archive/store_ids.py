@@ -79,8 +79,12 @@ def _may_continue(later: CatalogEntry, earlier: History) -> bool:
     """Returns whether one store can have written both histories, judging by when they were written."""
     oldest, newest = later.history.files[0], earlier.files[-1]
     # During a rolling upgrade, a member that writes format 1 can become the leader again. The logs then overlap and can
-    # be compared, until the overlap expires.
-    if earlier.is_format_1 and (newest.last > oldest.last or newest.time_ms <= oldest.time_ms):
+    # be compared, until the overlap expires. After a merge, a single segment may hold the whole overlap.
+    if earlier.is_format_1 and (
+        newest.last > oldest.last
+        or any(segment.first <= newest.last for segment in later.history.segments)
+        or newest.time_ms <= oldest.time_ms
+    ):
         return True
     parent = later.identity.parent
     if parent is not None and parent.id == earlier.id and earlier.age_ms <= parent.age_ms + HANDOVER_MS:
