@@ -94,7 +94,8 @@ class Builtin(Proxy):
     name = "builtin"
 
     def route_arguments(self) -> list[str]:
-        return ["builtin", f"--listen=127.0.0.1:{self.port}", "--stop-timeout=60s"]
+        # Callers expect every proxy to reject a request while no instance is ready.
+        return ["builtin", f"--listen=127.0.0.1:{self.port}", "--stop-timeout=60s", "--hold=0"]
 
     async def route(self, *options: str) -> Program:
         router = await super().route(*options)

@@ -29,7 +29,8 @@ class MeasuredEnvironment(Environment):
 
 async def builtin(env, folder):
     (port,) = free_ports(1)
-    return port, await env.kvctl("proxy", "route", "builtin", f"--listen=127.0.0.1:{port}")
+    # The benchmark polls every proxy in the same way, so it needs an immediate 503.
+    return port, await env.kvctl("proxy", "route", "builtin", f"--listen=127.0.0.1:{port}", "--hold=0")
 
 
 async def haproxy(env, folder):

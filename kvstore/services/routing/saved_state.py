@@ -32,6 +32,7 @@ class SavedFile:
     """A JSON file that is replaced in the background after changed() is called."""
 
     def __init__(self, path: Path, content: Callable[[], object]) -> None:
+        self.problem = ""  # the cause and the remedy while the file cannot be written
         self._path = path
         self._content = content
         self._changed = asyncio.Event()
@@ -52,7 +53,7 @@ class SavedFile:
 
     async def run(self) -> None:
         """Writes the file after changes until it is canceled. Unsaved changes are written on cancellation."""
-        loop, is_failing = asyncio.get_running_loop(), False
+        loop = asyncio.get_running_loop()
         try:
             while await self._changed.wait():
                 await asyncio.sleep(DELAY_S)
@@ -60,14 +61,23 @@ class SavedFile:
                 started_at = loop.time()
                 try:
                     await asyncio.to_thread(self._write, self._content())
-                    is_failing = False
-                except OSError as error:
-                    if not is_failing:
-                        log.warning("cannot write %s: %s; trying again", self._path, error.strerror)
-                    is_failing = True
+                    self.problem = ""
+                except (
+                    OSError,
+                    MemoryError,
+                    RuntimeError,
+                ) as error:  # RuntimeError: no thread can be started
+                    cause = error.strerror if isinstance(error, OSError) else repr(error)
+                    if not self.problem:
+                        log.warning("cannot write %s: %s; trying again", self._path, cause)
+                    self.problem = (
+                        f"cannot save {self._path.name} ({cause}): check the disk's space and permissions"
+                    )
                     self._changed.set()
                 # Pause for 19 times as long as the write took, so that constant changes use at most 5% of the time.
-                await asyncio.sleep(RETRY_S if is_failing else min(19 * (loop.time() - started_at), RETRY_S))
+                await asyncio.sleep(
+                    RETRY_S if self.problem else min(19 * (loop.time() - started_at), RETRY_S)
+                )
         finally:
             if self._changed.is_set():
                 with contextlib.suppress(OSError):

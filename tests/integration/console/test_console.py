@@ -184,7 +184,7 @@ def test_console_shows_check_results_and_routing_times(tmp_path):
             *server,
         ]
         browser.open(f"http://{cluster.endpoints[0]}/console")
-        processes = [subprocess.Popen(route, cwd=tmp_path)]
+        processes = [subprocess.Popen([*route, "--hold=0"], cwd=tmp_path)]
         try:
             wait_for(lambda: fetch(f"http://127.0.0.1:{proxy}/")[0], "the router")
             processes.append(subprocess.Popen(announce_command, cwd=tmp_path, stderr=subprocess.DEVNULL))

@@ -21,7 +21,6 @@ from kvstore.shared.system.listening import listen
 from tests.support.routing import sites
 from tests.support.routing.clients import count_responses, sending_requests
 from tests.support.routing.instances import (
-    close_immediately,
     echo,
     local_proxy,
     name_responder,
@@ -43,7 +42,7 @@ def faults(local, name):
 
 
 async def test_requests_with_side_effects_are_not_retried():
-    async with local_proxy(name_responder("a"), close_immediately, ejection=LONG_EJECTION) as local:
+    async with local_proxy(name_responder("a"), raw_responder(b""), ejection=LONG_EJECTION) as local:
         assert await count_responses(local.url, 20, "POST") == {"a": 17, "502": 3}
 
 
@@ -86,7 +85,7 @@ async def test_gateway_errors_eject_an_instance():
 async def test_without_retry_budget_the_client_gets_the_error():
     no_ejection, budget = EjectionPolicy(consecutive_failures=0), RetryBudget(share=0.0, min_per_s=0.2)
     async with local_proxy(
-        name_responder("a"), close_immediately, ejection=no_ejection, retry_budget=budget
+        name_responder("a"), raw_responder(b""), ejection=no_ejection, retry_budget=budget
     ) as local:
         assert await count_responses(local.url, 20) == {"a": 12, "502": 8}  # two of ten failures were retried
         assert (

@@ -29,7 +29,7 @@ async def client(store):
 
 
 async def start_proxy(env, *options):
-    proxy = await env.kvctl("proxy", "route", "builtin", "--listen=127.0.0.1:0", *options)
+    proxy = await env.kvctl("proxy", "route", "builtin", "--listen=127.0.0.1:0", "--hold=100ms", *options)
     return proxy, f"http://{(await proxy.wait_line('listening on (.*)'))[1]}"
 
 

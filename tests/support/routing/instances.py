@@ -100,11 +100,11 @@ class LocalProxy:
 
 
 @contextlib.asynccontextmanager
-async def local_proxy(*instances, **options):
+async def local_proxy(*instances, only_service="web", **options):
     """Yields a proxy with the instances a, b, c and d. Each argument is an address, a request handler, or a connection
     handler (recognized by its two parameters). `options` are passed to Options or Listener."""
     listener_options = {name: options.pop(name) for name in signature(Listener).parameters if name in options}
-    proxy = BuiltinProxy("web", Options(**options))
+    proxy = BuiltinProxy(only_service, Options(**options))
     listener = Listener(proxy, **{"stop_timeout_s": 0.0, **listener_options})
     async with contextlib.AsyncExitStack() as stack:
         await listener.start(listen([("127.0.0.1", 0)]))

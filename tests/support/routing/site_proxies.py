@@ -84,7 +84,9 @@ async def start_builtin(env, folder, https=False):
 
     async def start(*options):
         words = ["route", "builtin", f"--listen=127.0.0.1:{port}", "--stop-timeout=60s", *tls, *options]
-        router = await env.kvctl("proxy", *words)
+        router = await env.kvctl(
+            "proxy", *words, "--hold=100ms"
+        )  # The tests wait for 503 after a withdrawal.
         await router.wait_line("listening on")
         return router
 

@@ -71,6 +71,12 @@ ALL_IPV4_ADDRESSES = "0.0.0.0"
 )
 @duration("--timeout", "60s", "Time limit for the start of a response, and between two chunks of a body.")
 @duration(
+    "--hold",
+    "20s",
+    "After a route has lost its last instance, and after the proxy has started, requests wait up to this long for an "
+    "instance instead of getting 503; 0: off.",
+)
+@duration(
     "--stop-timeout",
     "10s",
     "How long requests in progress may continue after SIGTERM. They are then aborted, and WebSockets are closed with "
@@ -187,6 +193,7 @@ def _proxy_options(options: Mapping[str, Any]) -> Options:
         ejection=EjectionPolicy(options["eject_after"], eject_s, 30 * eject_s, options["eject_share"] / 100),
         retry_budget=RetryBudget(options["retry_share"] / 100, options["retry_min"]),
         trusted=trusted,
+        hold_s=options["hold"],
     )
 
 

@@ -41,6 +41,8 @@ class AccessLog:
         }
         try:
             if self._file is not None:
+                if self._file.stream is None:  # The handler gives up after one failure to reopen the file.
+                    self._file = WatchedFileHandler(self._path, encoding="ascii")
                 self._file.reopenIfNeeded()
             stream = sys.stdout if self._file is None else self._file.stream
             print(json.dumps(entry, separators=(",", ":")), file=stream, flush=True)

@@ -126,6 +126,21 @@ class LoadBalancer(Generic[AnyCandidate]):
             pool = _least_loaded(pool)
         return _smooth_round_robin(pool)
 
+    def has_other(self, now: float, exclude: Collection[str]) -> bool:
+        """Returns whether pick() would return an instance."""
+        if now >= self._cached_until:
+            self._filter(now)
+        return any(candidate.instance.id not in exclude for candidate in self._ready + self._standby)
+
+    def all_refuse(self, now: float) -> bool:
+        """Returns whether every instance that pick() could return is ejected for refusing connections."""
+        if now >= self._cached_until:
+            self._filter(now)
+        return all(
+            candidate.is_refusing and self.ejection_left_s(candidate.instance.id, now) > 0
+            for candidate in self._ready + self._standby
+        )
+
     def usable(self, instance_id: str, now: float) -> AnyCandidate | None:
         """Returns an instance if it passes filters 1 and 2. The zone is ignored, because a sticky session may have
         begun at a proxy in another zone."""

@@ -124,6 +124,7 @@ class ClientConnection(Connection):
         exchange = Exchange(request, peer, self._proxy.options.timeouts.read_s, may_idle)
         await self._proxy.handle(exchange, client)
         self.write(exchange.buffered_response)
+        self.has_responded = True
         return exchange.keeps_alive
 
     async def _linger(self, client: Client) -> None:

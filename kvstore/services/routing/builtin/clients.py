@@ -55,6 +55,7 @@ class Clients:
     def __init__(self, trusted: TrustedProxies) -> None:
         self.by_name: dict[str, Client] = {}
         self.max_memory_bytes = 0  # for all connections; set by the listener
+        self.out_of_memory_at = -math.inf  # when that limit was last exceeded
         self._trusted = trusted
         self._is_check_scheduled = False
         self._warned_at = -math.inf
@@ -98,6 +99,7 @@ class Clients:
         if count:
             self._schedule_check(count)
         if total_bytes > self.max_memory_bytes:
+            self.out_of_memory_at = time.monotonic()
             self._shed(total_bytes - self.max_memory_bytes)
 
     def _shed(self, excess_bytes: int) -> None:

@@ -29,6 +29,7 @@ class Connection(asyncio.Protocol):
     def __init__(self) -> None:
         self.buffer = bytearray()
         self.received_bytes = 0
+        self.sent_bytes = 0  # passed to the transport
         self.message_bytes = 0  # memory of the current HTTP message's head and body, outside `buffer`
         self.is_ended = False  # whether nothing more will be added to the buffer
         self.on_end: Callable[[], object] | None = None  # called once, when is_ended becomes true
@@ -38,6 +39,9 @@ class Connection(asyncio.Protocol):
         # disconnection. The next write() skips this many bytes.
         self.sent_ahead = 0
         self.streaming_since = math.inf  # the event loop's time when a client's streamed response began
+        self.has_responded = False  # whether a client's first request has been answered
+        # Ends a client's event stream or WebSocket cleanly. It is None during any other response.
+        self.end_stream: Callable[[], None] | None = None
         self._loop = asyncio.get_running_loop()
         self._error: Exception | None = None
         self._readable: asyncio.Future[None] | None = None
@@ -193,8 +197,10 @@ class Connection(asyncio.Protocol):
     def _flush(self) -> None:
         batch = self._batch
         if batch:
+            size_bytes = self._batch_bytes
             self._batch, self._batch_bytes = [], 0
             if not self.transport.is_closing():
+                self.sent_bytes += size_bytes
                 self.transport.write(batch[0] if len(batch) == 1 else b"".join(batch))
 
     def _wake(self) -> None:

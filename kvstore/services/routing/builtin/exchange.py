@@ -35,7 +35,8 @@ from kvstore.services.routing.builtin.headers import (
     response_head,
 )
 from kvstore.services.routing.builtin.messages import LAST_CHUNK, InvalidMessage, Request, Response, chunk
-from kvstore.services.routing.builtin.retry import IDEMPOTENT_METHODS, Fault
+from kvstore.services.routing.builtin.pool import InstanceConnection
+from kvstore.services.routing.builtin.retry import Fault, may_retry
 from kvstore.services.routing.builtin.tunnel import Tunnel
 from kvstore.services.routing.builtin.upstreams import Upstream
 
@@ -64,6 +65,10 @@ class RequestFailed(Exception):
         self.status = status
 
 
+class _StreamEnded(Exception):
+    """The proxy is stopping, and ends an event stream."""
+
+
 class Exchange:
     """A client's request and its response. forward() may be called for one instance after another until one
     responds."""
@@ -79,6 +84,9 @@ class Exchange:
         self.is_replayable = True  # False once a part of a streamed body has been sent
         self.route_path = b""  # the path of the matching route; set only if the service has route options
         self.cookie_header = b""  # a Set-Cookie line that is added to the instance's response
+        self.held_since = math.inf  # when the request first found no instance
+        self.counted_service = ""  # the service that has counted the request, which may be routed repeatedly
+        self.reset_count = 0  # attempts that ended with a broken connection
         self._client = request.connection
         self._timeout_s = timeout_s
         self._instance_timeout_s = timeout_s  # for waiting on the current instance, never on the client
@@ -125,16 +133,18 @@ class Exchange:
         """
         self.instance_id = upstream.instance.id
         if (connection := upstream.pool.take()) is not None:
-            received_bytes = connection.received_bytes
             try:
                 return await self._forward(upstream, connection, on_status)
             except UpstreamFailed as error:
                 # An instance may close an idle connection just as it is reused. That is not a failure.
-                is_stale = error.fault is Fault.RESET and connection.received_bytes == received_bytes
-                if not (is_stale and self.is_replayable and self.request.method in IDEMPOTENT_METHODS):
+                is_stale = error.fault is not Fault.TIMEOUT and not connection.has_response()
+                if not (
+                    is_stale
+                    and may_retry(error.fault, self.request.method, is_body_replayable=self.is_replayable)
+                ):
                     raise
         try:
-            connection = await upstream.pool.connect()
+            connection = await upstream.connect()
         except (OSError, UnicodeError) as cause:  # an invalid host name causes UnicodeError
             _check_descriptors()
             text = f"cannot connect to {upstream.instance.address}: {_error_text(cause)}"
@@ -142,7 +152,7 @@ class Exchange:
         await self._forward(upstream, connection, on_status)
 
     async def _forward(
-        self, upstream: Upstream, instance: Connection, on_status: Callable[[int], None]
+        self, upstream: Upstream, instance: InstanceConnection, on_status: Callable[[int], None]
     ) -> None:
         """Performs the exchange on one connection, and then returns it to the pool or closes it."""
         request, is_reusable = self.request, False
@@ -187,7 +197,8 @@ class Exchange:
                 raise RequestFailed(408, "the body did not come in time") from None
             raise UpstreamFailed(Fault.TIMEOUT, _error_text(timeout)) from timeout
         except (OSError, InvalidMessage) as error:
-            raise UpstreamFailed(Fault.RESET, _error_text(error)) from error
+            fault = Fault.CONNECT_FAILED if instance.is_undelivered and self.is_replayable else Fault.RESET
+            raise UpstreamFailed(fault, _error_text(error)) from error
         finally:
             instance.relay = None
             if upload is not None:
@@ -239,6 +250,10 @@ class Exchange:
         client.write(response_head(request, response, self.cookie_header + framing))
         client.streaming_since = asyncio.get_running_loop().time()
         response.connection.relay = functools.partial(self._relay, response, is_chunked)
+        if response.length is None and response.headers.get(b"content-type", b"").lower().startswith(
+            b"text/event-stream"
+        ):
+            client.end_stream = functools.partial(response.connection.end, _StreamEnded())
         while not response.is_complete:
             try:
                 await client.drain(self._timeout_s)
@@ -248,13 +263,16 @@ class Exchange:
             try:
                 if data := await response.read():
                     client.write(chunk(data) if is_chunked else data)
+            except _StreamEnded:  # The client discards an incomplete event, and reconnects.
+                keeps_alive = False
+                break
             except (OSError, InvalidMessage, RequestFailed) as error:
                 log.warning("%s failed in the middle of a response: %s", self.instance_id, _error_text(error))
                 self.status = response.status
                 return client.abort()
         if is_chunked:
             client.write(LAST_CHUNK)
-        client.streaming_since = math.inf
+        client.streaming_since, client.end_stream = math.inf, None
         self.status, self.keeps_alive = response.status, keeps_alive
 
     def _relay(self, response: Response, is_chunked: bool, data: bytes) -> bool:
@@ -272,6 +290,7 @@ class Exchange:
         self._client.write(response_head(self.request, response, self.cookie_header + WEBSOCKET))
         self._client.streaming_since = -math.inf  # so that any EOF counts as a disconnect
         tunnel = Tunnel(self._client, response.connection)
+        self._client.end_stream = tunnel.request_close
         upstream.add_websocket(tunnel)
         try:
             await tunnel.run()

@@ -1,22 +1,40 @@
-"""Checks whether the proxy can read the store. Its watches cannot tell, because a stalled store looks like an idle
-one."""
+"""Finds the problems that the proxy reports to its supervisor."""
 
 from __future__ import annotations
 
 import asyncio
+import socket
+import time
 from collections.abc import Sequence
 
 from kvstore.client import Client, ClientError
 from kvstore.client.errors import AuthenticationFailed, NoUserName, PermissionDenied, Unauthenticated
+from kvstore.services.routing.builtin.proxy import BuiltinProxy
 
 CHECK_S = 2.0
 """The seconds between two checks, and the time limit of each."""
 MIN_FAILURES = 2
 """The number of consecutive failed checks that make a problem, so that a quick restart of the member does not."""
+SHORTAGE_S = 5.0
+"""The seconds for which a shortage is reported after it last cost a connection."""
+_NO_DESCRIPTORS = "has run out of file descriptors, and rejects connections: raise the limit on open files"
+
+
+def resource_problem(proxy: BuiltinProxy) -> str:
+    """Returns which resource the proxy lacks and the remedy, or ""."""
+    recently = time.monotonic() - SHORTAGE_S
+    if proxy.clients.out_of_memory_at > recently:
+        return "has run out of memory, and closes connections: add memory, or block the client that its log names"
+    try:
+        socket.socket().close()
+    except OSError:
+        return _NO_DESCRIPTORS
+    return _NO_DESCRIPTORS if proxy.out_of_descriptors_at > recently else ""
 
 
 class StoreCheck:
-    """Reads one key of each prefix periodically. `problem` is the cause and the remedy of a lasting failure, or ""."""
+    """Reads one key of each prefix periodically, because to a watch a stalled store looks like an idle one.
+    `problem` is the cause and the remedy of a lasting failure, or ""."""
 
     def __init__(self, client: Client, prefixes: Sequence[bytes]) -> None:
         self.problem = ""

@@ -1,8 +1,15 @@
 """The builtin proxy's ports, and its graceful shutdown.
 
+A standalone proxy closes its ports first, because another proxy or a load balancer takes the new connections:
+
 stop() ─► no new connections ─► idle_grace_s: an idle connection may send one more request, and is then closed
        ─► idle connections are closed ─► requests and websockets finish
        ─► stop_timeout_s after stop() was called: websockets get close code 1001, requests are cut off
+
+With a supervisor's sockets, no process accepts until this one has exited, so the proxy closes its ports last:
+
+stop() ─► earlier requests finish ─► a moment without requests, if there is one soon ─► no new connections
+       ─► event streams and websockets are ended, and the latest requests finish
 """
 
 from __future__ import annotations
@@ -16,14 +23,17 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from kvstore.services.routing.builtin.client import ClientConnection
+from kvstore.services.routing.builtin.connection import Connection
 from kvstore.services.routing.builtin.proxy import BuiltinProxy
 from kvstore.services.routing.builtin.tls import TlsConnection
 from kvstore.services.routing.builtin.tunnel import CLOSE_TIMEOUT_S
 from kvstore.shared.instance import join_address
 from kvstore.shared.system.listening import BACKLOG
 
+POLL_S = 0.01
 IDLE_GRACE_S = 0.25
 FLUSH_S = 0.5  # time allowed for flushing completed responses
+LAST_REQUESTS_S = 1.0  # the end of the stop timeout, which is reserved for the connections accepted last
 LARGE_BLOCK_BYTES = 2 << 20  # glibc then keeps up to twice this much freed memory
 RESERVED_FILES = 32  # descriptors for the store's connections, the status port, the log and the event loop
 
@@ -40,6 +50,7 @@ class Listener:
     max_header_bytes: int = 16 * 1024  # limit for each header and for the request line
     idle_grace_s: float = IDLE_GRACE_S
     max_memory_bytes: int = 1 << 30  # for all connections together
+    is_supervised: bool = False  # whether the sockets belong to a supervisor
     address: str = ""  # HOST:PORT of the first socket, set by start()
     _servers: list[asyncio.Server] = field(default_factory=list)
 
@@ -75,12 +86,9 @@ class Listener:
     async def stop(self) -> None:
         """Shuts down gracefully, and closes the proxy. May be called again."""
         servers, self._servers = self._servers, []
-        for server in servers:
-            server.close()
         if servers:
-            await self._drain()
-            self._close_idle()
-            await _wait_until(lambda: not self.proxy.connections, FLUSH_S)
+            self.proxy.is_stopping = True
+            await (self._drain_accepting(servers) if self.is_supervised else self._drain(servers))
             for connection in list(self.proxy.connections):
                 connection.abort()
             await _wait_until(lambda: not self.proxy.connections and not self.proxy.busy_connections, FLUSH_S)
@@ -91,20 +99,68 @@ class Listener:
         for connection in self.proxy.connections - self.proxy.busy_connections:
             connection.close(self.stop_timeout_s + FLUSH_S)
 
-    async def _drain(self) -> None:
+    async def _drain_accepting(self, servers: Sequence[asyncio.Server]) -> None:
+        proxy, now = self.proxy, asyncio.get_running_loop().time
+        deadline = now() + self.stop_timeout_s
+        accept_until = deadline - min(LAST_REQUESTS_S, self.stop_timeout_s / 2)
+        earlier = set(proxy.connections)
+        await _wait_until(lambda: not proxy.connections, min(self.idle_grace_s, accept_until - now()))
+        await _wait_until(
+            lambda: not any(map(self._is_awaited, earlier & proxy.connections)), accept_until - now()
+        )
+        await _wait_until(
+            lambda: not any(map(self._is_awaited, proxy.connections)), (accept_until - now()) / 2
+        )
+        for server in servers:
+            server.close()
+        proxy.held.close()
+        silent_until = now() + LAST_REQUESTS_S
+
+        def is_finished() -> bool:
+            for connection in proxy.connections:
+                if connection.end_stream is not None:
+                    connection.end_stream()
+            # Browsers open spare connections that may never carry a request.
+            return not any(map(self._has_request, proxy.connections)) and (
+                now() >= silent_until or not any(map(self._is_awaited, proxy.connections - earlier))
+            )
+
+        await asyncio.sleep(POLL_S)  # The event loop registers an accepted connection in a later iteration.
+        await _wait_until(is_finished, deadline - now())
+        self._close_idle()
+        await _wait_until(lambda: not proxy.connections, min(self.idle_grace_s, deadline - now()))
+
+    def _has_request(self, connection: Connection) -> bool:
+        """Returns whether a request that will finish is being received, processed or answered."""
+        return connection.end_stream is None and (
+            connection in self.proxy.busy_connections
+            or bool(connection.buffer or connection.message_bytes or connection.unsent_bytes())
+        )
+
+    def _is_awaited(self, connection: Connection) -> bool:
+        """Returns whether closing a connection would fail a request. Clients retry only on a reused connection."""
+        return self._has_request(connection) or (
+            connection.end_stream is None and not connection.has_responded
+        )
+
+    async def _drain(self, servers: Sequence[asyncio.Server]) -> None:
         proxy = self.proxy
-        proxy.is_stopping = True
+        for server in servers:
+            server.close()
         deadline = asyncio.get_running_loop().time() + self.stop_timeout_s
         await _wait_until(lambda: not self.proxy.connections, min(self.idle_grace_s, self.stop_timeout_s))
         self._close_idle()
         left_s = deadline - asyncio.get_running_loop().time()
         if not await _wait_until(lambda: not proxy.busy_connections, left_s):
+            proxy.held.close()
             for upstream in proxy.upstreams:
                 upstream.close_websockets()
             await _wait_until(
                 lambda: not any(upstream.websockets for upstream in proxy.upstreams),
                 CLOSE_TIMEOUT_S + FLUSH_S,
             )
+        self._close_idle()
+        await _wait_until(lambda: not proxy.connections, FLUSH_S)
 
 
 async def _wait_until(condition: Callable[[], bool], timeout_s: float) -> bool:
@@ -113,5 +169,5 @@ async def _wait_until(condition: Callable[[], bool], timeout_s: float) -> bool:
     while not condition():
         if asyncio.get_running_loop().time() >= deadline:
             return False
-        await asyncio.sleep(0.01)
+        await asyncio.sleep(POLL_S)
     return True

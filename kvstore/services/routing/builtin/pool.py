@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import fcntl
 import os
+import socket
+import struct
+import termios
 from typing import Final
 
 from kvstore.services.routing.builtin.connection import READ_AHEAD_BYTES, Connection
@@ -13,6 +17,9 @@ from kvstore.shared.instance import split_address
 # Common servers close idle connections after 5 s. The pool closes them earlier, so that no request is sent on a
 # connection that the server is about to close.
 KEEPALIVE_S: Final = 4.0
+_TCP_INFO: Final = struct.Struct("=B119xQ")  # tcpi_state and tcpi_bytes_acked of Linux's struct tcp_info
+_IS_LINUX: Final = os.uname().sysname == "Linux"
+_TCP_CLOSE: Final = 7  # the state after a reset
 
 idle_connections: Final[set[Connection]] = set()
 """The connections in all pools. They count toward the process's limit on open files."""
@@ -24,12 +31,57 @@ class InstanceConnection(Connection):
     An instance that rejects an upload responds and closes its socket, which resets the connection. If a write detects
     the reset first, the event loop closes the socket without reading the response."""
 
+    def __init__(self) -> None:
+        super().__init__()
+        self.is_undelivered = (
+            False  # whether the connection provably ended before the current request arrived
+        )
+        self._sent_before = 0  # the bytes of earlier exchanges
+        self._received_before = 0
+
+    def finish_exchange(self) -> None:
+        self._sent_before, self._received_before = self.sent_bytes, self.received_bytes
+
+    def has_response(self) -> bool:
+        """Returns whether any byte of the current response has arrived."""
+        return self.received_bytes != self._received_before
+
+    def eof_received(self) -> bool:
+        self.end(None)
+        self.is_undelivered = self._has_missed_request(True)
+        return False
+
+    def _has_missed_request(self, has_fin: bool) -> bool:
+        """Returns whether nothing was sent, or the instance closed its socket first and then rejected the request.
+
+        A FIN acknowledges all that arrived before it. A reset alone proves nothing, because the instance may have read
+        the request while its acknowledgment was delayed."""
+        if self.has_response():
+            return False
+        if self.sent_bytes == self._sent_before:
+            return True
+        sock = self.transport.get_extra_info("socket")
+        if sock is None or not _IS_LINUX:
+            return False
+        try:
+            state, acknowledged = _TCP_INFO.unpack(
+                sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+            )
+            has_sent = any(fcntl.ioctl(sock.fileno(), termios.TIOCOUTQ, bytes(4)))
+        except (OSError, ValueError, struct.error):
+            return False
+        # The SYN counts as one byte.
+        return bool(state == _TCP_CLOSE and acknowledged == self._sent_before + 1) and (
+            has_fin or not has_sent
+        )
+
     def connection_lost(self, exc: Exception | None) -> None:
         if isinstance(exc, ConnectionError) and not self.is_ended:
             with contextlib.suppress(OSError):
                 while data := os.read(self.transport.get_extra_info("socket").fileno(), READ_AHEAD_BYTES):
                     self.buffer += data
                     self.received_bytes += len(data)
+            self.is_undelivered = self._has_missed_request(isinstance(exc, BrokenPipeError))
         # EPIPE means that the instance had ended its response in an orderly way before the reset.
         super().connection_lost(None if isinstance(exc, BrokenPipeError) else exc)
 
@@ -40,9 +92,9 @@ class Pool:
     def __init__(self, address: str, connect_s: float) -> None:
         self._address = address
         self._connect_s = connect_s
-        self._idle: dict[Connection, None] = {}  # in the order of their last use
+        self._idle: dict[InstanceConnection, None] = {}  # in the order of their last use
 
-    def take(self) -> Connection | None:
+    def take(self) -> InstanceConnection | None:
         """Returns the most recently used connection, or None if none is idle."""
         if not self._idle:
             return None
@@ -51,7 +103,7 @@ class Pool:
         idle_connections.discard(connection)
         return connection
 
-    async def connect(self) -> Connection:
+    async def connect(self) -> InstanceConnection:
         """Opens a new connection. Raises OSError, such as TimeoutError."""
         async with asyncio.timeout(self._connect_s):
             loop = asyncio.get_running_loop()
@@ -59,15 +111,16 @@ class Pool:
         connection.on_end = lambda: self._remove(connection)
         return connection
 
-    def _remove(self, connection: Connection) -> None:
+    def _remove(self, connection: InstanceConnection) -> None:
         self._idle.pop(connection, None)
         idle_connections.discard(connection)
 
-    def give_back(self, connection: Connection) -> None:
+    def give_back(self, connection: InstanceConnection) -> None:
         """Keeps a connection after a complete exchange, unless it has bytes left in either direction."""
         if connection.is_ended or connection.buffer or connection.unsent_bytes():
             connection.abort()
         else:
+            connection.finish_exchange()
             connection.is_pooled = True
             connection.resume_reading()  # so that surplus bytes are noticed
             connection.set_timeout(KEEPALIVE_S)

@@ -21,6 +21,8 @@ The idle client connections together count as one more service.
 
 from __future__ import annotations
 
+import logging
+import math
 import time
 from collections.abc import Awaitable, Callable, Set
 from typing import Final
@@ -29,16 +31,19 @@ from kvstore.services.routing.builtin.access_log import AccessLog
 from kvstore.services.routing.builtin.clients import Client, Clients
 from kvstore.services.routing.builtin.connection import Connection
 from kvstore.services.routing.builtin.exchange import Exchange
+from kvstore.services.routing.builtin.holding import Gap, HeldRequests, MovedRoutes
 from kvstore.services.routing.builtin.messages import Request, text
 from kvstore.services.routing.builtin.pool import idle_connections
 from kvstore.services.routing.builtin.service import Options, ServiceProxy
 from kvstore.services.routing.builtin.upstreams import Upstream
 from kvstore.services.routing.directory import Directory
-from kvstore.shared.routes import RouteTable
+from kvstore.shared.routes import Route, RouteTable, request_host
 
 MAX_HELD_PER_FREE: Final = 4  # a single client gets 80% of the descriptors for one service
 CLIENT_HELD_PER_FREE: Final = 8  # and 89% in total
 SERVICE_HELD_PER_FREE: Final = 16  # all clients together get 94% for one service
+
+log = logging.getLogger(__name__)
 
 
 class BuiltinProxy:
@@ -61,9 +66,14 @@ class BuiltinProxy:
         self.connections: set[Connection] = set()  # the connections of all clients
         self.clients = Clients(options.trusted)
         self.max_descriptors = 0  # for connections to clients and instances; set by the listener
+        self.out_of_descriptors_at = -math.inf  # when that limit last rejected a connection
         self.busy_connections: set[Connection] = set()  # connections with a request in progress
         self.is_stopping = False  # set by the listener; connections then close after each response
         self.options = options
+        self.held = HeldRequests()
+        self._moved_routes = MovedRoutes(options.hold_s)
+        # The start counts as the beginning of a gap, because the proxy cannot know how long a service has been down.
+        self._started_at = time.monotonic()
         self._intercept_plain = intercept_plain
         self._access_log = access_log
         self._owners: set[str] = set()  # services that have a route
@@ -75,8 +85,12 @@ class BuiltinProxy:
     def update(self, directory: Directory, changed: Set[str]) -> None:
         for name in changed:
             self._service(name).update(directory.services.get(name, ()))
+        self.held.release(changed)
         removal_candidates = self._retiring_services | changed
         if directory.routes is not self.routes:
+            if self.routes is not None:
+                self._moved_routes.update(self.routes, directory.routes, self._empty_since, time.monotonic())
+            self.held.release_all()
             removal_candidates |= self._owners
             self.routes, self._owners = directory.routes, set(directory.routes.owners.values())
         self._retiring_services = set()
@@ -112,6 +126,8 @@ class BuiltinProxy:
             self.connections.add(connection)
             return client
         self.clients.remove(connection, client)
+        if not self._free_descriptors():
+            self.out_of_descriptors_at = time.monotonic()
         self.clients.warn(f"rejecting a connection from {client.name}: too many open connections")
         return None
 
@@ -132,25 +148,65 @@ class BuiltinProxy:
             elif self._is_over_limit(client):
                 self.clients.warn(f"503: {client.name} has too many open connections")
                 exchange.reject(503, "this client has too many open connections")
-            elif (
-                self._intercept_plain is not None
-                and exchange.peer.scheme == b"http"
-                and await self._intercept_plain(exchange, bool(service))
-            ):
-                pass
-            elif service:
-                routes = None if self.only_service else self.routes
-                await self._service(service).respond(exchange, self._descriptor_limit(client), routes)
-            elif self.routes is None:  # 404 would tell clients and caches that the site does not exist
-                exchange.reject(503, "the routes have not been loaded from the store yet")
             else:
-                self.unrouted_count += 1
-                exchange.reject(404, "no route matches this host and path")
+                while True:
+                    gap: Gap | None
+                    if (
+                        self._intercept_plain is not None
+                        and exchange.peer.scheme == b"http"
+                        and await self._intercept_plain(exchange, bool(service))
+                    ):
+                        break
+                    if service:
+                        routes = None if self.only_service else self.routes
+                        gap = await self._service(service).respond(
+                            exchange, self._descriptor_limit(client), routes
+                        )
+                    else:
+                        gap = self._unrouted(request)
+                    if gap is None or not await self._hold(exchange, client, service, gap):
+                        break
+                    service = self.only_service or self._match(request)
         finally:
             self.busy_connections.discard(request.connection)
             client.request_count -= 1
             if self._access_log is not None:
                 self._access_log.write(exchange, time.monotonic() - started_at, service)
+
+    def _unrouted(self, request: Request) -> Gap:
+        # 404 would tell clients and caches that the site does not exist.
+        if self.routes is None:
+            return Gap(503, "the routes have not been loaded from the store yet", self._started_at)
+        if self._moved_route(request) is not None:
+            return Gap(503, "no instance is ready for this host and path", -math.inf)
+        return Gap(404, "no route matches this host and path", -math.inf)
+
+    async def _hold(self, exchange: Exchange, client: Client, service: str, gap: Gap) -> bool:
+        """Returns True when the request should be routed again, or rejects it and returns False."""
+        now, moved = time.monotonic(), self._moved_route(exchange.request)
+        since = gap.since if moved is None else max(gap.since, self._moved_routes.since[moved])
+        exchange.held_since = min(exchange.held_since, now)
+        left_s = min(since, exchange.held_since) + self.options.hold_s - now
+        if left_s > 0:
+            timeout_s = min(left_s, gap.retry_s)
+            if await self.held.wait(service, exchange.request, timeout_s, self._descriptor_limit(client)):
+                return True
+            self.clients.warn(f"{gap.status}: {gap.text}, and no more requests can be held")
+        elif gap.detail:
+            log.warning("%d: %s %s", gap.status, gap.text, gap.detail)
+        if gap.status == 404:
+            self.unrouted_count += 1
+        exchange.reject(gap.status, gap.text)
+        return False
+
+    def _moved_route(self, request: Request) -> Route | None:
+        if not self._moved_routes.since or self.routes is None:
+            return None
+        host, path = request_host(text(request.authority)), text(request.target).partition("?")[0]
+        return self._moved_routes.match(self.routes, host, path, time.monotonic())
+
+    def _empty_since(self, service: str) -> float:
+        return self.services[service].empty_since if service in self.services else self._started_at
 
     def may_idle(self, client: Client) -> bool:
         """Returns whether a client's connection may stay open without a request in progress."""
@@ -175,10 +231,14 @@ class BuiltinProxy:
 
     def _match(self, request: Request) -> str:
         """Returns the service that owns the request's route, or "" if there is none."""
+        if self._moved_routes.since and self.routes is not None:
+            moved = self._moved_route(request)
+            if moved is not None:  # During its gap, a route's requests must not go to a less specific route.
+                return self.routes.owners.get(moved, "")
         path = text(request.target).partition("?")[0]
         return (self.routes and self.routes.match(text(request.authority), path)) or ""
 
     def _service(self, name: str) -> ServiceProxy:
         if name not in self.services:
-            self.services[name] = ServiceProxy(name, self.options)
+            self.services[name] = ServiceProxy(name, self.options, self._started_at)
         return self.services[name]

@@ -20,7 +20,7 @@ WINDOW_S: Final = 10
 class Fault(StrEnum):
     """Why an instance did not respond. The values appear on the status page and as metric labels."""
 
-    CONNECT_FAILED = "not connected"  # nothing was sent
+    CONNECT_FAILED = "not connected"  # nothing reached the instance
     RESET = "broken off"  # the connection broke before the response; the request may have been processed
     TIMEOUT = "too slow"
 

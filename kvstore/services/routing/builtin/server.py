@@ -15,7 +15,7 @@ from kvstore.services.certificates import records
 from kvstore.services.routing.builtin.access_log import AccessLog
 from kvstore.services.routing.builtin.certificates import Certificates
 from kvstore.services.routing.builtin.config import Ports, ProxyConfig
-from kvstore.services.routing.builtin.health import StoreCheck
+from kvstore.services.routing.builtin.health import StoreCheck, resource_problem
 from kvstore.services.routing.builtin.listener import Listener
 from kvstore.services.routing.builtin.proxy import BuiltinProxy
 from kvstore.services.routing.directory import Directory, DirectoryWatcher
@@ -75,6 +75,7 @@ class ProxyServer:
             tls,
             config.max_header_bytes,
             max_memory_bytes=config.max_memory_bytes,
+            is_supervised=bool(config.ports.inherited or (https and https.ports.inherited)),
         )
         self._saved_directory = (
             SavedDirectory(config.state_dir / "directory.json", self.proxy.update)
@@ -118,7 +119,9 @@ class ProxyServer:
         """Returns why the proxy cannot do all of its work now and what the operator should do, or ""."""
         if self._certificates is not None and self._certificates.has_wrong_secret:
             return "cannot decrypt the private keys in the store: pass the --secret-file of the other proxies"
-        return self._store_check.problem
+        files = (self._saved_certificates, self._saved_directory.file if self._saved_directory else None)
+        disk_problem = next((file.problem for file in files if file and file.problem), "")
+        return resource_problem(self.proxy) or self._store_check.problem or disk_problem
 
     async def _follow_store(self) -> None:
         """Starts following the directory, and waits for the store's first responses."""

@@ -6,6 +6,7 @@ What happens to a request:
 - Connection reset before the response began: another instance is tried, at most MAX_RESETS times, if the method is
   idempotent and the body can be sent again.
 - Both kinds of retries need budget (retry.py), and no instance is tried twice.
+- If no instance is left, the proxy may hold the request (holding.py), which then starts over.
 - 503: no instance is ready, or none accepts connections. 502: connection reset or invalid response. 504: timeout. Only
   the log names the instance, because its ID and its errors may contain an internal address.
 - If the client disconnects, its request to the instance is cancelled.
@@ -16,6 +17,7 @@ balance.py, ejection.py, retry.py and route_options.py decide, and exchange.py t
 from __future__ import annotations
 
 import logging
+import math
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -25,6 +27,7 @@ from kvstore.services.routing.builtin.balance import Algorithm, LoadBalancer
 from kvstore.services.routing.builtin.ejection import EjectionPolicy
 from kvstore.services.routing.builtin.exchange import Exchange, RequestFailed, UpstreamFailed
 from kvstore.services.routing.builtin.headers import NO_PROXIES, TrustedProxies
+from kvstore.services.routing.builtin.holding import Gap
 from kvstore.services.routing.builtin.retry import Fault, RetryBudget, may_retry
 from kvstore.services.routing.builtin.route_options import RouteOptions
 from kvstore.services.routing.builtin.upstreams import Timeouts, Upstream
@@ -32,6 +35,9 @@ from kvstore.shared.instance import Instance
 from kvstore.shared.routes import RouteTable
 
 MAX_RESETS: Final = 2
+RECONNECT_S: Final = 1.0
+"""The seconds after which a held request tries an instance again that refuses connections but is still listed as ready.
+An application can restart between two health checks, in which case no readiness signal follows."""
 GATEWAY_ERRORS: Final = frozenset((502, 503, 504))  # statuses that count as failures of the instance
 FAILURES: Final = {
     Fault.CONNECT_FAILED: (503, "does not accept connections"),
@@ -50,13 +56,18 @@ class Options:
     ejection: EjectionPolicy = field(default_factory=EjectionPolicy)
     retry_budget: RetryBudget = field(default_factory=RetryBudget)  # each service gets its own copy
     trusted: TrustedProxies = NO_PROXIES
+    hold_s: float = 0.0  # how long requests are held after a route has lost its last usable instance
 
 
 class ServiceProxy:
     """Proxies the requests of one service. update() may be called at any time and takes effect before it returns."""
 
-    def __init__(self, service: str, options: Options) -> None:
+    def __init__(self, service: str, options: Options, empty_since: float) -> None:
         self.service = service
+        self.empty_since = empty_since  # when the last ready instance left; math.inf while there is one
+        self._refusing_since = math.inf  # since when no ready instance has accepted a connection
+        self._update_count = 0
+        self._holds_requests = options.hold_s > 0
         self._retired_upstreams: set[Upstream] = set()  # removed instances with requests in progress
         self.balancer = LoadBalancer(
             lambda instance: Upstream(instance, options.timeouts),
@@ -71,6 +82,10 @@ class ServiceProxy:
 
     def update(self, instances: Sequence[Instance]) -> None:
         removed = self.balancer.set_instances(instances)
+        now = time.monotonic()
+        self.empty_since = min(self.empty_since, now) if self.balancer.is_empty(now) else math.inf
+        self._refusing_since = math.inf
+        self._update_count += 1
         for upstream in self.balancer.candidates():
             upstream.updated()
         for upstream in removed:
@@ -101,60 +116,88 @@ class ServiceProxy:
 
     async def respond(
         self, exchange: Exchange, max_descriptors: int, routes: RouteTable | None = None
-    ) -> None:
+    ) -> Gap | None:
         """Responds to one request. The request is rejected if the requests in progress hold more than `max_descriptors`
         file descriptors, at two per request. `routes` is the table that selected this service, if any.
+
+        Returns a Gap instead of responding if no instance can take the request. The call may then be repeated.
         """
-        self.request_count += 1
+        now = time.monotonic()
+        if exchange.counted_service != self.service:
+            exchange.counted_service = self.service
+            self.request_count += 1
+            self.retry_budget.deposit(now)
         options = self._route_options
         if options is not None and (route := options.route(exchange.request, routes)) is not None:
             if url := options.redirect_url(exchange.request, exchange.peer):
-                return exchange.redirect(url)
+                exchange.redirect(url)
+                return None
             exchange.route_path = route.path.encode()
-        now = time.monotonic()
-        self.retry_budget.deposit(now)
         if self.balancer.is_empty(now):
-            return exchange.reject(503, f"no instance of {self.service} is ready")
+            return Gap(503, f"no instance of {self.service} is ready", self.empty_since)
         if 2 * self._in_flight_count > max_descriptors:
             log.warning("503: %s has too many open connections; raise the limit on open files", self.service)
-            return exchange.reject(503, f"{self.service} has too many open connections")
+            exchange.reject(503, f"{self.service} has too many open connections")
+            return None
         self._in_flight_count += 1
         try:
             await exchange.buffer_body()
-            await self._try_instances(exchange)
+            return await self._try_instances(exchange)
         except RequestFailed as error:
             exchange.reject(error.status, str(error))
+            return None
         finally:
             self._in_flight_count -= 1
 
-    async def _try_instances(self, exchange: Exchange) -> None:
+    async def _try_instances(self, exchange: Exchange) -> Gap | None:
         """Tries one instance after another until one answers or no retry is allowed. Raises RequestFailed."""
         tried: list[str] = []
-        reset_count = 0
+        update_count, may_hold = self._update_count, False
+        reset_upstreams: list[Upstream] = []
         fault, detail = Fault.CONNECT_FAILED, ""
         while (upstream := self._pick(exchange, tried)) is not None:
             tried.append(upstream.instance.id)
             try:
-                return await self._try(exchange, upstream)
+                await self._try(exchange, upstream)
+                return None
             except UpstreamFailed as error:
                 detail = f"{upstream.instance.id}: {error.fault}: {error}"
                 if error.fault is not Fault.CONNECT_FAILED:  # 503 only if no instance accepted a connection
                     fault = error.fault
-                reset_count += error.fault is Fault.RESET
+                if error.fault is Fault.RESET:
+                    exchange.reset_count += 1
+                    reset_upstreams.append(upstream)
                 method, is_replayable = exchange.request.method, exchange.is_replayable
                 if (
                     not may_retry(error.fault, method, is_body_replayable=is_replayable)
-                    or reset_count > MAX_RESETS
+                    or exchange.reset_count > MAX_RESETS
                 ):
+                    break
+                if self._holds_requests and not self.balancer.has_other(time.monotonic(), tried):
+                    may_hold = True
                     break
                 if not self.retry_budget.try_withdraw(time.monotonic()):
                     detail += "; the retry budget is used up"
+                    may_hold = self._holds_requests and (
+                        update_count != self._update_count or self.balancer.all_refuse(time.monotonic())
+                    )
                     break
         if not tried:
-            return exchange.reject(503, f"no instance of {self.service} is ready")
+            return Gap(503, f"no instance of {self.service} is ready", self.empty_since)
         status, problem = FAILURES[fault]
-        log.warning("%d: %s %s (instances tried: %d); %s", status, self.service, problem, len(tried), detail)
-        exchange.reject(status, f"{self.service} {problem}")
+        text, detail = f"{self.service} {problem}", f"(instances tried: {len(tried)}); {detail}"
+        for reset_upstream in reset_upstreams:
+            # An instance that is still running has failed this very request, and must not get it again.
+            if may_hold and reset_upstream.is_listed_as_ready():
+                may_hold = not await reset_upstream.accepts_connections()
+        if not may_hold:
+            log.warning("%d: %s %s", status, text, detail)
+            exchange.reject(status, text)
+            return None
+        if update_count != self._update_count:  # A successor may already be ready, even with a tried ID.
+            return Gap(status, text, time.monotonic(), 0.0, detail)
+        self._refusing_since = min(self._refusing_since, time.monotonic())
+        return Gap(status, text, self._refusing_since, RECONNECT_S, detail)
 
     def _pick(self, exchange: Exchange, tried: list[str]) -> Upstream | None:
         """Returns the next instance to try. If it starts a sticky session, the exchange gets the cookie."""
@@ -174,10 +217,11 @@ class ServiceProxy:
 
     async def _try(self, exchange: Exchange, upstream: Upstream) -> None:
         """Sends the request to one instance, and records the result. Raises UpstreamFailed and RequestFailed."""
-        sent_at = time.monotonic()
+        sent_at, instance = time.monotonic(), upstream.instance
 
         def on_status(status: int) -> None:
             upstream.answers[status // 100] += 1
+            self._refusing_since = math.inf
             if status in GATEWAY_ERRORS:
                 self._record_failure(upstream, f"status {status}", is_connected=True)
             else:
@@ -189,7 +233,9 @@ class ServiceProxy:
         except UpstreamFailed as error:
             upstream.faults[error.fault] += 1
             is_connected = error.fault is not Fault.CONNECT_FAILED
-            self._record_failure(upstream, f"{error.fault}: {error}", is_connected)
+            # A late failure must not eject a successor with the same ID.
+            if upstream.is_listed_as_ready() and upstream.instance.since_ms == instance.since_ms:
+                self._record_failure(upstream, f"{error.fault}: {error}", is_connected)
             raise
         finally:
             upstream.end_request()

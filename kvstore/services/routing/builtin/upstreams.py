@@ -11,10 +11,11 @@ import asyncio
 from dataclasses import dataclass
 
 from kvstore.services.routing.builtin.balance import Candidate
-from kvstore.services.routing.builtin.pool import Pool
+from kvstore.services.routing.builtin.pool import InstanceConnection, Pool
 from kvstore.services.routing.builtin.retry import Fault
 from kvstore.services.routing.builtin.tunnel import Tunnel
 from kvstore.shared.instance import Instance
+from kvstore.shared.system import address_guard
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +41,26 @@ class Upstream(Candidate):
         self._drain_timer: asyncio.TimerHandle | None = None
         self.pool = Pool(instance.address, timeouts.connect_s)
 
+    def is_listed_as_ready(self) -> bool:
+        return not self._is_retired and self.instance.is_ready
+
+    async def connect(self) -> InstanceConnection:
+        """Opens a new connection. Raises OSError, which includes an address that another container may have taken."""
+        if not address_guard.is_stale(self.instance):
+            connection = await self.pool.connect()
+            if not address_guard.is_stale(self.instance):  # The address may have changed hands meanwhile.
+                return connection
+            connection.abort()
+        raise ConnectionRefusedError("the address may no longer belong to the container")
+
+    async def accepts_connections(self) -> bool:
+        try:
+            connection = await self.connect()
+        except OSError:
+            return False
+        connection.abort()
+        return True
+
     def end_request(self) -> None:
         self.in_flight_count -= 1
         if self._is_retired:
@@ -47,7 +68,7 @@ class Upstream(Candidate):
 
     def add_websocket(self, websocket: Tunnel) -> None:
         self.websockets.add(websocket)
-        if self._is_retired or not self.instance.is_ready:
+        if not self.is_listed_as_ready():
             self._start_drain_timer()
 
     def updated(self) -> None:
