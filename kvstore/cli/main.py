@@ -86,6 +86,11 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "drain": ("kvstore.cli.commands.services.drain", "Stop sending new requests to an instance"),
     "route": ("kvstore.cli.commands.route.command", "Route traffic to the instances that are ready"),
     "up": ("kvstore.cli.commands.up.command", "Run a member, the Docker announcer and an HTTPS proxy"),
+    "status": ("kvstore.cli.commands.status.command", "Show whether each site is served, or why not"),
+    "console": (
+        "kvstore.cli.commands.status.command",
+        "Serve the web console on loopback, with a login link",
+    ),
     "context": ("kvstore.cli.commands.context", "Manage named connection settings: list, set, use, delete"),
     "completion": ("kvstore.cli.commands.completion", "Print a shell completion script"),
 }

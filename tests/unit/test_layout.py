@@ -83,6 +83,7 @@ ALLOWED = {
         "kvstore.up",
         "kvstore.member.archive.layout",
         "kvstore.member.archive.repository",
+        "kvstore.member.console.assets",
         "kvstore.member.settings.memory",
     },
 }

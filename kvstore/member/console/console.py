@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import time
 from dataclasses import replace
 from functools import partial
@@ -11,22 +10,15 @@ from typing import Final
 
 from kvstore.member.api.context import Context
 from kvstore.member.api.services.cluster import client_origins
+from kvstore.member.console.assets import CONTENT_TYPES, FILES, policy
 from kvstore.member.console.history import History, Sampler
 from kvstore.member.console.overview import Overview
-from kvstore.member.http.pages import CONSOLE, HTML, TEXT, Page, PageHandler, Query, Route
+from kvstore.member.http.pages import CONSOLE, TEXT, Page, PageHandler, Query, Route
 from kvstore.member.peers.transport import PeerTransport
 from kvstore.member.wal.writer import WalWriter
 from kvstore.transport.wire.call_metrics import CallMetrics
 
-FILES: Final = Path(__file__).parent / "files"
-CONTENT_TYPES: Final = {
-    ".html": HTML,
-    ".css": "text/css; charset=utf-8",
-    ".js": "text/javascript; charset=utf-8",
-    ".svg": "image/svg+xml",
-}
 NO_GATEWAY: Final = "The console needs the JSON gateway, which --enable-grpc-gateway=false has turned off.\n"
-_ORIGIN: Final = re.compile(r"https?://[A-Za-z0-9.:\[\]_-]+")
 
 
 class Console(Overview):
@@ -73,24 +65,6 @@ def console_routes(context: Context) -> list[Route]:
         if path.suffix in CONTENT_TYPES and path.name != "index.html"
     ]
     return [Route(CONSOLE, index), Route(CONSOLE + "/", partial(index, folder="")), *files]
-
-
-def policy(members: list[str]) -> str:
-    """Returns the Content-Security-Policy, which forbids content from other hosts and inline scripts and styles.
-    `members` are the origins to which the page may fail over if the member that served it goes down."""
-    valid_origins = [origin for origin in members if _ORIGIN.fullmatch(origin)]
-    connections = ["'self'", *valid_origins, *(origin.replace("http", "ws", 1) for origin in valid_origins)]
-    rules = {
-        "default-src": "'none'",
-        "script-src": "'self'",
-        "style-src": "'self'",
-        "img-src": "'self'",
-        "connect-src": " ".join(dict.fromkeys(connections)),
-        "base-uri": "'none'",
-        "form-action": "'none'",
-        "frame-ancestors": "'none'",
-    }
-    return "; ".join(f"{name} {value}" for name, value in rules.items())
 
 
 def _file(path: Path) -> PageHandler:

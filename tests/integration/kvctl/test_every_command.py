@@ -40,6 +40,8 @@ INVOCATIONS = {
             "announce docker": "--engine unix://{dir}/none.sock",
             "announce folder": "{dir}/archive",
             "up": "--dir {dir}/up --engine none --listen 127.0.0.1:0",
+            "status": "",
+            "console": "--port 0",
             "undo": "--revision 2 --yes",
             "diff": "--revision 1",
             "route xds-bootstrap": f"grpc --server {UNREACHABLE_ADDRESS}",

@@ -10,9 +10,12 @@
 import { problems } from "./cluster.js";
 import { ask, h, icon, show, toast } from "./dom.js";
 import { Overview } from "./overview.js";
+import { poll } from "./status.js";
 import { HOME, Store } from "./store.js";
 
+const IS_KVCTL = "status" in document.body.dataset; // whether `kvctl console` serves the page, instead of a member
 const PAGES = [
+  ...(IS_KVCTL ? [{ name: "status", title: "Status" }] : []),
   { name: "services", title: "Services" },
   { name: "cluster", title: "Cluster" },
   { name: "keys", title: "Keys" },
@@ -31,7 +34,7 @@ async function route() {
   const [name, ...rest] = location.hash.slice(2).split("/").map(decoded);
   const page = PAGES.find((each) => each.name === name);
   if (!page) {
-    location.replace("#/services");
+    location.replace(`#/${PAGES[0].name}`);
     return;
   }
   if (shown?.name === name && shown.context.onpath) {
@@ -126,7 +129,7 @@ function drawFoot() {
   const theme = document.documentElement.dataset.theme ?? "";
   const away = store.member !== HOME;
   const state = store.connected ? (away ? "moved" : "connected") : "lost";
-  const host = store.member.replace(/^https?:\/\//, "");
+  const host = IS_KVCTL ? location.host : store.member.replace(/^https?:\/\//, "");
   show(
     foot,
     h(
@@ -189,12 +192,15 @@ overview.addEventListener("change", () => {
   const urls = overview.members
     .flatMap((member) => member.urls)
     .filter((url) => url.startsWith(location.protocol));
-  store.others(urls.map((url) => new URL(url).origin));
-  const count = overview.members.length ? problems(overview).length : 0;
-  const link = document.querySelector('#nav a[data-page="cluster"]');
-  link.toggleAttribute("data-problem", count > 0);
-  link.title = count ? "Needs attention" : "";
+  if (!IS_KVCTL) store.others(urls.map((url) => new URL(url).origin));
+  markPage("cluster", overview.members.length > 0 && problems(overview).length > 0);
 });
+
+function markPage(name, hasProblem) {
+  const link = document.querySelector(`#nav a[data-page="${name}"]`);
+  link.toggleAttribute("data-problem", hasProblem);
+  link.title = hasProblem ? "Needs attention" : "";
+}
 
 document
   .getElementById("nav")
@@ -210,4 +216,5 @@ document.querySelector(".skip").addEventListener("click", (event) => {
 addEventListener("hashchange", route);
 drawFoot();
 overview.start();
+if (IS_KVCTL) poll((report) => markPage("status", !report.ok));
 route();

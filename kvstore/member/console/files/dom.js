@@ -46,6 +46,7 @@ function wanted(children) {
 }
 
 const ICONS = {
+  status: "M3 12h4l3-7 4 14 3-7h4",
   services: "M4 6h16v5H4zM4 13h16v5H4zM7 8.5h.01M7 15.5h.01",
   cluster:
     "M12 4v5M12 9l-6 6M12 9l6 6M12 4h.01M6 17a2 2 0 1 0 0-4 2 2 0 0 0 0 4ZM18 17a2 2 0 1 0 0-4 2 2 0 0 0 0 4ZM12 7a2 2 0 1 0 0-4 2 2 0 0 0 0 4Z",

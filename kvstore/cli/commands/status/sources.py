@@ -1,0 +1,161 @@
+"""Finds this host's `kvctl up`, and reads the facts for the report from its supervisor and from the store.
+
+Both sources are read concurrently and with a time limit, so that the failure of one does not hide the other.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from dataclasses import replace
+from typing import Any
+
+from kvstore import client as aio
+from kvstore.cli.commands.services.routes import GRANT_READ
+from kvstore.cli.commands.status.report import LOG, Facts, build
+from kvstore.cli.failures import CommandFailed, bad_arguments
+from kvstore.cli.options import CONNECTION, Settings, split_endpoints
+from kvstore.cli.run import explain
+from kvstore.client import contexts
+from kvstore.client.errors import PermissionDenied
+from kvstore.services.certificates.records import ROOT as CERTIFICATES_ROOT
+from kvstore.services.certificates.records import Records
+from kvstore.shared.context_file import UP_FILE, location
+from kvstore.shared.instance import ROOT, prefix
+from kvstore.shared.instance_table import InstanceTable, Item
+from kvstore.shared.routes import ROUTES_ROOT, read_table
+from kvstore.up import status
+
+DEFAULT_DIRECTORY, CONTEXT_FILE = os.path.split(UP_FILE)
+
+
+def locate(settings: Settings, given: str) -> tuple[Settings, str]:
+    """Returns the settings for the store, and the directory of the `kvctl up` that uses that store, or "". `given` is
+    the value of --dir. Raises CommandFailed."""
+    candidates = [given] if given else [os.path.dirname(location(os.environ)), DEFAULT_DIRECTORY]
+    directory = next((os.path.abspath(path) for path in candidates if _may_belong_to_up(path)), "")
+    if given and not directory:
+        raise bad_arguments(f"`kvctl up` has never run in {given}: pass the same --dir as to `kvctl up`")
+    if not directory:
+        return settings, ""
+    try:
+        file = contexts.load(os.path.join(directory, CONTEXT_FILE))
+        own = file.settings("up") if "up" in file.contexts else {}
+    except ValueError as error:
+        raise CommandFailed(str(error)) from None
+    if not own:
+        return settings, directory
+    endpoints = split_endpoints(own["endpoints"])
+    if settings.sources.keys() & {"context", "endpoints", "discovery_srv"} or (
+        settings.context and not given
+    ):
+        return settings, directory if given or set(endpoints) & set(settings.endpoints) else ""
+    # The credentials of the current context belong to another cluster.
+    changes: dict[str, Any] = {name: getattr(Settings(), name) for name in CONNECTION}
+    changes["endpoints"] = endpoints
+    if not settings.sources.keys() & contexts.TLS_FILES:
+        changes["certs_dir"] = own.get("certs-dir", "")
+    changes = {name: value for name, value in changes.items() if name not in settings.sources}
+    return replace(settings, context="up", **changes), directory
+
+
+def _may_belong_to_up(path: str) -> bool:
+    is_private = os.path.isdir(path) and not os.access(path, os.X_OK)
+    return is_private or os.path.exists(os.path.join(path, "up.lock"))
+
+
+async def read_report(settings: Settings, directory: str) -> dict[str, Any]:
+    """Returns the present report. A source that cannot be read becomes a problem in the report."""
+    facts = Facts()
+    await asyncio.gather(_ask_supervisor(directory, facts), _ask_store(settings, directory, facts))
+    return build(facts, time.time_ns() // 1_000_000)
+
+
+async def _ask_supervisor(directory: str, facts: Facts) -> None:
+    if not directory:
+        return
+    restart = "`docker restart kvstore` or `systemctl restart kvstore-up`"
+    try:
+        state = await asyncio.to_thread(status.query, directory)
+    except PermissionError:
+        facts.warnings.append(
+            f"the parts are not shown, because this user may not read {directory}; run as root"
+        )
+    except (FileNotFoundError, ConnectionError):
+        facts.is_stopped = True
+        facts.problems.insert(0, f"`kvctl up` is not running in {directory}; see {LOG}, and run {restart}")
+    except OSError as error:
+        facts.problems.insert(0, f"`kvctl up` does not respond ({error}); run {restart}")
+    else:
+        facts.parts = state["parts"]
+        facts.warnings[:0] = state["warnings"]
+
+
+async def _ask_store(settings: Settings, directory: str, facts: Facts) -> None:
+    clients = os.path.join(directory, "certs", "clients")
+    if settings.certs_dir == os.path.join(clients, "announcer") and "certs_dir" not in settings.sources:
+        # On a host without root's identity, only the proxy may read the certificates too.
+        settings = replace(settings, certs_dir=os.path.join(clients, "proxy"))
+    timeout_s = settings.command_timeout_s if "command_timeout" in settings.sources else status.TIMEOUT_S
+    effect = "cannot read the sites from the store"
+    try:
+        async with asyncio.timeout(timeout_s), settings.client() as client:
+            await _read_store(client, facts)
+            effect = "the sites may be out of date"
+            if facts.routes is not None:
+                await client.get(ROUTES_ROOT)  # Unlike the other reads, this one needs a quorum.
+    except aio.ClientError as error:
+        is_local = isinstance(error, aio.Unreachable) and not error.by_tls and settings.context == "up"
+        reason = (
+            f"cannot reach {', '.join(settings.endpoints)}; see {LOG}"
+            if is_local
+            else explain(error, settings)
+        )
+        facts.problems.append(f"{effect}: {reason}")
+    except TimeoutError:
+        facts.problems.append(f"{effect}: no response within {timeout_s:g} s; see `kvctl endpoint status`")
+    except (ValueError, CommandFailed) as error:  # an invalid endpoint or certificate file
+        facts.problems.append(f"{effect}: {error}")
+
+
+async def _read_store(client: aio.Client, facts: Facts) -> None:
+    """Reads as much as the user may read. Raises ClientError."""
+
+    async def read(root: str | bytes) -> list[aio.KeyValue] | None:
+        try:
+            return list((await client.get(root, prefix=True, serializable=True)).kvs)
+        except PermissionDenied:
+            return None
+
+    claims, stored, certificates = [await read(root) for root in (ROUTES_ROOT, ROOT, CERTIFICATES_ROOT)]
+    routes, invalid = read_table((kv.key, kv.create_revision) for kv in claims or ())
+    if stored is None:
+        stored = []
+        for service in set(routes.owners.values()).union(*routes.conflicts.values()):
+            if (kvs := await read(prefix(service))) is None:
+                facts.unreadable_services.add(service)
+            stored += kvs or ()
+        facts.warnings.append(
+            f"some instances may be missing without read permission on {ROOT}; {GRANT_READ}"
+        )
+    instances = InstanceTable()
+    instances.replace(Item(kv.key, kv.value) for kv in stored)
+    facts.instances = [instance for _, instance in instances]
+    if claims is None:
+        facts.problems.append(f"cannot show the sites without read permission on {ROUTES_ROOT}; {GRANT_READ}")
+    else:
+        facts.routes = routes
+    if certificates is not None:
+        facts.certificates = Records()
+        for kv in certificates:
+            try:
+                facts.certificates.put(kv.key, kv.value, kv.mod_revision)
+            except ValueError as error:
+                invalid[kv.key] = str(error)
+    elif claims:
+        facts.warnings.append(f"certificates are not checked without read permission on {CERTIFICATES_ROOT}")
+    for key, reason in (invalid | instances.invalid).items():
+        facts.warnings.append(
+            f"the key {key.decode(errors='replace')} is ignored ({reason}); correct or delete it"
+        )

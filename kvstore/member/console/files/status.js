@@ -1,0 +1,82 @@
+// The Status page, which shows the report of `kvctl status`. Only `kvctl console` serves that report.
+
+import { h, icon, show } from "./dom.js";
+import { HOME } from "./store.js";
+
+const SECTIONS = { parts: "Parts", sites: "Sites", services: "Other services", containers: "Other containers" };
+const COLORS = { ready: "good", served: "good", running: "good", removed: "", unknown: "" };
+const POLL_MS = 2000;
+const TIMEOUT_MS = 15_000;
+const LOST = { ok: false, problems: ["`kvctl console` does not respond. Run it again, and open its new link."] };
+
+let latest = null;
+let redraw = null;
+
+/** Polls the report while the console is open, which also keeps `kvctl console` running. Calls changed(report). */
+export async function poll(changed) {
+  const report = await fetch(`${HOME}/status`, { signal: AbortSignal.timeout(TIMEOUT_MS) })
+    .then((reply) => reply.json())
+    .catch(() => LOST);
+  setTimeout(poll, POLL_MS, changed);
+  if (JSON.stringify(report) === JSON.stringify(latest)) return; // redrawing would clear a text selection
+  latest = report;
+  changed(report);
+  redraw?.();
+}
+
+export function mount(element) {
+  redraw = () =>
+    show(
+      element,
+      h(
+        "header",
+        { class: "page-head" },
+        h("h1", {}, "Status"),
+        latest && (latest.ok ? badge("No problems", "good") : badge("Needs attention", "bad")),
+      ),
+      latest && [remarks(latest), Object.keys(SECTIONS).map(section)],
+      latest?.ok &&
+        !latest.sites.length &&
+        h("p", { class: "empty" }, "There are no sites. Start a container with the label kvstore.route=HOST."),
+    );
+  redraw();
+  return () => {
+    redraw = null;
+  };
+}
+
+function section(name) {
+  if (!latest[name]?.length) return null;
+  return h(
+    "section",
+    { class: "card" },
+    h("div", { class: "card-head" }, h("h2", {}, SECTIONS[name])),
+    latest[name].map((entry) =>
+      h(
+        "div",
+        { class: "status-entry" },
+        h("b", {}, entry.name),
+        badge(entry.state, COLORS[entry.state] ?? "bad"),
+        h("span", {}, entry.summary),
+        remarks(entry),
+      ),
+    ),
+  );
+}
+
+function badge(text, color) {
+  return h("span", { class: "state", "data-state": color }, text);
+}
+
+function remarks({ problems, warnings = [] }) {
+  const notice = (color, label) => (text) => {
+    const parts = text.split("`").map((part, index) => (index % 2 ? h("code", {}, part) : part));
+    return h("div", { class: `notice ${color}` }, icon("warning"), h("p", {}, h("b", {}, label), parts));
+  };
+  return h(
+    "div",
+    { class: "notices" },
+    problems.map(notice("bad", "Problem: ")),
+    warnings.map(notice("warn", "Warning: ")),
+  );
+}

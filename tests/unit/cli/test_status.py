@@ -1,0 +1,105 @@
+"""The report of `kvctl status`, and its text."""
+
+import random
+from dataclasses import replace
+
+import pytest
+from rich.cells import cell_len
+
+from kvstore.cli.commands.status.report import Facts, build
+from kvstore.cli.commands.status.text import render
+from kvstore.services.certificates.records import Certificate, Order, Records, Site, encode
+from kvstore.shared.instance import Instance, State
+from kvstore.shared.routes import Claim, RouteTable, parse_route
+from tests.support.depth import scaled
+
+NOW_MS = 1_800_000_000_000
+SHOP = Instance("shop", "a", "10.0.0.1:80", name="shop-1", routes=("shop.example",))
+RIVAL = replace(SHOP, service="copy", name="copy-1")
+STARTING, FAILED = (replace(SHOP, id="b", state=state) for state in (State.STARTING, State.FAILED))
+CRASHED = {"name": "shop-1", "routes": ["shop.example"], "problem": "it has crashed", "warnings": []}
+
+
+def part(name, state="ready", **details):
+    return {"name": name, "state": state, "problem": "", "restarts": 0, "details": details}
+
+
+def certificates(left_ms=0, error=""):
+    records, site = Records(), Site("shop.example", "ca")
+    records.put(site.key("orders"), encode(Order(error=error)), 1)
+    if left_ms:
+        records.put(site.key("issued"), encode(Certificate("chain", not_after_ms=NOW_MS + left_ms)), 1)
+    return {"certificates": records}
+
+
+@pytest.mark.parametrize(
+    ("changes", "state", "ok", "text"),
+    [
+        ({}, "served", True, "shop-1"),
+        ({"instances": []}, "removed", True, "kvctl services release shop.example"),
+        ({"instances": [], **certificates(error="NXDOMAIN")}, "removed", True, "no instance"),
+        (
+            {"instances": [], "parts": [part("announcer", containers=[CRASHED])]},
+            "not served",
+            False,
+            "crashed",
+        ),
+        ({"instances": [], "unreadable_services": {"shop"}}, "unknown", True, "shop.example"),
+        ({"instances": [STARTING]}, "not served", False, "docker logs shop-1"),
+        ({"instances": [SHOP, STARTING]}, "served", True, "warning: shop-1: starting"),
+        ({"instances": [SHOP, FAILED]}, "served", False, "problem: shop-1: failed"),
+        ({"instances": [replace(SHOP, weight=0)]}, "not served", False, "weight is 0"),
+        ({"instances": [SHOP, RIVAL]}, "served", False, "release shop.example --to copy"),
+        ({"instances": [RIVAL]}, "not served", False, "release shop.example --to copy"),
+        ({"routes": RouteTable()}, "not served", False, "has not claimed"),
+        ({"parts": [part("proxy", "stalled")]}, "not served", False, "stalled"),
+        (certificates(1), "served", True, "until 2027-01-15"),
+        (certificates(-1), "not served", False, "expired"),
+        (certificates(1, "NXDOMAIN"), "served", False, "NXDOMAIN"),
+        (
+            certificates(0, "NXDOMAIN"),
+            "not served",
+            False,
+            "del --prefix /kvstore/certificates/orders/shop.example/",
+        ),
+        ({"parts": [part("proxy", https=False)], **certificates(-1)}, "served", True, "shop-1"),
+        (
+            {"parts": [part("proxy", https=True)], "certificates": Records()},
+            "not served",
+            False,
+            "no certificate",
+        ),
+    ],
+)
+def test_the_state_of_a_site(changes, state, ok, text):
+    facts = Facts(routes=RouteTable([Claim("shop", parse_route("shop.example"), 1)]), instances=[SHOP])
+    report = build(replace(facts, **changes), NOW_MS)
+    assert ([site["state"] for site in report["sites"]], report["ok"]) == ([state], ok)
+    assert text in render(report)
+
+
+def test_nothing_is_omitted_and_every_line_fits():
+    routes = ["a.example", "a.example/api", "*.b.example", "long." * 30 + "example"]
+    for seed in range(scaled(200)):
+        rng = random.Random(seed)
+        noise = "".join(rng.choices(["word ", "`", "\x1b[2J", "\n", "語", "x" * 90], k=rng.randrange(20)))
+        claims = [Claim(rng.choice("abc"), parse_route(route), 1) for route in rng.sample(routes, 2)]
+        instances = [
+            Instance(
+                rng.choice("abc"),
+                f"instance-{number}",
+                "10.0.0.1:80",
+                state=rng.choice([State.READY, *State]),
+                answer=noise,
+                routes=tuple(rng.sample([*routes, "not a route"], rng.randrange(3))),
+            )
+            for number in range(rng.randrange(6))
+        ]
+        container = CRASHED | {"routes": rng.sample(routes, rng.randrange(2)), "warnings": ["unknown-label"]}
+        parts = [part("announcer", containers=[container])]
+        report = build(Facts(parts, routes=RouteTable(claims), instances=instances, warnings=[noise]), NOW_MS)
+        text = render(report)
+        assert all(cell_len(line) <= 80 and line.isprintable() for line in text.split("\n")), seed
+        expected = [*(each.id for each in instances), *(str(each.route) for each in claims)]
+        assert all(word in "".join(text.split()) for word in (*expected, "crashed", "unknown-label")), seed
+        assert all(site["problems"] for site in report["sites"] if site["state"] == "not served"), seed
