@@ -10,7 +10,7 @@ The model
   setting_warnings.py  warns of settings that a proxy cannot honor
 
 Proxies
-  builtin/             the built-in HTTP proxy; server.py assembles it, and proxy.py handles requests
+  builtin/             the built-in HTTP proxy; startup/ assembles it, and proxy.py handles requests
   proxy_updater.py     the base class for updaters of external proxies
   haproxy/             HAProxy, through its runtime API
   caddy.py             Caddy, through its admin API

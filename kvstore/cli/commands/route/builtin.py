@@ -22,9 +22,9 @@ from kvstore.cli.options import PERCENT, Settings, duration, flag, setting, swit
 from kvstore.cli.signals import stopping, until_any
 
 if TYPE_CHECKING:
-    from kvstore.services.routing.builtin.config import ProxyConfig
-    from kvstore.services.routing.builtin.server import ProxyServer
     from kvstore.services.routing.builtin.service import Options
+    from kvstore.services.routing.builtin.startup.config import ProxyConfig
+    from kvstore.services.routing.builtin.startup.server import ProxyServer
 
 ALL_IPV4_ADDRESSES = "0.0.0.0"
 
@@ -143,7 +143,7 @@ async def builtin(settings: Settings, /, **options: Any) -> int:
     Requests are routed by host and path, according to the routes that services announce (`kvctl announce --route`).
     """
     from kvstore.services.routing.builtin.access_log import AccessLog
-    from kvstore.services.routing.builtin.server import ProxyServer, StartFailed
+    from kvstore.services.routing.builtin.startup.server import ProxyServer, StartFailed
     from kvstore.transport.tls.errors import TlsError
 
     if options["acme_email"]:
@@ -200,7 +200,7 @@ def _proxy_options(options: Mapping[str, Any]) -> Options:
 def _config(options: Mapping[str, Any]) -> ProxyConfig:
     """Validates the flags. Raises click.UsageError and CommandFailed."""
     from kvstore.member.settings.memory import available_bytes
-    from kvstore.services.routing.builtin.config import Ports, ProxyConfig
+    from kvstore.services.routing.builtin.startup.config import Ports, ProxyConfig
     from kvstore.shared.system import listening
 
     inherited = listening.inherited()

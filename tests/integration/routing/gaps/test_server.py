@@ -14,11 +14,11 @@ from aiohttp import web
 from kvstore.client import Client
 from kvstore.services.certificates.secret import create_secret, read_secret
 from kvstore.services.routing import saved_state
-from kvstore.services.routing.builtin import health
 from kvstore.services.routing.builtin.access_log import AccessLog
-from kvstore.services.routing.builtin.config import HttpsConfig, Ports, ProxyConfig
-from kvstore.services.routing.builtin.server import ProxyServer
 from kvstore.services.routing.builtin.service import Options
+from kvstore.services.routing.builtin.startup import health
+from kvstore.services.routing.builtin.startup.config import HttpsConfig, Ports, ProxyConfig
+from kvstore.services.routing.builtin.startup.server import ProxyServer
 from kvstore.shared.instance import Instance, encode, split_address
 from kvstore.shared.routes import CLAIM_VALUE, ROUTES_ROOT, claim_key, parse_route
 from kvstore.shared.system import sd_notify

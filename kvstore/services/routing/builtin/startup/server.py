@@ -14,10 +14,10 @@ from kvstore.client import Client
 from kvstore.services.certificates import records
 from kvstore.services.routing.builtin.access_log import AccessLog
 from kvstore.services.routing.builtin.certificates import Certificates
-from kvstore.services.routing.builtin.config import Ports, ProxyConfig
-from kvstore.services.routing.builtin.health import StoreCheck, resource_problem
 from kvstore.services.routing.builtin.listener import Listener
 from kvstore.services.routing.builtin.proxy import BuiltinProxy
+from kvstore.services.routing.builtin.startup.config import Ports, ProxyConfig
+from kvstore.services.routing.builtin.startup.health import StoreCheck, resource_problem
 from kvstore.services.routing.directory import Directory, DirectoryWatcher
 from kvstore.services.routing.routed_reporter import RoutedReporter
 from kvstore.services.routing.saved_state import SavedDirectory, SavedFile
