@@ -10,6 +10,8 @@ Value:  {"version":1}
 This key is the service's claim to the route. If several services claim a route, the key with the lowest create revision
 wins. The store assigns that revision, so every router picks the same owner and no client can forge an earlier claim.
 
+A container's announcer adds the field "origin" (services/readiness/docker/lineage.py). Routers ignore the value.
+
 Any client may have written a key, so readers validate it with the same rules as announcers. A valid route contains only
 letters, digits and `*._~-/`, and therefore cannot break out of a quoted string in a proxy's configuration.
 """

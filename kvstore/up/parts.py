@@ -10,6 +10,7 @@ from urllib.parse import urlsplit
 from kvstore.certs import settings
 from kvstore.certs.directory import Holder
 from kvstore.certs.names import ip_address
+from kvstore.shared.system.address_guard import RUN_VARIABLE
 from kvstore.up.decisions import ANNOUNCER, MEMBER, PROXY, SETUP
 from kvstore.up.directory import HostDirectory
 from kvstore.up.plan import Program
@@ -20,6 +21,7 @@ _NOT_INHERITED = {
     *("NOTIFY_SOCKET", "WATCHDOG_PID", "WATCHDOG_USEC", "KVCTL_CONFIG"),
     *("KVSTORE_CONFIG_FILE", "ETCD_CONFIG_FILE"),  # With a file, the member would ignore --certs-dir.
 }
+_RUN_ID = os.urandom(8).hex()
 _MEMBER_DEFAULTS = {
     "KVSTORE_DEFAULT_LOG_FORMAT": "console",
     "KVSTORE_DEFAULT_AUTO_COMPACTION_RETENTION": "24h",
@@ -59,4 +61,5 @@ def _environment(connection: Mapping[str, str]) -> dict[str, str]:
     """Returns this process's variables, with the given connection settings. The settings are not passed as flags,
     because every user can read a command line."""
     inherited = {name: value for name, value in os.environ.items() if name not in _NOT_INHERITED}
+    inherited[RUN_VARIABLE] = _RUN_ID
     return inherited | {f"KVCTL_{key.upper().replace('-', '_')}": value for key, value in connection.items()}

@@ -19,7 +19,14 @@ from typing import TYPE_CHECKING
 
 from kvstore.services.readiness.checks.check_loop import keep_checking
 from kvstore.services.readiness.checks.health import CheckPolicy
-from kvstore.services.readiness.checks.probe import InvalidCheck, Probe, public_text
+from kvstore.services.readiness.checks.probe import (
+    AS_ANNOUNCED,
+    Answer,
+    CheckTarget,
+    InvalidCheck,
+    Probe,
+    public_text,
+)
 from kvstore.services.readiness.checks.probes import is_at_address, make_probe
 from kvstore.services.readiness.process import Child, Children
 from kvstore.services.readiness.route_options import with_sticky_salt
@@ -63,6 +70,8 @@ class Plan:
     # This host's address, as far as it can be determined without the store. It is prepended to an instance address of
     # the form :PORT.
     host: str = field(default=LOOPBACK, compare=False)
+    check_target: CheckTarget = AS_ANNOUNCED
+    keeps_last_instance: bool = False  # see checks/last_instance.py
 
 
 def validate(plan: Plan) -> None:
@@ -87,6 +96,7 @@ def _make_probe(plan: Plan, host: str, children: Children, manager: ServiceManag
         watchdog_s=watchdog_s,
         verify=plan.verify_check,
         forward=manager.forward if manager is not None else None,
+        target=plan.check_target,
     )
 
 
@@ -228,13 +238,16 @@ class Announcer:
             check_timeout_s=plan.check_timeout_s,
             verify_check=plan.verify_check,
             policy=plan.policy,
+            check_target=plan.check_target,
+            keeps_last_instance=plan.keeps_last_instance,
         )
         if updated_in_place != plan or plan.traefik is not None or "notify" in (old_plan.check, plan.check):
             return False
         if plan.instance.key != old_plan.instance.key:
             return False
         self._plan = plan
-        self._restart_checks(has_moved=plan.instance.address != old_plan.instance.address)
+        new, old = plan.instance, old_plan.instance
+        self._restart_checks(has_moved=(new.address, new.guard) != (old.address, old.guard))
         return True
 
     def linger(self, linger_ms: int) -> None:
@@ -272,8 +285,15 @@ class Announcer:
         if self._published_instance is None and plan.show_unready:
             self._publish(State.STARTING)
         assert self._group is not None, "the announcer is not announcing"
-        check_loop = keep_checking(probe, plan.policy, self._on_state_changed, self._state)
+        on_timeout = self._excuse_slowness if plan.keeps_last_instance else None
+        check_loop = keep_checking(probe, plan.policy, self._on_state_changed, self._state, on_timeout)
         self._check_task = self._group.create_task(check_loop, name="check")
+
+    async def _excuse_slowness(self, answer: Answer) -> Answer:
+        from kvstore.services.readiness.checks.last_instance import excuse_slowness
+
+        async with self._make_client() as client:
+            return await excuse_slowness(client, at_host(self._plan.instance, self._host), answer)
 
     def _stop_checking(self) -> None:
         if self._check_task is not None:

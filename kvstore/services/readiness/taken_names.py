@@ -13,6 +13,7 @@ from kvstore.client import Client
 from kvstore.client.errors import InstanceTaken
 from kvstore.services.readiness.terms import LINGERING
 from kvstore.shared.instance import Instance, InvalidInstance, decode
+from kvstore.shared.system.address_guard import is_stale
 
 
 class SharedName(InstanceTaken):
@@ -30,7 +31,7 @@ def name_taken_error(instance: Instance, value: bytes | None) -> InstanceTaken:
         who = "another client"
     elif instance.is_ready and not existing.is_serving:
         return FreeName(f"{name} has the name of an instance that is not ready, at {existing.address}")
-    elif is_left_for(instance, existing):
+    elif is_left_for(instance, existing) or (instance.guard and existing.guard and is_stale(existing)):
         return FreeName(f"{name} was left for this process by its previous announcer")
     elif existing.address == instance.address and existing.host in ("", instance.host):
         return SharedName(f"{name} is announced by another process of this machine")

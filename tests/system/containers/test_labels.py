@@ -63,7 +63,7 @@ async def test_stopping_container_is_deregistered_before_it_exits(env, clean_eng
     port = free_ports(1)[0]
     script = "trap 'test -e /tmp/go && exit 0' TERM; while :; do sleep 0.05; done"
     async with running_announcer(env, clean_engine):
-        options = ["--network=host", f"--label=kvstore.port={port}"]
+        options = ["--network=host", f"--label=kvstore.port={port}", "--label=kvstore.check=none"]
         await run(clean_engine, env, "slow", *options, command=["kvstore", "sh", "-c", script])
         await until_announced(env, **{f"p{port}": "ready"})
         await docker(clean_engine, "kill", "--signal=TERM", "slow")
@@ -74,6 +74,7 @@ async def test_stopping_container_is_deregistered_before_it_exits(env, clean_eng
 async def test_health_check_of_the_image_determines_readiness(env, clean_engine):
     port = free_ports(1)[0]
     options = ["--network=host", f"--label=kvstore.port={port}", f"--label=kvstore.service={env.service}"]
+    options += ["--label=kvstore.check=none"]  # The container does not listen.
     options += ["--health-cmd=test -e /tmp/ok", "--health-interval=300ms", "--health-retries=1"]
     async with running_announcer(env, clean_engine, "--show-unready"):
         # Failed checks do not count during the start period, so the state stays "starting".

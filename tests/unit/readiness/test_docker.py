@@ -6,7 +6,8 @@ import tracemalloc
 import pytest
 
 from kvstore.services.readiness.docker.address import Site
-from kvstore.services.readiness.docker.containers import Containers, read_container
+from kvstore.services.readiness.docker.containers import Containers
+from kvstore.services.readiness.docker.description import read_container
 from kvstore.shared.instance import Instance, State
 from tests.support.fixtures.docker import HOST, containers_with, document, event, labelled, published, states
 
@@ -21,6 +22,17 @@ from tests.support.fixtures.docker import HOST, containers_with, document, event
         ({**labelled(network="front"), "ports": published("127.0.0.1")}, "172.18.0.2:80"),
         ({**labelled(port="81"), "ports": published("127.0.0.1")}, "172.18.0.2:81"),
         ({"networks": {"six": {"IPAddress": "", "GlobalIPv6Address": "fd00::2"}}}, "[fd00::2]:80"),
+        (
+            {"networks": {"back": {"IPAddress": "10.1.0.2"}, "front": {"IPAddress": "10.2.0.2"}}},
+            "10.2.0.2:80",
+        ),
+        (
+            {
+                "labels": {"kvstore.network": "back", "com.docker.compose.project": "shop"},
+                "networks": {"shop_back": {"IPAddress": "10.1.0.2"}, "front": {"IPAddress": "10.2.0.2"}},
+            },
+            "10.1.0.2:80",
+        ),
     ],
 )
 def test_address_of_a_container(fields, address):
@@ -33,7 +45,9 @@ def test_address_of_a_container(fields, address):
         ({"exposed": {"80/tcp": {}, "81/tcp": {}}}, "it exposes 2 ports: set the label kvstore.port"),
         ({"exposed": {"80/udp": {}}, "ports": {}}, "it exposes no port: set the label kvstore.port"),
         (labelled(network="back"), "the container is not in the network 'back', but in: front"),
-        ({"networks": {name: {"IPAddress": "10.0.0.2"} for name in "ba"}}, "the label kvstore.network: a, b"),
+        (labelled(**{"check-interval": "0s"}), "kvstore.check-interval: '0s' is not greater than 0"),
+        (labelled(**{"check-timeout": "soon"}), "kvstore.check-timeout: 'soon' is not a duration"),
+        (labelled(check="tcp:a:1 && cmd:true"), "would run outside the container"),
         ({"networks": {}}, "port 80 is not published, and the container has no IP address"),
         (labelled(service="a b"), "kvstore.service: 'a b' is not a name"),
         (labelled(id="a/b"), "id: 'a/b' is not a name"),

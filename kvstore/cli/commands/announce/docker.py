@@ -10,7 +10,7 @@ from typing import Any
 
 import click
 
-from kvstore.cli.commands.announce.options import announce_options, client_maker, plan_fields
+from kvstore.cli.commands.announce.options import client_maker, options_with_defaults, plan_fields
 from kvstore.cli.failures import CommandFailed
 from kvstore.cli.options import Command, Settings, duration, flag, switch
 from kvstore.services.readiness import console
@@ -18,6 +18,7 @@ from kvstore.services.readiness.announcer import Plan
 from kvstore.services.readiness.docker.address import Site
 from kvstore.services.readiness.docker.containers import Containers
 from kvstore.shared.instance import LOOPBACK, InvalidInstance, split_address
+from kvstore.shared.system.address_guard import own_guard
 
 MISSING = "this command requires aiodocker: pip install aiodocker"
 MAX_LINGER_S = 3600
@@ -66,16 +67,16 @@ Examples:
     "How long ready containers stay registered after SIGTERM, so that the announcer can be restarted; 0: deregister "
     "them immediately, as SIGINT does.",
 )
-@announce_options
+@options_with_defaults(interval="10s", timeout="5s")  # The engine reports an exit, so checks can be rare.
 @click.pass_obj
 def docker(settings: Settings, /, **options: Any) -> int:
     """Announce all containers with the label kvstore.service=NAME or kvstore.route=ROUTE.
 
-    A container is announced while it runs and its health check, if it has one, passes. Other labels:
-    kvstore.port, .network, .id, .protocol, .weight, .zone, .tags, .check, and the route options kvstore.strip-prefix,
-    .redirect-to, .response-timeout, .sticky. The labels kvstore.NAME.port,
-    kvstore.NAME.route and so on declare further services. While the Docker engine is
-    unavailable, the registrations stay unchanged.
+    A container is announced while it accepts connections and its health check, if it has one, passes. Other labels:
+    kvstore.port, .network, .id, .protocol, .weight, .zone, .tags, .check, .check-interval, .check-timeout, and the
+    route options kvstore.strip-prefix, .redirect-to, .response-timeout, .sticky. The labels kvstore.NAME.port,
+    kvstore.NAME.route and so on declare further services. While the Docker engine is unavailable, running containers
+    stay registered.
     """
     console.configure(settings.debug)
     try:
@@ -95,6 +96,11 @@ def docker(settings: Settings, /, **options: Any) -> int:
         raise click.UsageError(str(error)) from None
     if options["linger"] > MAX_LINGER_S:
         raise click.BadParameter("must be at most 1h", param_hint="'--linger'")
-    site = Site(options["host"], socket.gethostname(), allows_local_addresses=options["local_addresses"])
+    site = Site(
+        options["host"],
+        socket.gethostname(),
+        allows_local_addresses=options["local_addresses"],
+        guard=own_guard(),
+    )
     linger_ms = math.ceil(options["linger"] * 1000)
     return asyncio.run(run(options["engine"], Containers(site), make_plan, client_maker(settings), linger_ms))

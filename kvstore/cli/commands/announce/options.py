@@ -19,44 +19,55 @@ if TYPE_CHECKING:
 MIN_TTL_MS = 500  # the store rejects a shorter TTL
 JITTER = 0.1  # as a fraction of the check interval
 MAX_HOLD_S = 300.0  # the longest flap damping period (--hold)
-announce_options = all_of(
-    duration("--ttl", "2s", "How long the instance stays registered if its host becomes unreachable."),
-    duration(
-        "--grace",
-        "500ms",
-        "How long the instance stays registered if this process dies or its connection breaks; 0: not at all.",
-    ),
-    switch(
-        "--show-unready",
-        "Also register the instance while it is starting or has failed, so that `kvctl services` shows the reason. "
-        "It receives no traffic in those states. =false: register it only while it is ready.  [default: true]",
-        default=True,
-    ),
-    duration("--interval", "200ms", "Time between two checks, ±10 %."),
-    duration("--timeout", "1s", "Time limit for one check."),
-    setting("--rise", click.IntRange(1), 1, "Consecutive successful checks before the instance is ready."),
-    setting(
-        "--fall",
-        click.IntRange(1),
-        2,
-        "Consecutive failed checks before the instance is taken out of service.",
-    ),
-    setting(
-        "--flips",
-        click.IntRange(0),
-        5,
-        "Flap damping: take the instance out of service for --hold if it fails more than this many times within "
-        "--flip-window; 0: off.",
-    ),
-    duration("--flip-window", "60s", "Time window for --flips."),
-    duration("--hold", "5s", "Initial flap damping period. It doubles with each further failure, up to 5m."),
-    switch(
-        "--check-insecure",
-        "Do not verify the server's certificate when an https:// URL is checked. To trust a CA instead, set "
-        "SSL_CERT_FILE to its certificate file.",
-    ),
-)
-"""The flags that control how an instance is checked, and when and for how long it stays registered."""
+
+
+def options_with_defaults(*, interval: str, timeout: str) -> Callable[[Any], Any]:
+    """Returns the flags that control how an instance is checked, and when and for how long it stays registered."""
+    return all_of(
+        duration("--ttl", "2s", "How long the instance stays registered if its host becomes unreachable."),
+        duration(
+            "--grace",
+            "500ms",
+            "How long the instance stays registered if this process dies or its connection breaks; 0: not at all.",
+        ),
+        switch(
+            "--show-unready",
+            "Also register the instance while it is starting or has failed, so that `kvctl services` shows the "
+            "reason. It receives no traffic in those states. =false: register it only while it is ready.  "
+            "[default: true]",
+            default=True,
+        ),
+        duration("--interval", interval, "Time between two checks, ±10 %."),
+        duration("--timeout", timeout, "Time limit for one check."),
+        setting(
+            "--rise", click.IntRange(1), 1, "Consecutive successful checks before the instance is ready."
+        ),
+        setting(
+            "--fall",
+            click.IntRange(1),
+            2,
+            "Consecutive failed checks before the instance is taken out of service.",
+        ),
+        setting(
+            "--flips",
+            click.IntRange(0),
+            5,
+            "Flap damping: take the instance out of service for --hold if it fails more than this many times within "
+            "--flip-window; 0: off.",
+        ),
+        duration("--flip-window", "60s", "Time window for --flips."),
+        duration(
+            "--hold", "5s", "Initial flap damping period. It doubles with each further failure, up to 5m."
+        ),
+        switch(
+            "--check-insecure",
+            "Do not verify the server's certificate when an https:// URL is checked. To trust a CA instead, set "
+            "SSL_CERT_FILE to its certificate file.",
+        ),
+    )
+
+
+announce_options = options_with_defaults(interval="200ms", timeout="1s")
 
 
 def plan_fields(options: dict[str, Any]) -> dict[str, Any]:

@@ -15,6 +15,7 @@ continuously ready for flip_window_s.
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from dataclasses import dataclass
 from random import Random
@@ -37,6 +38,7 @@ class CheckPolicy:
     flip_window_s: float = 60.0
     hold_s: float = 5.0
     max_hold_s: float = 300.0
+    retry_s: float = math.inf  # limits interval_s after a failed check, until the instance is ready again
 
     def __post_init__(self) -> None:
         if self.rise < 1 or self.fall < 1:
@@ -76,14 +78,15 @@ class Health:
         # The hold time of the last flip. It is reset once the instance has been ready for flip_window_s.
         self._hold_s = 0.0
 
-    def record(self, ok: bool, now: float) -> bool:
-        """Applies the result of a check. Returns whether the instance has become ready, or has failed."""
+    def record(self, ok: bool, now: float, *, may_damp: bool = True) -> bool:
+        """Applies the result of a check. Returns whether the instance has become ready, or has failed. A failure counts
+        as a flip only if `may_damp` is true."""
         self._successes = self._successes + 1 if ok else 0
         self._failures = 0 if ok else self._failures + 1
         previous_state, self.flap_damping_s = self.state, 0.0
         if previous_state is State.READY:
             if self._failures >= self._policy.fall:
-                self.flap_damping_s = self._record_flip(now)
+                self.flap_damping_s = self._record_flip(now) if may_damp else 0.0
                 self.state, self._state_since, self._successes = State.FAILED, now, 0
         elif self._successes >= self._policy.rise:
             self.state, self.took_s, self._state_since = State.READY, now - self._state_since, now
@@ -110,7 +113,8 @@ class Health:
         policy = self._policy
         if self.state is not State.STARTING:
             spread = policy.jitter * self._random.uniform(-1, 1) if self._random is not None else 0.0
-            return policy.interval_s * (1 + spread)
+            is_steady = ok and self.state is State.READY
+            return (policy.interval_s if is_steady else min(policy.interval_s, policy.retry_s)) * (1 + spread)
         if ok:
             return FIRST_PAUSE_S  # reach `rise` successes quickly
         pause_s = self._start_pause_s

@@ -26,9 +26,9 @@ _REST_TIMEOUT_S = 0.05
 
 class HttpProbe(NetworkProbe):
     """Succeeds if the status is 200 to 399. If `verify` is true, an HTTPS server must have a trusted certificate.
-    Raises InvalidCheck for an invalid URL."""
+    `host` replaces the URL's host in the Host header. Raises InvalidCheck for an invalid URL."""
 
-    def __init__(self, url: str, timeout_s: float, *, verify: bool = True) -> None:
+    def __init__(self, url: str, timeout_s: float, *, verify: bool = True, host: str = "") -> None:
         try:
             parts = urlsplit(url)
             port = parts.port
@@ -42,7 +42,7 @@ class HttpProbe(NetworkProbe):
         )
         self._path = parts.path or "/"
         self._has_login = parts.username is not None
-        self._request = _request(parts)
+        self._request = _request(parts, host)
 
     async def _ask(self) -> Answer:
         reader, writer = await self._connect()
@@ -117,11 +117,11 @@ def _tls(verify: bool) -> ssl.SSLContext:
     return context
 
 
-def _request(parts: SplitResult) -> bytes:
+def _request(parts: SplitResult, host: str) -> bytes:
     target = quote(urlunsplit(("", "", parts.path or "/", parts.query, "")), safe="/?=&%;:@!$'()*+,-._~")
     lines = [
         f"GET {target} HTTP/1.1",
-        f"Host: {parts.netloc.rpartition('@')[2]}",
+        f"Host: {host or parts.netloc.rpartition('@')[2]}",
         "User-Agent: kvctl-announce",
         "Accept: */*",
         "Connection: close",

@@ -5,13 +5,15 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import lru_cache
 
 from kvstore.services.readiness.checks.health import CheckPolicy
 from kvstore.services.readiness.process import Child
 
 AND = " && "
+SLOW = "the check timed out"
+"""The `answer` of a ready instance whose last check timed out (last_instance.py)."""
 _PASSWORD = re.compile(r"(//[^/?#@:]*:)[^/?#@]*@")
 
 
@@ -22,6 +24,19 @@ class Answer:
     ok: bool
     reason: str = ""  # why the check failed, and what may help; "" if it succeeded
     note: str = ""  # a remark to log about a check that succeeded
+    is_timeout: bool = field(default=False, compare=False)
+
+
+@dataclass(frozen=True, slots=True)
+class CheckTarget:
+    """Adapts a network check to a container."""
+
+    address: str = ""  # the address to check instead of the announced one
+    host: str = ""  # the Host header of an HTTP check, instead of the address
+    is_forwarded: bool = False  # whether a forwarder accepts connections even if the application does not
+
+
+AS_ANNOUNCED = CheckTarget()
 
 
 class InvalidCheck(ValueError):
@@ -62,7 +77,7 @@ class Probe:
         except NotReady as error:
             return Answer(False, str(error))
         except TimeoutError:
-            return Answer(False, self._timeout_reason())
+            return Answer(False, self._timeout_reason(), is_timeout=True)
         except Exception as error:  # the next check may succeed
             return Answer(False, f"the check could not be run: {error!r}")
 

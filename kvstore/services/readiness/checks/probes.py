@@ -24,10 +24,12 @@ from collections.abc import Callable, Sequence
 from typing import IO
 
 from kvstore.services.readiness.checks.http_probe import HttpProbe
-from kvstore.services.readiness.checks.network_probe import TcpProbe
+from kvstore.services.readiness.checks.network_probe import ForwardedTcpProbe, TcpProbe
 from kvstore.services.readiness.checks.notify import NotifyProbe
 from kvstore.services.readiness.checks.probe import (
+    AS_ANNOUNCED,
     Answer,
+    CheckTarget,
     InvalidCheck,
     Probe,
     split_checks,
@@ -126,6 +128,7 @@ def make_probe(
     watchdog_s: float = 0.0,
     verify: bool = True,
     forward: Callable[[bytes], None] | None = None,
+    target: CheckTarget = AS_ANNOUNCED,
 ) -> Probe:
     """Returns the probe for `check` on the instance at `address`. Raises InvalidCheck.
 
@@ -138,7 +141,8 @@ def make_probe(
                 f"check {unsupported!r} cannot be one of several checks: tcp:HOST:PORT, http://… and others can"
             )
         return AllProbe(
-            [make_probe(part, address, timeout_s, children, verify=verify) for part in checks], timeout_s
+            [make_probe(part, address, timeout_s, children, verify=verify, target=target) for part in checks],
+            timeout_s,
         )
     if check == "notify":
         return NotifyProbe(watchdog_s, forward)
@@ -149,7 +153,7 @@ def make_probe(
         return CommandProbe(rest, timeout_s, children)
     if kind == "file" and rest:
         return FileProbe(rest, timeout_s)
-    return make_network_probe(check, address, timeout_s, verify=verify)
+    return make_network_probe(check, address, timeout_s, verify=verify, target=target)
 
 
 def is_at_address(check: str) -> bool:
@@ -157,15 +161,18 @@ def is_at_address(check: str) -> bool:
     return len(split_checks(check)) == 1 and (check in ("tcp", "grpc") or check.startswith(("/", "grpc:/")))
 
 
-def make_network_probe(check: str, address: str, timeout_s: float, *, verify: bool = True) -> Probe:
+def make_network_probe(
+    check: str, address: str, timeout_s: float, *, verify: bool = True, target: CheckTarget = AS_ANNOUNCED
+) -> Probe:
     """Returns a probe that works from any host: a network check or `none`. Raises InvalidCheck for other checks."""
     kind, _, rest = check.partition(":")
+    address = target.address or address
     if check == "none":
         return NoProbe(timeout_s)
     if check == "tcp":
-        return TcpProbe(address, timeout_s)
+        return (ForwardedTcpProbe if target.is_forwarded else TcpProbe)(address, timeout_s)
     if check.startswith("/"):
-        return HttpProbe(f"http://{address}{check}", timeout_s)
+        return HttpProbe(f"http://{address}{check}", timeout_s, host=target.host)
     try:
         if kind == "tcp":
             return TcpProbe(rest, timeout_s)
@@ -177,7 +184,7 @@ def make_network_probe(check: str, address: str, timeout_s: float, *, verify: bo
     except InvalidInstance as error:
         raise InvalidCheck(f"check {check!r}: {error.reason}") from None
     if kind in ("http", "https") and rest.startswith("//") and len(rest) > 2:
-        return HttpProbe(check, timeout_s, verify=verify)
+        return HttpProbe(check, timeout_s, verify=verify, host=target.host)
     raise InvalidCheck(f"check {without_password(check)!r} is not one of: {', '.join(KINDS)}")
 
 

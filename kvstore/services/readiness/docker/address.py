@@ -10,14 +10,14 @@ import hashlib
 import ipaddress
 import re
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
 from kvstore.services.readiness.docker.labels import InvalidLabel, Labels, label_name
-from kvstore.shared.instance import is_loopback, join_address
+from kvstore.shared.instance import Guard, is_loopback, join_address
 
 if TYPE_CHECKING:
-    from kvstore.services.readiness.docker.containers import Container
+    from kvstore.services.readiness.docker.description import Container
 
 ALL_ADDRESSES = ("", "0.0.0.0", "::")
 MAX_ID_CHARACTERS = 128
@@ -34,16 +34,33 @@ class Site:
     is_announcer_in_container: bool = False  # if so, the announcer's address is not the host's address
     allows_local_addresses: bool = False  # the user has stated that all proxies run on this host
     store_addresses: tuple[str, ...] = ()  # the IP addresses of the store's members
+    is_local: bool = False  # whether the announcer runs in the network of the engine's host
+    guard: Guard | None = None  # the announcer's boot, network namespace and run
+    bridges: dict[str, str] = field(
+        default_factory=dict
+    )  # the interface of each bridge network, by network name
     _routed_networks: set[str] = field(default_factory=set)
     _bridge_subnets: list[ipaddress.IPv4Network | ipaddress.IPv6Network] = field(default_factory=list)
 
+    @property
+    def is_supervised(self) -> bool:
+        """Whether the announcer is a part of `kvctl up`, so that the proxy runs alongside it and verifies guards."""
+        return self.guard is not None and bool(self.guard.run)
+
+    @property
+    def is_only_host(self) -> bool:
+        """Whether the announcer is a part of `kvctl up`, and no other host can reach the store."""
+        return self.is_supervised and all(map(self._is_local, self.store_addresses))
+
     def set_networks(self, networks: Iterable[Mapping[str, Any]]) -> None:
         """Applies the response to GET /networks. Networks that it does not list are treated as bridges."""
-        self._routed_networks, self._bridge_subnets = set(), []
+        self._routed_networks, self._bridge_subnets, self.bridges = set(), [], {}
         for network in networks:
             if network.get("Driver") != "bridge":
                 self._routed_networks.add(network["Name"])
                 continue
+            bridge = (network.get("Options") or {}).get("com.docker.network.bridge.name")
+            self.bridges[network["Name"]] = bridge or f"br-{network.get('Id', '')[:12]}"
             for pool in (network.get("IPAM") or {}).get("Config") or ():
                 if pool.get("Subnet"):
                     self._bridge_subnets.append(ipaddress.ip_network(pool["Subnet"], strict=False))
@@ -64,8 +81,8 @@ class Site:
 
         1. the container's IP address in the network named by kvstore.network;
         2. the host's address, if the container uses host networking;
-        3. the published port;
-        4. the container's IP address in its only network.
+        3. the published port, unless the only proxy can reach the container directly;
+        4. the container's IP address in the network that network_of() chooses.
 
         If no address can be chosen, raises InvalidLabel with the remedy.
         """
@@ -75,7 +92,7 @@ class Site:
                 "the container whose network it uses was restarted: restart this container too"
             )
         if labels.network:
-            ip = container.networks.get(labels.network)
+            ip = container.networks.get(self.network_of(container, labels))
             if ip is None:
                 network_names = ", ".join(sorted(container.networks)) or "none"
                 raise InvalidLabel(
@@ -85,19 +102,58 @@ class Site:
             return f"{ip}:{port}"
         if container.shares_host:
             return self._at_host(port)
+        if self.is_only_host and (address := self.direct_address(container, labels)):
+            return address  # Docker's proxy would turn a refusal, which can be retried, into a broken connection.
         if bindings := container.published.get(port):
             # Prefer an address that other hosts can reach, and IPv4 to IPv6.
             ip, host_port = min(bindings, key=lambda binding: (self._is_local(binding[0]), ":" in binding[0]))
             return self._at_host(host_port) if ip in ALL_ADDRESSES else join_address(ip, host_port)
-        if len(container.networks) == 1:
-            (ip,) = container.networks.values()
-            return f"{ip}:{port}"
-        if container.networks:
+        if len(container.networks) == 1 or (container.networks and not self.is_announcer_in_container):
+            return f"{container.networks[self.network_of(container, labels)]}:{port}"
+        if container.networks:  # A proxy in a container reaches only its own networks.
             names = ", ".join(sorted(container.networks))
             raise InvalidLabel(
                 f"it is in several networks: choose one with the label kvstore.network: {names}"
             )
         raise InvalidLabel(f"port {port} is not published, and the container has no IP address")
+
+    def network_of(self, container: Container, labels: Labels) -> str:
+        """Returns the network named by kvstore.network, or else the best of the container's networks, or ""."""
+        if labels.network:
+            in_project = f"{container.project}_{labels.network}"  # Compose's full name of the network
+            return labels.network if labels.network in container.networks else in_project
+        # Other hosts need a routed network, but a host cannot reach its own overlay and macvlan containers. Preferring
+        # the network with which the container was created keeps the address stable when another one is connected.
+        needs_routed = not self._are_proxies_local()
+        return min(
+            container.networks,
+            key=lambda name: (
+                (name in self._routed_networks) != needs_routed,
+                name not in container.interfaces,
+                name != container.first_network,
+                name,
+            ),
+            default="",
+        )
+
+    def direct_address(self, container: Container, labels: Labels) -> str:
+        """Returns the container's own address if the container is known to be on a bridge of this host, or else ""."""
+        network = self.network_of(container, labels)
+        if network not in container.interfaces:
+            return ""
+        return f"{container.networks[network]}:{labels.port or _only_port(container, labels.prefix)}"
+
+    def guard_of(self, container: Container, labels: Labels) -> Guard | None:
+        """Returns what a proxy on this host can verify about the container's address."""
+        if self.guard is None:
+            return None
+        interface = container.interfaces.get(self.network_of(container, labels), "")
+        if not interface and (self.remote_host or not self.is_supervised):
+            return Guard()  # The container may run under another kernel than the announcer.
+        ip = self.address_of(container, labels).rpartition(":")[0]
+        return replace(
+            self.guard, interface=interface, host_only=self._is_local(ip) and not self.allows_local_addresses
+        )
 
     def objection(self, container: Container, address: str) -> str:
         """Returns why the container must not get traffic at this address; "" if it may.
@@ -106,22 +162,29 @@ class Site:
         announced. An address given with --host is accepted as the user's decision.
         """
         ip = address.rpartition(":")[0]
-        if self.allows_local_addresses or ip == self.host or all(map(self._is_local, self.store_addresses)):
+        if ip == self.host or self._are_proxies_local():
             return ""
         networks = {name for name, network_ip in container.networks.items() if network_ip == ip}
         is_host_local = bool(networks - self._routed_networks) if networks else self._is_local(ip)
         if not is_host_local:
             return ""
-        return (
-            f"other hosts cannot reach {address}: publish the port on an address that they can reach, "
-            "or pass --local-addresses to kvctl announce docker if all proxies run on this host"
-        )
+        reason = f"other hosts cannot reach {address}: publish the port on an address that they can reach"
+        if self.is_supervised:
+            return reason
+        return f"{reason}, or pass --local-addresses to kvctl announce docker if all proxies run on this host"
+
+    def _are_proxies_local(self) -> bool:
+        return self.allows_local_addresses or all(map(self._is_local, self.store_addresses))
 
     def _at_host(self, port: int) -> str:
         if not self.host and self.is_announcer_in_container:
+            remedy = (
+                "run the kvstore container with --network host"
+                if self.is_supervised
+                else "pass --host ADDRESS, or run the announcer in the host's network"
+            )
             raise InvalidLabel(
-                "the announcer runs in a container and cannot detect the host's address: "
-                "pass --host ADDRESS, or run the announcer in the host's network"
+                f"the announcer runs in a container and cannot detect the host's address: {remedy}"
             )
         return f"{self.host or self.remote_host}:{port}"
 

@@ -11,19 +11,20 @@ from typing import TYPE_CHECKING
 
 from kvstore.client import ClientError
 from kvstore.client.errors import PermissionDenied
-from kvstore.services.readiness.announcer import Plan, validate
+from kvstore.services.readiness.announcer import Plan
 from kvstore.services.readiness.announcer_pool import AnnouncerPool, announcing_many
-from kvstore.services.readiness.checks.probe import InvalidCheck
 from kvstore.services.readiness.docker.containers import Containers
 from kvstore.services.readiness.docker.engine import Engine
 from kvstore.services.readiness.docker.handover import take_over
+from kvstore.services.readiness.docker.lineage import Listing
+from kvstore.services.readiness.docker.plans import ONLY_HOST_TTL_MS, ContainerPlans
 from kvstore.services.readiness.docker.store_contact import StoreContact
+from kvstore.services.readiness.docker.succession import Succession
 from kvstore.services.readiness.own_address import own_host, store_addresses
 from kvstore.services.readiness.registration import advertised_urls
 from kvstore.services.readiness.retry_backoff import RetryBackoff
 from kvstore.shared.instance import ROOT
 from kvstore.shared.system import sd_notify
-from kvstore.shared.system.address_guard import own_guard
 from kvstore.shared.system.heartbeat import Heartbeat
 
 if TYPE_CHECKING:
@@ -55,6 +56,8 @@ async def run(
             follow_task.cancel()
             await asyncio.wait((follow_task,))
         if linger_ms and shutdown.signal == signal.SIGTERM:
+            if containers.site.is_only_host:
+                linger_ms = max(linger_ms, ONLY_HOST_TTL_MS)
             log.info("SIGTERM received: ready instances stay registered for %g s", linger_ms / 1000)
             pool.linger(linger_ms)
     return 0
@@ -69,28 +72,46 @@ async def _follow(
     def announce() -> None:
         if is_prepared:
             pool.announce(plans())
+            succession.set_listed(plans.listed)
 
+    def set_claims(claims: list[Listing]) -> None:
+        services = {listing.service for listing in plans.listed}
+        changed, containers.claims = set(claims) ^ set(containers.claims), claims
+        # Only the claims of other hosts can cause a new warning.
+        if any(
+            claim.service in services and claim.origin.host not in ("", containers.site.name)
+            for claim in changed
+        ):
+            announce()
+
+    succession = Succession(pool.client, set_claims)
     engine = Engine(url, containers, announce)
-    contact = StoreContact(pool, needs_all_services=bool(own_guard().run))
-    heartbeat = Heartbeat(lambda: engine.problem or (contact.problem if sd_notify.watchdog_s() else ""))
+    contact = StoreContact(pool, needs_all_services=containers.site.is_supervised)
+    heartbeat = Heartbeat(
+        lambda: engine.problem or (contact.problem if sd_notify.watchdog_s() else ""),
+        lambda: plans.details(pool.problem),
+    )
     async with asyncio.TaskGroup() as group:
         if sd_notify.watchdog_s():
             group.create_task(heartbeat.run())
             group.create_task(contact.run())
         group.create_task(engine.run())
         await engine.listed.wait()
-        await _prepare(pool.client, containers)
+        group.create_task(succession.run())
+        await succession.loaded.wait()
+        await _prepare(pool.client, containers, engine)
         is_prepared = True
         announce()
         heartbeat.set_ready()
 
 
-async def _prepare(client: Client, containers: Containers) -> None:
+async def _prepare(client: Client, containers: Containers, engine: Engine) -> None:
     """Reads from the store the data that determines instance IDs and addresses. Retries until the store responds."""
     backoff = RetryBackoff("retrying")
     while True:
         try:
-            await take_over(client, containers, await _locate_store(client, containers))
+            host = await _locate_store(client, containers)
+            await take_over(client, containers, host, is_complete=not engine.is_inspecting)
         except ClientError as error:
             await backoff.failed(error)
         else:
@@ -106,32 +127,3 @@ async def _locate_store(client: Client, containers: Containers) -> str:
     urls = await advertised_urls(client, endpoint)
     containers.site.store_addresses = await store_addresses([endpoint.name, *urls])
     return await own_host(endpoint.name, lambda: advertised_urls(client, endpoint))
-
-
-class ContainerPlans:
-    """Builds the plans for the current containers. Each problem is logged once for as long as it persists."""
-
-    def __init__(self, containers: Containers, make_plan: Callable[..., Plan]) -> None:
-        self._containers = containers
-        self._make_plan = make_plan
-        self._logged_lines: set[str] = set()
-
-    def __call__(self) -> dict[bytes, Plan]:
-        desired, problems = self._containers.desired()
-        lines = [f"container {name} is not announced: {text}" for name, text in sorted(problems.items())]
-        plans = {}
-        for key, labels in desired.items():
-            plan = self._make_plan(labels.instance, labels.check)
-            try:
-                validate(plan)
-                plans[key] = plan
-            except InvalidCheck as error:
-                name = f"{labels.instance.service}/{labels.instance.id}"
-                lines.append(f"{name} is not announced: {labels.prefix}{error}")
-        for name, remarks in sorted(self._containers.unknown_labels().items()):
-            lines += [f"container {name}: {line}" for line in remarks]
-        for line in lines:
-            if line not in self._logged_lines:
-                log.warning("%s", line)
-        self._logged_lines = set(lines)
-        return plans

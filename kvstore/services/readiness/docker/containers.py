@@ -12,8 +12,8 @@ container therefore has a version(), which is the number of its events, and a de
 ignored.
 
     container                                  instance
-    running, healthy or without health check   ready
-    running, no result of the check yet        starting, unless kvstore.check passes
+    running, healthy or without health check   ready while the announcer's check passes
+    running, no result of the check yet        starting, with the exceptions in checking.py
     running, unhealthy                         failed
     stopping, paused, not running              none
 
@@ -24,141 +24,40 @@ A container that has received a stop signal has no instance until it is restarte
 
 from __future__ import annotations
 
-import re
-import signal
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from datetime import datetime
 from typing import Any
 
 from kvstore.services.readiness.docker.address import Site
-from kvstore.services.readiness.docker.kinds import doubtful_services, exclusion
+from kvstore.services.readiness.docker.checking import check_replaces_healthcheck, with_check
+from kvstore.services.readiness.docker.description import HEALTH, Container, read_container
 from kvstore.services.readiness.docker.labels import (
     PREFIX,
     InvalidLabel,
     Labels,
     label_name,
+    read_identity,
     read_labels,
     service_prefixes,
     unknown_label_lines,
 )
-from kvstore.shared.instance import InvalidInstance, State, at_host, check, default_id
+from kvstore.services.readiness.docker.lineage import Listing, Origin, service_for_project
+from kvstore.services.readiness.docker.outages import Outages
+from kvstore.shared.instance import Instance, InvalidInstance, State, at_host, check, default_id
 
 # SIGINT, SIGKILL and SIGTERM. Other signals count only if they are the container's StopSignal, because
 # their effect depends on the program: SIGQUIT, for example, does not stop Java.
 STOP_SIGNALS = {"2", "9", "15"}
-REALTIME_SIGNALS = {"MIN": 34, "MAX": 64}  # SIGRTMIN and SIGRTMAX, as Docker numbers them
 END_EVENTS = {"die", "stop", "pause", "destroy"}
 INSPECT_EVENTS = {"start", "unpause", "restart", "rename", "update", "kill"}
 PODMAN_EVENTS = {"died": "die", "cleanup": "die", "remove": "destroy"}  # Podman's names -> Docker's
 MAX_VERSIONS = 4096  # number of containers, current and former, whose version is remembered
+NO_ADDRESS = "unknown.invalid:1"  # An instance needs an address. This one never resolves (RFC 6761).
+UNCONFIRMED = "the Docker engine does not confirm the container's address: check that Docker is running"
 HEALTHCHECK_REASONS = {
     State.STARTING: "the container's HEALTHCHECK has not passed yet",
     State.FAILED: "the container's HEALTHCHECK fails",
 }
-HEALTH = {"healthy": State.READY, "unhealthy": State.FAILED, "starting": State.STARTING}
-
-
-@dataclass(slots=True)
-class Container:
-    """A labelled container, as it was last inspected, with the state from later events."""
-
-    id: str
-    name: str
-    created: str
-    labels: Mapping[str, str]
-    state: State | None  # None if the container has no instance
-    stop_signal: str  # number, as text
-    shares_host: bool  # whether the container uses the host's network
-    exposed: tuple[int, ...]  # TCP ports, sorted
-    published: Mapping[int, list[tuple[str, int]]]  # port in the container -> (IP, port) on the host
-    networks: Mapping[str, str]  # network name -> the container's IP address in that network
-    network_of: str  # ID of the container whose network this one uses; "" if it has its own network
-    has_lost_network: bool  # whether `network_of` restarted, leaving this container in the old network
-    started_at: datetime
-    exclusion: str  # why the container is never announced, or "" if it may be a server
-    # The label prefixes of the services that the container inherits from its image, if the container overrides the
-    # image's command. Such a container may not be running the service.
-    doubtful_services: frozenset[str]
-
-
-def network_container(document: Mapping[str, Any]) -> str:
-    """Returns the ID of the container whose network this container uses, as with `network_mode: service:NAME`, or "" if
-    there is none."""
-    kind, _, container_id = str((document.get("HostConfig") or {}).get("NetworkMode")).partition(":")
-    return container_id if kind == "container" else ""
-
-
-def read_container(
-    document: Mapping[str, Any],
-    network: Mapping[str, Any] | None = None,
-    image: Mapping[str, Any] | None = None,
-) -> Container:
-    """Parses the response to GET /containers/ID/json. Raises ValueError if a description cannot be parsed.
-
-    `network` describes the container whose network this container uses, or is None if this container has its own
-    network. `image` describes this container's image.
-    """
-    try:
-        network = network or document
-        settings, state = network["NetworkSettings"], document["State"]
-        published = {
-            port: [(binding["HostIp"], int(binding["HostPort"])) for binding in bindings]
-            for port, bindings in _by_tcp_port(settings.get("Ports")).items()
-            if bindings
-        }
-        exposed = set(_by_tcp_port(document["Config"].get("ExposedPorts")))
-        if network is document:
-            exposed |= published.keys()
-        return Container(
-            id=document["Id"],
-            name=document["Name"].lstrip("/"),
-            created=document.get("Created", ""),
-            labels=document["Config"].get("Labels") or {},
-            state=_state(state),
-            stop_signal=_signal_number(document["Config"].get("StopSignal") or ""),
-            shares_host=network["HostConfig"].get("NetworkMode") == "host",
-            exposed=tuple(sorted(exposed)),
-            published=published,
-            networks={
-                name: attachment["IPAddress"] or f"[{attachment['GlobalIPv6Address']}]"
-                for name, attachment in (settings.get("Networks") or {}).items()
-                if attachment.get("IPAddress") or attachment.get("GlobalIPv6Address")
-            },
-            network_of="" if network is document else network["Id"],
-            has_lost_network=_started_at(state) < _started_at(network["State"]),
-            started_at=_started_at(state),
-            exclusion=exclusion(document),
-            doubtful_services=doubtful_services(document, image),
-        )
-    except (KeyError, TypeError, AttributeError, ValueError) as error:
-        raise ValueError(f"cannot parse the engine's description: {error!r}") from None
-
-
-def _started_at(state: Mapping[str, Any]) -> datetime:
-    return datetime.fromisoformat(state.get("StartedAt") or "2000-01-01T00:00:00Z")
-
-
-def _by_tcp_port(ports: Mapping[str, Any] | None) -> dict[int, Any]:
-    return {
-        int(name.removesuffix("/tcp")): value
-        for name, value in (ports or {}).items()
-        if name.endswith("/tcp")
-    }
-
-
-def _signal_number(name: str) -> str:
-    """Returns the signal's number as events report it: "15" for "SIGTERM", "term" and "15"; "37" for "SIGRTMIN+3"."""
-    full_name = "SIG" + name.upper().removeprefix("SIG")
-    if realtime := re.fullmatch(r"SIGRT(MIN|MAX)([+-][0-9]+)?", full_name):
-        return str(REALTIME_SIGNALS[realtime[1]] + int(realtime[2] or 0))
-    return str(int(signal.Signals[full_name])) if full_name in signal.Signals.__members__ else name
-
-
-def _state(state: Mapping[str, Any]) -> State | None:
-    if not state["Running"] or state.get("Paused") or state.get("Restarting") or state.get("Dead"):
-        return None
-    return HEALTH.get((state.get("Health") or {}).get("Status", ""), State.READY)
 
 
 @dataclass(slots=True)
@@ -176,6 +75,39 @@ class Containers:
     _signals: dict[str, set[str]] = field(default_factory=dict)
     # Containers that have not been inspected since the event stream was interrupted.
     _missed_events: set[str] = field(default_factory=set)
+    # Containers whose description may be out of date, because the engine or their inspection has failed.
+    _unconfirmed: set[str] = field(default_factory=set)
+    # The service of each container, by label prefix. It is chosen once, so that no other container can change it.
+    _services: dict[str, dict[str, str]] = field(default_factory=dict)
+    claims: list[Listing] = field(default_factory=list)  # the route claims in the store
+    outages: Outages = field(default_factory=Outages)
+
+    def running(self) -> list[Container]:
+        """Returns the containers that may have instances, oldest first."""
+        running = (container for container in self._containers.values() if container.state is not None)
+        return sorted(running, key=lambda container: (container.created, container.id))
+
+    def lose_engine(self) -> None:
+        """Records that containers may change unnoticed until they are inspected again."""
+        self._unconfirmed = set(self._containers)
+        self.outages.clear()  # The events that end them may be missed.
+
+    def fail_inspection(self, container_id: str, reason: str) -> None:
+        """Records that the engine has not described a container."""
+        if container_id in self._containers:
+            self._unconfirmed.add(container_id)
+        else:
+            self._invalid[container_id] = (
+                f"the Docker engine cannot inspect it ({reason}): restart or remove it"
+            )
+
+    def remove_unplugged(self, has_interface: Callable[[str], bool]) -> None:
+        """Withdraws the unconfirmed containers that have lost a veth interface, and with it their address."""
+        for container in self.running():
+            if container.id in self._unconfirmed and not all(
+                map(has_interface, container.interfaces.values())
+            ):
+                container.state = None
 
     def version(self, container_id: str) -> int:
         """Returns the number of events received for this container."""
@@ -194,6 +126,8 @@ class Containers:
         kind, _, health = action.partition(": ")
         kind = PODMAN_EVENTS.get(kind, kind)
         container = self._containers.get(container_id)
+        was_stopped = container is not None and self._is_stopping(container)
+        self.outages.apply_event(container_id, kind, attributes, was_stopped=was_stopped)
         # The signal's number as text. Podman does not report the signal.
         signal_number = str(attributes.get("signal", "")) if kind == "kill" else ""
         if signal_number and service_prefixes(attributes):
@@ -242,12 +176,13 @@ class Containers:
         version: int,
         network: Mapping[str, Any] | None = None,
         image: Mapping[str, Any] | None = None,
+        interfaces: Mapping[str, str] | None = None,
     ) -> bool:
         """Applies the engine's description of a container, which is None if the container does not exist.
 
         `version` is the container's version when the description was requested. `network` and `image` are as for
-        read_container(). Returns False if an event has arrived since then, in which case the container must be
-        inspected again.
+        read_container(). `interfaces` sets Container.interfaces. Returns False if an event has arrived since then,
+        in which case the container must be inspected again.
         """
         if version != self.version(container_id):
             return False
@@ -261,6 +196,8 @@ class Containers:
             self._containers.pop(container_id, None)
             self._invalid[container_id] = str(error)
             return True
+        container.interfaces = interfaces or {}
+        self._unconfirmed.discard(container_id)
         previous = self._containers.get(container_id)
         if (
             previous is not None
@@ -279,7 +216,7 @@ class Containers:
 
     def remove_all_but(self, container_ids: Iterable[str]) -> None:
         """Removes the containers that are not in the engine's list, which is read after each new connection."""
-        for container_id in self._containers.keys() - set(container_ids):
+        for container_id in {*self._containers, *self._invalid} - set(container_ids):
             self._forget(container_id)
         self._missed_events = set(self._containers)
 
@@ -291,18 +228,10 @@ class Containers:
         by_key: dict[bytes, Labels] = {}
         holders: dict[tuple[str, str], str] = {}  # container names by service and address
         problems: dict[str, str] = {cid[:12]: problem for cid, problem in self._invalid.items()}
-        oldest_first = sorted(
-            self._containers.values(), key=lambda container: (container.created, container.id)
-        )
-        services = [
-            (container, prefix) for container in oldest_first for prefix in service_prefixes(container.labels)
-        ]
-        for container, prefix in services:
-            if container.state is None:
-                continue
+        for container, prefix in self._declared():
             subject = container.name + ("" if prefix == PREFIX else f" (labels {prefix}*)")
             try:
-                labels = self._desired_instance(container, prefix, container.state)
+                labels = self._desired_instance(container, prefix)
             except (InvalidLabel, InvalidInstance) as error:
                 problems[subject] = str(error)
                 continue
@@ -320,12 +249,43 @@ class Containers:
             ):
                 problems[subject] = f"container {holder} is already announced at {instance.address}"
                 continue
-            if objection := self.site.objection(container, instance.address):
+            is_unconfirmed = (
+                self.site.is_supervised and labels.needs_engine and container.id in self._unconfirmed
+            )
+            if (
+                objection := UNCONFIRMED
+                if is_unconfirmed
+                else self.site.objection(container, instance.address)
+            ):
                 # It is registered as failed, so that `kvctl services` shows the reason.
                 problems[subject] = objection
                 labels = labels._replace(instance=replace(instance, state=State.FAILED, answer=objection))
             by_key[instance.key] = labels
         return by_key, problems
+
+    def rejected(self) -> list[Instance]:
+        """Returns a failed instance for each site with invalid labels, so that every host can show the reason."""
+        instances = []
+        for container, prefix in self._declared():
+            if container.exclusion or not container.labels.get(prefix + "route"):
+                continue
+            try:
+                self._desired_instance(container, prefix)
+            except (InvalidLabel, InvalidInstance) as error:
+                instance_id = self.site.instance_id(container.name)
+                identity = read_identity(container.labels, prefix) or Instance(instance_id, "", "")
+                instances.append(
+                    replace(
+                        identity,
+                        id=instance_id,
+                        address=NO_ADDRESS,
+                        state=State.FAILED,
+                        answer=str(error),
+                        host=self.site.name,
+                        name=container.name,
+                    )
+                )
+        return instances
 
     def unknown_labels(self) -> dict[str, list[str]]:
         """Returns warnings about unknown labels, by container name."""
@@ -336,21 +296,65 @@ class Containers:
         }
         return {name: lines for name, lines in warnings.items() if lines}
 
-    def _desired_instance(self, container: Container, prefix: str, state: State) -> Labels:
+    def _declared(self) -> list[tuple[Container, str]]:
+        return [
+            (container, prefix)
+            for container in self.running()
+            for prefix in service_prefixes(container.labels)
+        ]
+
+    def _origin(self, container: Container) -> Origin:
+        name = container.labels.get("com.docker.compose.service", container.name)
+        # An image that Compose has built passes these two labels on to containers that Compose has not started.
+        is_composed = "com.docker.compose.container-number" in container.labels
+        return Origin(self.site.name, container.project, name if is_composed else container.name)
+
+    def _service(self, container: Container, labels: Labels) -> str:
+        """Returns the container's service. Only `kvctl up` separates Compose projects, because another announcer's
+        role or proxy may be limited to the name in the label."""
+        chosen, instance = self._services.setdefault(container.id, {}), labels.instance
+        if labels.prefix not in chosen:
+            service = instance.service
+            if self.site.is_supervised and container.project and instance.routes:
+                local = [
+                    Listing(name, route, self._origin(other))
+                    for other in self.running()
+                    for prefix, name in self._services.get(other.id, {}).items()
+                    if name.startswith(service)
+                    for route in read_labels(other.labels, prefix).instance.routes
+                ]
+                service = service_for_project(
+                    service, instance.routes, container.project, self.claims + local
+                )
+            chosen[labels.prefix] = service
+        return chosen[labels.prefix]
+
+    def _has_healthy_replica(self, service: str) -> bool:
+        return any(
+            other.state is State.READY and service in self._services.get(other.id, {}).values()
+            for other in self._containers.values()
+        )
+
+    def _desired_instance(self, container: Container, prefix: str) -> Labels:
         if container.exclusion:
             raise InvalidLabel(container.exclusion)
         labels = read_labels(container.labels, prefix)
         address = self.site.address_of(container, labels)
-        if state is State.STARTING and _check_is_conclusive(container, labels, address):
-            state = State.READY  # the announcer still waits until kvstore.check passes
-        if prefix in container.doubtful_services and prefix + "check" not in container.labels:
-            labels = labels._replace(check="tcp")
+        labels, service = with_check(self.site, container, labels, address), self._service(container, labels)
+        state, guard = container.state, self.site.guard_of(container, labels)
+        assert state is not None, "only running containers have instances"
+        if state is State.STARTING and check_replaces_healthcheck(
+            container, labels, has_healthy_replica=self._has_healthy_replica(service)
+        ):
+            state = State.READY  # the announcer still waits until the check passes
         if prefix == PREFIX and (container.name, address) in self.named_by_address:
             instance_id = default_id(address)
         else:
             instance_id = self.site.instance_id(container.name)
         instance = replace(
             labels.instance,
+            service=service,
+            guard=guard,
             id=labels.instance.id or instance_id,
             address=address,
             state=state,
@@ -359,7 +363,8 @@ class Containers:
             name=container.name,
         )
         check(at_host(instance))
-        return labels._replace(instance=instance)
+        needs_engine = not (container.shares_host or (guard and guard.interface))
+        return labels._replace(instance=instance, origin=self._origin(container), needs_engine=needs_engine)
 
     def _is_stopping(self, container: Container) -> bool:
         return not self._signals.get(container.id, set()).isdisjoint({*STOP_SIGNALS, container.stop_signal})
@@ -377,10 +382,5 @@ class Containers:
         self._containers.pop(container_id, None)
         self._invalid.pop(container_id, None)
         self._signals.pop(container_id, None)
-
-
-def _check_is_conclusive(container: Container, labels: Labels, address: str) -> bool:
-    """Returns whether a passing kvstore.check proves that the container is serving. A TCP check of a published port is
-    no proof, because Docker's proxy accepts connections before the container listens."""
-    is_direct = container.shares_host or address.rpartition(":")[0] in container.networks.values()
-    return bool(labels.check) and (is_direct or labels.check.partition(":")[0] != "tcp")
+        self._services.pop(container_id, None)
+        self._unconfirmed.discard(container_id)

@@ -2,7 +2,7 @@
 
 Engine reconnects after a lost connection, and also after `silence_s` without events, because a connection to a
 partitioned host stays open. While the Docker engine is unreachable, the containers stay announced, because they can run
-without the engine.
+without the engine. Containers decides on the exceptions.
 """
 
 from __future__ import annotations
@@ -20,10 +20,13 @@ from urllib.parse import urlsplit
 import aiohttp
 from aiodocker import Docker, DockerError
 
-from kvstore.services.readiness.docker.containers import Containers, network_container
+from kvstore.services.readiness.docker.containers import Containers
+from kvstore.services.readiness.docker.description import network_container
 from kvstore.services.readiness.docker.labels import service_prefixes
+from kvstore.services.readiness.docker.veth import find_interface
 from kvstore.services.readiness.own_address import is_own_address, resolve
 from kvstore.shared.backoff import Backoff
+from kvstore.shared.system.address_guard import has_interface
 from kvstore.transport.tls.verification import https_context, with_rules_of_go
 
 RETRY_S, MAX_RETRY_S = 0.1, 2.0
@@ -31,6 +34,7 @@ LOG_INTERVAL_S = 30.0  # between log lines about the same failure
 STABLE_S = 5.0  # a connection that lasted this long resets the retry backoff
 MAX_INSPECTIONS = 8  # the maximum number of concurrent container inspections
 REQUEST_TIMEOUT_S = 10.0
+FIRST_LIST_S = 2.0  # how long the containers of the first list wait for a slow inspection
 SILENCE_S = 25.0  # shorter than the idle timeouts of usual proxies and firewalls
 _EXPECTED_ERRORS = (DockerError, aiohttp.ClientError, OSError, TimeoutError, ValueError)
 _REMEDY = (
@@ -58,7 +62,14 @@ class Engine:
         self._networks_lock = asyncio.Lock()  # so that an older response never replaces a newer one
         self._logged_count: int | None = None  # the number of labelled containers that was last logged
         self.problem = ""  # why the engine cannot be watched now, with the remedy
-        self.listed = asyncio.Event()  # set once all containers of the first list have been inspected
+        self.listed = asyncio.Event()  # set once the first list has been inspected, or after FIRST_LIST_S
+        self._inspecting: dict[str, asyncio.Task[None]] = {}  # by container ID
+        self._interfaces: dict[str, str] = {}  # the veth interfaces found so far, by Docker's endpoint ID
+        self._is_rootless = False
+
+    @property
+    def is_inspecting(self) -> bool:
+        return bool(self._inspecting)
 
     async def run(self) -> None:
         clock = asyncio.get_running_loop().time
@@ -73,6 +84,9 @@ class Engine:
             if not problem:
                 continue
             self.problem = f"cannot watch the Docker engine ({problem}); {_REMEDY}"
+            self._containers.lose_engine()
+            self._containers.remove_unplugged(has_interface)
+            self._changed()
             if clock() - started_at >= STABLE_S:
                 backoff.reset()
                 logged_at = -LOG_INTERVAL_S
@@ -109,17 +123,21 @@ class Engine:
         try:
             async with asyncio.TaskGroup() as inspecting:
                 await self._list(docker, inspecting)
-                while True:
-                    try:
+                try:
+                    while True:
                         async with asyncio.timeout(self._silence_s):
                             event = await events.get()
-                    except TimeoutError:
-                        return ""
-                    if event is None:
-                        break
-                    self._apply(event, docker, inspecting)
+                        if event is None:
+                            break
+                        self._apply(event, docker, inspecting)
+                except TimeoutError:
+                    return ""
+                finally:
+                    for inspection in self._inspecting.values():  # The next list repeats them.
+                        inspection.cancel()
             await event_task  # raises the error that ended the event stream
         finally:
+            self._inspecting.clear()
             if event_task.done():
                 # Otherwise Docker.close() would raise the error again, and leave connections open.
                 event_stream.task = None
@@ -131,7 +149,7 @@ class Engine:
         container_id = self._containers.apply_event(event)
         for affected_id in [container_id, *self._containers.sharing_network(event)]:
             if affected_id:
-                inspecting.create_task(self._inspect(docker, affected_id))
+                self._start_inspection(docker, affected_id, inspecting)
         if not container_id:
             self._changed()
 
@@ -148,6 +166,9 @@ class Engine:
         if url.scheme in ("tcp", "http", "https", "ssh") and (host := url.hostname):
             is_here = any(map(is_own_address, await resolve(host)))
             site.remote_host = "" if is_here else f"[{host}]" if ":" in host else host
+        is_own_host = not site.host or any(map(is_own_address, await resolve(site.host.strip("[]"))))
+        site.is_local = is_own_host and not site.remote_host and not site.is_announcer_in_container
+        self._is_rootless = "name=rootless" in (info.get("SecurityOptions") or ())
 
     async def _read_networks(self, docker: Docker) -> None:
         async with self._networks_lock, asyncio.timeout(REQUEST_TIMEOUT_S):
@@ -164,26 +185,90 @@ class Engine:
         if len(ids) != self._logged_count:
             self._logged_count = len(ids)
             log.info("the Docker engine runs %d labelled containers", len(ids))
-        inspections = [inspecting.create_task(self._inspect(docker, container_id)) for container_id in ids]
+        inspections = [self._start_inspection(docker, container_id, inspecting) for container_id in ids]
         inspecting.create_task(self._finish_list(inspections))
         self._changed()
 
     async def _finish_list(self, inspections: list[asyncio.Task[None]]) -> None:
-        await asyncio.gather(*inspections)
-        self.listed.set()
+        if inspections:
+            await asyncio.wait(inspections, timeout=FIRST_LIST_S)
+        if not any(inspection.cancelled() for inspection in inspections):
+            self.listed.set()
 
-    async def _inspect(self, docker: Docker, container_id: str) -> None:
-        is_applied = False
+    def _start_inspection(
+        self, docker: Docker, container_id: str, group: asyncio.TaskGroup
+    ) -> asyncio.Task[None]:
+        """Returns the task that inspects the container. A running task notices new events by their version."""
+        if container_id not in self._inspecting:
+            self._inspecting[container_id] = group.create_task(self._keep_inspecting(docker, container_id))
+        return self._inspecting[container_id]
+
+    async def _keep_inspecting(self, docker: Docker, container_id: str) -> None:
+        """Inspects a container until that succeeds. A failure affects no other container."""
+        backoff, is_applied = Backoff(RETRY_S, MAX_RETRY_S), False
         while not is_applied:
-            async with self._inspections, asyncio.timeout(REQUEST_TIMEOUT_S):
-                version = self._containers.version(container_id)
-                network = document = await _describe(docker, container_id)
-                while network is not None and (other := network_container(network)):
-                    network = await _describe(docker, other)
-                image_id = (document or {}).get("Image")
-                image = await _optional(docker.images.inspect(image_id)) if image_id else None
-            is_applied = self._containers.apply_description(container_id, document, version, network, image)
+            try:
+                async with self._inspections, asyncio.timeout(REQUEST_TIMEOUT_S):
+                    is_applied = await self._inspect(docker, container_id)
+            except Exception as error:
+                self._containers.fail_inspection(container_id, _first_error_message(error))
+                self._containers.remove_unplugged(has_interface)
+                self._changed()
+                await asyncio.sleep(backoff.next_s())
+        del self._inspecting[container_id]
         self._changed()
+
+    async def _inspect(self, docker: Docker, container_id: str) -> bool:
+        """Applies the container's description. Returns False if the container has changed meanwhile."""
+        version = self._containers.version(container_id)
+        network = document = await _describe(docker, container_id)
+        while network is not None and (other := network_container(network)):
+            network = await _describe(docker, other)
+        image_id = (document or {}).get("Image")
+        image = await _optional(docker.images.inspect(image_id)) if image_id else None
+        interfaces: dict[str, str] | None = {}
+        if document and network and service_prefixes((document.get("Config") or {}).get("Labels") or {}):
+            interfaces = await self._find_interfaces(docker, network)
+        return interfaces is not None and self._containers.apply_description(
+            container_id, document, version, network, image, interfaces
+        )
+
+    async def _find_interfaces(self, docker: Docker, document: Mapping[str, Any]) -> dict[str, str] | None:
+        """Returns a container's veth interfaces by network, or None if its networks have changed meanwhile."""
+        site, endpoints, found = self._containers.site, _endpoints(document), {}
+        if not site.is_local or self._is_rootless:
+            return {}  # A bridge with the same name would belong to another engine.
+        async with self._networks_lock:  # The container's network may be new.
+            bridges = site.bridges
+        for name, (endpoint_id, ip, mac) in endpoints.items():
+            is_unknown = name in bridges and endpoint_id not in self._interfaces
+            if is_unknown and (interface := await find_interface(bridges[name], ip, mac)):
+                found[endpoint_id] = interface
+        if found:
+            # Docker reuses MAC addresses too. The interface is this container's only if the container had the address
+            # both before and after the search.
+            if _endpoints(await _describe(docker, document["Id"]) or {}) != endpoints:
+                return None
+            self._interfaces = {
+                key: name for key, name in self._interfaces.items() if has_interface(name)
+            } | found
+        return {
+            name: self._interfaces[key] for name, (key, _, _) in endpoints.items() if key in self._interfaces
+        }
+
+
+def _endpoints(document: Mapping[str, Any]) -> dict[str, tuple[str, str, str]]:
+    """Returns the endpoint ID, IP address and MAC address of a container in each network. The ID is never reused."""
+    networks = (document.get("NetworkSettings") or {}).get("Networks") or {}
+    endpoints = {
+        name: (
+            fields.get("EndpointID"),
+            fields.get("IPAddress") or fields.get("GlobalIPv6Address"),
+            fields.get("MacAddress"),
+        )
+        for name, fields in networks.items()
+    }
+    return {name: endpoint for name, endpoint in endpoints.items() if all(endpoint)}
 
 
 async def _describe(docker: Docker, container_id: str) -> dict[str, Any] | None:
@@ -226,9 +311,8 @@ def _addresses(listed: Any) -> list[str]:
     ]
 
 
-def _first_error_message(group: BaseExceptionGroup[Any]) -> str:
-    """Returns the message of the first error in a possibly nested group."""
-    error: BaseException = group
+def _first_error_message(error: BaseException) -> str:
+    """Returns the message of an error, or of the first error in a possibly nested group."""
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     if isinstance(error, DockerError):

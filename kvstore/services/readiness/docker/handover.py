@@ -8,17 +8,28 @@ from collections.abc import Iterable
 
 from kvstore.client import Client, Compare, Op
 from kvstore.client.errors import PermissionDenied
+from kvstore.services.readiness.docker.address import Site
 from kvstore.services.readiness.docker.containers import Containers
 from kvstore.services.readiness.docker.labels import PREFIX
 from kvstore.services.readiness.terms import LINGERING
-from kvstore.shared.instance import ROOT, InvalidInstance, at_host, decode, default_id, drain_key, prefix
+from kvstore.shared.instance import (
+    ROOT,
+    Instance,
+    InvalidInstance,
+    at_host,
+    decode,
+    default_id,
+    drain_key,
+    prefix,
+)
+from kvstore.shared.system.address_guard import is_stale
 
 log = logging.getLogger(__name__)
 
 
-async def take_over(client: Client, containers: Containers, own_host: str) -> None:
-    """Keeps the instance IDs that are in use, and deletes the instances of stopped containers that the earlier run left
-    in the store for its successor (lingering instances).
+async def take_over(client: Client, containers: Containers, own_host: str, *, is_complete: bool) -> None:
+    """Keeps the instance IDs that are in use, and deletes the instances that the earlier run left in the store
+    if their containers have stopped or moved. `is_complete` is false while some containers await their inspection.
 
     Older releases named an instance after its address. A running container keeps such an ID if the container is
     announced or drained under that ID, so that an upgrade does not cancel a drain. `own_host` is the address of this
@@ -46,12 +57,24 @@ async def take_over(client: Client, containers: Containers, own_host: str) -> No
         if instance.key not in stored_values and (is_announced or drain_key(former_key) in stored_values):
             containers.named_by_address.add((name, addresses[name]))
 
-    wanted_keys = {at_host(labels.instance, own_host).key for labels in containers.desired()[0].values()}
+    wanted = [at_host(labels.instance, own_host) for labels in containers.desired()[0].values()]
+    serving = {(instance.key, instance.address) for instance in wanted if instance.is_ready}
     for key, instance in instances.items():
-        if instance.answer == LINGERING and instance.host == containers.site.name and key not in wanted_keys:
+        if not _is_left_behind(instance, containers.site) or (key, instance.address) in serving:
+            continue
+        if is_complete or not (instance.guard and instance.guard.interface) or is_stale(instance):
             with contextlib.suppress(PermissionDenied):
                 await client.txn([Compare.value(key) == stored_values[key]], [Op.delete(key)])
                 log.info("withdrew %s/%s, whose container no longer serves", instance.service, instance.id)
+
+
+def _is_left_behind(instance: Instance, site: Site) -> bool:
+    """Returns whether an earlier announcer on this host wrote the instance, and has stopped or crashed since."""
+    if instance.guard is not None and instance.guard.run and site.guard is not None:
+        is_this_run = instance.guard.run == site.guard.run
+        if is_this_run or site.is_only_host or is_stale(instance):
+            return True
+    return instance.answer == LINGERING and instance.host == site.name
 
 
 async def _read(client: Client, services: Iterable[str]) -> dict[bytes, bytes]:

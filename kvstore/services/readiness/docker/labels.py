@@ -7,6 +7,7 @@
     kvstore.id        name of the instance in the service; by default HOST:CONTAINER
     kvstore.protocol, kvstore.weight, kvstore.zone, kvstore.tags (separated by commas)
     kvstore.check     a check besides the engine's health check: tcp, /PATH, http://…, grpc…; not cmd, file, notify
+    kvstore.check-interval, kvstore.check-timeout   durations that override --interval and --timeout
     kvstore.strip-prefix, kvstore.sticky (true or false), kvstore.redirect-to, kvstore.response-timeout: route options
 
 The label kvstore.NAME.port or kvstore.NAME.route declares a further service, NAME, whose other labels have the same
@@ -15,12 +16,15 @@ prefix. Any other label that begins with "kvstore." has no effect, and is logged
 
 from __future__ import annotations
 
+import contextlib
 import difflib
 import hashlib
 import re
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from kvstore.services.readiness.checks.probe import AS_ANNOUNCED, CheckTarget, split_checks
+from kvstore.services.readiness.docker.lineage import Listing, Origin
 from kvstore.services.readiness.route_options import with_route_options
 from kvstore.shared.durations import parse_duration
 from kvstore.shared.instance import (
@@ -36,7 +40,19 @@ from kvstore.shared.routes import NAME
 PREFIX = "kvstore."
 SERVICE = PREFIX + "service"
 ROUTE_OPTIONS = ("strip-prefix", "redirect-to", "response-timeout", "sticky")
-FIELDS = ("route", "port", "network", "id", "protocol", "weight", "zone", "tags", "check", *ROUTE_OPTIONS)
+CHECK_FIELDS = ("check", "check-interval", "check-timeout")
+FIELDS = (
+    "route",
+    "port",
+    "network",
+    "id",
+    "protocol",
+    "weight",
+    "zone",
+    "tags",
+    *CHECK_FIELDS,
+    *ROUTE_OPTIONS,
+)
 INHERITED = ("network", "id", "weight", "zone", "tags")
 """The fields that describe the container as a whole, so that kvstore.FIELD is the default of kvstore.NAME.FIELD."""
 LOCAL_CHECKS = ("cmd", "file", "notify")  # these would run on kvctl's host, not in the container
@@ -55,6 +71,16 @@ class Labels(NamedTuple):
     network: str = ""
     check: str = ""
     prefix: str = PREFIX  # the prefix of this service's labels
+    check_interval_s: float = 0.0  # 0: the label is missing
+    check_timeout_s: float = 0.0
+    # The remaining fields are derived from the container.
+    target: CheckTarget = AS_ANNOUNCED
+    origin: Origin = Origin()
+    needs_engine: bool = False  # whether only the engine can tell that Docker has reused the address
+
+    @property
+    def listings(self) -> list[Listing]:
+        return [Listing(self.instance.service, route, self.origin) for route in self.instance.routes]
 
 
 def service_prefixes(labels: Mapping[str, str]) -> list[str]:
@@ -111,6 +137,12 @@ def read_labels(labels: Mapping[str, str], prefix: str = PREFIX) -> Labels:
         name = label_name(labels, prefix, field)
         return _number(name, text(field), minimum, maximum) if name in labels else default
 
+    def duration_s(field: str) -> float:
+        seconds = _seconds(prefix + field, text(field))
+        if seconds is not None and seconds <= 0:
+            raise InvalidLabel(f"{prefix}{field}: {text(field)!r} is not greater than 0")
+        return seconds or 0.0
+
     try:
         routes = check_routes(items("route"), prefix + "route")
         if prefix != PREFIX:
@@ -124,7 +156,7 @@ def read_labels(labels: Mapping[str, str], prefix: str = PREFIX) -> Labels:
     except InvalidInstance as error:
         raise InvalidLabel(str(error)) from None
     check = text("check")
-    if check.partition(":")[0] in LOCAL_CHECKS:
+    if any(part.partition(":")[0] in LOCAL_CHECKS for part in split_checks(check)):
         raise InvalidLabel(
             f"{prefix}check: {check!r} would run outside the container; use a HEALTHCHECK in the image instead"
         )
@@ -150,7 +182,30 @@ def read_labels(labels: Mapping[str, str], prefix: str = PREFIX) -> Labels:
     except InvalidInstance as error:
         raise InvalidLabel(str(error)) from None
     port = number("port", 1, 65535, 0)
-    return Labels(instance, port, text("network"), "" if check == "none" else check, prefix)
+    return Labels(
+        instance,
+        port,
+        text("network"),
+        "" if check == "none" else check,
+        prefix,
+        duration_s("check-interval"),
+        duration_s("check-timeout"),
+    )
+
+
+def read_identity(labels: Mapping[str, str], prefix: str) -> Instance | None:
+    """Parses only the service's name and routes, since other labels may be invalid. Returns None if that fails too."""
+    with contextlib.suppress(InvalidLabel):
+        return read_labels(
+            {name: labels[name] for name in (SERVICE, prefix + "route") if name in labels}, prefix
+        ).instance
+    return None
+
+
+def routes_of(labels: Mapping[str, str]) -> list[str]:
+    """Returns the routes of all services of a container, except those in invalid labels."""
+    identities = (read_identity(labels, prefix) for prefix in service_prefixes(labels))
+    return [route for identity in identities if identity for route in identity.routes]
 
 
 def unknown_label_lines(labels: Mapping[str, str]) -> list[str]:

@@ -24,7 +24,9 @@ class FakeDocker:
         self.env, self.client, self.address = env, client, ""
         self.root = prefix(env.service)
         self.containers = [
-            document(name, ports=published("0.0.0.0", port=port), **labelled(service=env.service))
+            document(
+                name, ports=published("0.0.0.0", port=port), **labelled(service=env.service, check="none")
+            )
             for name, port in (("a", "8001"), ("b", "8002"))
         ]
 
@@ -117,7 +119,11 @@ async def test_container_keeps_the_id_under_which_an_earlier_version_drained_it(
 async def test_every_service_of_a_container_survives_a_restart_and_is_drained(docker):
     service = f"{docker.env.service}-admin"
     admin_key = prefix(service) + b"alpha:a"
-    docker.containers[0]["Config"]["Labels"] |= {"kvstore.port": "80", f"kvstore.{service}.port": "81"}
+    docker.containers[0]["Config"]["Labels"] |= {
+        "kvstore.port": "80",
+        f"kvstore.{service}.port": "81",
+        f"kvstore.{service}.check": "none",
+    }
     docker.containers[0]["NetworkSettings"]["Ports"]["81/tcp"] = [{"HostIp": "0.0.0.0", "HostPort": "8003"}]
 
     async def announcer():

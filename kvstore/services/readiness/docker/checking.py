@@ -1,0 +1,79 @@
+"""Decides how a container is checked, and whether it waits for its HEALTHCHECK. Pure."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING
+
+from kvstore.services.readiness.checks.probe import AND, CheckTarget, split_checks
+from kvstore.services.readiness.docker.address import Site
+from kvstore.services.readiness.docker.labels import Labels
+from kvstore.shared.instance import Instance
+
+if TYPE_CHECKING:
+    from kvstore.services.readiness.docker.description import Container
+
+PROMPT_HEALTHCHECK_S = 5.0
+"""A site waits for a HEALTHCHECK with at most this interval, because the proxy can hold requests for that long."""
+_LOOPBACK_CHECK = re.compile(
+    r"(?P<start>https?://(?:[^/@]*@)?|tcp:|grpc:)(?:localhost|127\.0\.0\.1|0\.0\.0\.0|\[::1\])"
+    r"(?::(?P<port>[0-9]{1,5}))?(?P<rest>[/?].*|)"
+)
+
+
+def with_check(site: Site, container: Container, labels: Labels, address: str) -> Labels:
+    """Returns the labels with the effective check of the container, which is announced at `address`."""
+    is_forwarded = not container.shares_host and address.rpartition(":")[0] not in container.networks.values()
+    direct_address = site.direct_address(container, labels)
+    check = AND.join(_at_container(part, site, container, labels) for part in split_checks(labels.check))
+    # An announcer elsewhere may be unable to reach a container that the proxies can reach.
+    is_reachable = (
+        direct_address or site.is_only_host or (site.is_local and (is_forwarded or container.shares_host))
+    )
+    if labels.prefix + "check" not in container.labels and (
+        is_reachable or labels.prefix in container.doubtful_services
+    ):
+        check = "tcp"
+    target = CheckTarget(
+        address=direct_address if check == "tcp" else "",
+        host=_routed_host(labels.instance) if _is_for_container(labels.check) else "",
+        is_forwarded=is_forwarded and not direct_address,
+    )
+    return labels._replace(check=check, target=target)
+
+
+def check_replaces_healthcheck(container: Container, labels: Labels, *, has_healthy_replica: bool) -> bool:
+    """Returns whether the effective check decides while the container's HEALTHCHECK has no result yet."""
+    is_tcp = labels.check.partition(":")[0] == "tcp"
+    if not labels.check or (is_tcp and labels.target.is_forwarded):
+        return False
+    if labels.prefix + "check" in container.labels:
+        return True
+    # The HEALTHCHECK knows more than the default check, so it is skipped only if waiting would leave a site down.
+    is_prompt = container.healthcheck_interval_s <= PROMPT_HEALTHCHECK_S
+    return bool(labels.instance.routes) and not has_healthy_replica and not is_prompt
+
+
+def _is_for_container(check: str) -> bool:
+    return all(part.startswith("/") or _LOOPBACK_CHECK.fullmatch(part) for part in split_checks(check))
+
+
+def _at_container(check: str, site: Site, container: Container, labels: Labels) -> str:
+    """Points a check of localhost at the container, unless the check names one of its published ports."""
+    match = _LOOPBACK_CHECK.fullmatch(check)
+    if match is None or container.shares_host:
+        return check
+    port = int(match["port"] or (443 if check.startswith("https") else 80))
+    if any(port == host_port for bindings in container.published.values() for _, host_port in bindings):
+        return check
+    at_port = labels._replace(port=port)
+    address = site.direct_address(container, at_port) or site.address_of(container, at_port)
+    return f"{match['start']}{'127.0.0.1' if address.startswith(':') else ''}{address}{match['rest']}"
+
+
+def _routed_host(instance: Instance) -> str:
+    """Returns a Host header that routed requests to the instance have, or "" if the instance has no route."""
+    hosts = [route.partition("/")[0] for route in instance.routes]
+    if instance.redirect_to in hosts:
+        return instance.redirect_to
+    return min(hosts, key=lambda host: "*" in host, default="").replace("*", "www")

@@ -1,0 +1,128 @@
+"""Records the origin of route claims, and deletes the claims of replaced containers (see lineage.py)."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Callable
+
+from kvstore.client import Client, ClientError, Compare, Op, View
+from kvstore.client.errors import PermissionDenied
+from kvstore.client.recipes.own_keys import wait_event
+from kvstore.client.results import KeyValue
+from kvstore.client.threads.cancellation import race
+from kvstore.services.readiness.docker.lineage import Listing, claim_value, inherits, read_claim, superseded
+from kvstore.services.readiness.retry_backoff import RetryBackoff
+from kvstore.services.readiness.route_claims import RENEW_S
+from kvstore.services.readiness.stored import load
+from kvstore.shared.instance import prefix
+from kvstore.shared.routes import ROUTES_ROOT
+
+log = logging.getLogger(__name__)
+
+
+class Succession:
+    """Follows the claims while run() runs, and passes them to `on_claims`. Claims without a lease are never changed."""
+
+    def __init__(self, client: Client, on_claims: Callable[[list[Listing]], None]) -> None:
+        self._client = client
+        self._on_claims = on_claims
+        self._claims: dict[Listing, KeyValue] = {}
+        self._listed: list[Listing] = []
+        # The create revision of the claim in which each listing's origin was recorded. Recording an origin only once
+        # keeps the replicas of several hosts from overwriting each other forever.
+        self._recorded: dict[Listing, int] = {}
+        self._changed = asyncio.Event()
+        self.loaded = asyncio.Event()  # set once the claims have been read, or reading them has been denied
+
+    def set_listed(self, listed: list[Listing]) -> None:
+        """Takes the routes that the running containers list."""
+        if listed != self._listed:
+            self._listed = listed
+            self._recorded = {listing: self._recorded.get(listing, 0) for listing in listed}
+            self._changed.set()
+
+    async def run(self) -> None:
+        backoff = RetryBackoff("retrying to follow the routes")
+        while True:
+            try:
+                async with self._client.view(ROUTES_ROOT) as view:
+                    await race(self._follow(view), self._maintain(backoff))
+            except PermissionDenied:
+                self.loaded.set()
+                await asyncio.sleep(RENEW_S)
+            except ClientError as error:
+                await backoff.failed(error)
+
+    async def _follow(self, view: View) -> None:
+        self._read(view)
+        async for _ in view.changes():
+            self._read(view)
+
+    def _read(self, view: View) -> None:
+        parsed = {(kv.key, kv.value): claim for claim, kv in self._claims.items()}
+        self._claims = {}
+        for kv in filter(None, map(view.entry, view)):
+            with contextlib.suppress(ValueError):
+                self._claims[parsed.get((kv.key, kv.value)) or read_claim(kv.key, kv.value)] = kv
+        self._on_claims(list(self._claims))
+        self.loaded.set()
+        self._changed.set()
+
+    async def _maintain(self, backoff: RetryBackoff) -> None:
+        while True:
+            self._changed.clear()
+            await self._record_origins()
+            backoff.succeeded()
+            obsolete = superseded(list(self._claims), self._listed)
+            await race(
+                self._changed.wait(), *(self._delete(claim, self._claims[claim]) for claim in obsolete)
+            )
+
+    async def _record_origins(self) -> None:
+        stored = {(claim.service, claim.route): kv for claim, kv in self._claims.items() if kv.lease}
+        for listing in self._listed:
+            kv = stored.get((listing.service, listing.route))
+            if kv is None or self._recorded.get(listing) == kv.create_revision:
+                continue
+            if kv.value != (value := claim_value(listing.origin)):
+                with contextlib.suppress(PermissionDenied):
+                    unchanged = Compare.mod_revision(kv.key) == kv.mod_revision
+                    if not (
+                        await self._client.txn([unchanged], [Op.put(kv.key, value, lease=kv.lease)])
+                    ).succeeded:
+                        continue
+            self._recorded[listing] = kv.create_revision
+
+    async def _delete(self, claim: Listing, kv: KeyValue) -> bool:
+        """Deletes a claim as soon as no instance lists it, and then waits for the next change."""
+        root = prefix(claim.service)
+        with contextlib.suppress(PermissionDenied):
+            while kv.lease:
+                instances, revision = await load(self._client, root)
+                if not any(claim.route in instance.routes for _, instance in instances):
+                    unchanged = [
+                        Compare.mod_revision(root, prefix=True) < revision + 1,
+                        Compare.mod_revision(kv.key) == kv.mod_revision,
+                    ]
+                    deletions = [Op.delete(key) for key in {kv.key, *self._competitors(claim)}]
+                    if (await self._client.txn(unchanged, deletions)).succeeded:
+                        log.info("released %s from the replaced service %s", claim.route, claim.service)
+                        break
+                await wait_event(self._client, "ANY", root, revision + 1, prefix=True)
+        return await self._changed.wait()
+
+    def _competitors(self, claim: Listing) -> list[bytes]:
+        """Returns the keys of the waiting claims that would get the route instead of the successor. Their announcers
+        create them again, behind the successor's claim."""
+        queue = {other.service: kv for other, kv in self._claims.items() if other.route == claim.route}
+        heirs = [
+            queue[listing.service].create_revision
+            for listing in self._listed
+            if listing.route == claim.route and listing.service in queue and inherits(listing, claim)
+        ]
+        if not heirs or claim.service not in queue:
+            return []
+        start = queue[claim.service].create_revision
+        return [kv.key for kv in queue.values() if kv.lease and start < kv.create_revision < min(heirs)]

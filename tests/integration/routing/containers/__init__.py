@@ -1,0 +1,1 @@
+"""Tests of `kvctl announce docker` with fake engines."""

@@ -1,0 +1,208 @@
+"""Ordinary changes to a site's containers, with the announcer of `kvctl up`, a fake engine and a real store."""
+
+import asyncio
+import contextlib
+import json
+import os
+import signal
+import socket
+
+import pytest
+from aiohttp import web
+
+from kvstore.client import Client
+from kvstore.services.readiness.checks.probe import SLOW
+from kvstore.services.readiness.stored import load, load_routes
+from kvstore.shared.instance import ROOT
+from kvstore.shared.routes import CLAIM_VALUE, ROUTES_ROOT, claim_key, parse_route
+from kvstore.shared.system.address_guard import RUN_VARIABLE
+from tests.support.fixtures.docker import document, published
+from tests.support.fixtures.docker_engine import ChangingEngine
+from tests.support.routing.instances import close_immediately
+from tests.support.tcp_server import tcp_server
+from tools.launcher.process import Programs
+from tools.launcher.programs import KVCTL
+from tools.launcher.routing import http_server
+from tools.launcher.waiting import until
+
+pytestmark = pytest.mark.slow
+
+
+class Host:
+    """An engine whose containers are servers in this process, and the supervisor's view of the announcer."""
+
+    def __init__(self, stack, client, endpoint):
+        self.stack, self.client, self.endpoint = stack, client, endpoint
+        self.engine, self.hung, self.checked_hosts, self.reported = ChangingEngine(), set(), set(), {}
+
+    async def announcer(self):
+        address = await self.stack.enter_async_context(http_server(self.engine.handle))
+        notifications = self.stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM))
+        notifications.bind("")
+
+        def receive():
+            self.reported.update(
+                line.split("=", 1) for line in notifications.recv(100_000).decode().splitlines()
+            )
+
+        asyncio.get_running_loop().add_reader(notifications, receive)
+        self.stack.callback(asyncio.get_running_loop().remove_reader, notifications)
+        variables = {
+            "NOTIFY_SOCKET": f"@{notifications.getsockname()[1:].decode()}",
+            "WATCHDOG_USEC": "100000",
+            RUN_VARIABLE: "run",
+        }
+        programs = await self.stack.enter_async_context(Programs())
+        command = [*KVCTL, f"--endpoints={self.endpoint}", "announce", "docker", f"--engine=tcp://{address}"]
+        self.reported.clear()
+        program = await programs.start("announcer", command, os.environ | variables)
+        await until(lambda: "READY" in self.reported)
+        return program
+
+    async def run(self, name, labels, *, project="", mode="front", address=""):
+        async def respond(request):
+            self.checked_hosts.add(request.host)
+            await asyncio.sleep(60 if name in self.hung else 0)
+            return web.Response()
+
+        port = (address or await self.stack.enter_async_context(http_server(respond))).rpartition(":")[2]
+        fields = (
+            {"exposed": {f"{port}/tcp": {}}, "ports": {}}
+            if mode == "host"
+            else {"ports": published("127.0.0.1", port=port)}
+        )
+        container = document(name, id=os.urandom(32).hex(), mode=mode, networks={}, **fields)
+        container["Config"]["Labels"] = {f"kvstore.{key}": value for key, value in labels.items()}
+        container["Config"]["Labels"]["com.docker.compose.project"] = project
+        self.engine.start(container)
+
+    async def instances(self):
+        return {instance.name: instance for _, instance in (await load(self.client, ROOT.encode()))[0]}
+
+    async def until_served(self, expected):
+        """Waits until exactly these routes exist, each with the names of its owner's ready containers."""
+        served = {}
+
+        async def matches():
+            ready = [instance for instance in (await self.instances()).values() if instance.is_ready]
+            served.clear()
+            for route, owner in (await load_routes(self.client)).owners.items():
+                served[str(route)] = " ".join(sorted(one.name for one in ready if one.service == owner))
+            return served == expected
+
+        await until(matches, lambda: f"{expected}, but found {served}")
+
+    async def until_origins(self):
+        async def are_recorded():
+            return all(b"origin" in kv.value for kv in (await self.client.get(ROUTES_ROOT, prefix=True)).kvs)
+
+        await until(are_recorded)
+
+    async def until_reported(self, name, text):
+        def is_reported():
+            entries = json.loads(self.reported.get("X_DETAILS", "{}")).get("containers", [])
+            return any(entry["name"] == name and text in str(entry) for entry in entries)
+
+        await until(is_reported, lambda: f"{text} in {self.reported}")
+
+
+@pytest.fixture
+async def host(env):
+    async with Client(env.endpoint) as client, contextlib.AsyncExitStack() as stack:
+        await client.delete("/kvstore/", prefix=True)
+        yield Host(stack, client, env.endpoint)
+
+
+async def test_only_the_successor_inherits_a_route(host):
+    # Release 0.2.0 wrote claims without an origin.
+    lease = await host.client.lease_grant(600)
+    await host.client.put(claim_key("a.example", parse_route("a.example")), CLAIM_VALUE, lease=lease.id)
+    await host.run("shop", {"route": "a.example,a.example/old"})
+    await host.announcer()
+    await host.until_served({"a.example": "shop", "a.example/old": "shop"})
+    await host.until_origins()
+    host.engine.remove("shop")
+    await host.run("other", {"route": "z.example,a.example"})
+    await host.until_served({"a.example": "", "a.example/old": "", "z.example": "other"})
+    await host.until_origins()
+    await host.run("shop", {"route": "b.example,a.example"})
+    await host.until_served({"a.example": "shop", "b.example": "shop", "z.example": "other"})
+
+    await host.run("next", {"route": "www.b.example,b.example,a.example"})
+    unchanged = {"www.b.example": "next", "z.example": "other"}
+    await host.until_served({"a.example": "shop", "b.example": "shop"} | unchanged)
+    host.engine.remove("shop")
+    await host.until_served({"a.example": "next", "b.example": "next"} | unchanged)
+
+
+async def test_projects_from_one_file_stay_apart_and_other_containers_get_a_warning(host):
+    await host.run("live", {"web.route": "a.example"}, project="live")
+    await host.announcer()
+    await host.until_served({"a.example": "live"})
+    await host.until_origins()
+    host.engine.remove("live")
+    await host.until_served({"a.example": ""})
+    await host.run("staging", {"web.route": "b.example"}, project="staging")
+    await host.run("live", {"web.route": "a.example"}, project="live")
+    await host.until_served({"a.example": "live", "b.example": "staging"})
+    await host.run("plain", {"web.route": "c.example"})
+    await host.until_reported("plain", "also receives requests for a.example")
+
+
+async def test_slowness_removes_an_instance_only_while_another_one_serves(host):
+    labels = {"route": "a.example", "check-interval": "50ms", "check-timeout": "300ms"}
+    await host.run("a", labels | {"check": "/"})
+    await host.run("b", labels | {"check": "http://localhost/health"})
+    await host.announcer()
+    await host.until_served({"a.example": "a b"})
+    assert host.checked_hosts == {"a.example"}
+    host.hung.add("a")
+    await host.until_served({"a.example": "b"})
+    since_ms = (await host.instances())["b"].since_ms
+    host.hung.add("b")
+    await host.until_served({"a.example": "a b"})
+    last = (await host.instances())["b"]
+    assert (last.answer, last.since_ms) == (SLOW, since_ms)
+
+
+async def test_every_unserved_container_is_reported_and_blocks_no_other(host):
+    forwarder = await host.stack.enter_async_context(tcp_server(close_immediately))
+    await host.run("deaf", {"route": "deaf.example"}, address=forwarder)
+    await host.run("invalid", {"route": "invalid.example", "port": "http"})
+    for name in ("broken", "stuck", "good"):
+        await host.run(name, {"route": f"{name}.example", "basic-auth": "x"})
+    host.engine.broken, host.engine.stuck = {"broken"}, {"stuck"}
+    await host.announcer()
+    await host.until_reported("deaf", "nothing listens")
+    await host.until_reported("invalid", "kvstore.port: 'http'")
+    await host.until_reported("good", "kvstore.basic-auth has no effect")
+    await host.until_reported(host.engine.containers["broken"]["Id"][:12], "cannot inspect")
+    host.engine.broken = set()
+    host.engine.remove("deaf")
+    host.engine.send("die", "good", exitCode="3")
+    await host.until_reported("good", "exited with status 3")
+
+    async def are_stored():
+        states = {name: instance.state for name, instance in (await host.instances()).items()}
+        return states == {"broken": "ready", "invalid": "failed"}
+
+    await until(are_stored)
+
+
+async def test_only_safe_addresses_outlive_the_engine_and_the_announcer(host):
+    await host.run("fixed", {"route": "a.example"}, mode="host")
+    await host.run("reusable", {"route": "b.example"})
+    announcer = await host.announcer()
+    await host.until_served({"a.example": "fixed", "b.example": "reusable"})
+    host.engine.set_down(True)
+    await host.until_served({"a.example": "fixed", "b.example": ""})
+    await until(lambda: "restart the container" in host.reported["STATUS"])
+    host.engine.set_down(False)
+    await host.until_served({"a.example": "fixed", "b.example": "reusable"})
+    await until(lambda: not host.reported["STATUS"])
+
+    os.kill(announcer.pid, signal.SIGKILL)
+    await host.until_served({"a.example": "fixed", "b.example": ""})
+    host.engine.remove("fixed")
+    await host.announcer()
+    assert "fixed" not in await host.instances()
