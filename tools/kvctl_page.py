@@ -31,7 +31,7 @@ ADDED = (
     "route caddy, route dns, route haproxy, route xds-bootstrap, route traefik, services routes, "
     "services release, export, import, context list, context set, context use, context delete, "
     "certs init, certs create-ca, certs create-member, certs create-client, certs list, certs renew, "
-    "up, certs revoke, certs status, host add, host replace, host move, "
+    "up, status, console, certs revoke, certs status, host add, host replace, host move, "
     "certs rotate-ca start, certs rotate-ca reissue, certs rotate-ca finish"
 )
 # Maps each command to (SAME, OURS or the version of etcdctl that added it, notes on the differences).
