@@ -15,7 +15,7 @@ from kvstore.cli.commands.status.console_server import COOKIE, ConsoleServer
 from kvstore.shared.instance import Instance, State, encode
 from kvstore.up.directory import HostDirectory
 from tests.integration.console.browser import chromium
-from tests.integration.kvctl.test_up import READY, Host, pids
+from tests.integration.kvctl.up_host import READY, Host, pids
 from tests.support.programs import run_kvctl
 from tools.launcher.cluster import running_cluster
 from tools.launcher.waiting import wait_for
