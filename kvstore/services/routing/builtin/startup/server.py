@@ -91,7 +91,7 @@ class ProxyServer:
 
     async def start(self) -> None:
         """Returns once the proxy accepts connections. Raises StartFailed."""
-        heartbeat = Heartbeat(self.problem)
+        heartbeat = Heartbeat(self.problem, lambda: {"https": self._config.https is not None})
         self._spawn("heartbeat", heartbeat.run)
         if sd_notify.watchdog_s():
             self._spawn("store check", self._store_check.run)
