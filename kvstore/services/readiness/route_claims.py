@@ -112,7 +112,9 @@ class RouteClaims:
         backoff.succeeded()
         # Reporting conflicts and cleaning up need more permissions than claiming, and are optional.
         with contextlib.suppress(PermissionDenied):
-            if missing_routes or self._foreign_routes or self._routes != self._checked_routes:
+            # A conflict that is found before the first claim would delay that claim by YIELD_S.
+            is_due = missing_routes or self._foreign_routes or self._routes != self._checked_routes
+            if is_due and self._is_ready:
                 await self._find_conflicts()
         await race(
             wait_event(self._client, "ANY", own_prefix, result.revision + 1, prefix=True),
