@@ -9,7 +9,7 @@ import pytest
 from kvstore.client.errors import StoreReplaced
 from kvstore.guarantees.all_checkers import find_violations
 from kvstore.guarantees.recording import RevisionLog
-from tests.unit.guarantees.test_recording import A, put_at, two_puts
+from tests.unit.guarantees.recordings import A, put_at, two_puts
 
 
 @pytest.mark.parametrize(
