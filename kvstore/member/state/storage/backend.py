@@ -31,9 +31,9 @@ from kvstore.member.state.storage.process import (
     commit,
     open_environment,
     open_tables,
-    sync_directory,
 )
 from kvstore.member.state.storage.reader import Reader
+from kvstore.shared.disk_sync import sync_directory
 
 DATABASE: Final = "state.mdb"
 SLOW_START_MS: Final = 10_000
