@@ -78,6 +78,13 @@ def test_the_state_of_a_site(changes, state, ok, text):
     assert text in render(report)
 
 
+@pytest.mark.parametrize("routes", [(), SHOP.routes])
+def test_a_rejected_container_has_one_problem(routes):
+    parts = [part("announcer", containers=[CRASHED | {"routes": routes}])]
+    facts = Facts(parts, routes=RouteTable(), instances=[replace(FAILED, routes=routes)])
+    assert render(build(facts, NOW_MS)).count("problem:") == 1
+
+
 def test_nothing_is_omitted_and_every_line_fits():
     routes = ["a.example", "a.example/api", "*.b.example", "long." * 30 + "example"]
     for seed in range(scaled(200)):

@@ -75,12 +75,18 @@ def build(facts: Facts, now_ms: int) -> dict[str, Any]:
             shown_services.add(owner)
             if owner and site.state != REMOVED:
                 _add_certificate(site, route, facts, now_ms)
+    containers = list(_add_containers(facts.part("announcer").get("containers", ()), sites))
+    rejected = {entry.name for entry in containers if entry.problems}
+
+    def is_shown(instance: Instance) -> bool:
+        is_rejected = instance.state is State.FAILED and instance.name in rejected
+        return is_rejected or any(route in sites for route in _valid(instance.routes))
+
     services = [
         _service(name, instances)
         for name, instances in sorted(by_service.items())
-        if name not in shown_services and not all(sites.keys() & _valid(each.routes) for each in instances)
+        if name not in shown_services and not all(map(is_shown, instances))
     ]
-    containers = list(_add_containers(facts.part("announcer").get("containers", ()), sites))
     sections = [[*map(_part, facts.parts)], [*sites.values()], services, containers]
     return {
         "ok": not facts.problems and not any(entry.problems for entries in sections for entry in entries),
