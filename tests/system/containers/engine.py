@@ -108,6 +108,14 @@ class Engine:
             subprocess.run(["umount", path], check=False, timeout=30)
 
 
+def compose_command():
+    """Returns the command of the Compose plugin or, if that is missing, of the standalone docker-compose."""
+    docker = require_program("docker")
+    if subprocess.run([docker, "compose", "version"], capture_output=True, env=os.environ).returncode == 0:
+        return [docker, "compose"]
+    return [require_program("docker-compose")]
+
+
 @contextlib.contextmanager
 def running_engine(enter=(), flags=()):
     folder = Path(tempfile.mkdtemp(prefix="kvd-"))  # short, because socket paths have a length limit

@@ -1,16 +1,15 @@
 """Runs deploy/compose.yaml unchanged: three members, and two web servers behind HAProxy."""
 
 import json
-import os
 import subprocess
 from pathlib import Path
 
 import pytest
 
 from tests.support.http import fetch
+from tests.system.containers.engine import compose_command
 from tests.system.containers.image import ROOT
 from tools.launcher.ports import free_ports
-from tools.launcher.programs import require_program
 from tools.launcher.waiting import wait_for
 
 UP_S = 90.0
@@ -19,7 +18,7 @@ UP_S = 90.0
 class Compose:
     def __init__(self, engine):
         self._command = [
-            *_compose_command(),
+            *compose_command(),
             "--project-name=kvtest",
             f"--file={ROOT / 'deploy' / 'compose.yaml'}",
         ]
@@ -48,14 +47,6 @@ class Compose:
 
     def services(self):
         return json.loads(self("exec", "-T", "n2", "kvctl", "services", "--write-out=json"))
-
-
-def _compose_command():
-    """Returns the command of the Compose plugin or, if that is missing, of the standalone docker-compose."""
-    docker = require_program("docker")
-    if subprocess.run([docker, "compose", "version"], capture_output=True, env=os.environ).returncode == 0:
-        return [docker, "compose"]
-    return [require_program("docker-compose")]
 
 
 @pytest.fixture

@@ -6,173 +6,20 @@ runs `kvctl up` in the image, and the others run it from this checkout.
 
 import contextlib
 import json
-import shlex
-import subprocess
+import re
 import time
 from pathlib import Path
 
 import pytest
 
-from tests.system.containers.engine import running_engine
-from tests.system.containers.hosts import import_image, new_namespaces
-from tests.system.containers.image import ROOT, build_all
+from tests.system.containers.image import ROOT
+from tests.system.containers.up_hosts import ADD_SITE, COMPOSE, REPLACE, START, STATUS, Hosts, commands
 from tools.code_blocks import blocks
-from tools.launcher.hosts import run_shell
-from tools.launcher.pebble import running_pebble
-from tools.launcher.process import Process
-from tools.launcher.programs import BIN, KVCTL, clean_environment, require_program, require_root
+from tools.launcher.programs import require_program, require_root
 from tools.launcher.waiting import wait_for
 
 MEMORY_LIMIT = 114 * 10**6
-DIRECTORY = "/var/lib/kvstore-up"
-NGINX = """
-user root;
-master_process off;
-daemon off;
-pid /nginx.pid;
-events {}
-http { access_log off; server { listen 80; default_type text/plain; return 200 "served by $hostname"; } }
-"""
-
-
-def commands(page, label):
-    return [block.text for block in blocks((ROOT / page).read_text()) if block.label == label]
-
-
-START, ADD_SITE, LIST, REPLACE = commands("docs/tutorials/https.md", "docker")
 PUBLISH, MOVE, ADD_HOST, UPDATE, WITHOUT_MEMBER = commands("docs/how-to/up.md", "machines")
-
-
-class Host:
-    """An emulated host: a network namespace, and a temporary directory that replaces DIRECTORY."""
-
-    def __init__(self, stack, folder, number):
-        self._stack, self.address = stack, f"10.0.0.{number}"
-        self.folder = folder / self.address
-        self.directory = self.folder / "up"
-        self.folder.mkdir()
-        self.pid = stack.enter_context(new_namespaces())
-        self.enter = ["nsenter", f"--target={self.pid}", "--net", "--uts"]
-        run_shell(f"hostname host{number}; ip link set lo up", enter=self.enter)
-        self.engine = self.up = None
-
-    def start_engine(self):
-        """Starts an engine that has the default bridge, and this machine's nginx as the image `nginx`."""
-        self.engine = self._stack.enter_context(
-            running_engine(self.enter, ["--bridge=", "--bip=172.17.0.1/16"])
-        )
-        files = {"/nginx.conf": NGINX, "/etc/passwd": "root:x:0:0::/:\n", "/etc/group": "root:x:0:\n"}
-        files["/var/lib/nginx/empty"] = ""
-        nginx = require_program("nginx")
-        import_image(self.engine, "nginx", nginx, files)
-        command = json.dumps([nginx, "-e", "stderr", "-c", "/nginx.conf"])
-        (self.folder / "Dockerfile").write_text(f"FROM nginx\nEXPOSE 80\nSTOPSIGNAL SIGQUIT\nCMD {command}\n")
-        self.engine.docker("build", "--network=none", "--tag=nginx", str(self.folder))
-
-    def start(self, name, *command):
-        process = Process(name, "", [*self.enter, *command], self.folder / f"{name}.log")
-        self._stack.callback(process.close)
-        process.start()
-        return process
-
-
-class Hosts:
-    """The first host with its engine and Pebble, and the additional hosts that a test adds."""
-
-    def __init__(self, stack, folder):
-        self._stack, self._folder = stack, folder
-        self.first = Host(stack, folder, 1)
-        bridge = "ip link add br0 type bridge; ip addr add 10.0.0.1/24 dev br0; ip link set br0 up"
-        run_shell(bridge, enter=self.first.enter)
-        self.first.start_engine()
-        build_all(self.first.engine)
-        self.pebble = stack.enter_context(running_pebble(folder, 80, enter=self.first.enter))
-        self._forward(self.first, "10.0.0.1:14000", self.pebble.process.endpoint)
-
-    def add(self, number):
-        host = Host(self._stack, self._folder, number)
-        link = f"ip link add v{number} type veth peer name eth0 netns {host.pid}"
-        run_shell(f"{link}; ip link set v{number} master br0 up", enter=self.first.enter)
-        run_shell(f"ip addr add {host.address}/24 dev eth0; ip link set eth0 up", enter=host.enter)
-        self._forward(host, self.pebble.process.endpoint, "10.0.0.1:14000")
-        return host
-
-    def _forward(self, host, address, target):
-        """Lets other hosts reach Pebble, which listens on the first host's loopback."""
-        host.start(
-            "forward",
-            BIN / "kvstore",
-            "gateway",
-            "start",
-            f"--listen-addr={address}",
-            f"--endpoints={target}",
-        )
-
-    def start_up(self, host):
-        """Starts or restarts `kvctl up` on an additional host, in place of `ssh HOST systemctl …`."""
-        if host.up is not None:
-            assert host.up.stop() == 0
-        engine = host.engine.url if host.engine else "none"
-        flags = [f"--dir={host.directory}", f"--engine={engine}", *self.pebble.flags]
-        host.up = host.start("up", *KVCTL, "up", *flags)
-        host.up.wait_output("all parts are ready", 60)
-
-    def run(self, script, target=None):
-        """Runs commands from the documentation on the first host. `target` is the host to which they copy files."""
-        first, pebble = self.first, self.pebble
-        if target is not None:
-            script = script.replace(f":{DIRECTORY}/", f":{target.directory}/")
-        for old, new in {
-            "--acme-email admin@shop.example": shlex.join(pebble.flags),
-            "-v /var/run/docker.sock:": f"-v {pebble.server_ca}:{pebble.server_ca} -v {first.engine.url[7:]}:",
-            DIRECTORY: str(first.directory),
-        }.items():
-            script = script.replace(old, new)
-        assert "kvctl up" not in script or pebble.directory_url in script
-        functions = f"""
-            kvctl() {{ docker exec kvstore kvctl "$@"; }}
-            systemctl() {{ docker restart kvstore; }}
-            ssh() {{ :; }}
-            rsync() {{ command rsync "${{@/#root@*:/}}"; }}
-            curl() {{ command curl --noproxy '*' --cacert {pebble.root} --connect-to :443:127.0.0.1:443 "$@"; }}
-        """
-        return subprocess.run(
-            [*first.enter, "bash", "-ec", functions + script],
-            env=clean_environment()
-            | {name: first.engine.environment[name] for name in ("DOCKER_HOST", "DOCKER_CONFIG")},
-            cwd=first.directory if first.directory.exists() else self._folder,
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            text=True,
-            timeout=120,
-        )
-
-    def check_output(self, script, target=None):
-        """Calls run(), asserts that the commands succeeded, and returns their stdout."""
-        result = self.run(script, target)
-        assert result.returncode == 0, f"{script}: {result.stderr}{self.log()}"
-        return result.stdout
-
-    def log(self):
-        return self.first.engine.run_docker("logs", "--tail=40", "kvstore").stderr
-
-    def get(self, name, host):
-        """Requests the site `name` from `host`. Returns the response body, or "" after a failure."""
-        flags = (
-            f"-sf --max-time 5 --noproxy '*' --cacert {self.pebble.root} --connect-to :443:{host.address}:443"
-        )
-        return self.run(f"command curl {flags} https://{name}/").stdout
-
-    def wait_served(self, name, *hosts):
-        for host in hosts:
-            wait_for(
-                lambda host=host: self.get(name, host),
-                lambda host=host: f"{name} at {host.address}: {self.log()}",
-                60,
-            )
-
-    def inspect(self, field):
-        return self.first.engine.docker("inspect", "--format={{" + field + "}}", "kvstore")
 
 
 @pytest.fixture(scope="module")
@@ -198,18 +45,63 @@ def test_an_idle_host_stays_below_the_memory_limit(hosts):
     wait_for(lambda: hosts.inspect(".State.Health.Status") == "healthy", hosts.log, 60)
 
     def sizes():
-        pids = hosts.first.engine.docker("top", "kvstore", "-o", "pid").split()[1:]
         with contextlib.suppress(OSError):  # a health check or an ACME order has just exited
-            rollups = [Path(f"/proc/{pid}/smaps_rollup").read_text() for pid in pids]
+            rollups = {
+                name: Path(f"/proc/{pid}/smaps_rollup").read_text() for name, pid in hosts.processes().items()
+            }
             if len(rollups) == 5:  # `kvctl up`, its three children, and the member's storage process
-                return [int(each.split("\nPss:")[1].split()[0]) * 1024 for each in rollups]
+                return {
+                    name: int(text.split("\nPss:")[1].split()[0]) * 1024 for name, text in rollups.items()
+                }
         return None
 
-    peak_sizes = max((wait_for(sizes, "only the permanent processes to run", 90) for _ in range(10)), key=sum)
-    print(
-        f"proportional set size: {sum(peak_sizes) / 1e6:.1f} MB, of {[round(each / 1e6, 1) for each in peak_sizes]}"
-    )
-    assert sum(peak_sizes) < MEMORY_LIMIT
+    samples = [wait_for(sizes, "only the permanent processes to run", 90) for _ in range(10)]
+    peak = max(samples, key=lambda sample: sum(sample.values()))
+    by_part = ", ".join(f"{name} {size / 1e6:.1f}" for name, size in peak.items())
+    print(f"proportional set size: {sum(peak.values()) / 1e6:.1f} MB ({by_part})")
+    assert sum(peak.values()) < MEMORY_LIMIT
+
+
+def test_compose_adds_a_site_and_the_status_shows_it(hosts):
+    page = blocks((ROOT / "docs/tutorials/https.md").read_text())
+    project = hosts.first.folder / "wiki"
+    project.mkdir()
+    (project / "compose.yaml").write_text(next(block.text for block in page if block.language == "yaml"))
+    try:
+        hosts.check_output(f"cd {project}; {COMPOSE}")
+        hosts.wait_served("wiki.example", hosts.first)
+        hosts.wait_status_ok()
+        shown = next(block.output for block in page if block.text == STATUS)
+        printed = hosts.check_output(STATUS).replace("_", "-")  # Compose 1 has underscores in its names.
+        assert re.sub(r"until \S+", "", printed) == re.sub(r"until \S+", "", shown)
+    finally:
+        hosts.check_output(f"cd {project}; docker compose down")
+    hosts.wait_status_ok()
+
+
+def test_the_status_explains_rejected_containers_and_unknown_labels(hosts):
+    hosts.check_output("docker run -d --name bad -l kvstore.route=https://bad.example nginx")
+    hosts.check_output("docker run -d --name odd -l kvstore.service=odd -l kvstore.basic-auth=x nginx")
+    try:
+        wait_for(lambda: "kvstore.basic-auth" in hosts.run(STATUS).stdout, lambda: hosts.run(STATUS).stdout)
+        status = hosts.run(STATUS)
+        print(status.stdout)
+        assert status.returncode == 1 and "omit the scheme" in " ".join(status.stdout.split())
+        hosts.check_output("docker rm -f bad")
+        hosts.wait_status_ok()
+    finally:
+        hosts.run("docker rm -f bad odd")
+
+
+def test_the_console_listens_at_the_end_of_the_tunnel(hosts):
+    """Runs the remote half of the tutorial's ssh command, without a terminal."""
+    (ssh,) = commands("docs/tutorials/https.md", "machines")
+    target, remote = re.fullmatch(r"ssh -t -L \d+:(\S+) \S+ docker exec -it (.*)\n", ssh).groups()
+    console = hosts.first.start("console", "docker", "-H", hosts.first.engine.url, "exec", *remote.split())
+    console.wait_output(f"http://{target}/login/", 60)
+    curl = "curl -fsSL -b ../cookies -c ../cookies"
+    page = hosts.check_output(f"{curl} -o /dev/null -w '%{{url_effective}}' {console.lines[-1]}")
+    assert "shop.example" in hosts.check_output(f"{curl} {page.removesuffix('console')}status")
 
 
 def test_missing_permissions_are_explained(hosts):
@@ -247,7 +139,6 @@ def test_chromium_follows_the_redirect_and_trusts_the_site(hosts, tmp_path):
 
 
 def test_the_container_is_replaced_without_a_failed_request(hosts):
-    assert "shop.example" in hosts.check_output(LIST)
     load = "for n in $(seq 5000); do [ -e stop ] && break; curl -sS -d order https://shop.example/ 2>&1; echo; done"
     script = f"cd ..; ({load}) >responses &\ntrap 'touch stop; wait' EXIT\n"
     hosts.check_output(f"{script}until [ -s responses ]; do sleep 0.1; done\n{REPLACE}sleep 0.5")
