@@ -41,6 +41,7 @@ COMMANDS = {
     "services routes": "",
     "services wait": "web",
     "top": "--once",
+    "status": "",
     "snapshot status": "{dir}/snapshot.db",
     "archive list": "file://{dir}/archive",
     "archive verify": "file://{dir}/archive",
