@@ -255,7 +255,7 @@ def _integer(value: object, path: str) -> int:
 
 def _enum(value: object, kind: EnumDescriptor, path: str) -> object:
     if isinstance(value, str):
-        if value in kind.values_by_name:
+        if value.isascii() and value in kind.values_by_name:  # The lookup cannot encode a lone surrogate.
             return value
         names = ", ".join(kind.values_by_name)
         raise BadRequest(

@@ -73,6 +73,7 @@ INVALID_RANGES = (
     ('{"limit":99999999999999999999}', "out of range"),
     ('{"sort_order":"descend"}', "sort_order must be one of NONE, ASCEND, DESCEND"),
     ('{"sort_order":"1"}', "sort_order must be one of"),
+    (r'{"sort_order":"\ud800"}', "sort_order must be one of"),
     ('{"sort_order":true}', "sort_order must be a name or a number"),
     ('{"serializable":"true"}', "serializable must be true or false, not a string"),
 )
