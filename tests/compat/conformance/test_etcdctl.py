@@ -9,6 +9,7 @@ import pytest
 from kvstore.pb import etcdserverpb_pb2 as pb
 from tests.compat.differential.compare import Server
 from tests.compat.differential.programs import LEASES, Side, run_etcdctl, run_ours, side
+from tests.compat.differential.strategies import Call
 from tools.launcher.calls import Calls
 from tools.launcher.cluster import running_cluster
 from tools.launcher.programs import require_program
@@ -25,7 +26,7 @@ COMMANDS = [  # A tuple is (command, stdin). The leases 7b and 2ee6 exist.
     ("txn", 'version("a") = "0"\n\nput t "two words"\nput u `x`\n\n\n'),
     ("txn", "\nput a 1\nput a 2\n\n\n"),
     *("lease list", "lease timetolive 7b --keys", "lease timetolive ffff", "lease keep-alive --once 7b"),
-    *("lease keep-alive ffff", "lease revoke ffff", "lease revoke 2ee6"),
+    *("lease keep-alive ffff", "lease revoke ffff"),
     *("lease grant 99999999999", "lease grant 100"),
     *("alarm list", "auth status", "role add r", "role add r", "user add u:pw", "user add v --no-password"),
     *("role grant-permission r read a", "role grant-permission r readwrite b c"),
@@ -84,6 +85,15 @@ def assert_same(sides, commands, write_out):
 @pytest.mark.parametrize("write_out", ["", "simple", "json", "fields", "protobuf"])
 def test_kvctl_with_kvstore_prints_the_same_as_etcdctl_with_etcd(sides, write_out):
     assert_same(sides, COMMANDS, write_out)
+    for each in sides:  # Each format gets its own lease, so that the order of the tests does not matter.
+        server = Server(each.endpoint)
+        server.ask(Call("Lease/LeaseGrant", pb.LeaseGrantRequest(ID=0xABC, TTL=600)))
+        server.calls.close()
+    if write_out == "protobuf":  # etcdctl revokes the lease, but then cannot print the response.
+        arguments = ["-w", write_out, "lease", "revoke", "abc"], b""
+        assert (run_etcdctl(sides[0], *arguments).status, run_ours(sides[1], *arguments).status) == (4, 0)
+    else:
+        assert_same(sides, ["lease revoke abc"], write_out)
 
 
 @pytest.mark.parametrize("write_out", ["", "simple", "json", "fields", "table"])
