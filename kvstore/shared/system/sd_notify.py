@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import os
 import socket
 import sys
@@ -23,7 +24,9 @@ def send(
     if not (path := environment.get("NOTIFY_SOCKET")):
         return
     # The socket stays open, so that a process that has run out of descriptors does not appear to hang.
-    _sender = _sender or socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+    if _sender is None:
+        _sender = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+        atexit.register(_sender.close)
     rights = [] if descriptor is None else [descriptor.to_bytes(4, sys.byteorder)]
     _sender.sendmsg(
         [message],
