@@ -41,6 +41,8 @@ failure of the store.
 YIELD_S = 5.0
 """The pause before a service creates a new claim to a route that another service owned. If the store has lost all
 claims, the pause lets the previous owner claim the route first."""
+CONFLICT_S = 2.0
+"""Seconds for which a conflict is not logged, because a handover to a successor begins as a conflict."""
 
 log = logging.getLogger(__name__)
 
@@ -56,6 +58,7 @@ class RouteClaims:
         self._changed = asyncio.Event()
         self._foreign_routes: set[Route] = set()  # the instance's routes that another service owns
         self._checked_routes: list[Route] = []  # the instance's routes when _foreign_routes was determined
+        self._report_at: float | None = None  # the event loop's time from which conflicts are logged
         self._logged_warnings: set[str] = set()  # warnings that are not repeated
 
     def set_instance(self, instance: Instance | None) -> None:
@@ -118,6 +121,7 @@ class RouteClaims:
                 await self._find_conflicts()
         await race(
             wait_event(self._client, "ANY", own_prefix, result.revision + 1, prefix=True),
+            self._report_conflicts(),
             self._clean_up([kv.key for kv in stored_claims.values() if kv.lease]),
             asyncio.sleep(RENEW_S * random.uniform(0.75, 1) if self._routes else CLAIM_TTL_S),
         )
@@ -179,11 +183,24 @@ class RouteClaims:
         service, owners = self._service, (await load_routes(self._client)).owners
         self._checked_routes = self._routes
         self._foreign_routes = {route for route in self._routes if owners.get(route, service) != service}
-        for route in self._foreign_routes:
-            self._warn(
-                f"the route {route} belongs to the service {owners[route]}, so {service} does not receive its "
-                f"requests; to hand it over, run `kvctl services release '{route}' --to {service}`"
-            )
+        if not self._foreign_routes:
+            self._report_at = None
+        elif self._report_at is None:
+            self._report_at = asyncio.get_running_loop().time() + CONFLICT_S
+
+    async def _report_conflicts(self) -> None:
+        """Logs the conflicts that last for CONFLICT_S, and then waits for the next change."""
+        if self._report_at is not None:
+            await asyncio.sleep(self._report_at - asyncio.get_running_loop().time())
+            with contextlib.suppress(PermissionDenied):
+                service, owners = self._service, (await load_routes(self._client)).owners
+                for route in self._routes:
+                    if owners.get(route, service) != service:
+                        self._warn(
+                            f"the route {route} belongs to the service {owners[route]}, so {service} does not receive "
+                            f"its requests; to hand it over, run `kvctl services release '{route}' --to {service}`"
+                        )
+        await self._changed.wait()
 
     def _remedy(self) -> str:
         return f"grant it with `kvctl user add USER --no-password --preset announcer={self._service}`"

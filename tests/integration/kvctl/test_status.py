@@ -93,6 +93,8 @@ def test_a_stopped_host_without_the_identity_of_root(host, tmp_path):
     directory.write_context()
     states, problems, warnings = status(KVCTL_CONFIG=str(directory.context_file))
     assert (states, warnings) == ({"shop.example": "not served"}, "") and "is not running" in problems
+    with open(directory.lock()):
+        assert "`kvctl up` is starting" in status(KVCTL_CONFIG=str(directory.context_file))[1]
 
 
 @pytest.mark.parametrize(

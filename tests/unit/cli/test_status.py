@@ -85,6 +85,12 @@ def test_a_rejected_container_has_one_problem(routes):
     assert render(build(facts, NOW_MS)).count("problem:") == 1
 
 
+def test_invalid_labels_do_not_refer_to_the_container_s_log():
+    rejected = replace(FAILED, address="unknown.invalid:1", routes=(), answer="omit the scheme")
+    text = render(build(Facts(routes=RouteTable(), instances=[rejected]), NOW_MS))
+    assert "omit the scheme" in text and "docker logs" not in text
+
+
 def test_nothing_is_omitted_and_every_line_fits():
     routes = ["a.example", "a.example/api", "*.b.example", "long." * 30 + "example"]
     for seed in range(scaled(200)):

@@ -16,6 +16,7 @@ from typing import Any
 from kvstore.cli.commands.services.certificates import error_lines
 from kvstore.services.certificates.records import ROOT as CERTIFICATES_ROOT
 from kvstore.services.certificates.records import Records, is_certifiable
+from kvstore.services.readiness.docker.containers import NO_ADDRESS
 from kvstore.shared.instance import Instance, State, format_time
 from kvstore.shared.routes import InvalidRoute, Route, RouteTable, parse_route
 
@@ -31,7 +32,7 @@ class Facts:
     """What the supervisor and the store have reported. `problems` and `warnings` say what could not be read."""
 
     parts: list[dict[str, Any]] = field(default_factory=list)  # in the format of up/status.py
-    is_stopped: bool = False  # whether this host has a `kvctl up` that does not run
+    is_stopped: bool = False  # whether this host has a `kvctl up` that does not run, or not yet
     routes: RouteTable | None = None
     instances: list[Instance] = field(default_factory=list)
     unreadable_services: set[str] = field(default_factory=set)
@@ -172,6 +173,8 @@ def _why_idle(instance: Instance) -> str:
         return "" if instance.weight else "its weight is 0; announce it with a higher weight"
     if instance.state is State.DRAINING:
         return f"draining; unless it is stopping, run `kvctl drain {instance.service}/{instance.id} --undo`"
+    if instance.address == NO_ADDRESS:  # The labels are invalid, so the container's log would not help.
+        return instance.answer
     log = f"`docker logs {instance.name}`" if instance.name else "its log"
     answer = f" ({instance.answer})" if instance.answer else ""
     return f"{instance.state.value}{answer}; see {log}"

@@ -6,6 +6,7 @@ Both sources are read concurrently and with a time limit, so that the failure of
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import time
 from dataclasses import replace
@@ -84,12 +85,25 @@ async def _ask_supervisor(directory: str, facts: Facts) -> None:
         )
     except (FileNotFoundError, ConnectionError):
         facts.is_stopped = True
-        facts.problems.insert(0, f"`kvctl up` is not running in {directory}; see {LOG}, and run {restart}")
+        if _is_locked(os.path.join(directory, "up.lock")):
+            problem = f"`kvctl up` is starting; try again, and if this lasts, see {LOG}"
+        else:
+            problem = f"`kvctl up` is not running in {directory}; see {LOG}, and run {restart}"
+        facts.problems.insert(0, problem)
     except OSError as error:
         facts.problems.insert(0, f"`kvctl up` does not respond ({error}); run {restart}")
     else:
         facts.parts = state["parts"]
         facts.warnings[:0] = state["warnings"]
+
+
+def _is_locked(path: str) -> bool:
+    """Returns whether the kernel lists a lock on the file. Trying to take the lock instead could make a starting
+    `kvctl up` fail."""
+    with contextlib.suppress(OSError), open("/proc/locks", encoding="ascii") as locks:
+        file = os.stat(path)
+        return f" {os.major(file.st_dev):02x}:{os.minor(file.st_dev):02x}:{file.st_ino} " in locks.read()
+    return False
 
 
 async def _ask_store(settings: Settings, directory: str, facts: Facts) -> None:

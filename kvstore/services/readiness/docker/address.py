@@ -115,7 +115,10 @@ class Site:
             raise InvalidLabel(
                 f"it is in several networks: choose one with the label kvstore.network: {names}"
             )
-        raise InvalidLabel(f"port {port} is not published, and the container has no IP address")
+        raise InvalidLabel(
+            f"port {port} is not published, and the container has no IP address: connect it to a "
+            "network, and do not use `network_mode: none`"
+        )
 
     def network_of(self, container: Container, labels: Labels) -> str:
         """Returns the network named by kvstore.network, or else the best of the container's networks, or ""."""

@@ -24,25 +24,29 @@ A container that has received a stop signal has no instance until it is restarte
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
 from kvstore.services.readiness.docker.address import Site
 from kvstore.services.readiness.docker.checking import check_replaces_healthcheck, with_check
 from kvstore.services.readiness.docker.description import HEALTH, Container, read_container
+from kvstore.services.readiness.docker.host_ports import port_conflict
 from kvstore.services.readiness.docker.labels import (
     PREFIX,
     InvalidLabel,
     Labels,
+    is_labeled,
     label_name,
+    opt_out,
     read_identity,
     read_labels,
     service_prefixes,
     unknown_label_lines,
 )
-from kvstore.services.readiness.docker.lineage import Listing, Origin, service_for_project
+from kvstore.services.readiness.docker.lineage import Listing, Origin
 from kvstore.services.readiness.docker.outages import Outages
+from kvstore.services.readiness.docker.projects import services_by_project
 from kvstore.shared.instance import Instance, InvalidInstance, State, at_host, check, default_id
 
 # SIGINT, SIGKILL and SIGTERM. Other signals count only if they are the container's StopSignal, because
@@ -77,9 +81,10 @@ class Containers:
     _missed_events: set[str] = field(default_factory=set)
     # Containers whose description may be out of date, because the engine or their inspection has failed.
     _unconfirmed: set[str] = field(default_factory=set)
-    # The service of each container, by label prefix. It is chosen once, so that no other container can change it.
+    # The services of the running containers that have routes, by the name in their labels and by Compose project.
     _services: dict[str, dict[str, str]] = field(default_factory=dict)
-    claims: list[Listing] = field(default_factory=list)  # the route claims in the store
+    _healthy_services: set[str] = field(default_factory=set)  # the services that have a healthy container
+    claims: list[Listing] = field(default_factory=list)  # the route claims in the store, oldest first
     outages: Outages = field(default_factory=Outages)
 
     def running(self) -> list[Container]:
@@ -141,6 +146,7 @@ class Containers:
             self._new_version(container_id)
             if container is not None:
                 container.state = None
+                container.has_process &= kind in ("kill", "pause")
             if kind == "destroy":
                 self._forget(container_id)
         elif (
@@ -151,7 +157,7 @@ class Containers:
         ):
             self._new_version(container_id)
             container.state = HEALTH[health]
-        elif (kind in INSPECT_EVENTS or kind == "health_status") and service_prefixes(attributes):
+        elif (kind in INSPECT_EVENTS or kind == "health_status") and is_labeled(attributes):
             return self._new_version(container_id)
         return ""
 
@@ -208,7 +214,8 @@ class Containers:
         self._missed_events.discard(container_id)
         if self._is_stopping(container):
             container.state = None
-        if service_prefixes(container.labels):
+        if is_labeled(container.labels):
+            self.outages.apply_state(container, document["State"])
             self._containers[container_id] = container
         else:
             self._containers.pop(container_id, None)
@@ -223,8 +230,16 @@ class Containers:
     def desired(self) -> tuple[dict[bytes, Labels], dict[str, str]]:
         """Returns the instances to announce, by key, and the problems of containers that get no traffic, by name.
 
-        If containers of one service have the same ID or address, only the oldest is announced.
+        If containers of one service have the same ID or address, only the oldest is announced. A port of the host
+        belongs to one container across all services (see host_ports.py).
         """
+        identities = list(self._identities())
+        self._separate_projects(identities)
+        self._healthy_services = {
+            self._service(container, identity)
+            for container, identity in identities
+            if container.state is State.READY
+        }
         by_key: dict[bytes, Labels] = {}
         holders: dict[tuple[str, str], str] = {}  # container names by service and address
         problems: dict[str, str] = {cid[:12]: problem for cid, problem in self._invalid.items()}
@@ -236,6 +251,14 @@ class Containers:
                 problems[subject] = str(error)
                 continue
             instance = labels.instance
+            has_id = label_name(container.labels, prefix, "id") in container.labels
+            if not has_id and (
+                conflict := port_conflict(self.site, container, prefix, self._containers.values())
+            ):
+                problems[subject] = (
+                    f"{conflict}: use another port, or set the label {prefix}id to share the port"
+                )
+                continue
             if other := by_key.get(instance.key):
                 problems[subject] = (
                     f"{instance.service}/{instance.id} is already container {other.instance.name}; "
@@ -243,10 +266,7 @@ class Containers:
                 )
                 continue
             holder = holders.setdefault((instance.service, instance.address), container.name)
-            if (
-                holder != container.name
-                and label_name(container.labels, prefix, "id") not in container.labels
-            ):
+            if holder != container.name and not has_id:
                 problems[subject] = f"container {holder} is already announced at {instance.address}"
                 continue
             is_unconfirmed = (
@@ -277,6 +297,7 @@ class Containers:
                 instances.append(
                     replace(
                         identity,
+                        service=self._service(container, identity),
                         id=instance_id,
                         address=NO_ADDRESS,
                         state=State.FAILED,
@@ -287,12 +308,20 @@ class Containers:
                 )
         return instances
 
+    def port_conflicts(self, container_id: str) -> list[str]:
+        """Returns a message for each port of the host that a container names and another container has."""
+        if (container := self._containers.get(container_id)) is None:
+            return []
+        prefixes, others = service_prefixes(container.labels), self._containers.values()
+        return sorted({port_conflict(self.site, container, prefix, others) for prefix in prefixes} - {""})
+
     def unknown_labels(self) -> dict[str, list[str]]:
         """Returns warnings about unknown labels, by container name."""
         warnings = {
             container.name: unknown_label_lines(container.labels)
             for container in self._containers.values()
             if container.state is not None
+            and (service_prefixes(container.labels) or not opt_out(container.labels))
         }
         return {name: lines for name, lines in warnings.items() if lines}
 
@@ -309,42 +338,42 @@ class Containers:
         is_composed = "com.docker.compose.container-number" in container.labels
         return Origin(self.site.name, container.project, name if is_composed else container.name)
 
-    def _service(self, container: Container, labels: Labels) -> str:
-        """Returns the container's service. Only `kvctl up` separates Compose projects, because another announcer's
-        role or proxy may be limited to the name in the label."""
-        chosen, instance = self._services.setdefault(container.id, {}), labels.instance
-        if labels.prefix not in chosen:
-            service = instance.service
-            if self.site.is_supervised and container.project and instance.routes:
-                local = [
-                    Listing(name, route, self._origin(other))
-                    for other in self.running()
-                    for prefix, name in self._services.get(other.id, {}).items()
-                    if name.startswith(service)
-                    for route in read_labels(other.labels, prefix).instance.routes
-                ]
-                service = service_for_project(
-                    service, instance.routes, container.project, self.claims + local
-                )
-            chosen[labels.prefix] = service
-        return chosen[labels.prefix]
+    def _identities(self) -> Iterator[tuple[Container, Instance]]:
+        for container, prefix in self._declared():
+            if not container.exclusion and (identity := read_identity(container.labels, prefix)):
+                yield container, identity
 
-    def _has_healthy_replica(self, service: str) -> bool:
-        return any(
-            other.state is State.READY and service in self._services.get(other.id, {}).values()
-            for other in self._containers.values()
-        )
+    def _separate_projects(self, identities: Iterable[tuple[Container, Instance]]) -> None:
+        """Chooses the projects' services. Only `kvctl up` separates Compose projects, because another announcer's role
+        or proxy may be limited to the name in the label."""
+        if not self.site.is_supervised:
+            return
+        listed: dict[str, dict[str, set[str]]] = {}
+        for container, identity in identities:
+            if identity.routes:
+                listed.setdefault(identity.service, {}).setdefault(container.project, set()).update(
+                    identity.routes
+                )
+        self._services = {
+            name: services_by_project(name, routes, self._services.get(name, {}), self.claims, self.site.name)
+            for name, routes in listed.items()
+        }
+
+    def _service(self, container: Container, identity: Instance) -> str:
+        by_project = self._services.get(identity.service, {}) if identity.routes else {}
+        return by_project.get(container.project, identity.service)
 
     def _desired_instance(self, container: Container, prefix: str) -> Labels:
         if container.exclusion:
             raise InvalidLabel(container.exclusion)
         labels = read_labels(container.labels, prefix)
         address = self.site.address_of(container, labels)
-        labels, service = with_check(self.site, container, labels, address), self._service(container, labels)
+        labels = with_check(self.site, container, labels, address)
+        service = self._service(container, labels.instance)
         state, guard = container.state, self.site.guard_of(container, labels)
         assert state is not None, "only running containers have instances"
         if state is State.STARTING and check_replaces_healthcheck(
-            container, labels, has_healthy_replica=self._has_healthy_replica(service)
+            container, labels, has_healthy_replica=service in self._healthy_services
         ):
             state = State.READY  # the announcer still waits until the check passes
         if prefix == PREFIX and (container.name, address) in self.named_by_address:
@@ -382,5 +411,4 @@ class Containers:
         self._containers.pop(container_id, None)
         self._invalid.pop(container_id, None)
         self._signals.pop(container_id, None)
-        self._services.pop(container_id, None)
         self._unconfirmed.discard(container_id)

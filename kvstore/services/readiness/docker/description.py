@@ -26,6 +26,7 @@ class Container:
     created: str
     labels: Mapping[str, str]
     state: State | None  # None if the container has no instance
+    has_process: bool  # also true while the container is stopping or paused
     stop_signal: str  # number, as text
     shares_host: bool  # whether the container uses the host's network
     exposed: tuple[int, ...]  # TCP ports, sorted
@@ -84,6 +85,7 @@ def read_container(
             created=document.get("Created", ""),
             labels=document["Config"].get("Labels") or {},
             state=_state(state),
+            has_process=state["Running"] and not state.get("Restarting"),
             stop_signal=_signal_number(document["Config"].get("StopSignal") or ""),
             shares_host=mode == "host",
             exposed=tuple(sorted(exposed)),

@@ -22,7 +22,7 @@ from aiodocker import Docker, DockerError
 
 from kvstore.services.readiness.docker.containers import Containers
 from kvstore.services.readiness.docker.description import network_container
-from kvstore.services.readiness.docker.labels import service_prefixes
+from kvstore.services.readiness.docker.labels import is_labeled, service_prefixes
 from kvstore.services.readiness.docker.veth import find_interface
 from kvstore.services.readiness.own_address import is_own_address, resolve
 from kvstore.shared.backoff import Backoff
@@ -179,7 +179,7 @@ class Engine:
         await self._read_networks(docker)
         async with asyncio.timeout(REQUEST_TIMEOUT_S):
             running = await docker.containers.list()  # the engine cannot filter by the prefix of a label
-        ids = [container.id for container in running if _may_have_services(container)]
+        ids = [container.id for container in running if _may_be_labeled(container)]
         self._containers.remove_all_but(ids)
         self.problem = ""
         if len(ids) != self._logged_count:
@@ -292,10 +292,10 @@ async def _optional(request: Awaitable[Any]) -> Any:
         return None
 
 
-def _may_have_services(listed: Any) -> bool:
+def _may_be_labeled(listed: Any) -> bool:
     """Returns whether a container in the engine's list has to be inspected."""
     try:
-        return bool(service_prefixes(listed["Labels"] or {}))
+        return is_labeled(listed["Labels"] or {})
     except KeyError:
         return True
 

@@ -95,6 +95,17 @@ def service_prefixes(labels: Mapping[str, str]) -> list[str]:
     return ([PREFIX] if labels.get(SERVICE) or labels.get(PREFIX + "route") else []) + sorted(named_prefixes)
 
 
+def is_labeled(labels: Mapping[str, str]) -> bool:
+    """Returns whether a container has a label for kvstore, even one that declares no service."""
+    return any(name.startswith(PREFIX) for name in labels)
+
+
+def opt_out(labels: Mapping[str, str]) -> str:
+    """Returns the name of an empty label that would otherwise declare a service, or ""."""
+    names = (SERVICE, PREFIX + "route", *filter(_DECLARATION.fullmatch, sorted(labels)))
+    return next((name for name in names if labels.get(name) == ""), "")
+
+
 def declarations(labels: Mapping[str, str], prefix: str) -> dict[str, str]:
     """Returns the labels that cause the service with this prefix to be announced."""
     if prefix == PREFIX:

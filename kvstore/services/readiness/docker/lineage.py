@@ -7,7 +7,7 @@ service or else its name. The announcer records the origin in each claim that on
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from kvstore.shared.routes import parse_claim
@@ -46,6 +46,7 @@ def superseded(claims: Sequence[Listing], listed: Sequence[Listing]) -> list[Lis
     """Returns the claims that predecessors of the running containers, which list `listed`, have left behind.
 
     A claim is superseded only when the successor has claims to all its own routes, so that no route disappears briefly.
+    The claim of a stopped project needs no successor if it would lead to the containers of another project.
     """
     claimed = {(claim.service, claim.route) for claim in claims}
     wanted = {(listing.service, listing.route) for listing in listed}
@@ -53,25 +54,24 @@ def superseded(claims: Sequence[Listing], listed: Sequence[Listing]) -> list[Lis
     successors = {listing.origin for listing in listed} - waiting
     # Adding or removing www. renames the service but not the site, even if the new container has another name.
     sites = {(service.removeprefix("www."), route) for service, route in wanted & claimed}
+
+    def leads_to_other_project(claim: Listing) -> bool:
+        return bool(claim.origin.project) and any(
+            (listing.service, listing.origin.host) == (claim.service, claim.origin.host)
+            and listing.origin.project not in ("", claim.origin.project)
+            for listing in listed
+        )
+
     return [
         claim
         for claim in claims
         if (claim.service, claim.route) not in wanted
-        and (claim.origin in successors or (claim.service.removeprefix("www."), claim.route) in sites)
+        and (
+            claim.origin in successors
+            or (claim.service.removeprefix("www."), claim.route) in sites
+            or leads_to_other_project(claim)
+        )
     ]
-
-
-def service_for_project(service: str, routes: Sequence[str], project: str, known: Iterable[Listing]) -> str:
-    """Returns SERVICE.PROJECT if another Compose project uses the service's name for other routes, else `service`."""
-    separate, rivals = f"{service}.{project}", []
-    for listing in known:
-        if listing.service == separate and listing.route in routes:
-            return separate
-        if listing.service == service:
-            rivals.append(listing)
-    is_replica = any(rival.route in routes for rival in rivals)
-    is_foreign = any(rival.origin.project not in ("", project) for rival in rivals)
-    return separate if is_foreign and not is_replica else service
 
 
 def inherits(listing: Listing, claim: Listing) -> bool:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
+from kvstore.services.readiness.docker.description import Container
 from kvstore.services.readiness.docker.labels import routes_of, service_prefixes
 
 OUTAGES_MAX = 100
@@ -18,6 +19,18 @@ class Outage(NamedTuple):
 
 class Outages(dict[str, Outage]):
     """The latest outages, by container ID."""
+
+    def apply_state(self, container: Container, state: Mapping[str, Any]) -> None:
+        """Applies the State of a container's description, because an outage may have begun before the first event."""
+        if state.get("Paused") or state.get("Restarting"):
+            attributes = {
+                **container.labels,
+                "name": container.name,
+                "exitCode": str(state.get("ExitCode", 0)),
+            }
+            self.apply_event(
+                container.id, "pause" if state.get("Paused") else "die", attributes, was_stopped=False
+            )
 
     def apply_event(
         self, container_id: str, kind: str, attributes: Mapping[str, str], *, was_stopped: bool

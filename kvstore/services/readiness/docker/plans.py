@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
@@ -10,7 +11,7 @@ from typing import Any
 from kvstore.services.readiness.announcer import Plan, validate
 from kvstore.services.readiness.checks.probe import InvalidCheck
 from kvstore.services.readiness.docker.containers import Containers
-from kvstore.services.readiness.docker.labels import Labels, routes_of
+from kvstore.services.readiness.docker.labels import Labels, opt_out, routes_of, service_prefixes
 from kvstore.services.readiness.docker.lineage import Listing
 from kvstore.shared.instance import State
 
@@ -39,7 +40,9 @@ class ContainerPlans:
         plans = {instance.key: self._make_plan(instance, "") for instance in self._containers.rejected()}
         plans |= {key: self._plan(labels) for key, labels in self._desired.items()}
         self._warnings = self._containers.unknown_labels()
+        self._explain_undeclared()
         self._warn_of_shared_traffic()
+        self._warn_of_shared_ports()
         lines = [
             f"container {name} is not announced: {text}" for name, text in sorted(self._problems.items())
         ]
@@ -60,7 +63,9 @@ class ContainerPlans:
         """Returns the containers that have a problem or a warning, for `kvctl status`. `problem_of` returns why the
         instance with a key gets no traffic."""
         problems = {
-            labels.instance.name: text for key, labels in self._desired.items() if (text := problem_of(key))
+            labels.instance.name: _with_remedy(text, labels)
+            for key, labels in self._desired.items()
+            if (text := problem_of(key))
         }
         problems |= {subject.partition(" ")[0]: text for subject, text in self._problems.items()}
         warnings, routes = dict(self._warnings), {}
@@ -68,8 +73,11 @@ class ContainerPlans:
             routes[container.name] = routes_of(container.labels)
             if container.exclusion and problems.pop(container.name, ""):  # Such a container needs no remedy.
                 warnings[container.name] = [f"not announced: {container.exclusion}"]
-        for outage in self._containers.outages.values():
-            routes[outage.name], problems[outage.name] = outage.routes, outage.problem
+        for container_id, outage in self._containers.outages.items():
+            routes[outage.name] = outage.routes
+            problems[outage.name] = "; ".join(
+                [*self._containers.port_conflicts(container_id), outage.problem]
+            )
         entries = [
             {
                 "name": name,
@@ -102,19 +110,62 @@ class ContainerPlans:
             return replace(plan, check="", instance=replace(instance, state=State.FAILED, answer=reason))
         return plan
 
+    def _explain_undeclared(self) -> None:
+        """Reports the containers whose labels declare no service. An empty label may be deliberate, or the result of an
+        unset variable, so it is only a warning."""
+        for container in self._containers.running():
+            if service_prefixes(container.labels):
+                continue
+            if label := opt_out(container.labels):
+                self._warnings[container.name] = [f"not announced: the label {label} is empty"]
+            else:
+                self._problems[container.name] = container.exclusion or (
+                    "its labels declare no service: set kvstore.route or kvstore.service, or exclude the container "
+                    "with an empty kvstore.service"
+                )
+
+    def _warn_of_shared_ports(self) -> None:
+        announced = {labels.instance.name for labels in self._desired.values()}
+        for container in self._containers.running():
+            if container.name in announced:
+                for conflict in self._containers.port_conflicts(container.id):
+                    self._warn(container.name, f"{conflict}; unless that is intended, use another port")
+
     def _warn_of_shared_traffic(self) -> None:
-        """Warns about each container that shares its service, but none of its routes, with another container."""
+        """Warns about each container that gets requests for a route that it does not list, or that shares requests with
+        another Compose project."""
         own_host = self._containers.site.name
         remote = [claim for claim in self._containers.claims if claim.origin.host not in ("", own_host)]
-        services: dict[str, dict[object, set[str]]] = {}
+        routes: dict[str, set[str]] = defaultdict(set)
+        projects: dict[str, set[str]] = defaultdict(set)
         for listing in (*self.listed, *remote):
-            services.setdefault(listing.service, {}).setdefault(listing.origin, set()).add(listing.route)
-        for instance in (labels.instance for labels in self._desired.values() if labels.instance.routes):
-            others = [
-                routes for routes in services[instance.service].values() if routes.isdisjoint(instance.routes)
-            ]
-            if others:
-                self._warnings.setdefault(instance.name, []).append(
-                    f"it also receives requests for {', '.join(sorted(set().union(*others)))}, because another "
-                    f"container uses the service name {instance.service}; use another name in its labels"
+            routes[listing.service].add(listing.route)
+            projects[listing.service].add(listing.origin.project)
+        for labels in self._desired.values():
+            name, service, project = labels.instance.name, labels.instance.service, labels.origin.project
+            if unlisted := routes[service].difference(labels.instance.routes):
+                self._warn(
+                    name,
+                    f"it also receives requests for {', '.join(sorted(unlisted))}, because another container uses "
+                    f"the service name {service}; use another name in its labels, or list the same routes",
                 )
+            elif project and (others := projects[service] - {"", project}):
+                self._warn(
+                    name,
+                    f"it shares the requests of the service {service} with another Compose project "
+                    f"({', '.join(sorted(others))}); unless that is intended, give each project its own routes and "
+                    "service name",
+                )
+
+    def _warn(self, name: str, text: str) -> None:
+        self._warnings.setdefault(name, []).append(text)
+
+
+def _with_remedy(problem: str, labels: Labels) -> str:
+    """Adds the remedy to the result of a check that found no listener."""
+    if "nothing listens" not in problem:
+        return problem
+    return (
+        f"{problem}; set the label {labels.prefix}port to the application's port, and make the application listen "
+        "on 0.0.0.0"
+    )

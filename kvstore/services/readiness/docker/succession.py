@@ -39,8 +39,14 @@ class Succession:
     def set_listed(self, listed: list[Listing]) -> None:
         """Takes the routes that the running containers list."""
         if listed != self._listed:
+            # A shared claim may name the container that has left, whose successor would then inherit the claim.
+            left = {(listing.service, listing.route) for listing in set(self._listed) - set(listed)}
             self._listed = listed
-            self._recorded = {listing: self._recorded.get(listing, 0) for listing in listed}
+            self._recorded = {
+                listing: self._recorded.get(listing, 0)
+                for listing in listed
+                if (listing.service, listing.route) not in left
+            }
             self._changed.set()
 
     async def run(self) -> None:
@@ -63,7 +69,7 @@ class Succession:
     def _read(self, view: View) -> None:
         parsed = {(kv.key, kv.value): claim for claim, kv in self._claims.items()}
         self._claims = {}
-        for kv in filter(None, map(view.entry, view)):
+        for kv in sorted(filter(None, map(view.entry, view)), key=lambda kv: kv.create_revision):
             with contextlib.suppress(ValueError):
                 self._claims[parsed.get((kv.key, kv.value)) or read_claim(kv.key, kv.value)] = kv
         self._on_claims(list(self._claims))
@@ -108,7 +114,11 @@ class Succession:
                     ]
                     deletions = [Op.delete(key) for key in {kv.key, *self._competitors(claim)}]
                     if (await self._client.txn(unchanged, deletions)).succeeded:
-                        log.info("released %s from the replaced service %s", claim.route, claim.service)
+                        log.info(
+                            "released %s from the service %s, which no longer lists it",
+                            claim.route,
+                            claim.service,
+                        )
                         break
                 await wait_event(self._client, "ANY", root, revision + 1, prefix=True)
         return await self._changed.wait()

@@ -14,7 +14,7 @@ from kvstore.client import Client
 from kvstore.services.readiness.checks.probe import SLOW
 from kvstore.services.readiness.stored import load, load_routes
 from kvstore.shared.instance import ROOT
-from kvstore.shared.routes import CLAIM_VALUE, ROUTES_ROOT, claim_key, parse_route
+from kvstore.shared.routes import CLAIM_VALUE, ROUTES_ROOT, claim_key, claims_prefix, parse_route
 from kvstore.shared.system.address_guard import RUN_VARIABLE
 from tests.support.fixtures.docker import document, published
 from tests.support.fixtures.docker_engine import ChangingEngine
@@ -149,6 +149,31 @@ async def test_projects_from_one_file_stay_apart_and_other_containers_get_a_warn
     await host.until_reported("plain", "also receives requests for a.example")
 
 
+async def test_projects_separate_when_they_stop_sharing_a_route(host):
+    await host.run("a", {"app.route": "a.example,www.example"}, project="a")
+    await host.announcer()
+    await host.run("b", {"app.route": "b.example,www.example"}, project="b")
+    await host.until_served(dict.fromkeys(["a.example", "b.example", "www.example"], "a b"))
+    await host.until_reported("b", "also receives requests for a.example")
+    await host.until_origins()
+    host.engine.remove("b")
+    await host.run("b", {"app.route": "b.example"}, project="b")
+    await host.until_served({"a.example": "a", "www.example": "a", "b.example": "b"})
+
+    async def name_only_a():
+        claims = await host.client.get(claims_prefix("app"), prefix=True)
+        return {json.loads(kv.value)["origin"]["project"] for kv in claims.kvs} == {"a"}
+
+    await until(name_only_a)
+
+
+async def test_a_lasting_conflict_is_logged(host):
+    await host.client.put(claim_key("owner", parse_route("a.example")), CLAIM_VALUE)
+    await host.run("rival", {"route": "a.example"})
+    announcer = await host.announcer()
+    await announcer.wait_line("a.example belongs to the service owner")
+
+
 async def test_slowness_removes_an_instance_only_while_another_one_serves(host):
     labels = {"route": "a.example", "check-interval": "50ms", "check-timeout": "300ms"}
     await host.run("a", labels | {"check": "/"})
@@ -169,11 +194,14 @@ async def test_every_unserved_container_is_reported_and_blocks_no_other(host):
     forwarder = await host.stack.enter_async_context(tcp_server(close_immediately))
     await host.run("deaf", {"route": "deaf.example"}, address=forwarder)
     await host.run("invalid", {"route": "invalid.example", "port": "http"})
+    await host.run("typo", {"rout": "typo.example"})
     for name in ("broken", "stuck", "good"):
         await host.run(name, {"route": f"{name}.example", "basic-auth": "x"})
     host.engine.broken, host.engine.stuck = {"broken"}, {"stuck"}
     await host.announcer()
     await host.until_reported("deaf", "nothing listens")
+    await host.until_reported("deaf", "set the label kvstore.port")
+    await host.until_reported("typo", "did you mean kvstore.route?")
     await host.until_reported("invalid", "kvstore.port: 'http'")
     await host.until_reported("good", "kvstore.basic-auth has no effect")
     await host.until_reported(host.engine.containers["broken"]["Id"][:12], "cannot inspect")

@@ -1,0 +1,50 @@
+"""Decides which container has a port of the host. Pure.
+
+Docker keeps containers' own addresses and published ports unique, but any container with host networking can name any
+port, and its check passes whichever container listens there. A container that cannot bind its port usually exits, so
+the port belongs to the container that has been running longest.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from kvstore.services.readiness.docker.address import ALL_ADDRESSES, Site
+from kvstore.services.readiness.docker.description import Container
+from kvstore.services.readiness.docker.labels import read_identity, service_prefixes
+
+
+def port_conflict(site: Site, container: Container, prefix: str, containers: Iterable[Container]) -> str:
+    """Returns which other container has the port of the service with this label prefix, as a message, or ""."""
+    if not container.shares_host or not (port := _port(container, prefix)):
+        return ""
+    addresses = (*ALL_ADDRESSES, site.host or ("127.0.0.1" if site.is_only_host else ""))
+
+    def has_port(other: Container) -> bool:
+        if not other.shares_host:
+            return any((ip, port) in bindings for bindings in other.published.values() for ip in addresses)
+        # A stopping or paused container may still listen, which is harmless only to a replica.
+        return not other.exclusion and any(
+            _port(other, other_prefix) == port
+            and (
+                other.state is not None
+                or read_identity(other.labels, other_prefix) != read_identity(container.labels, prefix)
+            )
+            for other_prefix in service_prefixes(other.labels)
+        )
+
+    holder = min(
+        (other for other in containers if other.has_process and has_port(other)),
+        key=lambda other: (other.shares_host, other.started_at, other.created, other.id),
+        default=container,
+    )
+    if (holder.network_of or holder.id) == (container.network_of or container.id):
+        return ""
+    return f"container {holder.name} already uses port {port} of the host"
+
+
+def _port(container: Container, prefix: str) -> int:
+    """Returns a service's port, or 0. Other labels are not parsed, because a rejected container listens too."""
+    if text := container.labels.get(prefix + "port", "").strip():
+        return int(text) if text.isdecimal() and len(text) < 11 else 0
+    return container.exposed[0] if len(container.exposed) == 1 else 0
