@@ -184,7 +184,7 @@ def test_small_requests_that_would_write_a_lot():
         write(cluster.endpoints, 4, 30, MB)
         keep_all = pb.TxnRequest(success=[put(key, ignore_value=True) for key in keys])
         assert outcome(member, keep_all) == "kvstore: the transaction keeps"
-        list(pool.map(lambda key: member.calls.put(key, b"", ignore_value=True), keys))
+        list(pool.map(lambda key: member.calls.put(key, b"", ignore_value=True, timeout_s=60), keys))
 
         watch = pb.WatchCreateRequest(key=b"k/", range_end=b"k0", prev_kv=True)
         stream = member.calls.stream("Watch/Watch", pb.WatchRequest(create_request=watch))
