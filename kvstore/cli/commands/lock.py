@@ -6,7 +6,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import signal
 from collections.abc import AsyncIterator
 from dataclasses import asdict
 
@@ -15,21 +14,25 @@ import click
 from kvstore import client as aio
 from kvstore.cli.failures import CommandFailed, bad_arguments
 from kvstore.cli.lazy import methods, output, pb
-from kvstore.cli.options import SECONDS, Command, Settings, flag, switch
+from kvstore.cli.options import DURATION, SECONDS, Command, Settings, flag, switch
 from kvstore.cli.run import with_client, write
-from kvstore.cli.signals import Stop, stopping, until_any
+from kvstore.cli.signals import stopping, until_any
+from kvstore.cli.tethered.command import run_tethered
+from kvstore.cli.tethered.guardian import KILL_AFTER_S
 
 ELECTION_TTL_S = 60
-KILL_AFTER_S = 5.0
-"""Seconds that a command gets to exit after SIGTERM when --stop-on-loss stops it."""
+BUSY = 75
+"""The exit status if --wait expires: EX_TEMPFAIL, which few commands use for their own errors."""
 
 LOCK_EXAMPLE = """\b
 Examples:
   kvctl lock backup                          # holds the lock until you press Ctrl-C
   kvctl lock backup --ttl 30 -- ./backup --full
   kvctl lock scheduler --stop-on-loss -- ./scheduler
+  kvctl lock report --wait 0 -- ./report     # for cron: fails if another host is running it
 
-COMMAND gets the lock's key in ETCD_LOCK_KEY and its revision in ETCD_LOCK_REV. kvctl exits with its exit status."""
+COMMAND gets the lock's key in ETCD_LOCK_KEY and its revision in ETCD_LOCK_REV. kvctl exits with its exit status. If
+kvctl is killed, COMMAND and its child processes are stopped before the lock expires (except on Windows)."""
 
 
 @click.command("lock", cls=Command, epilog=LOCK_EXAMPLE)
@@ -41,13 +44,22 @@ COMMAND gets the lock's key in ETCD_LOCK_KEY and its revision in ETCD_LOCK_REV. 
     default=10,
     show_default=True,
 )
+@flag(
+    "--wait",
+    f"Exit with status {BUSY} if another client still holds the lock after this time; 0: do not wait.  "
+    "[default: no limit]",
+    type=DURATION,
+    default=None,
+)
 @switch(
     "--stop-on-loss",
     f"If the lock is lost, stop COMMAND and its child processes with SIGTERM, and with SIGKILL after {KILL_AFTER_S:g} "
     "seconds, and exit with an error. By default, kvctl only prints a warning.",
 )
 @click.pass_obj
-def lock(settings: Settings, arguments: tuple[str, ...], ttl: int, stop_on_loss: bool) -> int:
+def lock(
+    settings: Settings, arguments: tuple[str, ...], ttl: int, wait: float | None, stop_on_loss: bool
+) -> int:
     """Acquire the lock NAME and hold it while COMMAND runs, or until you stop kvctl."""
     if not arguments:
         raise bad_arguments("lock takes a lock name argument and an optional command to execute")
@@ -56,9 +68,12 @@ def lock(settings: Settings, arguments: tuple[str, ...], ttl: int, stop_on_loss:
     printer = settings.printer()
 
     async def hold(client: aio.Client) -> int:
-        async with stopping() as stop, _acquired(client.lock(arguments[0], ttl_s=ttl), stop) as lock:
+        async with (
+            stopping() as stop,
+            _acquired(client.lock(arguments[0], ttl_s=ttl, timeout_s=wait), stop) as lock,
+        ):
             if len(arguments) > 1:
-                return await _run(arguments[1:], lock, stop, stop_on_loss)
+                return await _run(arguments[1:], lock, ttl, stop_on_loss)
             await _show(client, lock, printer)
             await _hold_until_stopped(lock, stop)
             return 0
@@ -106,6 +121,10 @@ async def _acquired(lock: aio.Leased, stop: asyncio.Event) -> AsyncIterator[aio.
             raise CommandFailed("stopped while waiting")
     except aio.LeaseLost:
         raise CommandFailed("session expired") from None
+    except TimeoutError:
+        raise CommandFailed(
+            "the lock is held by another client; try again later, or raise --wait", BUSY
+        ) from None
     try:
         yield lock
     finally:
@@ -126,64 +145,30 @@ async def _hold_until_stopped(lock: aio.Leased, stop: asyncio.Event) -> None:
         raise CommandFailed("session expired")
 
 
-async def _run(command: tuple[str, ...], lock: aio.Leased, stop: Stop, stop_on_loss: bool) -> int:
-    """Runs the command with ETCD_LOCK_KEY and ETCD_LOCK_REV set, forwards signals to it, and returns its exit status.
-    With `stop_on_loss`, the command runs in a new POSIX session and process group, so that its child
-    processes can be stopped with it."""
-    variables = {"ETCD_LOCK_KEY": os.fsdecode(lock.key), "ETCD_LOCK_REV": str(lock.token)}
-    try:
-        process = await asyncio.create_subprocess_exec(
-            *command, env={**os.environ, **variables}, start_new_session=stop_on_loss
-        )
-    except OSError as error:
-        raise CommandFailed(f"{command[0]}: {error.strerror}") from None
+async def _run(command: tuple[str, ...], lock: aio.Leased, ttl_s: int, stop_on_loss: bool) -> int:
+    """Runs the command with ETCD_LOCK_KEY and ETCD_LOCK_REV set, and returns its exit status."""
+    environment = {**os.environ, "ETCD_LOCK_KEY": os.fsdecode(lock.key), "ETCD_LOCK_REV": str(lock.token)}
+    stop = asyncio.Event()
 
-    async def forward_signal() -> None:
-        await stop.wait()
+    async def handle_loss() -> None:
+        await lock.wait_lost()
         if stop_on_loss:
-            _signal_group(process, stop.received or signal.SIGTERM)
-        elif stop.received is signal.SIGTERM:
-            # SIGINT is not forwarded: it comes from a terminal, which has sent it to the command too.
-            with contextlib.suppress(ProcessLookupError):
-                process.send_signal(signal.SIGTERM)
-
-    forward_task = asyncio.create_task(forward_signal())
-    exit_task, loss_task = asyncio.create_task(process.wait()), asyncio.create_task(lock.wait_lost())
-    try:
-        await asyncio.wait((exit_task, loss_task), return_when=asyncio.FIRST_COMPLETED)
-        if stop_on_loss and lock.is_lost:
-            await _stop_group(process)
-            raise CommandFailed("the lock was lost, so the command was stopped")
-        if not exit_task.done():
+            stop.set()
+        else:
             click.echo("the lock is lost: its session expired; the command still runs", err=True)
-        status = await exit_task
+
+    loss_task = asyncio.create_task(handle_loss())
+    try:
+        # While renewals succeed, more than a third of the TTL is left whenever kvctl dies.
+        grace_s = min(KILL_AFTER_S, ttl_s / 3)
+        status = await run_tethered(command, environment, stop, grace_s=grace_s, signals_all=stop_on_loss)
     finally:
-        for task in (forward_task, exit_task, loss_task):
-            task.cancel()
+        loss_task.cancel()
+    if stop_on_loss and lock.is_lost:
+        raise CommandFailed("the lock was lost, so the command was stopped")
     if status:
         click.echo(f"Error: {'exit status' if status > 0 else 'signal'} {abs(status)}", err=True)
     return status if status >= 0 else 128 - status
-
-
-def _signal_group(process: asyncio.subprocess.Process, number: int) -> bool:
-    """Sends a signal to the command's process group. Returns False if no process is left in it."""
-    try:
-        os.killpg(process.pid, number)
-    except (ProcessLookupError, PermissionError):
-        return False
-    return True
-
-
-async def _stop_group(process: asyncio.subprocess.Process) -> None:
-    """Stops the command's process group with SIGTERM and, after KILL_AFTER_S, with SIGKILL."""
-    _signal_group(process, signal.SIGTERM)
-    try:
-        async with asyncio.timeout(KILL_AFTER_S):
-            while _signal_group(process, 0):  # noqa: ASYNC110 - only the direct child can be waited for
-                await asyncio.sleep(0.02)
-    except TimeoutError:
-        _signal_group(process, signal.SIGKILL)
-    await process.wait()
 
 
 async def _observe(client: aio.Client, name: str, printer: output.Printer) -> None:

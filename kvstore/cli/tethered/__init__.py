@@ -1,0 +1,1 @@
+"""Runs a command that cannot outlive kvctl, even if kvctl is killed."""
