@@ -93,7 +93,7 @@ release: $(LIGHT) $(ACTIONLINT)/.got $(UV)/.got ## build and test all release fi
 	git archive HEAD | tar -x -C build/source
 	KVSTORE_COMPILE=0 uv build --quiet --no-create-gitignore --out-dir $(RELEASE) build/source # the archive, and from that a wheel for every Python
 	$(RUN) -m tests.system.installed $(RELEASE)/kvctl-*.whl
-	uv build --quiet --no-create-gitignore --wheel --out-dir $(RELEASE) build/source/deploy/client
+	uv build --quiet --no-create-gitignore --out-dir $(RELEASE) build/source/deploy/client
 	$(RUN) -m tests.system.installed $(RELEASE)/kvctl_client-*.whl
 	$(MAKE) deb wheels DIST=$(RELEASE)
 	$(RUN) -m tests.system.installed $(RELEASE)/*.deb

@@ -40,6 +40,22 @@ sys.exit(main())
 unreliable: a pipe would stay open in the parent's forked children, and Linux's parent death signal is sent as soon as
 the thread that started the member ends.
 """
+_RUN_PROGRAM_TETHERED = """
+import os, signal, sys, time
+
+_, program, parent_pid, *flags = sys.argv
+member_pid = os.getpid()
+if os.fork():
+    os.environ.pop("PYTHONPATH", None)  # The client's package would hide the server's.
+    os.execv(program, [program, *flags])
+while os.getppid() == member_pid:
+    try:
+        os.kill(int(parent_pid), 0)
+    except OSError:
+        os.killpg(0, signal.SIGTERM)
+    time.sleep(0.1)
+"""
+"""The same for an installed `kvstore` program. A child process does the polling, so that signals reach the member."""
 
 
 class MemberFailed(Exception):
@@ -52,10 +68,14 @@ class RunningMember:
     restart."""
 
     def __init__(self, folder: Path, flags: Sequence[str]) -> None:
+        self._launcher = _RUN_TETHERED, _PACKAGE_PARENT
         if importlib.util.find_spec("kvstore.member") is None:
-            raise MemberFailed(
-                "kvctl-client contains no server: uninstall it and install the full distribution, kvctl, for tests"
-            )
+            if (program := shutil.which("kvstore")) is None:
+                raise MemberFailed(
+                    "kvctl-client contains no server, and there is no `kvstore` program on PATH: install the full "
+                    "distribution outside this environment, for example with `pipx install .` in a clone of kvstore"
+                )
+            self._launcher = _RUN_PROGRAM_TETHERED, os.path.abspath(program)
         self.folder = folder
         self._owner_pid = 0  # the process that started the member
         client_port, peer_port = free_port(), free_port()
@@ -99,7 +119,7 @@ class RunningMember:
         }
         # -P keeps files such as raft.py in the working directory from replacing the member's modules. The new session
         # keeps Ctrl-C from stopping the member before the application has finished with it.
-        command = [sys.executable, "-P", "-c", _RUN_TETHERED, _PACKAGE_PARENT, str(os.getpid()), *self._flags]
+        command = [sys.executable, "-P", "-c", *self._launcher, str(os.getpid()), *self._flags]
         self._owner_pid = os.getpid()
         with (self.folder / "log").open("ab") as log:
             self._process = subprocess.Popen(
@@ -168,6 +188,8 @@ def running_member(*flags: str, folder: str | os.PathLike[str] | None = None) ->
 
     `flags` are additional command-line flags for `kvstore`. If `folder` is given, the data is stored in that directory
     and kept after the block exits. Otherwise the data is deleted.
+
+    With the client-only distribution, the member is the `kvstore` program on PATH.
 
     The member also stops if this process is killed. It keeps running when a forked process exits the block."""
     directory = Path(tempfile.mkdtemp(prefix="kvstore-") if folder is None else folder)

@@ -20,8 +20,12 @@ def repository(tmp_path_factory):
 
 @pytest.fixture(scope="session")
 def client_wheel(repository, tmp_path_factory):
-    directory = tmp_path_factory.mktemp("dist")
-    build = ["wheel", "--no-deps", "--wheel-dir", directory, repository / "deploy" / "client"]
+    """The wheel, built from the source distribution as `python -m build` does."""
+    directory, sources = tmp_path_factory.mktemp("dist"), tmp_path_factory.mktemp("sdist")
+    build_sdist = "import sys, setuptools.build_meta as backend; backend.build_sdist(sys.argv[1])"
+    subprocess.run([sys.executable, "-c", build_sdist, sources], cwd=repository / "deploy/client", check=True)
+    assert not (repository / "deploy/kvstore").exists()
+    build = ["wheel", "--no-deps", "--wheel-dir", directory, *sources.iterdir()]
     subprocess.run([sys.executable, *PIP, *build], check=True)
     (wheel,) = directory.iterdir()
     return wheel

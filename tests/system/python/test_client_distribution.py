@@ -1,10 +1,15 @@
 """The client-only distribution is small, complete, and compatible with the libraries that applications already have."""
 
+import socket
+
 import pytest
 
 from tests.system.installed import PYTHON_TUTORIAL
 from tests.system.python.environments import Environment
 from tools.launcher.cluster import running_cluster
+from tools.launcher.ports import port_of
+from tools.launcher.programs import BIN
+from tools.launcher.waiting import wait_for
 
 pytestmark = pytest.mark.deep
 
@@ -49,6 +54,29 @@ for use in (lambda: running_member().__enter__(), lambda: srv_endpoints("test"),
     assert "install the full distribution" in server
     assert dns.endswith("install kvctl-client[dns]")
     assert yaml.endswith("install kvctl-client[yaml]")
+
+
+def test_a_test_member_comes_from_path_and_stops_with_the_tests(environment, tmp_path):
+    program = """
+import os
+from kvstore.testing import running_member
+with running_member(folder="member") as member, member.client() as client:
+    client.put("key", "value")
+    member.kill()
+    member.start()
+    assert client.value("key") == b"value"
+    print(member.endpoint, flush=True)
+    os._exit(0)
+"""
+    (tmp_path / "kvstore").symlink_to(BIN / "kvstore")
+    port = port_of(environment.python("-c", program, PATH=str(tmp_path)))
+
+    def is_refused():
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", port))
+
+    wait_for(is_refused, "the member stops")
+    assert (environment.site_packages / "kvstore/py.typed").exists()
 
 
 def test_installation_from_a_git_url_works_with_the_oldest_protobuf(repository, tmp_path):
@@ -109,3 +137,36 @@ print(settings.get(), settings.error.errors()[0]["type"])
     with running_cluster() as cluster:
         output = frameworks.python("-c", program, cluster.endpoints[0])
     assert output == "size=2 hosts=['a'] text='[1]' greater_than\n"
+
+
+def test_pydantic_models_accept_nested_keys_and_text_as_kvctl_stores_it(frameworks):
+    program = r"""
+import re, typing, pydantic
+from kvstore.client.recipes.fields import construct
+
+class Database(pydantic.BaseModel):
+    host: str
+    port: int
+
+class Settings(pydantic.BaseModel, extra="forbid"):
+    db: Database
+    debug: bool
+    secret: pydantic.SecretStr
+    pattern: re.Pattern
+    level: typing.Literal[1, 2]
+    limit: int | None
+    size: int = pydantic.Field(alias="pool/size")
+
+values = {"db": b'{"port": 1}', "db/host": b"a", "debug": b"false\n", "secret": b"[1]", "pattern": b"[0]"}
+values |= {"level": b"2", "limit": b"", "pool/size": b"3"}
+print(construct(Settings, values))
+try:
+    construct(Settings, values | {"db/port": b"{"})
+except ValueError as error:
+    print(error.errors()[0]["loc"])
+"""
+    assert frameworks.python("-c", program).splitlines() == [
+        "db=Database(host='a', port=1) debug=False secret=SecretStr('**********') pattern=re.compile('[0]') level=2 "
+        "limit=None size=3",
+        "('db', 'port')",
+    ]
