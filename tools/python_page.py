@@ -83,9 +83,9 @@ SECTIONS = [
         "`timeout_s` is how long to wait for other holders; None waits indefinitely.",
         [
             *("lock", "read_lock", "write_lock", "semaphore", "exclusive"),
-            *("leadership", "run_as_leader", "leader", "observe_leader"),
+            *("leadership", "run_as_leader", "leader_job", "periodic_job", "leader", "observe_leader"),
         ],
-        [sync.Leased, sync.Leadership, recipes.Leader],
+        [sync.Leased, sync.Leadership, recipes.Leader, sync.Job, recipes.LifeStatus],
     ),
     Section(
         "Queues, counters, groups and barriers",

@@ -72,9 +72,11 @@ if TYPE_CHECKING:
     from kvstore.client.recipes import DoubleBarrier as DoubleBarrier
     from kvstore.client.recipes import Group as Group
     from kvstore.client.recipes import GroupMember as GroupMember
+    from kvstore.client.recipes import Job as Job
     from kvstore.client.recipes import Leader as Leader
     from kvstore.client.recipes import Leadership as Leadership
     from kvstore.client.recipes import Leased as Leased
+    from kvstore.client.recipes import LifeStatus as LifeStatus
     from kvstore.client.recipes import Lock as Lock
     from kvstore.client.recipes import PriorityQueue as PriorityQueue
     from kvstore.client.recipes import Queue as Queue
@@ -117,8 +119,8 @@ _EXPORTS = {
     "maintenance": "Alarm",
     "quota": "Quota",
     "recipes": (
-        "Barrier Change Counter Decoded DoubleBarrier Group GroupMember Leader Leadership Leased Lock "
-        "PriorityQueue Queue ReadLock Semaphore View ViewSnapshot WriteLock"
+        "Barrier Change Counter Decoded DoubleBarrier Group GroupMember Job Leader Leadership Leased "
+        "LifeStatus Lock PriorityQueue Queue ReadLock Semaphore View ViewSnapshot WriteLock"
     ),
     "results": (
         "DeleteResult Entry Event Header KeyValue Lease LeaseStatus Member MemberStatus PutResult "

@@ -11,12 +11,14 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import sys
 from collections.abc import Callable, ItemsView, Iterator, KeysView, Mapping, ValuesView
-from typing import ParamSpec, Self, TypeVar, cast, overload
+from types import EllipsisType
+from typing import Any, ParamSpec, Self, TypeVar, cast, overload
 
 from kvstore import client as aio
 from kvstore.client.arguments import constructed_from
-from kvstore.client.recipes import singleton
+from kvstore.client.recipes import _job_thread, singleton
 from kvstore.client.requests import Key
 from kvstore.client.results import Entry, KeyValue, WatchBatch
 from kvstore.client.rpc.caller import Caller
@@ -78,8 +80,17 @@ class Watch(BlockingContext[aio.Watch], of=aio.Watch):
 
 
 class Leased(BlockingContext[aio.Leased], of=aio.Leased):
-    def acquire(self, timeout_s: float | None = None) -> int:
-        return run(self._of.acquire(timeout_s), self._undo_enter)
+    def __enter__(self) -> Self:
+        self._of._reject_nesting()
+        run(self._of._acquire(..., sys._getframe().f_back), self._of._undo)
+        return self
+
+    def __exit__(self, *raised: Any) -> None:
+        run(self._of._exit(sys._getframe().f_back, raised[1]))
+
+    def acquire(self, timeout_s: float | EllipsisType | None = ...) -> int:
+        self._of._reject_nesting()
+        return run(self._of._acquire(timeout_s, None), self._of._undo)
 
     release = awaited(aio.Leased.release)
 
@@ -106,6 +117,19 @@ class Semaphore(Leased, of=aio.Semaphore): ...
 
 class Leadership(Leased, of=aio.Leadership):
     proclaim = awaited(aio.Leadership.proclaim)
+
+
+class Job(BlockingContext[aio.Job], of=aio.Job):
+    def __enter__(self) -> Self:
+        return self.start()
+
+    def start(self) -> Self:
+        function = cast(Callable[[Leadership], object], self._of._function)
+        _job_thread.start(self._of, lambda leadership: function(Leadership(leadership)))
+        return self
+
+    stop = awaited(aio.Job.stop)
+    status: aio.LifeStatus = shown(aio.Job.status)
 
 
 class Barrier(Blocking[aio.Barrier], of=aio.Barrier):
@@ -271,6 +295,31 @@ class Client(BlockingContext[aio.Client], of=aio.Client):
             return guarded
 
         return decorate
+
+    def leader_job(
+        self,
+        name: Key,
+        function: Callable[[Leadership], object],
+        *,
+        value: str | bytes = b"",
+        ttl_s: float = 10,
+    ) -> Job:
+        singleton.require_plain_function(function)
+        return Job(self._of.leader_job(name, cast(Any, function), value=value, ttl_s=ttl_s))
+
+    def periodic_job(
+        self,
+        name: Key,
+        function: Callable[[Leadership], object],
+        *,
+        period_s: float,
+        value: str | bytes = b"",
+        ttl_s: float = 10,
+    ) -> Job:
+        singleton.require_plain_function(function)
+        return Job(
+            self._of.periodic_job(name, cast(Any, function), period_s=period_s, value=value, ttl_s=ttl_s)
+        )
 
     lock = made(aio.Client.lock, Lock)
     read_lock = made(aio.Client.read_lock, ReadLock)

@@ -9,6 +9,7 @@ leased.py    the base class of locks, semaphores and elections
 lock.py      Lock, ReadLock, WriteLock, Semaphore
 election.py  Leadership, and observing the leader
 singleton.py runs a function in one process at a time
+_job.py      Job: a background job, with _periods.py and _job_thread.py
 barrier.py   Barrier, DoubleBarrier
 queue.py     Queue, PriorityQueue
 counter.py   Counter
@@ -18,6 +19,8 @@ decoded.py   Decoded: a view as live settings, built by fields.py
 group.py     Group: group membership
 """
 
+from kvstore.client.recipes._job import Job
+from kvstore.client.recipes._life_cycle import LifeStatus
 from kvstore.client.recipes.barrier import Barrier, DoubleBarrier
 from kvstore.client.recipes.counter import Counter
 from kvstore.client.recipes.decoded import Decoded
@@ -37,9 +40,11 @@ __all__ = [
     "DoubleBarrier",
     "Group",
     "GroupMember",
+    "Job",
     "Leader",
     "Leadership",
     "Leased",
+    "LifeStatus",
     "Lock",
     "PriorityQueue",
     "Queue",

@@ -69,7 +69,7 @@ class DoubleBarrier:
         return self
 
     async def __aexit__(self, kind: object, error: object, trace: object) -> None:
-        hold = self._holds.current(must_exist=True)
+        hold = self._holds.of_block(None)
         if hold is None:
             return
         self._holds.remove(hold)

@@ -9,6 +9,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
+import sys
+from collections.abc import Callable
+from types import EllipsisType, FrameType
 from typing import Self
 
 from kvstore.client.arguments import to_bytes, to_text
@@ -18,7 +22,9 @@ from kvstore.client.recipes.holds import Hold, Holds
 from kvstore.client.recipes.own_keys import first_matching, wait_event, write_own
 from kvstore.client.results import KeyValue, RangeResult
 from kvstore.client.rpc.repeat import until_known
+from kvstore.client.threads import _shutdown
 from kvstore.client.threads.cancellation import finish, spawn
+from kvstore.client.threads.owners import current_owner
 from kvstore.client.values import ValueClient
 from kvstore.shared.lock_keys import is_holder, key_of
 
@@ -32,8 +38,10 @@ class Leased:
     """The base class of locks, semaphores and leadership, which a client holds through a lease. `async with` acquires
     the lock on entry and releases it on exit. The lease is renewed three times per `ttl_s`.
 
-    Threads or tasks that share this object take turns, as with `threading.Lock`. A lock stays with the process that
-    acquired it: a forked process can use `held` and `token`, but never releases the lock.
+    Threads or tasks that share this object take turns, as with `threading.Lock`, and any of them may call `release()`.
+    Exiting a block ends only the acquisition of that block, and raises `LeaseLost` if another thread or task released
+    it. A lock stays with the process that acquired it: a forked process can use `held` and `token`, but never releases
+    the lock. Closing the client or exiting the process releases it; see `Client.close()`.
 
     A holder loses the lock if it cannot reach the store for `ttl_s` seconds, or if its key is deleted. `is_held` then
     becomes false, another client may acquire the lock, and exiting the block raises `LeaseLost`. Two clients may
@@ -58,46 +66,39 @@ class Leased:
         self._ttl_s = ttl_s
         self._timeout_s = timeout_s
         self._holds = Holds()
+        self._on_queued: Callable[[], None] = lambda: None
         self._last_key = b""
         self._value = b""
         self._own_prefix = self._name + b"/" + self._own
         self._queue_prefix = self._name + b"/" + self._queue
 
     async def __aenter__(self) -> Self:
-        await self.acquire()
+        self._reject_nesting()
+        await self._acquire(..., sys._getframe().f_back)
         return self
 
     async def __aexit__(self, kind: object, error: object, trace: object) -> None:
-        if await self._end(self._holds.current(must_exist=True)) and error is None:
-            raise self._loss()
+        await self._exit(sys._getframe().f_back, error)
 
-    async def acquire(self, timeout_s: float | None = None) -> int:
+    async def acquire(self, timeout_s: float | EllipsisType | None = ...) -> int:
         """Waits until the lock is acquired, and returns the fencing token. `timeout_s` defaults to the value that the
-        lock was created with.
+        lock was created with, and None waits indefinitely.
 
         Raises `TimeoutError` if others still hold the lock after `timeout_s` (0 does not wait), `LeaseLost` if the
         lease expires during the wait, and `ClientError` if a request fails. The lock is not reentrant: a caller that
-        would wait for itself gets `RuntimeError`."""
-        if len(self._holds.owned()) >= self._limit:
-            raise RuntimeError(
-                f"{to_text(self._name)!r} is held by this object already, and it is not reentrant"
-            )
-        hold = Hold(self._client.lease(self._ttl_s))
-        self._holds.add(hold)
-        try:
-            await hold.session.__aenter__()
-            if not await self._join(hold) and (ahead := await self._ahead(hold)):
-                await self._wait(hold, ahead, self._timeout_s if timeout_s is None else timeout_s)
-        except BaseException:
-            await self._end(hold)
-            raise
-        hold.is_granted, hold.guard = True, spawn(self._guard(hold), f"guard of {hold.key!r}")
-        return hold.token
+        would wait for its own `with` block gets `RuntimeError`, and a second `acquire()` waits for a `release()`."""
+        self._reject_nesting()
+        return await self._acquire(timeout_s, None)
 
     async def release(self) -> None:
-        """Releases the lock. If the store is unreachable, other clients can acquire the lock when the lease expires,
-        after at most `ttl_s`. It is safe to call this method if the lock is not held."""
-        await self._end(self._holds.current())
+        """Releases the lock, even if another thread or task acquired it through this object, so call it only once for
+        each successful `acquire()` of a shared object. It does nothing if the object does not hold the lock. If the
+        store is unreachable, other clients can acquire the lock when the lease expires, after at most `ttl_s`."""
+        hold = self._holds.to_release()
+        if hold is None or hold.block is None or hold.is_inherited:
+            await self._end(hold)
+        else:
+            await self._release(hold, is_taken=hold.owner is not current_owner())
 
     @property
     def key(self) -> bytes:
@@ -109,19 +110,19 @@ class Leased:
     def token(self) -> int:
         """The fencing token, which increases with each new holder. It is 0 while the lock is not held."""
         hold = self._holds.current()
-        return 0 if hold is None else hold.token
+        return 0 if hold is None or hold.is_released else hold.token
 
     @property
     def is_held(self) -> bool:
         """Whether the lock was acquired, and has been neither released nor lost."""
         hold = self._holds.current()
-        return hold is not None and not hold.is_inherited and not hold.session.is_lost
+        return hold is not None and not (hold.is_inherited or hold.is_released or hold.is_lost)
 
     @property
     def is_lost(self) -> bool:
         """Whether the lock was lost while it was held. A lock that was never acquired is not lost; see `is_held`."""
         hold = self._holds.current()
-        return hold is not None and hold.session.is_lost
+        return hold is not None and hold.is_lost
 
     @property
     def held(self) -> Compare:
@@ -131,19 +132,85 @@ class Leased:
         return Compare.create_revision(self._name) == never if hold is None else _exists(hold)
 
     async def wait_lost(self) -> None:
-        """Waits until the lock is lost. Raises `RuntimeError` if it is not held."""
+        """Waits until the lock is lost or released, or the client is closed. Raises `RuntimeError` if the lock was
+        not acquired."""
+        await self._acquired().wait_ended()
+
+    async def sleep(self, seconds: float) -> None:
+        """Sleeps while the lock is held. Raises `LeaseLost` as soon as it is lost or released, or the client is
+        closed."""
+        hold = self._acquired()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await hold.wait_ended()
+        if hold.is_lost or hold.is_released:
+            raise self._loss()
+
+    def _acquired(self) -> Hold:
         hold = self._holds.current()
         if hold is None or hold.is_inherited:
             raise RuntimeError(f"{to_text(self._name)!r} is not held")
-        await hold.session.lost.wait()
+        return hold
 
-    async def sleep(self, seconds: float) -> None:
-        """Sleeps while the lock is held. Raises `LeaseLost` as soon as it is lost, which ends a periodic job."""
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                await self.wait_lost()
-        if not self.is_held:
+    def _reject_nesting(self) -> None:
+        if self._holds.count_enclosing() >= self._limit:
+            raise RuntimeError(
+                f"{to_text(self._name)!r} is held by this object already, and it is not reentrant"
+            )
+
+    async def _acquire(self, timeout_s: float | EllipsisType | None, block: FrameType | None) -> int:
+        hold = Hold(self._client.lease(self._ttl_s), block)
+        self._holds.add(hold)
+        hold.ending = functools.partial(self._shut_down, hold)
+        _shutdown.register(hold.ending, self._client)
+        try:
+            self._require_open(hold)
+            await hold.session.__aenter__()
+            is_first = await self._join(hold)
+            self._on_queued()
+            if not is_first and (ahead := await self._ahead(hold)):
+                await self._wait(
+                    hold, ahead, self._timeout_s if isinstance(timeout_s, EllipsisType) else timeout_s
+                )
+            self._require_open(hold)
+        except BaseException as error:
+            is_exiting = _shutdown.is_exiting()
+            await self._end(hold)
+            if is_exiting and isinstance(error, ClientClosed):
+                # Only daemon threads still wait. They should end with the process instead of printing a traceback.
+                await asyncio.sleep(2 * _shutdown.TOTAL_WAIT_S)
+            raise
+        self._holds.grant(hold)
+        hold.guard = spawn(self._guard(hold), f"guard of {hold.key!r}")
+        return hold.token
+
+    def _require_open(self, hold: Hold) -> None:
+        if hold.is_taken or _shutdown.is_closing(self._client):
+            raise ClientClosed("the client is closed")
+
+    async def _undo(self, token: int) -> None:
+        await self._end(self._holds.with_token(token))
+
+    async def _exit(self, block: FrameType | None, error: object) -> None:
+        if await self._end(self._holds.of_block(block)) and error is None:
             raise self._loss()
+
+    def _interrupt(self) -> None:
+        """Tells the holder that the lock is lost, but keeps other clients out until the block exits."""
+        if hold := self._holds.current():
+            hold.wake(is_taken=True)
+
+    async def _shut_down(self, hold: Hold, closer: object) -> None:
+        """Ends the hold because `closer`, a thread or task, is closing the client or exiting the process."""
+        is_in_use = not hold.is_granted or (hold.block is not None and hold.owner is not closer)
+        if hold.loop.is_running() and (is_in_use or hold.is_released):
+            hold.wake(is_taken=not hold.is_released)
+            await _shutdown.wait_until(lambda: hold.has_left)
+        elif hold.loop is asyncio.get_running_loop():
+            await self._release(hold, is_taken=hold.block is None)
+        else:
+            hold.wake(is_taken=True)
+            await self._client.lease_revoke(hold.session.id)
 
     def _loss(self) -> LeaseLost:
         return LeaseLost(
@@ -223,7 +290,15 @@ class Leased:
         if hold is None:
             return False
         self._holds.remove(hold)
-        return not hold.is_inherited and await finish(self._leave(hold))
+        return not hold.is_inherited and (await self._release(hold) or hold.is_taken)
+
+    async def _release(self, hold: Hold, *, is_taken: bool = False) -> bool:
+        """Wakes the holder and leaves the queue, at most once. Returns whether the store had ended the hold already."""
+        if hold.is_released:
+            return False
+        hold.is_released = True
+        hold.wake(is_taken=is_taken)
+        return await finish(self._leave(hold))
 
     async def _leave(self, hold: Hold) -> bool:
         """Deletes the key and revokes the lease. Returns whether the lock was lost. The revocation alone is not
@@ -235,6 +310,10 @@ class Leased:
             return hold.session.is_lost or (hold.token > 0 and await self._delete_key(hold))
         finally:
             await hold.session.__aexit__(None, None, None)
+            hold.has_left = True
+            if hold.ending is not None:
+                _shutdown.unregister(hold.ending)
+                hold.ending = None
 
     async def _delete_key(self, hold: Hold) -> bool:
         """Deletes the key, if the store is reachable. Returns True if the key was certainly already missing, which

@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from typing import Any, ParamSpec, TypeVar
 
 from kvstore.client.recipes import election, singleton
+from kvstore.client.recipes._job import Job
 from kvstore.client.recipes.barrier import Barrier, DoubleBarrier
 from kvstore.client.recipes.counter import Counter
 from kvstore.client.recipes.election import Leader, Leadership
@@ -14,6 +15,7 @@ from kvstore.client.recipes.lock import Lock, ReadLock, Semaphore, WriteLock
 from kvstore.client.recipes.queue import PriorityQueue, Queue
 from kvstore.client.recipes.view import View
 from kvstore.client.requests import Key
+from kvstore.client.threads import _shutdown
 from kvstore.client.threads.cancellation import Resumable
 from kvstore.client.values import ValueClient
 
@@ -24,6 +26,19 @@ Given = ParamSpec("Given")
 class RecipeMethods(ValueClient):
     """The recipe methods of Client. If a holder cannot reach the store for `ttl_s` seconds, other clients can take
     over. `timeout_s` is how long to wait for other holders; None waits indefinitely."""
+
+    async def close(self) -> None:
+        """Stops the client's jobs, releases its locks and leadership, cancels all watches and requests, and closes the
+        connections. Later calls raise `ClientClosed`. A normal process exit also stops jobs and releases locks, but
+        `os._exit()` and an unhandled signal do not.
+
+        A job's function, or a `with` block in another thread or task, is first told that its lock is lost, and has 3
+        seconds to end. If it is still running then, or if the store is unreachable, the lock expires after its `ttl_s`
+        instead. The whole wait is limited to 4 seconds."""
+        try:
+            await _shutdown.shut_down(self)
+        finally:
+            await super().close()
 
     def lock(self, name: Key, *, ttl_s: float = 10, timeout_s: float | None = None) -> Lock:
         """Returns a distributed lock that has one holder at a time.
@@ -85,20 +100,72 @@ class RecipeMethods(ValueClient):
         value: str | bytes = b"",
         ttl_s: float = 10,
     ) -> T:
-        """Runs `function` in only one of the processes that call this method, and returns its result.
+        """Waits until this process is the leader, runs `function`, and returns its result. Every process that calls
+        this method runs the function, one at a time.
 
             async def report(leadership):
                 await client.txn([leadership.held], [Op.put("last-report", "today")])
 
             await client.run_as_leader("reporter", report)
 
-        The method campaigns until this process is elected, and then calls the function with the `Leadership`. If the
-        leadership is lost or the store becomes unavailable, the function is stopped and the campaign starts again. Any
-        other exception ends the leadership and is raised.
+        The function receives the `Leadership`. When it returns or raises an exception, this process resigns, and the
+        next candidate runs its own function. If the leadership was lost, or the exception is a `ClientError` that
+        reports an outage or a lost lease, this process campaigns again and calls the function from the start. Any other
+        exception is raised. For background work, use `leader_job()` or `periodic_job()`.
 
         The asyncio client stops the function by canceling it. A thread cannot be canceled, so a synchronous function
         must wait with `leadership.sleep()` or check `leadership.is_held`."""
         return await singleton.run_as_leader(self.leadership(name, value, ttl_s=ttl_s), function)
+
+    def leader_job(
+        self,
+        name: Key,
+        function: Callable[[Leadership], Awaitable[object]],
+        *,
+        value: str | bytes = b"",
+        ttl_s: float = 10,
+    ) -> Job:
+        """Returns a background job that keeps `function` running in one process at a time.
+
+            async def relay(leadership):
+                while True:
+                    await leadership.sleep(1)
+
+            job = client.leader_job("relay", relay).start()
+            await job.stop()
+
+        Whenever the function returns or raises an exception, this process resigns, and campaigns again after a delay
+        that grows from 0.1 to 5 seconds. Errors of the function and of the store are logged, and never end the job."""
+        return Job(lambda: self.leadership(name, value, ttl_s=ttl_s), function)
+
+    def periodic_job(
+        self,
+        name: Key,
+        function: Callable[[Leadership], Awaitable[object]],
+        *,
+        period_s: float,
+        value: str | bytes = b"",
+        ttl_s: float = 10,
+    ) -> Job:
+        """Returns a background job that calls `function` at most once per period, across all processes and restarts.
+
+            async def report(leadership):
+                await client.txn([leadership.held], [Op.put("last-report", "today")])
+
+            job = client.periodic_job("report", report, period_s=3600).start()
+            await job.stop()
+
+        Periods are counted from the Unix epoch, so 3600 means each hour of UTC. As soon as the current period has had
+        no run, the leader records the period in the key `NAME/last-period`, and then calls the function.
+
+        - If the function raises an exception, or its process stops or dies, the run is not repeated. The job resumes in
+          a later period. Errors are logged, and pass the leadership on, as in `leader_job()`.
+        - A run that outlasts its period delays the next run. Runs overlap only if a function continues after it has
+          lost the leadership. Periods that pass during a run or an outage are skipped.
+        - The leader's clock determines the period. Clock skew can make a run early or late by that skew, but never
+          repeats a period. If the recorded period is more than 10 seconds in the future, the job logs an error until
+          that time has come or the key is deleted."""
+        return Job(lambda: self.leadership(name, value, ttl_s=ttl_s), function, period_s)
 
     def exclusive(
         self, name: Key, *, ttl_s: float = 10, timeout_s: float | None = 0

@@ -96,10 +96,14 @@ async def _while_held(lock: Leased, work: Callable[[], Awaitable[T]]) -> T:
     """Awaits the work. If the lock is lost first, cancels the work, waits for it to end, and raises LeaseLost."""
 
     async def run() -> T:
+        if hold := lock._holds.current():
+            hold.owner = asyncio.current_task()  # This task is the body of the caller's block.
         return await work()
 
     async def fail_on_loss() -> T:
         await lock.wait_lost()
+        if not lock.is_lost:  # The work released the lock itself, and may finish.
+            await asyncio.Event().wait()
         raise lock._loss()
 
     return await race(run(), fail_on_loss())

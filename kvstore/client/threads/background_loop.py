@@ -21,7 +21,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Itera
 from typing import Any, Generic, TypeVar
 
 from kvstore.client.errors import ClientClosed
-from kvstore.client.threads import forks, greenlets, owners
+from kvstore.client.threads import _shutdown, forks, greenlets, owners
 from kvstore.client.threads.cancellation import Resumable, spawn
 from kvstore.client.threads.event_loop import EventLoop
 
@@ -61,6 +61,9 @@ def loop() -> asyncio.AbstractEventLoop:
 @atexit.register  # Registered at import, so that the application's exit handlers run first and can use the client.
 def _end() -> None:
     global _has_ended
+    forks.notice()
+    if _loop is not None and not _has_ended:
+        _shutdown.at_exit(run)
     _has_ended = True
     if _loop is not None and _thread is not None and _thread.is_alive():
         _loop.call_soon_threadsafe(_loop.stop)

@@ -1,0 +1,65 @@
+"""Lets the leader of a periodic job claim each period once.
+
+The key NAME/last-period holds the start of the last claimed period in Unix milliseconds, and the claimant's fencing
+token. The start only grows, and is written before the function is called, so no period gets a second run.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+
+from kvstore.client.arguments import to_text
+from kvstore.client.compare import Compare, Op
+from kvstore.client.recipes.election import Leadership
+from kvstore.client.rpc.repeat import until_known
+
+CLOCK_CHECK_S = 10.0
+"""The longest sleep in seconds, so that a step of the clock is noticed. Smaller clock skew is not reported."""
+
+
+class Periods:
+    """Consecutive intervals of `period_s` seconds, counted from the Unix epoch."""
+
+    def __init__(self, period_s: float) -> None:
+        if not 0.001 <= period_s < math.inf:
+            raise ValueError(f"invalid period_s {period_s!r}: expected at least 0.001 seconds")
+        self._length_ms = round(period_s * 1000)
+
+    async def claim_next(self, leadership: Leadership) -> None:
+        """Waits for an unclaimed period, and claims it. Raises ClientError, or ValueError for an unusable record."""
+        key = leadership._name + b"/last-period"
+        while True:
+            kvs = (await leadership._client.get(key)).kvs
+            last_ms, revision = (_parse(key, kvs[0].value), kvs[0].mod_revision) if kvs else (-1, 0)
+            start_ms = self._start_ms()
+            if start_ms <= last_ms:
+                await leadership.sleep(min((start_ms + self._length_ms) / 1000 - time.time(), CLOCK_CHECK_S))
+            # A claim that outlasted its period is dropped, because the next period would see two runs.
+            elif await _claim(leadership, key, revision, start_ms) and self._start_ms() == start_ms:
+                return
+
+    def _start_ms(self) -> int:
+        return int(time.time() * 1000) // self._length_ms * self._length_ms
+
+
+def _parse(key: bytes, value: bytes) -> int:
+    start = value.partition(b" ")[0]
+    if not start.isdigit():
+        raise ValueError(f"the key {to_text(key)!r} does not hold a period: delete the key")
+    if (ahead_s := int(start) / 1000 - time.time()) > CLOCK_CHECK_S:
+        raise ValueError(
+            f"the period in {to_text(key)!r} is {ahead_s:.0f} s ahead of this host's clock: "
+            "correct the clock, or delete the key if another host's clock was wrong"
+        )
+    return int(start)
+
+
+async def _claim(leadership: Leadership, key: bytes, revision: int, start_ms: int) -> bool:
+    client, value = leadership._client, b"%d %d" % (start_ms, leadership.token)
+    conditions = [leadership.held, Compare.mod_revision(key) == revision]
+    result = await until_known(lambda: client.txn(conditions, [Op.put(key, value)]))
+    if not leadership.is_held:
+        raise leadership._loss()
+    # An attempt whose response was lost may have written the value.
+    return result.succeeded or await client.value(key) == value
