@@ -14,7 +14,7 @@ from kvstore.client.errors import ClientClosed, ClientError
 from kvstore.client.recipes._life_cycle import LifeStatus
 from kvstore.client.recipes._periods import Periods
 from kvstore.client.recipes.election import Leadership
-from kvstore.client.threads import _shutdown
+from kvstore.client.threads import _shutdown, owners
 from kvstore.client.threads.cancellation import spawn
 from kvstore.shared.backoff import Backoff
 
@@ -100,6 +100,8 @@ class Runner:
         self.status = LifeStatus("running")
 
     async def _run(self) -> None:
+        # The leadership belongs to this task. The thread that started the job must not pass for its holder in close().
+        owners.synchronous_caller.set(None)
         while not self.is_stopping:
             try:
                 async with self._leadership:
