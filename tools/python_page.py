@@ -200,9 +200,11 @@ def object_lines(documented: Any) -> Iterator[str]:
     yield markdown(documentation(documented)) + "\n"
     if not inspect.isclass(documented) or documented is sync.Client:
         return
+    inherited = ("start", "stop", "status") if documented in (discovery.announce, discovery.Instances) else ()
+    life_cycle = {name: getattr(documented, name) for name in inherited}
     members = [
         name
-        for name, value in vars(documented).items()
+        for name, value in (life_cycle | dict(vars(documented))).items()
         if not name.startswith("_")
         and name not in INTERNAL_METHODS
         and (callable(value) or isinstance(value, property | staticmethod))

@@ -50,13 +50,15 @@ class EtcdClient(AuthMethods, QuotaMethods, MaintenanceMethods):
         self._callers = Callers(endpoints, settings)
 
     async def __aenter__(self) -> Self:
+        self._callers.reopen()
         return self
 
     async def __aexit__(self, kind: object, error: object, trace: object) -> None:
         await self.close()
 
     async def close(self) -> None:
-        """Cancels all watches and requests, and closes the connections. Later calls raise `ClientClosed`."""
+        """Cancels all watches and requests, and closes the connections. Later calls raise `ClientClosed`, until
+        an `async with` block opens the client again."""
         await self._callers.close()
 
     @property

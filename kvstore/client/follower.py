@@ -42,6 +42,13 @@ class Follower:
         self.is_store_replaced = False  # whether the last list came from a store with another history
         self._check_s = check_s
         self._cluster_id = 0
+        self._current_watch: Watch | None = None
+
+    @property
+    def watch_error(self) -> ClientError | None:
+        """The reason why the watch is reconnecting, if it is."""
+        watch = self._current_watch
+        return None if watch is None else watch._outage
 
     def load(self, kvs: Sequence[KeyValue], revision: int) -> None:
         """Replaces the state with a list of all keys."""
@@ -91,10 +98,12 @@ class Follower:
         the caller must also list the keys again."""
         watch = self.client.watch(self.prefix, prefix=True, start_revision=self.revision + 1)
         watch.on_resumed = self.resumed
+        self._current_watch = watch
         try:
             with contextlib.suppress(Resumed):
                 await race(self._apply_batches(watch), self.supervise(watch))
         finally:
+            self._current_watch = None
             await watch.cancel()
 
     async def check_store(self) -> int:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import os
 import sys
 from collections.abc import Callable, ItemsView, Iterator, KeysView, Mapping, ValuesView
 from types import EllipsisType
@@ -172,6 +173,13 @@ class View(BlockingContext[aio.View], Mapping[str, bytes], of=aio.View):
         run(open_once())
         return self
 
+    def start(self) -> Self:
+        self._of.start()
+        return self
+
+    stop = awaited(aio.View.stop)
+    status: aio.LifeStatus = shown(aio.View.status)
+
     def __del__(self) -> None:
         if self._is_kept_open:
             submit(functools.partial(self._of.__aexit__, None, None, None))
@@ -211,13 +219,19 @@ class View(BlockingContext[aio.View], Mapping[str, bytes], of=aio.View):
         return self._opened().snapshot()
 
     @overload
-    def decoded(self, decoder: type[T]) -> aio.Decoded[T]: ...
+    def decoded(
+        self, decoder: type[T], *, fallback_file: str | os.PathLike[str] | None = None
+    ) -> aio.Decoded[T]: ...
 
     @overload
-    def decoded(self, decoder: Callable[[aio.ViewSnapshot], T]) -> aio.Decoded[T]: ...
+    def decoded(
+        self, decoder: Callable[[aio.ViewSnapshot], T], *, fallback_file: str | os.PathLike[str] | None = None
+    ) -> aio.Decoded[T]: ...
 
-    def decoded(self, decoder: Callable[..., T]) -> aio.Decoded[T]:
-        return self._of._decoded(decoder, self.snapshot)
+    def decoded(
+        self, decoder: Callable[..., T], *, fallback_file: str | os.PathLike[str] | None = None
+    ) -> aio.Decoded[T]:
+        return self._of._decoded(decoder, self._opened, fallback_file)
 
     def changes(self) -> Iterator[list[aio.Change]]:
         return iterate(self._opened().changes(), self)

@@ -56,6 +56,7 @@ class Watch:
         self._stream: WatchStream | None = None
         self._batches: deque[WatchBatch] = deque()
         self._failure: ClientError | None = None
+        self._outage: ClientError | None = None  # why no member serves the watch at present
         self._canceled = False
         self._tried_token = ""  # the replacement for a rejected token, until the server accepts it
         self._token = ""  # the token that the current stream sent
@@ -177,6 +178,7 @@ class Watch:
         if self._warn_at == math.inf:
             log.info("a member serves the watch of %r again", to_text(self._state.request.key))
         self._warn_at = 0.0
+        self._outage = self._caller.outage = None
         self._batches.extend(step.batches)
 
     async def _check_store(self, confirmation: Header) -> None:
@@ -272,6 +274,7 @@ class Watch:
 
     def _warn_if_disconnected(self, reason: ClientError) -> None:
         """Logs a warning once the watch has been disconnected for `timeout_s`, because the address may be wrong."""
+        self._outage = self._caller.outage = reason
         now = asyncio.get_running_loop().time()
         if not self._warn_at:
             self._warn_at = now + self._caller.settings.timeout_s

@@ -13,7 +13,8 @@ from collections.abc import Coroutine, Sequence
 from dataclasses import replace
 from typing import Any, Self
 
-from kvstore.client import Client, ClientError, Compare, Op
+from kvstore.client import Client, ClientError, Compare, NoLeader, Op, Unreachable
+from kvstore.client.recipes._life_cycle import LifeStatus
 from kvstore.client.threads.cancellation import race, spawn, stop
 from kvstore.discovery.background import Background, Endpoints
 from kvstore.discovery.listener import Listener
@@ -111,6 +112,7 @@ class announce(Background):
         self.instance = check(at_host(self._configured_instance))
         self._when_listening = when_listening and sys.platform == "linux"
         self._registration: Registration | None = None
+        self._is_shared = False  # whether another worker holds the announcement
         self._ttl_ms = round(ttl_s * 1000)
         self._termination = Termination(self._on_sigterm)
 
@@ -142,6 +144,34 @@ class announce(Background):
             if not self._blocks:
                 self._termination.restore()
 
+    def start(self) -> Self:
+        """Announces the instance in the background until `stop()` is called, and returns this object without waiting
+        for the store. Errors are logged and retried. This method is not a coroutine, even with asyncio."""
+        super().start()
+        self._termination.intercept()
+        return self
+
+    def stop(self) -> None:
+        """Withdraws the instance that `start()` announced, or hands it over to another worker. This method blocks for
+        up to a few seconds, and is not a coroutine, even with asyncio."""
+        try:
+            super().stop()
+        finally:
+            if not self._blocks:
+                self._termination.restore()
+
+    def _status(self) -> LifeStatus:
+        if self._is_stopped():
+            return LifeStatus("stopped")
+        registration = self._registration
+        return LifeStatus("starting") if registration is None else self._status_of(registration)
+
+    def _status_of(self, registration: Registration) -> LifeStatus:
+        is_announced = registration.announced is not None
+        if error := registration.error or (None if is_announced else self._caller.outage):
+            return LifeStatus("retrying", error)
+        return LifeStatus("running" if is_announced or self._is_shared else "starting")
+
     def drain(self) -> None:
         """Tells routers to send no new requests to this instance. Requests in progress can finish. This method is not a
         coroutine, even with asyncio. It has no effect in a forked process."""
@@ -159,6 +189,7 @@ class announce(Background):
 
     def _work(self, client: Client) -> Coroutine[Any, Any, None]:
         self._is_ending = asyncio.Event()
+        self._caller = client.caller
         # drain() replaces this with a draining instance.
         self._published_instance = self._configured_instance
         return self._follow_server(client)
@@ -207,13 +238,14 @@ class announce(Background):
             repr((sorted(client.endpoints), self._configured_instance.key, self._configured_instance.address))
         )
         registration = self._registration = Registration(
-            client, self._ttl_ms, on_lease=self._on_lease, on_shared=self._started.set
+            client, self._ttl_ms, on_lease=self._on_lease, on_shared=self._on_shared
         )
         registration.want(self._published_instance)
         siblings.join()
         registration_task = spawn(registration.run(), "registration")
         try:
             await race(self._until_ending(), listener.until_closed())
+            is_store_down = isinstance(self._status_of(registration).error, Unreachable | NoLeader)
             siblings.leave()
             if siblings.remain() or self._awaits_successor(listener):
                 # Leave the instance in the store ("lingering"), so that another worker can take it over.
@@ -221,8 +253,9 @@ class announce(Background):
             registration.withdraw_now()  # has no effect after linger()
         finally:
             siblings.leave()
+            self._registration, self._is_shared = None, False
             await stop(registration_task)
-        if registration.is_lingering:
+        if registration.is_lingering and not is_store_down:
             with contextlib.suppress(ClientError, TimeoutError):
                 async with asyncio.timeout(HANDOVER_MAX_S):
                     await self._hand_over(client, siblings, listener)
@@ -250,7 +283,11 @@ class announce(Background):
                 return
             await asyncio.sleep(HANDOVER_CHECK_S)
 
+    def _on_shared(self) -> None:
+        self._is_shared = True
+        self._started.set()
+
     def _on_lease(self, lease_id: int, instance: Instance | None) -> None:
         if instance is not None:
-            self.instance = instance
+            self.instance, self._is_shared = instance, False
             self._started.set()

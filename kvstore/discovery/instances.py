@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import random
 from collections.abc import Coroutine, Iterator, Sequence
 from typing import Any
 
 from kvstore.client import Client, ClientError
+from kvstore.client.recipes._life_cycle import LifeStatus
+from kvstore.client.recipes._startable import FirstLoad
 from kvstore.client.threads.resource import LocalCopy
 from kvstore.discovery.background import Background, Endpoints
 from kvstore.services.routing.directory import Directory, DirectoryWatcher
@@ -22,7 +25,8 @@ class Instances(Background, LocalCopy, Sequence[Instance]):
     as web`, or a plain `with` if there is no event loop.
 
     `endpoints` is the store's endpoints, or an existing client. Entering the block waits until the list is loaded, but
-    no longer than `wait_s`. After a timeout, the list is empty until the store responds.
+    no longer than `wait_s`. After a timeout, the list is empty until the store responds. After `start()`, the
+    first read waits instead, unless the store is unreachable.
 
     Changes arrive within milliseconds. While no member is reachable, the list keeps the last known instances. In a
     forked process, the list reconnects when it is first read.
@@ -36,15 +40,36 @@ class Instances(Background, LocalCopy, Sequence[Instance]):
     def _work(self, client: Client) -> Coroutine[Any, Any, None]:
         def update(directory: Directory, changed: object) -> None:
             self.reconcile(directory.instances)
+            self._first_load.is_over = True
 
-        return DirectoryWatcher(client, update, [self.service]).run()
+        self._watcher = DirectoryWatcher(client, update, [self.service])
+        self._first_load = FirstLoad(client.caller, self._wait_s, lambda: self._watcher.error is not None)
+        return self._watcher.run()
 
-    async def _open(self) -> None:
-        await super()._open()
+    def _begin_work(self) -> None:
+        super()._begin_work()
         self._detach_when_canceled(self._task)
+
+    async def _reopen(self) -> None:
+        self._begin_work()
+        try:
+            if not self._is_started:
+                await self._first_load.wait()
+        finally:
+            self._pid = os.getpid()  # After an interruption, the next read must not start a second task.
+
+    def _status(self) -> LifeStatus:
+        self._before_read()
+        if self._is_stopped():
+            return LifeStatus("stopped")
+        if error := self._watcher.error or self._first_load.error:
+            return LifeStatus("retrying", error)
+        return LifeStatus("running" if self._first_load.is_over else "starting")
 
     def _current(self) -> tuple[Instance, ...]:
         self._before_read()
+        if self._is_started and self._blocks:
+            self._first_load.block(has_fallback=bool(self._ready))
         return self._ready
 
     def pick(self) -> Instance:

@@ -45,6 +45,11 @@ class PrefixFollower(Follower):
         self._has_resumed = asyncio.Event()
         self._backoff = RetryBackoff(meanwhile)
 
+    @property
+    def store_error(self) -> Exception | None:
+        """The error that currently keeps the keys from being updated, if any."""
+        return self.watch_error or self._backoff.error
+
     async def while_watching(self) -> None:
         """Runs concurrently with each watch, and is canceled with it."""
 
@@ -69,6 +74,7 @@ class PrefixFollower(Follower):
             self.close()
 
     def resumed(self) -> None:
+        self._backoff.succeeded()
         self._has_resumed.set()
 
     async def supervise(self, watch: Watch) -> None:

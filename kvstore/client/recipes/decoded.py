@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+import os
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
+from kvstore.client.errors import ClientError
+from kvstore.client.recipes._fallback_file import FallbackFile, is_newer
 from kvstore.client.recipes.fields import construct
 from kvstore.client.recipes.snapshots import ViewSnapshot
 
@@ -16,11 +19,19 @@ log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
+class _Valid(Generic[T]):
+    """A decoded value and its source. A source with revision 0 is a substitute that the store never held."""
+
+    value: T
+    source: ViewSnapshot
+
+
+@dataclass(frozen=True)
 class _Outcome(Generic[T]):
     """The result of decoding the view's snapshots, up to the snapshot with the sequence number `number`."""
 
     number: int
-    last_valid: tuple[T] | None  # wrapped in a tuple, because None may be a valid value
+    last_valid: _Valid[T] | None
     error: Exception | None
 
 
@@ -36,7 +47,12 @@ class Decoded(Generic[T]):
         prefix: str,
         snapshot: Callable[[], ViewSnapshot],
         history: Callable[[], Sequence[ViewSnapshot]],
+        *,
+        fallback_file: str | os.PathLike[str] | None = None,
+        prompt_snapshot: Callable[[], ViewSnapshot] | None = None,
     ) -> None:
+        self._file = None if fallback_file is None else FallbackFile(fallback_file, prefix)
+        self._prompt_snapshot = prompt_snapshot or snapshot  # waits only briefly for the store
         self._decoder = decoder
         self._prefix = prefix
         self._snapshot = snapshot
@@ -45,25 +61,46 @@ class Decoded(Generic[T]):
 
     def get(self) -> T:
         """Returns the decoded value of the latest valid snapshot. Raises `ValueError` if none has been valid since the
-        view was opened."""
+        view was opened, and no fallback applies.
+
+        A started view that cannot load its keys falls back to the fallback file, and then to the decoder's defaults.
+        If one key is invalid and the given fallback file is unusable, that key is ignored."""
         outcome = self._update()
         if outcome.last_valid is None:
             raise ValueError(
                 f"the settings under {self._prefix!r} are invalid: {outcome.error}"
             ) from outcome.error
-        return outcome.last_valid[0]
+        return outcome.last_valid.value
 
     @property
     def error(self) -> Exception | None:
-        """The exception that the decoder raised for the current snapshot, or None if that snapshot is valid."""
+        """The exception that the decoder raised for the current snapshot, or None if that snapshot is valid. It
+        is a `ClientError` while a started view has not loaded its keys."""
         return self._update().error
 
     def _update(self) -> _Outcome[T]:
-        snapshot, outcome = self._snapshot(), self._outcome
-        if snapshot._number <= outcome.number:
-            return outcome
+        snapshot, outcome = self._prompt_snapshot(), self._outcome
+        if not snapshot.revision and outcome.number < 0 and self._stored() is None:
+            snapshot = self._snapshot()  # Defaults are the last resort, so wait for a slow store.
+        if snapshot._number > outcome.number:
+            outcome = self._advance(outcome, snapshot) if snapshot.revision else self._without_store(snapshot)
+            if outcome.number > self._outcome.number:  # Another thread may have decoded a newer snapshot.
+                self._outcome = outcome
+        # Snapshots that came from the file have the number 0.
+        source = outcome.last_valid.source if outcome.last_valid else None
+        if self._file is not None and source is not None and source.revision and source._number:
+            self._file.save(source)
+        return outcome
+
+    def _without_store(self, empty: ViewSnapshot) -> _Outcome[T]:
+        stored = self._stored()
+        error = ClientError(f"the keys under {self._prefix!r} have not been loaded from the store")
+        log.warning("%s; falling back to %s", error, "the file" if stored else "the defaults")
+        return _Outcome(empty._number, stored or self._first_valid([empty]), error)
+
+    def _advance(self, previous: _Outcome[T], snapshot: ViewSnapshot) -> _Outcome[T]:
         try:
-            outcome = _Outcome(snapshot._number, (self._decode(snapshot),), None)
+            return _Outcome(snapshot._number, _Valid(self._decode(snapshot), snapshot), None)
         except Exception as error:
             log.warning(
                 "ignoring invalid settings under %r at revision %d: %s",
@@ -71,21 +108,33 @@ class Decoded(Generic[T]):
                 snapshot.revision,
                 error,
             )
-            last_valid = self._last_valid(outcome.number, snapshot._number) or outcome.last_valid
-            outcome = _Outcome(snapshot._number, last_valid, error)
-        if outcome.number > self._outcome.number:  # Another thread may have decoded a newer snapshot.
-            self._outcome = outcome
-        return outcome
+            return _Outcome(snapshot._number, self._last_valid(previous, snapshot), error)
 
-    def _last_valid(self, after: int, before: int) -> tuple[T] | None:
-        """Returns the newest valid value among the snapshots whose numbers lie between `after` and `before`. These
-        snapshots were replaced before get() could decode them."""
-        for snapshot in reversed(self._history()):
-            if after < snapshot._number < before and snapshot.revision:
-                try:
-                    return (self._decode(snapshot),)
-                except Exception:
-                    continue
+    def _last_valid(self, previous: _Outcome[T], invalid: ViewSnapshot) -> _Valid[T] | None:
+        """Returns the value to use instead of an invalid snapshot."""
+        # These snapshots were replaced before get() could decode them.
+        skipped = (
+            snapshot
+            for snapshot in reversed(self._history())
+            if previous.number < snapshot._number < invalid._number and snapshot.revision
+        )
+        valid, stored = self._first_valid(skipped) or previous.last_valid, self._stored()
+        if stored and (valid is None or is_newer(stored.source, valid.source)):
+            return stored
+        if self._file is not None and (valid is None or not valid.source.revision):
+            return self._first_valid(invalid._advanced(0, {key: None}) for key in invalid) or valid
+        return valid
+
+    def _stored(self) -> _Valid[T] | None:
+        snapshot = None if self._file is None else self._file.load()
+        return None if snapshot is None else self._first_valid([snapshot])
+
+    def _first_valid(self, snapshots: Iterable[ViewSnapshot]) -> _Valid[T] | None:
+        for snapshot in snapshots:
+            try:
+                return _Valid(self._decode(snapshot), snapshot)
+            except Exception:
+                continue
         return None
 
     def _decode(self, snapshot: ViewSnapshot) -> T:

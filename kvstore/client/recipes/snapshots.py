@@ -14,6 +14,10 @@ from kvstore.client.results import KeyValue
 class ViewSnapshot(Mapping[str, bytes]):
     """An immutable mapping of a view's keys to their values at one revision of the store."""
 
+    # The store had this state at some time after `_listed_ns` and before `_received_ns` (Unix time, local clock).
+    _listed_ns = 0
+    _received_ns = 0
+
     def __init__(
         self,
         revision: int,

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
+import time
 from collections import deque
 from collections.abc import (
     AsyncIterator,
@@ -21,10 +23,13 @@ from typing import Self, TypeVar, overload
 from kvstore.client.arguments import to_bytes, to_text
 from kvstore.client.errors import ClientClosed, ClientError, Compacted
 from kvstore.client.follower import Follower
+from kvstore.client.recipes._life_cycle import LifeStatus
+from kvstore.client.recipes._startable import FirstLoad, Startable, on_loop_of
 from kvstore.client.recipes.decoded import Decoded
 from kvstore.client.recipes.snapshots import ViewSnapshot
 from kvstore.client.requests import Key
 from kvstore.client.results import Event, KeyValue
+from kvstore.client.threads import background_loop
 from kvstore.client.threads.cancellation import Resumable, spawn, stop
 from kvstore.client.threads.resource import LocalCopy
 from kvstore.client.values import ValueClient
@@ -46,7 +51,7 @@ class Change:
     value: bytes | None
 
 
-class View(LocalCopy, Mapping[str, bytes]):
+class View(Startable, LocalCopy, Mapping[str, bytes]):
     """A mapping of every key with a prefix to its value. It tracks the store inside `async with client.view("config/")
     as view`, or from `open()` on. The synchronous client's view also opens itself when it is first read. In a forked
     process, an open view reconnects when it is first read.
@@ -57,6 +62,10 @@ class View(LocalCopy, Mapping[str, bytes]):
     While no member is reachable, the view keeps the last known state. After a reconnection or a compaction, it reloads
     the current values, so it also follows a store that was restored or replaced. If the store rejects the watch, for
     example because a permission was revoked, or if the client is closed, reading the view raises that error.
+
+    After `start()`, the view instead retries after every error, and reads never raise. The first read blocks until the
+    keys are loaded or the store proves unreachable, for at most the client's `timeout_s`. Until the keys are loaded,
+    the view is empty and its revision is 0.
     """
 
     def __init__(
@@ -66,11 +75,27 @@ class View(LocalCopy, Mapping[str, bytes]):
         self._state = _State(client, self._prefix, is_shown)
         self._task: asyncio.Task[None] | None = None
         self._failure: Exception | None = None
+        self._error: Exception | None = None  # the error that is being retried
+        self._first_load: FirstLoad | None = None
         self._opening_snapshot = self._state.snapshot  # the state when the view was opened
 
     async def open(self) -> Self:
         """Loads the keys, and keeps the view up to date for the life of the client. Returns the view."""
         return await self.__aenter__()
+
+    async def stop(self) -> None:
+        """Ends the updates that `start()` began. The view stays readable, and can be started again."""
+        await self._let_close()
+
+    @property
+    def status(self) -> LifeStatus:
+        """The view's present state, with the error that keeps it from following the store."""
+        self._before_read()
+        if self._first_load is None or self._has_ended():
+            return LifeStatus("stopped", self._failure)
+        if error := self._error or self._state.watch_error or self._first_load.error:
+            return LifeStatus("retrying", error)
+        return LifeStatus("running" if self._first_load.is_over else "starting")
 
     def __getitem__(self, key: str) -> bytes:
         return self.snapshot()[key]
@@ -96,7 +121,7 @@ class View(LocalCopy, Mapping[str, bytes]):
     @property
     def revision(self) -> int:
         """The revision of the state that the view shows."""
-        self._before_read()
+        self._wait_for_keys()
         return self._state.snapshot.revision
 
     def entry(self, key: str) -> KeyValue | None:
@@ -105,8 +130,16 @@ class View(LocalCopy, Mapping[str, bytes]):
 
     def snapshot(self) -> ViewSnapshot:
         """Returns the current state as an immutable mapping. This takes constant time and no request."""
+        return self._snapshot(has_fallback=False)
+
+    def _wait_for_keys(self, *, has_fallback: bool = False) -> None:
         self._before_read()
-        if self._failure is not None:
+        if self._is_started and self._first_load is not None:
+            self._first_load.block(has_fallback=has_fallback or self._state.revision > 0)
+
+    def _snapshot(self, *, has_fallback: bool) -> ViewSnapshot:
+        self._wait_for_keys(has_fallback=has_fallback)
+        if self._failure is not None and not self._is_started:
             raise self._failure
         if self._task is None:
             raise RuntimeError(
@@ -115,21 +148,42 @@ class View(LocalCopy, Mapping[str, bytes]):
         return self._state.snapshot
 
     @overload
-    def decoded(self, decoder: type[T]) -> Decoded[T]: ...
+    def decoded(
+        self, decoder: type[T], *, fallback_file: str | os.PathLike[str] | None = None
+    ) -> Decoded[T]: ...
 
     @overload
-    def decoded(self, decoder: Callable[[ViewSnapshot], T]) -> Decoded[T]: ...
+    def decoded(
+        self, decoder: Callable[[ViewSnapshot], T], *, fallback_file: str | os.PathLike[str] | None = None
+    ) -> Decoded[T]: ...
 
-    def decoded(self, decoder: Callable[..., T]) -> Decoded[T]:
+    def decoded(
+        self, decoder: Callable[..., T], *, fallback_file: str | os.PathLike[str] | None = None
+    ) -> Decoded[T]:
         """Returns the view's content as live settings of your own type.
 
         `decoder` is a function that takes a `ViewSnapshot`, or a class such as a dataclass or a pydantic model. A class
-        gets one field from each key: in a view of `config/`, the key `config/workers` sets the field `workers`."""
-        return self._decoded(decoder, self.snapshot)
+        gets one field from each key: in a view of `config/`, the key `config/workers` sets the field `workers`.
 
-    def _decoded(self, decoder: Callable[..., T], snapshot: Callable[[], ViewSnapshot]) -> Decoded[T]:
+        `fallback_file` keeps the last valid snapshot for processes that start while a value is invalid or, if the view
+        was started with `start()`, while the store is unavailable. Processes of one user can share the file."""
+        return self._decoded(decoder, lambda: self, fallback_file)
+
+    def _decoded(
+        self,
+        decoder: Callable[..., T],
+        opened: Callable[[], View],
+        fallback_file: str | os.PathLike[str] | None,
+    ) -> Decoded[T]:
         self._state.keeps_history = True
-        return Decoded(decoder, to_text(self._prefix), snapshot, lambda: self._state.history)
+        return Decoded(
+            decoder,
+            to_text(self._prefix),
+            lambda: opened().snapshot(),
+            lambda: self._state.history,
+            fallback_file=fallback_file,
+            prompt_snapshot=lambda: opened()._snapshot(has_fallback=True),
+        )
 
     def changes(self) -> AsyncIterator[list[Change]]:
         """Yields the changes since the view was opened, and then each later change after it has been applied to the
@@ -162,58 +216,79 @@ class View(LocalCopy, Mapping[str, bytes]):
     def _has_ended(self) -> bool:
         return self._failure is not None or (self._task is not None and not self._blocks)
 
+    async def _keep_open(self) -> None:
+        await super()._keep_open()
+        if self._failure is not None:
+            self._start(is_listed=False)
+
     async def _open(self) -> None:
-        await self._state.list_keys()
+        if not self._is_started:
+            await self._state.list_keys()
         self._opening_snapshot = self._state.snapshot
-        self._start(is_listed=True)
+        self._start(is_listed=not self._is_started)
 
     async def _reopen(self) -> None:
         # A reader that was waiting belongs to a thread that did not survive the fork.
         self._state.readers = [reader for reader in self._state.readers if not reader.is_waiting]
+        first_load = self._start(is_listed=False)
         try:
-            await self._state.list_keys()
-        except ClientError as error:
-            log.warning("the view of %r shows its last known state: %s", to_text(self._prefix), error)
-            self._start(is_listed=False)
-        else:
-            self._start(is_listed=True)
+            if not self._is_started:
+                await first_load.wait()
+        finally:
+            self._pid = os.getpid()  # After an interruption, the next read must not start a second task.
+
+    async def _reattach(self) -> None:
+        if (
+            self._is_started
+            and self._is_detached()
+            and asyncio.get_running_loop() is not background_loop.loop()
+        ):
+            self._before_read()  # On the application's loop, a waiting read would block the load.
+        await super()._reattach()
 
     async def _close(self) -> None:
         assert self._task is not None, "the view was opened"
-        await stop(self._task)
+        await on_loop_of(self._task, stop(self._task))
         if isinstance(self._failure, ClientClosed):
             # A closed view stays readable, even if the client was closed before the view.
             self._failure = None
         self._state.wake_readers()
 
-    def _start(self, *, is_listed: bool) -> None:
-        self._failure = None
-        self._task = spawn(self._follow(is_listed), f"view of {self._prefix!r}")
+    def _start(self, *, is_listed: bool) -> FirstLoad:
+        self._failure = self._error = None
+        caller = self._state.client.caller
+        self._first_load = FirstLoad(caller, caller.settings.timeout_s)
+        self._first_load.is_over = is_listed
+        self._task = spawn(self._follow(self._first_load), f"view of {self._prefix!r}")
         self._detach_when_canceled(self._task)
+        return self._first_load
 
-    async def _follow(self, is_listed: bool) -> None:
-        try:
-            while True:
-                if not is_listed:
-                    await self._list_when_available()
-                try:
-                    await self._state.follow()
-                except Compacted as error:
-                    log.debug("reloading the view of %r: %s", to_text(self._prefix), error)
-                is_listed = False
-        except Exception as error:  # Raised later, when the view or its changes are read.
-            self._failure = error
-            self._state.wake_readers()
-
-    async def _list_when_available(self) -> None:
-        backoff = Backoff(0.05, 2.0)
+    async def _follow(self, first_load: FirstLoad) -> None:
+        backoff, name = Backoff(0.05, 2.0), to_text(self._prefix)
+        is_listed, failed_at = first_load.is_over, 0.0
         while True:
             try:
-                return await self._state.list_keys()
-            except ClientError as error:
-                if not error.elsewhere:
-                    raise
-            await asyncio.sleep(backoff.next_s())
+                if not is_listed:
+                    await self._state.list_keys()
+                    self._error, first_load.is_over = None, True
+                await self._state.follow()
+            except Compacted as error:
+                log.debug("reloading the view of %r: %s", name, error)
+            except Exception as error:
+                is_retried = self._is_started or (isinstance(error, ClientError) and error.elsewhere)
+                if isinstance(error, ClientClosed) or not is_retried:
+                    self._failure, first_load.is_over = error, True  # raised when the view is read
+                    self._state.wake_readers()
+                    return
+                if type(error) is not type(self._error):
+                    log.warning("cannot update the view of %r: %s; retrying", name, error)
+                self._error, first_load.is_over = error, True
+                # A successful list does not reset the backoff, because the watch may be what fails.
+                if time.monotonic() - failed_at > 2 * backoff.max_s:
+                    backoff.reset()
+                failed_at = time.monotonic()
+                await asyncio.sleep(backoff.next_s())
+            is_listed = False
 
 
 class _Reader:
@@ -260,11 +335,16 @@ class _State(Follower):
         self.readers: list[_Reader] = []
         self.keeps_history = False
         self.history: tuple[ViewSnapshot, ...] = ()
+        self._listed_ns = 0
+
+    async def list_keys(self, *, serializable: bool = False) -> None:
+        self._listed_ns = time.time_ns()
+        await super().list_keys(serializable=serializable)
 
     def load(self, kvs: Sequence[KeyValue], revision: int) -> None:
         entries = {to_text(kv.key): kv for kv in kvs if self._is_shown(kv)}
         loaded = ViewSnapshot(revision, self.snapshot._number + 1, entries)
-        if changed := _differences(self.snapshot, loaded):
+        if (changed := _differences(self.snapshot, loaded)) or not self.snapshot.revision:
             self._publish(loaded, changed)
         else:
             self.progressed(revision)
@@ -283,13 +363,14 @@ class _State(Follower):
         self._publish(self.snapshot._advanced(revision, entries), changed)
 
     def progressed(self, revision: int) -> None:
-        self.snapshot = self.snapshot._advanced(revision, {})
+        self._publish(self.snapshot._advanced(revision, {}), [])
 
     def wake_readers(self) -> None:
         for reader in self.readers.copy():
             reader.wake()
 
     def _publish(self, snapshot: ViewSnapshot, changed: list[Change]) -> None:
+        snapshot._listed_ns, snapshot._received_ns = self._listed_ns, time.time_ns()
         if changed and self.keeps_history:
             self.history = (*self.history[1 - HISTORY_LENGTH :], self.snapshot)
         self.snapshot = snapshot

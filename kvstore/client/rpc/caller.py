@@ -70,6 +70,8 @@ class Caller:
         self.choice = choice
         self.settings = settings
         self.closed = False
+        self.outage: ClientError | None = None
+        """The error for which an RPC or watch last found no member, or None if one has succeeded since."""
         self._metadata = tuple((name.lower(), value) for name, value in (settings.metadata or {}).items())
         self._login = self._new_login()
         self._fixed_token = secret(settings.token) if self._login is None else ""
@@ -221,7 +223,9 @@ class Caller:
                         failures[endpoint] = error
                 else:
                     self.choice.answered(endpoint)
+                    self.outage = None
                     return response
+            self.outage = summary(failures)
             backoff = backoff or Backoff(PAUSE_FIRST_S, PAUSE_LONGEST_S)
             pause_s = backoff.next_s()
             if self.given_up(failures) or clock() + pause_s >= deadline:

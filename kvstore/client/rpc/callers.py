@@ -50,7 +50,7 @@ class Callers:
         if running is None:  # A forked process is exiting an `async with` block inherited from its parent.
             return
         current = self.current()
-        for loop, caller in self._by_loop.items():
+        for loop, caller in self._by_loop.copy().items():
             caller.closed = True
             if loop is running:
                 continue
@@ -60,6 +60,12 @@ class Callers:
                 asyncio.run_coroutine_threadsafe(caller.close(), loop)
         self._by_loop.clear()
         await current.close()
+
+    def reopen(self) -> None:
+        """Makes a closed client usable again. Whatever close() has ended stays ended."""
+        if self._closed:
+            self._closed = False
+            self._by_loop, self._last = {}, (None, self._make())
 
     def _make(self) -> Caller:
         caller = Caller(EndpointChoice(self.endpoints), self._settings)
@@ -71,8 +77,9 @@ class Callers:
         if loop is None:
             self._last = (None, self._make())
             return self._last[1]
-        for closed_loop in [known for known in self._by_loop if known.is_closed()]:
-            self._by_loop.pop(closed_loop).abandon()
+        for closed_loop in [known for known in self._by_loop.copy() if known.is_closed()]:
+            if (stale := self._by_loop.pop(closed_loop, None)) is not None:
+                stale.abandon()
         caller = self._by_loop.get(loop)
         if caller is None:
             last_loop, unbound = self._last

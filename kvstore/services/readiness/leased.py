@@ -51,6 +51,11 @@ class LeaseRegistration:
         self._may_read = True
         self._backoff = RetryBackoff("retrying")
 
+    @property
+    def error(self) -> Exception | None:
+        """The error that currently keeps the instance from being stored, if any."""
+        return self._backoff.error
+
     def hold(self, instance: Instance | None) -> None:
         """Sets the instance to register, or None to withdraw it."""
         self._wanted_instance = instance

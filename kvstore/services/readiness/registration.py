@@ -65,6 +65,7 @@ class Registration:
         self._terms = Terms(ttl_ms, grace_ms, take_over, self._on_connected, self._on_stored, on_shared)
         # Called when this host's address is detected or changes, before anything is announced at that address.
         self.on_host: Callable[[str], None] = lambda host: None
+        self._backoff = RetryBackoff("announcing it again")
         self._host = ""
         self._has_warned = False
         self._backend: StreamRegistration | LeaseRegistration = StreamRegistration(client, self._terms)
@@ -80,8 +81,8 @@ class Registration:
 
     @property
     def error(self) -> Exception | None:
-        """The error that currently keeps the instance from being stored. With etcd, errors are only logged."""
-        return self._backend.error if isinstance(self._backend, StreamRegistration) else None
+        """The error that currently keeps the instance from being stored."""
+        return self._backend.error or self._backoff.error
 
     @property
     def is_lingering(self) -> bool:
@@ -131,7 +132,6 @@ class Registration:
             self.want(None)
 
     async def run(self) -> None:
-        backoff = RetryBackoff("announcing it again")
         claims_task = asyncio.create_task(self._claims.run(), name="routes")
         try:
             while True:
@@ -139,7 +139,7 @@ class Registration:
                     await self._run()
                 # Retry after any error, so that a healthy service keeps its traffic.
                 except Exception as error:
-                    await backoff.failed(error)
+                    await self._backoff.failed(error)
         finally:
             claims_task.cancel()
             if self._submit_timer is not None:
@@ -162,6 +162,7 @@ class Registration:
     async def _on_connected(self, endpoint: Endpoint) -> None:
         """Called on each new connection, before anything is announced on it. Raises ClientError."""
         host = await own_host(endpoint.name, lambda: advertised_urls(self._client, endpoint))
+        self._backoff.error = None
         if host != self._host:
             self._host = host
             self.on_host(host)

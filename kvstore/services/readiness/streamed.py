@@ -190,6 +190,7 @@ class StreamRegistration:
                 await self._wait_for_name(STANDBY_RETRY_S)
             case Conflict.SHARE:
                 log.info("%s; this process takes over when that one exits", error)
+                self._backoff.error = None
                 self._terms.on_shared()
                 await self._wait_for_name(None)
             case Conflict.WAIT:

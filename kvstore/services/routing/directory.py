@@ -77,6 +77,11 @@ class DirectoryWatcher:
         self._routes = None if only else RouteFeed(client, keep_s, self._is_listed_by, self._set_routes)
         self._latest_routes = self._directory.routes if only else None
 
+    @property
+    def error(self) -> Exception | None:
+        """The error that currently keeps the instances from being updated, if any."""
+        return next(filter(None, (follower.store_error for follower in self._followers)), None)
+
     async def run(self) -> None:
         async with asyncio.TaskGroup() as group:
             for follower in self._followers:

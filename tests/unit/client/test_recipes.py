@@ -78,6 +78,7 @@ async def test_a_view_that_cannot_continue_reports_an_error():
         return NO_EARLIER_WAITERS
 
     client = SimpleNamespace(get=get)  # has no watch(), so the view fails
+    client.caller = SimpleNamespace(outage=None, settings=SimpleNamespace(timeout_s=5))
     async with View(client, "config/") as view:
         with pytest.raises(AttributeError):
             async for _ in view.changes():
