@@ -1,6 +1,7 @@
 """Runs the files and commands of the FastAPI, Django and Celery guides under real uvicorn, gunicorn and Celery."""
 
 import contextlib
+import itertools
 import json
 import os
 import re
@@ -9,12 +10,14 @@ import signal
 import subprocess
 import threading
 import time
+import urllib.request
 from pathlib import Path
 
 import pytest
 
 from kvstore.client.sync import Client
 from kvstore.discovery import Instances, NobodyReady
+from kvstore.shared.instance import prefix
 from tests.support.http import fetch
 from tools.launcher.cluster import running_cluster
 from tools.launcher.ports import free_ports
@@ -25,6 +28,8 @@ pytestmark = pytest.mark.deep
 
 GUIDES = Path(__file__).parents[3] / "docs" / "how-to"
 START_S = 60.0
+OUTAGE_S = 60.0
+PERIOD_S = 3
 
 # The job holds a file lock while it runs. The kernel releases that lock when a worker is killed.
 JOBS = """
@@ -40,11 +45,21 @@ def recorded():
             print("overlap", file=runs)
         yield
 
+def note_start():
+    with open("starts", "a") as starts:
+        print(time.time(), file=starts)
+
+def import_orders():
+    with recorded():
+        time.sleep(0.2)
+
 def blocking():
+    note_start()
     with recorded():
         time.sleep(0.2)
 
 async def asynchronous():
+    note_start()
     with recorded():
         await asyncio.sleep(0.2)
 
@@ -66,10 +81,30 @@ import json, tasks
 results = [tasks.greet.delay() for _ in range(8)]
 print(json.dumps([result.get(30, interval=0.02) for result in results]))
 """
-SCHEDULE_CLEAN_UPS = """
+GREET_FOREVER = """
+import json, tasks
+while True:
+    try:
+        response = tasks.greet.delay().get(30, interval=0.1)
+    except Exception as error:
+        response = {"error": repr(error)}
+    with open("responses", "a") as responses:
+        print(json.dumps(response), file=responses)
+"""
+TEST_TWICE = """
+from fastapi.testclient import TestClient
+from kvstore.client.sync import Client
+import app
+for greeting in ("first", "second"):
+    with Client(app.client.endpoints) as store:
+        store.put("config/web/greeting", greeting)
+    with TestClient(app.app) as browser:
+        print(browser.get("/").json()["greeting"], app.config.status.state)
+"""
+SCHEDULE_IMPORTS = """
 import tasks, time
 while True:
-    tasks.clean_up.delay()
+    tasks.run_import.delay()
     time.sleep(0.05)
 """
 
@@ -106,7 +141,7 @@ class Deployment:
         default_replacements = {
             "127.0.0.1:2379": self._endpoints,
             "0.0.0.0": "127.0.0.1",
-            "sleep(60)": "sleep(0.01)",
+            "period_s=60": "period_s=0.25",
         }
         text = re.sub(r"\b8000\b", str(port), text)
         for old, new in (default_replacements | replacements).items():
@@ -281,11 +316,123 @@ def test_server_stays_announced_while_gunicorn_replaces_workers(workers, deploym
 
 
 def test_settings_and_exclusive_task_in_celery_workers(deployment, cluster, client):
-    _, directory = deployment.start("celery")
+    _, directory = deployment.start("celery", **{"job.start()": "pass"})  # only the task records runs
 
     def fetch_responses():
         return json.loads(deployment.run(directory, "python", "-c", GREET_FROM_CELERY))
 
     check_setting_reaches_every_worker(client, "config/tasks/greeting", fetch_responses)
-    deployment.spawn(directory, "python", "-c", SCHEDULE_CLEAN_UPS)
+    deployment.spawn(directory, "python", "-c", SCHEDULE_IMPORTS)
     deployment.check_job_survives_failures(cluster)
+
+
+def test_fastapi_application_starts_twice_in_one_process(deployment):
+    _, directory = deployment.start("fastapi")
+    assert deployment.run(directory, "python", "-c", TEST_TWICE) == b"first running\nsecond running\n"
+
+
+def json_lines(path):
+    return [json.loads(line) for line in path.read_text().split("\n")[:-1]] if path.exists() else []
+
+
+@contextlib.contextmanager
+def recorded_requests(server, directory):
+    """Sends requests to the server, and appends the responses to the file that GREET_FOREVER uses."""
+    is_done = threading.Event()
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+
+    def call():
+        with open(directory / "responses", "a", buffering=1) as responses:
+            while not is_done.wait(0.2):
+                try:
+                    with opener.open(f"http://{server.endpoint}/", timeout=30) as reply:
+                        response = json.load(reply)
+                except Exception as error:
+                    response = {"error": repr(error)}
+                print(json.dumps(response), file=responses)
+
+    wait_for(lambda: fetch(f"http://{server.endpoint}/")[0], "the server to listen", START_S)
+    thread = threading.Thread(target=call)
+    thread.start()
+    try:
+        yield
+    finally:
+        is_done.set()
+        thread.join()
+
+
+@pytest.mark.timeout(600)
+def test_recycled_workers_outlast_an_outage_a_leader_kill_and_a_typo(deployment, cluster, client):
+    recycling = {
+        "django": {"--max-requests 1000": "--max-requests 15"},
+        "fastapi": {"--workers 2": "--workers 2 --limit-max-requests 20"},
+        "celery": {"--concurrency 2": "--concurrency 2 --max-tasks-per-child 3"},
+    }
+    directories = {}
+
+    def set_greeting(value):
+        for name in ("web", "tasks"):
+            client.put(f"config/{name}/greeting", value)
+
+    def read(name):
+        return {guide: json_lines(directory / name) for guide, directory in directories.items()}
+
+    def workers():
+        return {guide: {each.get("worker") for each in lines} for guide, lines in read("responses").items()}
+
+    def has_new_workers(before):
+        # Two workers may have started earlier without serving a request.
+        return all(len(pids - before[guide]) > 2 for guide, pids in workers().items())
+
+    def wait_for_jobs():
+        now = time.time()
+        wait_for(
+            lambda: all(sum(at > now for at in starts) >= 2 for starts in read("starts").values()),
+            "each job to run twice",
+            START_S,
+        )
+
+    set_greeting("hi")
+    with contextlib.ExitStack() as stack:
+        for guide, options in recycling.items():
+            job = {"period_s=60": f"period_s={PERIOD_S}", '"clean-up"': f'"clean-up-{guide}"'}
+            server, directories[guide] = deployment.start(guide, **options, **job)
+            if guide == "celery":
+                deployment.spawn(directories[guide], "python", "-c", GREET_FOREVER)
+            else:
+                stack.enter_context(recorded_requests(server, directories[guide]))
+        wait_for(lambda: all(workers().values()), "the first responses", START_S)
+        wait_for_jobs()
+
+        for member in cluster.running:
+            member.kill()
+        before = workers()
+        time.sleep(OUTAGE_S)
+        assert has_new_workers(before)
+        cluster.revive()
+        wait_for_jobs()
+
+        cluster.leader().kill()
+        wait_for_jobs()
+
+        set_greeting(b"\xff")
+        before = workers()
+        wait_for(lambda: has_new_workers(before), "workers that started after the typo", START_S)
+        wait_for_jobs()
+        assert [
+            each for lines in read("responses").values() for each in lines if each.get("greeting") != "hi"
+        ] == []
+
+        set_greeting("fixed")
+        wait_for(
+            lambda: all(lines[-1].get("greeting") == "fixed" for lines in read("responses").values()),
+            "the corrected setting",
+            START_S,
+        )
+        wait_for(lambda: len(client.values(prefix("web"))) == 2, "both servers to be announced", START_S)
+
+    for guide, starts in read("starts").items():
+        responses = read("responses")[guide]
+        print(f"{guide}: {len(responses)} requests, {len(workers()[guide])} workers, {len(starts)} runs")
+        assert [each for each in responses if "error" in each] == []
+        assert all(earlier // PERIOD_S < later // PERIOD_S for earlier, later in itertools.pairwise(starts))
