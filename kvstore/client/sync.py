@@ -87,7 +87,11 @@ class Leased(BlockingContext[aio.Leased], of=aio.Leased):
         return self
 
     def __exit__(self, *raised: Any) -> None:
-        run(self._of._exit(sys._getframe().f_back, raised[1]))
+        block = None
+        try:
+            block = sys._getframe().f_back
+        finally:  # A signal handler may raise an exception after any call.
+            run(self._of._exit(block, raised[1]))
 
     def acquire(self, timeout_s: float | EllipsisType | None = ...) -> int:
         self._of._reject_nesting()
