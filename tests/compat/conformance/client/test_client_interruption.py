@@ -157,10 +157,12 @@ async def test_canceled_block_leaves_nothing_held(client, kind):
 
     async def attempt(run):
         if kind == "contended lock":
-            async with client.lock("name") as other:
-                release_task = asyncio.create_task(release_when_awaited(other))
-                await run(operation())
-                release_task.cancel()
+            other = client.lock("name")
+            await other.acquire()
+            release_task = asyncio.create_task(release_when_awaited(other))
+            await run(operation())
+            release_task.cancel()
+            await other.release()
         else:
             await run(operation())
         await until(holds_nothing, lambda: f"nothing is held: {asyncio.all_tasks() - tasks}")
