@@ -11,12 +11,12 @@ import datetime
 import enum
 import inspect
 import json
-import os
 import re
 import types
 import typing
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Set
+from pathlib import PurePath
 from typing import Any, Literal, TypeVar
 
 from kvstore.shared.durations import parse_duration
@@ -270,7 +270,7 @@ def _pydantic_input(data: object, alternatives: list[Any]) -> object:
     if bytes in alternatives or (text := value.decode(errors="ignore")).encode() != value:
         return value
     if any(
-        kind is str or _is_subclass(kind, re.Pattern, os.PathLike) or hasattr(kind, "get_secret_value")
+        kind is str or _is_subclass(kind, re.Pattern, PurePath) or hasattr(kind, "get_secret_value")
         for kind in alternatives
     ):
         return text
