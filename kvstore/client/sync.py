@@ -95,9 +95,14 @@ class Leased(BlockingContext[aio.Leased], of=aio.Leased):
 
     def acquire(self, timeout_s: float | EllipsisType | None = ...) -> int:
         self._of._reject_nesting()
-        return run(self._of._acquire(timeout_s, None), self._of._undo)
+        return run(self._of._acquire(timeout_s, sys._getframe().f_back, is_block=False), self._of._undo)
 
-    release = awaited(aio.Leased.release)
+    def release(self) -> None:
+        frame = None
+        try:
+            frame = sys._getframe().f_back
+        finally:
+            run(self._of._release_from(frame))
 
     key: bytes = shown(aio.Leased.key)
     token: int = shown(aio.Leased.token)

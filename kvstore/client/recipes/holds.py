@@ -34,6 +34,7 @@ class Hold:
         self.guard: asyncio.Task[None] | None = None  # the task that watches for the deletion of the key
         self.owner = current_owner()
         self.block = block  # the frame of the `with` statement, if there is one
+        self.frame = block  # the frame of that statement, or of the call of acquire()
         self.loop = asyncio.get_running_loop()
         self.is_released = False
         self.is_taken = False  # whether another caller ended the hold, which its holder sees as a loss
@@ -41,8 +42,9 @@ class Hold:
         self.ending: _shutdown.Ending | None = None
         self.refused: weakref.WeakSet[Any] = weakref.WeakSet()
         """The callers whose own request failed while this hold existed. They do not see this hold as theirs."""
-        self.outsiders: weakref.WeakSet[Any] = weakref.WeakSet()
-        """The callers whose own hold ended while this hold existed. Their release() does not break into a block."""
+        self.outsiders: weakref.WeakKeyDictionary[Any, FrameType | None] = weakref.WeakKeyDictionary()
+        """The callers whose own hold ended while this hold existed, with the frame of their hold. Their release() does
+        not break into a block, and from that frame it does nothing."""
         self._ended = asyncio.Event()
         self._pid = os.getpid()
 
@@ -88,11 +90,11 @@ class Holds:
 
     def remove(self, hold: Hold) -> None:
         self._holds = tuple(other for other in self._holds if other is not hold)
-        hold.block = None  # A frame keeps its variables alive.
+        frame, hold.frame, hold.block = hold.frame, None, None  # A frame keeps its variables alive.
         if hold.owner is current_owner():
             for other in self._holds:
                 if other.owner is not hold.owner or other.is_inherited:
-                    other.outsiders.add(hold.owner)
+                    other.outsiders[hold.owner] = frame
                     if not hold.is_granted:
                         other.refused.add(hold.owner)
 
@@ -128,11 +130,15 @@ class Holds:
         )
         return matches[-1] if matches else next(iter(blocks or holds), None)
 
-    def to_release(self) -> Hold | None:
-        """Returns the hold that release() ends. Another caller's block is the last choice."""
+    def to_release(self, frame: FrameType | None = None) -> Hold | None:
+        """Returns the hold that a release() in this frame ends. Another caller's block is the last choice."""
         owner = current_owner()
         return self._closest(
-            [hold for hold in self._granted() if hold.block is None or owner not in hold.outsiders]
+            [
+                hold
+                for hold in self._granted()
+                if owner not in hold.outsiders or (hold.block is None and hold.outsiders[owner] is not frame)
+            ]
         )
 
     def current(self) -> Hold | None:

@@ -88,13 +88,17 @@ class Leased:
         lease expires during the wait, and `ClientError` if a request fails. The lock is not reentrant: a caller that
         would wait for its own `with` block gets `RuntimeError`, and a second `acquire()` waits for a `release()`."""
         self._reject_nesting()
-        return await self._acquire(timeout_s, None)
+        return await self._acquire(timeout_s, sys._getframe().f_back, is_block=False)
 
     async def release(self) -> None:
-        """Releases the lock, even if another thread or task acquired it through this object, so call it only once for
-        each successful `acquire()` of a shared object. It does nothing if the object does not hold the lock. If the
-        store is unreachable, other clients can acquire the lock when the lease expires, after at most `ttl_s`."""
-        hold = self._holds.to_release()
+        """Releases the lock, even if another thread or task acquired it through this object. It does nothing if the
+        object does not hold the lock, or if the calling function's own `acquire()` has just failed or been released, as
+        in a `finally` clause. If the store is unreachable, other clients can acquire the lock when the lease expires,
+        after at most `ttl_s`."""
+        await self._release_from(sys._getframe().f_back)
+
+    async def _release_from(self, frame: FrameType | None) -> None:
+        hold = self._holds.to_release(frame)
         if hold is None or hold.block is None or hold.is_inherited:
             await self._end(hold)
         else:
@@ -158,8 +162,11 @@ class Leased:
                 f"{to_text(self._name)!r} is held by this object already, and it is not reentrant"
             )
 
-    async def _acquire(self, timeout_s: float | EllipsisType | None, block: FrameType | None) -> int:
-        hold = Hold(self._client.lease(self._ttl_s), block)
+    async def _acquire(
+        self, timeout_s: float | EllipsisType | None, frame: FrameType | None, *, is_block: bool = True
+    ) -> int:
+        hold = Hold(self._client.lease(self._ttl_s), frame if is_block else None)
+        hold.frame = frame
         self._holds.add(hold)
         hold.ending = functools.partial(self._shut_down, hold)
         _shutdown.register(hold.ending, self._client)

@@ -153,3 +153,16 @@ async def test_acquire_with_none_overrides_the_timeout_of_the_lock(client):
         waiter = asyncio.create_task(client.lock("job", timeout_s=0).acquire(None))
         await asyncio.wait([waiter], timeout=0.2)
     assert await waiter
+
+
+async def test_release_after_a_failed_acquisition_spares_the_holder(client, blocking):
+    for_tasks, for_threads = client.lock("tasks"), blocking.lock("threads")
+    await asyncio.create_task(for_tasks.acquire())
+    await asyncio.to_thread(for_threads.acquire)
+    with pytest.raises(TimeoutError):
+        await for_tasks.acquire(0)
+    await for_tasks.release()
+    with pytest.raises(TimeoutError):
+        for_threads.acquire(0)
+    for_threads.release()
+    assert await client.leader("tasks") and await client.leader("threads")
