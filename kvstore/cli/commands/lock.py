@@ -32,7 +32,8 @@ Examples:
   kvctl lock report --wait 0 -- ./report     # for cron: fails if another host is running it
 
 COMMAND gets the lock's key in ETCD_LOCK_KEY and its revision in ETCD_LOCK_REV. kvctl exits with its exit status. If
-kvctl is killed, COMMAND and its child processes are stopped before the lock expires (except on Windows)."""
+kvctl is killed, COMMAND and its child processes are stopped before the lock expires (except on Windows).
+Background processes that COMMAND leaves behind when it exits normally keep running without the lock."""
 
 
 @click.command("lock", cls=Command, epilog=LOCK_EXAMPLE)
@@ -160,8 +161,15 @@ async def _run(command: tuple[str, ...], lock: aio.Leased, ttl_s: int, stop_on_l
     loss_task = asyncio.create_task(handle_loss())
     try:
         # While renewals succeed, more than a third of the TTL is left whenever kvctl dies.
-        grace_s = min(KILL_AFTER_S, ttl_s / 3)
-        status = await run_tethered(command, environment, stop, grace_s=grace_s, signals_all=stop_on_loss)
+        grace_s = min(KILL_AFTER_S, max(ttl_s, 1) / 3)
+        status = await run_tethered(
+            command,
+            environment,
+            stop,
+            grace_s=grace_s,
+            signals_all=stop_on_loss,
+            may_proceed=(lambda: not lock.is_lost) if stop_on_loss else None,
+        )
     finally:
         loss_task.cancel()
     if stop_on_loss and lock.is_lost:

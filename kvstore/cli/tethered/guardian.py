@@ -5,6 +5,9 @@
 DESCRIPTOR is a socket to kvctl. Each byte from kvctl is STOP, or the number of a signal for the command, plus TO_ALL if
 its descendants get the signal too. The script finally sends the exit status, or the reason why the command did not
 start. A command that exits undisturbed may leave background processes behind, as an init script does.
+
+Once kvctl has sent PROCEED, it must repeat that byte within GRACE_SECONDS. Otherwise kvctl is probably suspended, and
+the command is suspended too until the next PROCEED.
 """
 
 from __future__ import annotations
@@ -17,7 +20,7 @@ import subprocess
 import sys
 import time
 
-STOP, TO_ALL = 0, 128
+STOP, PROCEED, TO_ALL = 0, 127, 128
 KILL_AFTER_S = 5.0
 """The seconds between SIGTERM and SIGKILL while kvctl is alive."""
 _PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
@@ -60,6 +63,7 @@ def _signal_descendants(number: int) -> bool:
 def _stop_descendants(grace_s: float) -> None:
     kill_at = time.monotonic() + grace_s
     _signal_descendants(signal.SIGTERM)
+    _signal_descendants(signal.SIGCONT)
     while _signal_descendants(signal.SIGKILL if time.monotonic() >= kill_at else 0):
         time.sleep(0.02)
 
@@ -83,18 +87,25 @@ def _guard(kvctl: int, grace_s: float, has_own_session: bool, command: list[str]
     except OSError as error:
         return f"{command[0]}: {error.strerror}"
     os.setpgid(0, 0)  # This process must survive a signal for kvctl's whole group.
-    was_signaled = False
+    was_signaled = is_suspended = False
+    silence_s: float | None = None
     while process.returncode is None:
         pid, status = os.waitpid(-1, os.WNOHANG)
         if pid == process.pid:
             process.returncode = os.waitstatus_to_exitcode(status)
         elif pid:
             continue
-        elif kvctl not in select.select([kvctl, signals], [], [])[0]:
+        elif not (readable := select.select([kvctl, signals], [], [], silence_s)[0]):
+            is_suspended = _signal_descendants(signal.SIGSTOP)
+        elif kvctl not in readable:
             os.read(signals, 4096)
         elif not (request := os.read(kvctl, 1)) or request[0] == STOP:
             _stop_descendants(KILL_AFTER_S if request else grace_s)
             process.wait()
+        elif request[0] == PROCEED:
+            if is_suspended:
+                _signal_descendants(signal.SIGCONT)
+            is_suspended, silence_s = False, grace_s
         elif request[0] & TO_ALL:
             was_signaled = _signal_descendants(request[0] - TO_ALL)
         else:

@@ -4,12 +4,14 @@ import contextlib
 import os
 import signal
 import subprocess
+from pathlib import Path
 
 import pytest
 
 from tests.support.programs import run_kvctl
 from tools.launcher.cluster import running_cluster
 from tools.launcher.programs import KVCTL, clean_environment
+from tools.launcher.waiting import wait_for
 
 MODES = pytest.mark.parametrize("flags", [(), ("--stop-on-loss",)], ids=["plain", "stop-on-loss"])
 
@@ -66,6 +68,29 @@ def test_a_stubborn_command_is_gone_before_the_next_holder_starts(lock):
     pid = int(holder.stdout.readline())
     holder.kill()
     assert lock(f"test ! -e /proc/{pid}").wait(30) == 0
+
+
+@pytest.mark.slow
+def test_with_stop_on_loss_a_suspended_kvctl_suspends_its_command(lock):
+    holder = lock("echo $$; read; echo $REPLY; read", "--ttl=6", "--stop-on-loss")
+    status = Path(f"/proc/{int(holder.stdout.readline())}/status")
+    holder.send_signal(signal.SIGSTOP)
+    wait_for(lambda: "(stopped)" in status.read_text(), "the command is suspended")
+    holder.send_signal(signal.SIGCONT)
+    print("resumed", file=holder.stdin, flush=True)
+    assert holder.stdout.readline() == "resumed\n"
+    holder.send_signal(signal.SIGSTOP)
+    assert lock(f"grep -q stopped {status}").wait(30) == 0
+    holder.send_signal(signal.SIGCONT)
+    assert holder.wait(20) == 1 and not status.exists()
+
+
+@MODES
+def test_a_missing_program_is_named(lock, endpoints, flags):
+    result = subprocess.run(
+        [*KVCTL, endpoints, "lock", "absent", *flags, "--", "/absent"], capture_output=True
+    )
+    assert (result.returncode, result.stderr) == (1, b"Error: /absent: No such file or directory\n")
 
 
 @MODES
