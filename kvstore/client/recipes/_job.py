@@ -6,6 +6,7 @@ import asyncio
 import inspect
 import logging
 import os
+import time
 from collections.abc import Awaitable, Callable
 from typing import Self
 
@@ -36,6 +37,7 @@ class Job:
         self._candidacy = candidacy
         self._function = function
         self._periods = None if period_s is None else Periods(period_s)
+        self._period_s = period_s or 0.0
         self._runner: Runner | None = None
 
     async def __aenter__(self) -> Self:
@@ -57,10 +59,15 @@ class Job:
 
     @property
     def status(self) -> LifeStatus:
-        """The state of the job in this process. A job that waits behind another leader is also "running"."""
+        """The state of the job in this process. A job that waits behind another leader is also "running". After a
+        periodic function has failed here, the state is "retrying" until it succeeds here or a period has passed."""
         runner = self._runner
         if runner is None or runner.pid != os.getpid() or runner.task.done():
             return LifeStatus("stopped")
+        if runner.failure is not None and runner.status.state == "running":
+            error, failed_at = runner.failure
+            if time.monotonic() < failed_at + self._period_s:
+                return LifeStatus("retrying", error)
         return runner.status
 
     def _start(self, function: Function) -> Runner | None:
@@ -83,6 +90,9 @@ class Runner:
         self._backoff = Backoff(0.1, 5.0)
         self.pid = os.getpid()
         self.status = LifeStatus("starting")
+        self.failure: tuple[Exception, float] | None = (
+            None  # of the last periodic call, with its monotonic time
+        )
         self.is_stopping = False
         self.task = spawn(self._run(), f"job {self._name}")
         leadership._on_queued = self._report_running
@@ -124,7 +134,12 @@ class Runner:
                 return
             while True:
                 await self._periods.claim_next(self._leadership)
-                await self._call()
+                try:
+                    await self._call()
+                except Exception as error:
+                    self.failure = error, time.monotonic()
+                    raise
+                self.failure = None
                 self._backoff.reset()
         finally:
             if self._loop.time() - elected_at > self._backoff.max_s:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import inspect
 import threading
 from collections.abc import Callable
 
@@ -32,7 +33,9 @@ def start(job: Job, function: Callable[[Leadership], object]) -> None:
             while request := run(calls.get()):
                 leadership, outcome = request
                 try:
-                    function(leadership)
+                    if inspect.iscoroutine(result := function(leadership)):
+                        result.close()
+                        raise TypeError(f"{function!r} returns a coroutine: use kvstore.client.Client")
                 except BaseException as error:
                     call(outcome.set_exception, _for_future(error))
                 else:

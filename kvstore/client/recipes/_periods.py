@@ -44,6 +44,7 @@ class Periods:
 
 
 def _parse(key: bytes, value: bytes) -> int:
+    """Reads a period record. Format 1 is the start in Unix milliseconds, a space, and the fencing token."""
     start = value.partition(b" ")[0]
     if not start.isdigit():
         raise ValueError(f"the key {to_text(key)!r} does not hold a period: delete the key")

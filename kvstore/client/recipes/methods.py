@@ -30,7 +30,8 @@ class RecipeMethods(ValueClient):
     async def close(self) -> None:
         """Stops the client's jobs, releases its locks and leadership, cancels all watches and requests, and closes the
         connections. Later calls raise `ClientClosed`, until `async with` opens the client again. A normal
-        process exit also stops jobs and releases locks, but `os._exit()` and an unhandled signal do not.
+        process exit also stops jobs and releases locks, but `os._exit()` and an unhandled signal do not. Call
+        this method in a `multiprocessing` worker, which ends with `os._exit()`.
 
         A job's function, or a `with` block in another thread or task, is first told that its lock is lost, and has 3
         seconds to end. If it is still running then, or if the store is unreachable, the lock expires after its `ttl_s`

@@ -180,3 +180,16 @@ def test_job_starts_and_client_closes_during_an_outage(monkeypatch):
         closing = threading.Thread(target=patient.close, daemon=True)
         closing.start()
         wait_for(lambda: not closing.is_alive(), "close() gives up")
+
+
+async def test_a_failed_period_stays_visible_after_the_next_election(client, cluster):
+    with sync.Client(cluster.endpoints) as other:
+        tokens = []
+
+        def returns_a_coroutine(leadership):
+            tokens.append(leadership.token)
+            return asyncio.sleep(0)
+
+        job = other.periodic_job("daily", returns_a_coroutine, period_s=86400).start()
+        await until(lambda: tokens and (leader := other.leader("daily")) and leader.token > tokens[0])
+        assert job.status.state == "retrying" and "returns a coroutine" in str(job.status.error)
