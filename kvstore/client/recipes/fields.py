@@ -153,7 +153,7 @@ def _parse(data: Any, kind: Any, key: str) -> object:
             else origin(entries)
         )
     if origin in (list, tuple, set, frozenset) or (origin is not kind and _is_subclass(kind, Iterable)):
-        items = json.loads(data.value) if isinstance(data, _Stored) else data
+        items = json.loads(data.value or b"") if isinstance(data, _Stored) else data
         if not isinstance(items, list):
             raise ValueError("expected a JSON array")
         if origin is not tuple or not arguments or ... in arguments:
@@ -175,7 +175,8 @@ def _entries(data: object) -> dict[str, object]:
     """Returns the members of a JSON object. Keys below the object's own key take precedence."""
     below: Mapping[str, object] = {}
     if isinstance(data, _Stored):
-        data, below = {} if data.below and not data.value else json.loads(data.value or b""), data.below
+        below = data.below
+        data = {} if data.below and not data.value else json.loads(data.value or b"")
     if not isinstance(data, dict):
         raise ValueError("expected a JSON object")
     for name, node in below.items():
