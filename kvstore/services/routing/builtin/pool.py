@@ -18,6 +18,7 @@ from kvstore.shared.instance import split_address
 # connection that the server is about to close.
 KEEPALIVE_S: Final = 4.0
 _TCP_INFO: Final = struct.Struct("=B119xQ")  # tcpi_state and tcpi_bytes_acked of Linux's struct tcp_info
+_TCP_INFO_OPTION: Final[int] = getattr(socket, "TCP_INFO", 0)  # macOS lacks it.
 _IS_LINUX: Final = os.uname().sysname == "Linux"
 _TCP_CLOSE: Final = 7  # the state after a reset
 
@@ -65,7 +66,7 @@ class InstanceConnection(Connection):
             return False
         try:
             state, acknowledged = _TCP_INFO.unpack(
-                sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+                sock.getsockopt(socket.IPPROTO_TCP, _TCP_INFO_OPTION, _TCP_INFO.size)
             )
             has_sent = any(fcntl.ioctl(sock.fileno(), termios.TIOCOUTQ, bytes(4)))
         except (OSError, ValueError, struct.error):
