@@ -85,6 +85,11 @@ class Host:
     def logs(self):
         return self.shell("docker compose -f deploy/https/compose.yaml logs --tail=15", check=False)
 
+    def problems(self):
+        """Returns the end of the logs without Caddy's access log, which would hide the cause of a failed request."""
+        logs = "docker compose -f deploy/https/compose.yaml logs --timestamps announcer dns caddy"
+        return self.shell(f"{logs} | grep -v 'handled request' | sort -k3 | tail -n 60 | cut -c -300")
+
     @contextlib.contextmanager
     def running(self, *command, **options):
         with subprocess.Popen(
@@ -180,7 +185,7 @@ def test_a_labeled_container_is_served_over_https_and_replaced_without_a_failure
         (tmp_path / "stop").touch()
         outcomes = json.loads(load.communicate(timeout=30)[0])
     print(f"POST requests: {outcomes}")
-    assert outcomes.keys() == {"200 v1", "200 v2"}, outcomes
+    assert outcomes.keys() == {"200 v1", "200 v2"}, f"{outcomes}\n{host.problems()}"
     assert reloads() == reloads_before > 0
 
     # A configuration that Caddy rejects is reported, and the previous one stays in use.

@@ -23,7 +23,8 @@ async def test_prometheus_follows_the_start_and_exit_of_a_container(env, clean_e
             return None if targets is None else {(target["service"], target["zone"]) for target in targets}
 
         words = ["run", "--detach", "--name=shop", "--network=host", "--no-healthcheck", *options]
-        await docker(clean_engine, *words, "kvstore", "sleep", "300")
+        servers = " & ".join(f"python -m http.server {port}" for port in (site_port, metrics_port))
+        await docker(clean_engine, *words, "kvstore", "sh", "-c", servers)
         expected = {("shop.example", "z1"), ("shop-metrics", "z1")}
         await asyncio.to_thread(wait_for, lambda: services() == expected, "both targets")
 
