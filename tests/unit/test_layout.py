@@ -17,6 +17,7 @@ SHARED = {f"kvstore.{name}" for name in "errors log pb rpc shared version".split
 MEMBER = SHARED | {
     *("kvstore.member.commands", "kvstore.member.large_files"),
     *("kvstore.member.child_process", "kvstore.member.child_exit"),
+    *("kvstore.hosts.records", "kvstore.hosts.conditions", "kvstore.hosts.channel"),
     *("kvstore.transport", "raft"),
 }
 STATE = MEMBER | {"kvstore.member.state"}
@@ -71,7 +72,8 @@ ALLOWED = {
     | {"kvstore.backup", "kvstore.etcd_db", "kvstore.member.archive", "kvstore.member.server"},
     "kvstore/etcd_db": {"kvstore.etcd_db", "kvstore.pb"},
     "kvstore/certs": {"kvstore.certs", "kvstore.shared"},
-    "kvstore/up": SERVICES | {"kvstore.up", "kvstore.certs"},
+    "kvstore/hosts": SERVICES | {"kvstore.hosts", "kvstore.certs"},
+    "kvstore/up": SERVICES | {"kvstore.hosts", "kvstore.up", "kvstore.certs"},
     "kvstore/guarantees": CLIENT | {"kvstore.guarantees"},
     "kvstore/cli": SERVICES
     | {
@@ -80,6 +82,7 @@ ALLOWED = {
         "kvstore.backup",
         "kvstore.etcd_db",
         "kvstore.guarantees",
+        "kvstore.hosts",
         "kvstore.up",
         "kvstore.member.archive.layout",
         "kvstore.member.archive.repository",

@@ -26,11 +26,9 @@ from kvstore.cli.commands.certs import (
 from kvstore.cli.commands.member import PROMOTE, members_of
 from kvstore.cli.commands.up import growth
 from kvstore.cli.lazy import methods, pb
-from kvstore.cli.options import CommandGroup
+from kvstore.cli.options import Command
 from kvstore.cli.run import with_client
 from kvstore.up.directory import VALIDITY
-
-GUIDE = "Guide: docs/how-to/members.md."
 
 
 @dataclass(frozen=True)
@@ -47,16 +45,7 @@ Change = Callable[[aio.Client, str, Peer | None], Awaitable[None]]
 """Changes the membership, given the new peer URL and the member that is replaced or moved, if any."""
 
 
-@click.group("host", cls=CommandGroup, epilog=GUIDE)
-def host() -> None:
-    """Add, replace and move the hosts of a cluster from `kvctl certs init` or `kvctl up`.
-
-    Each command changes the membership, issues a certificate, updates the settings in the directory of the CA, and
-    prints the commands that start the member. It can be repeated if it was interrupted.
-    """
-
-
-@host.command("add", example="host add 10.0.0.4")
+@click.command("add", cls=Command, example="host add 10.0.0.4")
 @click.argument("new", metavar=MEMBERS)
 @valid_for_option
 @in_directory_and_cluster
@@ -65,7 +54,7 @@ def add(directory: Directory, new: str, valid_for: timedelta) -> None:
     _change_host(directory, "", new, valid_for, _add, "enable --now")
 
 
-@host.command("replace", example="host replace 10.0.0.3 10.0.0.5")
+@click.command("replace", cls=Command, example="host replace 10.0.0.3 10.0.0.5")
 @click.argument("old", metavar="OLD")
 @click.argument("new", metavar=MEMBERS)
 @valid_for_option
@@ -78,7 +67,7 @@ def replace(directory: Directory, old: str, new: str, valid_for: timedelta) -> N
     _change_host(directory, old, new, valid_for, _add, "enable --now")
 
 
-@host.command("move", example="host move 10.0.0.2 10.0.0.9")
+@click.command("move", cls=Command, example="host move 10.0.0.2 10.0.0.9")
 @click.argument("old", metavar="OLD")
 @click.argument("new", metavar=MEMBERS)
 @valid_for_option

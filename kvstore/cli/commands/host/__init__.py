@@ -1,0 +1,25 @@
+"""kvctl host: manage the hosts of a secure cluster."""
+
+from __future__ import annotations
+
+import click
+
+from kvstore.cli.commands.host.unmanaged import Change, Peer, add, move, replace
+from kvstore.cli.options import CommandGroup
+
+__all__ = ["GUIDE", "Change", "Peer", "add", "host", "move", "replace"]
+GUIDE = "Guide: docs/how-to/members.md."
+
+
+@click.group("host", cls=CommandGroup, epilog=GUIDE)
+def host() -> None:
+    """Manage the hosts of a cluster.
+
+    A host joins a managed cluster with a token. The commands add, replace and move are for clusters whose CA is in a
+    directory: each changes the membership, issues a certificate, and prints the commands that start the member.
+    """
+
+
+host.add_command(add)
+host.add_command(replace)
+host.add_command(move)

@@ -1,0 +1,55 @@
+"""Decides which hosts need attention, for `kvctl host list`, the console and the metrics. Pure."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection
+from typing import NamedTuple
+
+from kvstore.hosts.records import MEMBER, Fleet, Host, HostStatus, label
+
+CONDITIONS = OK, ABSENT, REJECTED, OUTDATED = "ok", "absent", "rejected", "outdated"
+
+
+class HostCondition(NamedTuple):
+    """A host's condition. `detail` and `version` are short and printable, although the host may have written them."""
+
+    host: Host
+    condition: str
+    detail: str
+    version: str
+
+
+def conditions(fleet: Fleet, revoked: Collection[str] = ()) -> list[HostCondition]:
+    """Returns the condition of every host, ordered by name. `revoked` has the labels of revoked certificates."""
+    if fleet.cluster is None:
+        return []
+    trusted, result = set(fleet.cluster.fingerprints), []
+    # Only member hosts set the standard, so that a plain host cannot make all others look outdated.
+    members = [host.id for host in fleet.hosts.values() if host.role == MEMBER]
+    newest = max((_release(fleet.statuses.get(host_id, HostStatus())) for host_id in members), default=())
+    for host in sorted(fleet.hosts.values(), key=lambda host: host.name):
+        status = fleet.statuses.get(host.id, HostStatus())
+        if label("host", host.id) in revoked or label("proxy", host.id) in revoked:
+            condition, detail = REJECTED, "its certificate is revoked"
+        elif host.id not in fleet.statuses:
+            condition, detail = ABSENT, "it is off or cannot connect"
+        elif status.is_rejected:
+            condition, detail = REJECTED, ""
+        elif set(status.trusted) != trusted or status.issuer != fleet.cluster.signer:
+            condition, detail = OUTDATED, "it has not followed the CA rotation"
+        elif _release(status) < newest:
+            condition, detail = OUTDATED, f"a member host runs {'.'.join(map(str, newest))}"
+        else:
+            condition, detail = OK, ""
+        detail = "; ".join(filter(None, (detail, _printable(status.problem[:300]))))
+        result.append(HostCondition(host, condition, detail, _printable(status.version[:32])))
+    return result
+
+
+def _release(status: HostStatus) -> tuple[int, ...]:
+    return tuple(map(int, re.findall("[0-9]+", status.version[:32])[:3]))
+
+
+def _printable(text: str) -> str:
+    return "".join(character if character.isprintable() else " " for character in text)
