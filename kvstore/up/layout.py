@@ -1,0 +1,44 @@
+"""The names in the directory of a managed host (layout 2). directory.py lists those that both layouts have.
+
+    host.json        who this host is (managed/state.py); a directory that has this file never founds a cluster
+    identity/NAME/   a certificate directory for each identity; `identity` is a link that is replaced atomically
+    new-keys.json    the private keys of an enrollment that has not finished
+    cluster.secret   decrypts the CA key in the store; only on member hosts
+    proxy.secret     encrypts the private keys of sites
+    settings.json    the cluster's HTTPS settings, with acme-ca.crt
+    archive.json     the cluster's archive settings, with archive.key; only on member hosts
+    hosts-copy.json  a copy of the host records, for the case that they are deleted; only on member hosts
+    registrar.sock   the socket to which the member forwards enrollments
+
+The supervisor imports this module, so it imports little.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+
+TYPE_CHECKING = False  # instead of typing.TYPE_CHECKING, to save the import
+if TYPE_CHECKING:
+    from typing import Any
+
+FORMAT = 2
+STATE, IDENTITY, NEW_KEYS, ENDPOINTS = "host.json", "identity", "new-keys.json", "endpoints"
+CLUSTER_SECRET, PROXY_SECRET = "cluster.secret", "proxy.secret"
+SETTINGS, ACME_CA = "settings.json", "acme-ca.crt"
+ARCHIVE, ARCHIVE_KEY = "archive.json", "archive.key"
+RECORDS_COPY, REGISTRAR = "hosts-copy.json", "registrar.sock"
+MEMBER_DATA, PROXY_STATE, CONTEXT = "member.etcd", "proxy", "kvctl.yaml"
+SETUP_MARKER, FORCED_MARKER = "setup-pending", "cluster-forced"
+
+
+def read_object(directory: str | os.PathLike[str], name: str) -> dict[str, Any]:
+    """Returns the JSON object in a file, or {} if the file does not exist. Raises OSError, also for other content."""
+    path = os.path.join(directory, name)
+    try:
+        with open(path, "rb") as file:
+            return dict(json.load(file))
+    except FileNotFoundError:
+        return {}
+    except (TypeError, ValueError):
+        raise OSError(0, "expected a JSON object; restore the file from a copy", path) from None

@@ -1,0 +1,128 @@
+"""Reads and writes the files with which a host follows its cluster. layout.py describes them.
+
+Invariant: after a crash, every certificate matches its key. Operations raise CertsError and OSError.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import shutil
+import time
+from collections.abc import Iterable, Mapping
+from dataclasses import asdict, fields
+from pathlib import Path
+from typing import Any
+
+from kvstore.certs.names import CertsError
+from kvstore.client import contexts
+from kvstore.shared.certs_layout import CA_CERT
+from kvstore.shared.disk_sync import sync_directory
+from kvstore.shared.system.durable import move_into_place, write_file
+from kvstore.up import layout
+from kvstore.up.managed.state import HostState
+
+
+class HostFiles:
+    """The files in the directory of `kvctl up` at `path`."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+
+    def read(self, name: str) -> str:
+        """Returns a file's text, or "" if the file does not exist."""
+        try:
+            return (self.path / name).read_text(errors="replace")
+        except FileNotFoundError:
+            return ""
+
+    def write(self, name: str, text: str) -> None:
+        """Replaces a file unless it already has this text, so that its readers reload only real changes."""
+        if self.read(name) != text:
+            write_file(self.path / name, text.encode(), keep_owner=True)
+
+    def write_object(self, name: str, content: Mapping[str, Any]) -> None:
+        self.write(name, json.dumps(content, indent=2, sort_keys=True) + "\n")
+
+    def state(self) -> HostState | None:
+        """Returns the content of host.json, or None if the host is not managed."""
+        if not (path := self.path / layout.STATE).exists():
+            return None
+        content = layout.read_object(self.path, layout.STATE)
+        if content.get("format") != layout.FORMAT or "cluster" not in content:
+            raise CertsError(
+                f"{path} does not have format {layout.FORMAT}: install the release that wrote it"
+            )
+        return HostState(
+            **{each.name: content[each.name] for each in fields(HostState) if each.name in content}
+        )
+
+    def write_state(self, state: HostState) -> None:
+        self.write_object(layout.STATE, {"format": layout.FORMAT, **asdict(state)})
+
+    def identity(self, name: str) -> Path:
+        """Returns the certificate directory of an identity, such as "host", "proxy", "admin" or "member"."""
+        return self.path / layout.IDENTITY / name
+
+    def keys(self) -> dict[str, str]:
+        """Returns the private key of each identity, as PEM."""
+        return {path.parent.name: path.read_text() for path in self.path.glob(f"{layout.IDENTITY}/*/*.key")}
+
+    def write_identities(
+        self, keys: Mapping[str, str], certificates: Mapping[str, str], trusted: str
+    ) -> None:
+        """Replaces all identities atomically with those in `certificates`. All values are PEM."""
+        new = self.path / f".{layout.IDENTITY}-{os.urandom(4).hex()}"
+        new.mkdir(0o700)
+        for name, certificate in certificates.items():
+            (new / name).mkdir(0o700)
+            stem = "member" if name == "member" else "client"
+            for file, text in ((f"{stem}.key", keys[name]), (f"{stem}.crt", certificate), (CA_CERT, trusted)):
+                write_file(new / name / file, text.encode())
+        (new / "link").symlink_to(new.name)
+        sync_directory(new)
+        current = self.path / layout.IDENTITY
+        if current.is_dir() and not current.is_symlink():  # A copy of the directory has resolved the link.
+            current.rename(f"{new}-old")
+        move_into_place(str(new / "link"), current)
+        for old in self.path.glob(f".{layout.IDENTITY}-*"):
+            if old != new:
+                shutil.rmtree(old, ignore_errors=True)
+
+    def write_trusted(self, trusted: str) -> None:
+        """Gives every identity these CA certificates."""
+        for name in os.listdir(self.path / layout.IDENTITY):
+            self.write(f"{layout.IDENTITY}/{name}/{CA_CERT}", trusted)
+
+    def endpoints(self) -> list[str]:
+        return self.read(layout.ENDPOINTS).replace(",", " ").split()
+
+    def write_endpoints(self, endpoints: Iterable[str]) -> None:
+        """Saves the members' client URLs for the parts and in the context."""
+        text = ",".join(dict.fromkeys(endpoints))
+        self.write(layout.ENDPOINTS, f"{text}\n")
+        self.write_context(text)
+
+    def write_context(self, endpoints: str) -> None:
+        """Saves the kvctl context `up`, with the host's most privileged identity. Other contexts are kept."""
+        import yaml
+
+        # The paths are relative, so that they are valid both inside and outside of a container.
+        choices = ("identity/admin", "identity/host", "certs/clients/root")
+        certs = next((path for path in choices if (self.path / path).exists()), "certs/clients/announcer")
+        try:
+            file = contexts.load(str(self.path / layout.CONTEXT))
+        except ValueError as error:
+            raise CertsError(f"{error}; correct or delete the file") from None
+        if file.contexts.get("up") != (context := {"endpoints": endpoints, "certs-dir": certs}):
+            content = {"current-context": file.current or "up", "contexts": file.contexts | {"up": context}}
+            self.write(layout.CONTEXT, yaml.safe_dump(content, sort_keys=False))
+
+    def set_member_data_aside(self) -> Path | None:
+        """Renames the data of a member that has stopped. Returns the new path, or None if there is no data."""
+        aside = self.path / f"{layout.MEMBER_DATA}.{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}"
+        with contextlib.suppress(FileNotFoundError):
+            move_into_place(str(self.path / layout.MEMBER_DATA), aside)
+            return aside
+        return None
