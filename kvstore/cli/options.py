@@ -27,6 +27,7 @@ from kvstore.cli.platforms import is_among, require_platform
 from kvstore.cli.text import parse_bool, parse_duration_s, parse_int
 from kvstore.client import contexts
 from kvstore.client.endpoints import Endpoint, parse_endpoints
+from kvstore.client.rpc.sources import ENDPOINTS_FILE_VARIABLE, EndpointsFile, context_source, followed
 from kvstore.shared import srv_records
 from kvstore.shared.context_file import FIELDS, location
 from kvstore.shared.durations import in_whole_units
@@ -159,7 +160,11 @@ class Settings:
         if source := self._variable("endpoints"):
             click.echo(f'Warning: {source} overrides the endpoints of context "{name}"', err=True)
         changes: dict[str, Any] = {key.replace("-", "_"): value for key, value in context_settings.items()}
-        changes.update(context=name, endpoints=split_endpoints(context_settings["endpoints"]))
+        endpoints = self.endpoints
+        if "endpoints" not in given:
+            origin = context_source(location(os.environ), name, given)
+            endpoints = followed(split_endpoints(context_settings["endpoints"]), origin)
+        changes.update(context=name, endpoints=endpoints)
         return replace(self, **changes)
 
     def _variable(self, name: str) -> str:
@@ -611,4 +616,13 @@ def from_environment(environment: Mapping[str, str]) -> Settings:
                 changes[name + "_s" * (name in DURATIONS)] = parsers.get(name, str)(environment[variable])
             except ValueError as error:
                 raise CommandFailed(f"{variable}: {error}") from None
+    if path := environment.get(ENDPOINTS_FILE_VARIABLE):
+        file = EndpointsFile(path)
+        try:
+            changes["endpoints"] = split_endpoints(file.read()["endpoints"])
+        except (OSError, ValueError) as error:
+            if "endpoints" not in changes:
+                raise CommandFailed(f"cannot read the endpoints in {path}: {error}") from None
+        changes["endpoints"] = followed(changes["endpoints"], file)
+        changes["sources"].setdefault("endpoints", ENDPOINTS_FILE_VARIABLE)
     return Settings(**changes)

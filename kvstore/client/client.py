@@ -22,7 +22,8 @@ class Client(RecipeMethods):
       host name may resolve to several members. srv_endpoints() discovers endpoints in DNS.
     - `context` is the name of a context in kvctl's configuration file, which supplies the endpoints, certificates and
       login that other arguments do not give. "current" selects what kvctl would use, including its environment
-      variables. Without `context`, the client reads neither the file nor the variables.
+      variables. Without `context`, the client reads neither the file nor the variables. A running client follows
+      changes to the endpoints and certificates of its context.
     - `timeout_s` (default 5) is the time limit for an operation in seconds, including retries on other endpoints.
     - `dial_timeout_s` (default 2) is the time limit for one connection attempt.
     - `wait_for_endpoints` (default True) retries until `timeout_s` if no endpoint accepts connections, so that requests

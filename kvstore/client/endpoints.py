@@ -57,6 +57,14 @@ class EndpointChoice:
         """The endpoint that responded most recently, or the first endpoint if none has responded yet."""
         return self._pinned
 
+    def replace(self, endpoints: Sequence[Endpoint]) -> None:
+        """Sets the endpoints, of which there must be at least one. Those that remain keep their backoff."""
+        states = self._backoff_states
+        self._endpoints = list(endpoints)
+        self._backoff_states = {endpoint: states.get(endpoint) or _BackoffState() for endpoint in endpoints}
+        if self._pinned not in self._backoff_states:
+            self._pinned = self._endpoints[0]
+
     def order(self, now: float) -> list[Endpoint]:
         """Returns all endpoints in the order in which to try them. `now` is the monotonic time in seconds."""
         start = self._endpoints.index(self._pinned)
@@ -66,15 +74,15 @@ class EndpointChoice:
 
     def answered(self, endpoint: Endpoint) -> None:
         """Records that the endpoint served a request, even if it rejected the request as invalid."""
-        self._pinned = endpoint
-        state = self._backoff_states[endpoint]
-        state.failure_count, state.backoff_until = 0, 0.0
+        if (state := self._backoff_states.get(endpoint)) is not None:  # It may have been replaced meanwhile.
+            self._pinned = endpoint
+            state.failure_count, state.backoff_until = 0, 0.0
 
     def failed(self, endpoint: Endpoint, now: float) -> None:
         """Records that the endpoint was unreachable or could not serve a request."""
-        state = self._backoff_states[endpoint]
-        state.backoff_until = now + delay_s(BACKOFF_FIRST_S, BACKOFF_LONGEST_S, state.failure_count)
-        state.failure_count += 1
+        if (state := self._backoff_states.get(endpoint)) is not None:
+            state.backoff_until = now + delay_s(BACKOFF_FIRST_S, BACKOFF_LONGEST_S, state.failure_count)
+            state.failure_count += 1
 
     def _backoff_end(self, endpoint: Endpoint, now: float) -> float:
         end = self._backoff_states[endpoint].backoff_until

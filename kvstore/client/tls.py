@@ -110,13 +110,22 @@ class TlsContext:
 
     def __init__(self, tls: Tls) -> None:
         """Reads the files. Raises ValueError."""
+        self._warned: tuple[float, int] | None = None  # the last warning's expiry time and days left
+        self._timer: asyncio.TimerHandle | None = None
+        self.use(tls)
+
+    def use(self, tls: Tls) -> None:
+        """Switches to the given files. Raises ValueError, and keeps the previous files, if they are unusable."""
         from kvstore.transport.tls.reloaded import ReloadableValue
 
         paths = [path for path in (tls.ca_file, tls.cert_file, tls.key_file) if path]
         self._files = ReloadableValue(paths, tls.context, ValueError, self._log_reload)
         self._cert_file = tls.cert_file
-        self._warned: tuple[float, int] | None = None  # the last warning's expiry time and days left
-        self._timer: asyncio.TimerHandle | None = None
+        self.settings = tls
+
+    def is_current(self, context: ssl.SSLContext | None) -> bool:
+        """Returns whether a new connection would still use `context`."""
+        return context is self._files.current()
 
     def current(self) -> ssl.SSLContext:
         self._check_expiry()

@@ -7,7 +7,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
+import random
 import warnings
+import weakref
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any, Generic, TypeVar
@@ -15,7 +18,7 @@ from typing import Any, Generic, TypeVar
 from google.protobuf.message import DecodeError, Message
 
 from kvstore.client.arguments import message
-from kvstore.client.endpoints import Endpoint, EndpointChoice
+from kvstore.client.endpoints import Endpoint, EndpointChoice, parse_endpoints
 from kvstore.client.errors import (
     ClientClosed,
     ClientError,
@@ -31,6 +34,7 @@ from kvstore.client.rpc.methods import AUTHENTICATE, Method
 from kvstore.client.rpc.permissions import advise
 from kvstore.client.rpc.settings import DefaultEndpoint as DefaultEndpoint  # re-exported for compatibility
 from kvstore.client.rpc.settings import Settings as Settings
+from kvstore.client.rpc.sources import source_of
 from kvstore.client.threads import forks
 from kvstore.client.tls import Tls, TlsContext
 from kvstore.client.transport.channel import Channel
@@ -49,6 +53,9 @@ PAUSE_LONGEST_S = 0.5
 ATTEMPT_SHORTEST_S = 0.5  # the minimum timeout of one attempt, if the RPC has that much time left
 REACH_PAUSE_S = 0.05  # the pause between two rounds of reach()
 NEXT_ENDPOINT_S = 0.25  # the delay before a connection attempt to the next endpoint starts
+FOLLOW_S = 1.0  # the interval at which a client reads the file that its endpoints came from
+
+log = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
@@ -79,8 +86,12 @@ class Caller:
         self._channels: dict[Endpoint, Channel] = {}
         self.streams: set[Stream[Any, Any]] = set()
         """The open watch streams, which close() cancels."""
-        self._tls = TlsContext(settings.tls) if settings.tls is not None else None
+        self._tls: TlsContext | None = None
         self._successor: Callable[[], Caller] | None = None
+        self._source = source_of(settings.endpoints)
+        self._read_source()
+        if self._tls is None and settings.tls is not None:
+            self._tls = TlsContext(settings.tls)
 
     def _new_login(self) -> Login | None:
         settings = self.settings
@@ -105,6 +116,8 @@ class Caller:
             )
         self.abandon()
         self._loop = loop
+        if self._source is not None:
+            self._follow(loop)
 
     def abandon(self) -> None:
         """Drops the connections from outside their event loop, which has stopped."""
@@ -253,6 +266,11 @@ class Caller:
                 self._channels[endpoint].change_address()
         elif not isinstance(error, ClientClosed):
             self.choice.answered(endpoint)
+            if (
+                error.code in (Status.PERMISSION_DENIED, Status.UNAUTHENTICATED)
+                and endpoint in self._channels
+            ):
+                self._channels[endpoint].use_current_certificates()
 
     async def _attempt(self, endpoint: Endpoint, question: Question[Response], timeout_s: float) -> Response:
         """Makes one RPC to one endpoint, wrapped in the interceptors."""
@@ -356,6 +374,44 @@ class Caller:
         deadline = asyncio.get_running_loop().time() + timeout_s
         question = Question(AUTHENTICATE, request, write=False, leader=True)
         return (await self._send(endpoint, question, deadline)).token
+
+    # Endpoints and certificates that change
+
+    def _follow(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Applies changes of the files, and schedules the next check. The timer does not keep this object alive."""
+        if self.closed or loop is not self._loop:
+            return
+        follow = weakref.WeakMethod(self._follow)
+        loop.call_later(FOLLOW_S, lambda: (alive := follow()) and alive(loop))
+        self._read_source()
+        for channel in self._channels.values():
+            channel.use_current_certificates()
+
+    def _read_source(self) -> None:
+        if self._source is None:
+            return
+        try:
+            values = self._source.read()
+            endpoints = parse_endpoints(values["endpoints"])
+            ca_file, cert_file, key_file = (values.get(key, "") for key in ("cacert", "cert", "key"))
+            if self.settings.tls is not None and (ca_file or cert_file):
+                tls = replace(self.settings.tls, ca_file=ca_file, cert_file=cert_file, key_file=key_file)
+                if self._tls is None:
+                    self._tls = TlsContext(tls)
+                elif tls != self._tls.settings:
+                    self._tls.use(tls)
+        except (OSError, ValueError) as error:
+            log.debug("keeping the previous endpoints: %s", error)
+            return
+        previous = set(self.choice.endpoints)
+        if previous == set(endpoints):
+            return
+        log.info("the endpoints are now %s", values["endpoints"])
+        # Otherwise, all clients of a removed member would move to the same successor.
+        (self.settings.entropy or random.Random()).shuffle(endpoints)
+        self.choice.replace(endpoints)
+        for endpoint in previous.difference(endpoints) & self._channels.keys():
+            self._channels[endpoint].leave()
 
     # Connections
 

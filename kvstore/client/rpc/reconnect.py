@@ -24,17 +24,19 @@ async def reconnecting(
     pause: Callable[[dict[Endpoint, ClientError]], Awaitable[None]],
     *,
     is_final: Callable[[ClientError], bool],
+    has_served: Callable[[], bool] = lambda: False,
 ) -> T:
     """Connects to one endpoint after another and calls `use`, which opens the stream, until that call returns.
 
     An error for which `is_final` is true is raised. A rejected token is renewed. When all endpoints have failed, or one
     has returned an error that every member would return, `pause` is called with the errors, and the next round
-    begins."""
+    begins. `has_served` returns whether the stream that has just failed had worked for some time, in which case the
+    endpoints that failed before it are candidates again."""
     timeout_s = first_timeout_s = max(caller.settings.dial_timeout_s, CONNECT_TIMEOUT_MIN_S)
     while True:
         failures: dict[Endpoint, ClientError] = {}
-        waiting = caller.order()
-        while waiting:
+        # A stream can last for months, during which the endpoints and their order change.
+        while waiting := [endpoint for endpoint in caller.order() if endpoint not in failures]:
             endpoint, token = await caller.take(waiting), ""
             is_connected = False
             try:
@@ -45,6 +47,8 @@ async def reconnecting(
                 if is_final(error):
                     raise
                 caller.note(endpoint, error)
+                if is_connected and has_served():
+                    failures.clear()
                 failures[endpoint] = error
                 may_succeed_elsewhere = error.elsewhere
                 login_error = None if is_connected else error

@@ -7,8 +7,9 @@ from dataclasses import replace
 
 from kvstore.client import contexts
 from kvstore.client.rpc.settings import DefaultEndpoint, Settings
+from kvstore.client.rpc.sources import context_source, followed
 from kvstore.client.tls import Tls, from_directory
-from kvstore.shared.context_file import CURRENT, FIELDS
+from kvstore.shared.context_file import CURRENT, FIELDS, location
 
 
 def resolve(settings: Settings) -> Settings:
@@ -41,10 +42,13 @@ def _with_context(settings: Settings, name: str) -> Settings:
     user, password = selected.get("user", ""), settings.password or selected.get("password", "")
     if user and not password:
         raise ValueError(f'no password for user "{user}": pass password=, or store it in the context')
+    endpoints = selected.get("endpoints") or settings.endpoints
+    if source := context_source(location(os.environ), name, given):
+        endpoints = followed([selected["endpoints"]], source)
     return replace(
         settings,
         context=None,
-        endpoints=selected.get("endpoints") or settings.endpoints,
+        endpoints=endpoints,
         certs_dir=selected.get("certs-dir") or settings.certs_dir,
         tls=Tls(files[0], files[1], files[2]) if any(files) else settings.tls,
         user=user,

@@ -11,6 +11,7 @@ sent its settings. If there is no such connection, the request was certainly not
 from __future__ import annotations
 
 import asyncio
+import ssl
 
 from kvstore.client.endpoints import Endpoint
 from kvstore.client.errors import ClientClosed, Unreachable
@@ -58,6 +59,7 @@ class Channel:
     def __init__(self, endpoint: Endpoint, tls: TlsContext | None, settings: Settings) -> None:
         self._endpoint = endpoint
         self._tls = tls
+        self._context: ssl.SSLContext | None = None  # of the current connection
         self._settings = settings
         self._keepalive_s = settings.keepalive_s
         self._connection: Connection | None = None
@@ -110,7 +112,7 @@ class Channel:
         except DialFailed as error:
             self._failed(error)
         else:
-            self._connection = connection
+            self._connection, self._context = connection, context
             self._connections.add(connection)
             self._failure = None
             self._backoff.reset()
@@ -137,6 +139,20 @@ class Channel:
         if connection is not None and connection.has_alternatives:
             self._failed_address = connection.address
             connection.retire()
+
+    def use_current_certificates(self) -> None:
+        """Makes later calls use a new connection if the TLS files have changed. A connection keeps the identity with
+        which it was opened, even after that certificate is revoked. Calls in progress continue."""
+        if self._connection is not None and self._tls is not None and not self._tls.is_current(self._context):
+            self._connection.retire()
+
+    def leave(self) -> None:
+        """Closes the present connections after their requests have had time to finish, so that streams move to another
+        endpoint."""
+        reason = f"{self._endpoint.name} is no longer one of the endpoints"
+        for connection in list(self._connections):
+            connection.retire()
+            asyncio.get_running_loop().call_later(self._settings.timeout_s, connection.abort, reason)
 
     def _on_connection_changed(self, connection: Connection) -> None:
         if self._connection is connection:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from kvstore.cli.options import Settings, all_of, duration, setting, switch
+from kvstore.client.rpc.sources import followed, source_of
 from kvstore.services.readiness.checks.health import CheckPolicy
 
 if TYPE_CHECKING:
@@ -96,4 +97,4 @@ def client_maker(settings: Settings) -> Callable[[], Client]:
     """Returns a factory of clients that start at a random endpoint, so that announcers and routers spread
     their connections over the members."""
     shuffled = random.sample(settings.endpoints, len(settings.endpoints))
-    return replace(settings, endpoints=tuple(shuffled)).client
+    return replace(settings, endpoints=followed(shuffled, source_of(settings.endpoints))).client
