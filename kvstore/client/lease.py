@@ -13,6 +13,7 @@ import contextlib
 import logging
 import math
 import time
+from collections.abc import Sequence
 
 from kvstore.client import results
 from kvstore.client.arguments import message
@@ -53,6 +54,30 @@ async def keep_alive_once(
         return await renewals.renew(caller.settings.timeout_s if timeout_s is None else timeout_s)
 
 
+async def renew_at_any(
+    caller: Caller, lease_id: int, endpoints: Sequence[Endpoint], timeout_s: float
+) -> Endpoint | None:
+    """Sends a renewal to all `endpoints` concurrently. Returns the first that delivers the leader's response, even if
+    the lease no longer exists, or None if all fail or time out."""
+
+    async def renew(endpoint: Endpoint) -> Endpoint:
+        with contextlib.closing(Renewals(caller, lease_id)) as renewals:
+            await renewals._renew_at(endpoint, timeout_s)
+        return endpoint
+
+    pending = attempts = {asyncio.create_task(renew(endpoint)) for endpoint in endpoints}
+    try:
+        while pending:
+            done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+            for attempt in done:
+                with contextlib.suppress(ClientError):
+                    return attempt.result()
+        return None
+    finally:
+        for attempt in attempts:
+            attempt.cancel()
+
+
 class Renewals:
     """Sends the renewals of one lease over one stream, for as long as the stream lasts. Members keep accepting renewals
     on an open stream after the user's password changes, so reusing the stream keeps the lease alive across such a
@@ -79,6 +104,8 @@ class Renewals:
                     endpoint = await caller.take(waiting, deadline - clock())
                 else:
                     endpoint = self._stream.endpoint
+                    # If this member is silent, a second attempt at it would use up the lease's remaining time.
+                    waiting.sort(key=endpoint.__eq__)
                 left_s = deadline - clock()
                 if left_s <= 0:
                     raise summary(failures) if failures else RequestTimeout("no time left")

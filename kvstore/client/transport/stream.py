@@ -46,6 +46,11 @@ class Stream(Generic[Request, Response]):
         message = None if request is None else request.SerializeToString()
         self._connection, self._call = channel.open(method.path, metadata, self, message)
 
+    @property
+    def has_alternatives(self) -> bool:
+        """Whether the endpoint's host name also resolves to other addresses than the one that this stream uses."""
+        return self._connection.has_alternatives
+
     def put(self, request: Request) -> None:
         """Sends a small, infrequent request without waiting for flow control. Raises the error that ended the RPC."""
         self._raise_if_ended()

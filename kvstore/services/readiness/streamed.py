@@ -19,6 +19,7 @@ from typing import Any
 from kvstore.client import Client, ClientError
 from kvstore.client.endpoints import Endpoint
 from kvstore.client.errors import InstanceTaken, LeaseNotFound, Unimplemented
+from kvstore.client.lease import renew_at_any
 from kvstore.client.rpc.methods import ANNOUNCE, LEASE_REVOKE
 from kvstore.client.rpc.permissions import advise
 from kvstore.client.rpc.reconnect import reconnecting
@@ -59,6 +60,8 @@ class StreamRegistration:
         self._backoff = RetryBackoff("retrying")
         self._conflict: Conflict | None = None  # the latest conflict since the last announcement
         self._has_old_login = False  # the user's password has changed since the login
+        self._has_lease = False  # the store has confirmed the lease, on this stream or an earlier one
+        self._has_renewed = False  # the latest stream has renewed the lease
         self.linger_ms = 0  # how long the instance stays in the store after run() is cancelled
 
     @property
@@ -89,7 +92,13 @@ class StreamRegistration:
         try:
             while True:
                 try:
-                    await reconnecting(self._caller, self._use_stream, pause, is_final=is_final)
+                    await reconnecting(
+                        self._caller,
+                        self._use_stream,
+                        pause,
+                        is_final=is_final,
+                        has_served=lambda: self._has_renewed,
+                    )
                 except InstanceTaken as error:
                     await self._resolve_conflict(error)
         except asyncio.CancelledError:
@@ -99,6 +108,7 @@ class StreamRegistration:
 
     async def _use_stream(self, endpoint: Endpoint) -> None:
         """Keeps the instance announced on one stream until the stream fails, and raises that error."""
+        self._has_renewed = False
         await self._terms.on_connected(endpoint)
         machine, cause = self._machine, None
         stream = self._stream = self._caller.open_stream(endpoint, ANNOUNCE)
@@ -135,12 +145,37 @@ class StreamRegistration:
 
     async def _read(self, stream: AnnounceStream) -> AnnounceResponse:
         machine = self._machine
-        if machine.announced is not None:
-            # The member or the network may hang. Fail over to another member before the lease expires: wait a sixth of
-            # the TTL for the response, and another sixth for the ping.
-            await _ping_if_silent(stream, machine.granted_ttl_ms / 6000 * machine.patience)
-        timeout_s = max(self._terms.ttl_ms / 1000, self._caller.settings.timeout_s)
-        return await stream.read(timeout_s * machine.patience)
+        timeout_s = max(self._terms.ttl_ms / 1000, self._caller.settings.timeout_s) * machine.patience
+        # The member or the network may hang. Fail over to another member before the lease expires: wait a sixth of
+        # the TTL for the response, and another sixth for the ping.
+        late_s = machine.granted_ttl_ms / 6000 * machine.patience
+        if not self._has_lease or await stream.wait(late_s):
+            return await stream.read(timeout_s)
+        renewal_task = asyncio.create_task(self._renew_elsewhere(stream, late_s), name="renewal")
+        try:
+            if machine.announced is not None:
+                await stream.ping_or_abort(late_s)
+            return await stream.read(timeout_s)
+        finally:
+            renewal_task.cancel()
+
+    async def _renew_elsewhere(self, stream: AnnounceStream, late_s: float) -> None:
+        """Keeps the lease alive through the other members while a response on `stream` is late.
+
+        A member that is cut off from the leader still answers pings. The stream is canceled if another member renews
+        the lease `late_s` sooner than the stream's member. If the whole cluster is slow, the stream stays, because
+        moving it costs a write."""
+        machine, choice = self._machine, self._caller.choice
+        while machine.state in (State.RENEWING, State.ANNOUNCING):
+            others = [endpoint for endpoint in choice.endpoints if endpoint != stream.endpoint]
+            working = await renew_at_any(self._caller, machine.lease_id, others, 2 * late_s)
+            await asyncio.sleep(late_s)
+            # The members behind a single host name cannot be asked separately.
+            if machine.state is State.RENEWING and (working or (not others and stream.has_alternatives)):
+                log.info("%s does not renew the lease; moving to another member", stream.endpoint.name)
+                stream.cancel()
+            if working is not None:
+                choice.answered(working)
 
     def _receive(self, response: AnnounceResponse) -> None:
         """Passes a response to the state machine, and reports its effect."""
@@ -158,16 +193,20 @@ class StreamRegistration:
             case State.PROBING, _:
                 self._backoff.reached()
             case State.ANNOUNCING, AnnounceResponse.ANNOUNCED if instance is not None:
-                self._conflict = None
+                self._conflict, self._has_lease = None, True
                 self._backoff.succeeded()
                 log_announced(instance, response.header.revision)
                 self._terms.on_lease(machine.lease_id, instance)
+            case State.RENEWING, AnnounceResponse.RENEWED:
+                self._has_renewed = True
             case State.RENEWING, AnnounceResponse.LOST:
+                self._has_lease = False
                 log.warning("the lease is lost; announcing again")
             case State.WITHDRAWING | State.LEAVING, AnnounceResponse.WITHDRAWN:
                 self._report_withdrawal()
 
     def _report_withdrawal(self) -> None:
+        self._has_lease = False
         self._terms.on_lease(0, None)
         log.info("withdrawn")
 
