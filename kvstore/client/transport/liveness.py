@@ -183,6 +183,11 @@ class Liveness:
         self._silence_timer = self._loop.call_later(self._answer_within_s, read_once_more)
 
 
+def unanswered_count(sock: Socket | None) -> int:
+    """Returns how many retransmissions or probes in a row the peer's host has not acknowledged, or 0 if unknown."""
+    return _retransmission_state(sock)[0]
+
+
 def _retransmission_state(sock: Socket | None) -> tuple[int, bool]:
     """Returns how often TCP has retransmitted the oldest unacknowledged data, and whether any data is unacknowledged or
     unsent. Returns (0, False) if this information is unavailable.

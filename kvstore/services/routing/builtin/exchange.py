@@ -138,7 +138,7 @@ class Exchange:
             except UpstreamFailed as error:
                 # An instance may close an idle connection just as it is reused. That is not a failure.
                 is_stale = error.fault is not Fault.TIMEOUT and not connection.has_response()
-                if not (
+                if connection.is_host_dead or not (
                     is_stale
                     and may_retry(error.fault, self.request.method, is_body_replayable=self.is_replayable)
                 ):

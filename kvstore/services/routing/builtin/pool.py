@@ -1,4 +1,9 @@
-"""The keep-alive connections to one instance."""
+"""The keep-alive connections to one instance.
+
+A host that loses power resets no connection, so its requests would wait for their timeout. The pool therefore probes
+silent connections with TCP keepalive. The instance's kernel answers the probes, so an instance that is slow, paused or
+draining keeps its requests. This requires Linux.
+"""
 
 from __future__ import annotations
 
@@ -11,12 +16,25 @@ import struct
 import termios
 from typing import Final
 
+from kvstore.client.transport.liveness import unanswered_count
 from kvstore.services.routing.builtin.connection import READ_AHEAD_BYTES, Connection
 from kvstore.shared.instance import split_address
 
 # Common servers close idle connections after 5 s. The pool closes them earlier, so that no request is sent on a
 # connection that the server is about to close.
 KEEPALIVE_S: Final = 4.0
+PROBE_S: Final = 1  # the interval of checks and probes; TCP counts it in whole seconds
+UNLISTED_PROBES: Final = 3
+"""The unanswered probes or retransmissions after which the host of an instance that has left the store counts as
+dead."""
+LISTED_PROBES: Final = 5
+"""The same limit for an instance that is still listed, as all are while the proxy cannot reach the store."""
+_PROBE_OPTIONS: Final[list[tuple[int, int]]] = [
+    (getattr(socket, name), value)
+    # The pool must give up before the kernel, whose timeout would look like that of a slow instance.
+    for name, value in (("TCP_KEEPIDLE", PROBE_S), ("TCP_KEEPINTVL", PROBE_S), ("TCP_KEEPCNT", 60))
+    if hasattr(socket, name)
+]
 _TCP_INFO: Final = struct.Struct("=B119xQ")  # tcpi_state and tcpi_bytes_acked of Linux's struct tcp_info
 _TCP_INFO_OPTION: Final[int] = getattr(socket, "TCP_INFO", 0)  # macOS lacks it.
 _IS_LINUX: Final = os.uname().sysname == "Linux"
@@ -39,6 +57,29 @@ class InstanceConnection(Connection):
         )
         self._sent_before = 0  # the bytes of earlier exchanges
         self._received_before = 0
+        self.is_host_dead = False
+        self._received_at_check = -1
+        self._is_probed = False
+
+    def check_host(self, is_listed: bool) -> None:
+        """Aborts the connection if the instance's host no longer acknowledges anything. Call it every PROBE_S. Once a
+        listed instance has begun a response, such as a WebSocket, the connection may outlast a network outage."""
+        is_silent = self.received_bytes == self._received_at_check
+        self._received_at_check = self.received_bytes
+        needs_probes = is_silent and not self.is_pooled and not (is_listed and self.has_response())
+        if not (needs_probes or self._is_probed) or self.transport.is_closing():
+            return
+        sock = self.transport.get_extra_info("socket")
+        if needs_probes != self._is_probed:
+            self._is_probed = needs_probes
+            with contextlib.suppress(OSError):
+                sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, int(needs_probes))
+                for option, value in _PROBE_OPTIONS:
+                    sock.setsockopt(socket.IPPROTO_TCP, option, value)
+        if needs_probes and unanswered_count(sock) >= (LISTED_PROBES if is_listed else UNLISTED_PROBES):
+            self.is_host_dead = True
+            self.end(ConnectionAbortedError("the instance's host does not respond"))
+            self.abort()
 
     def finish_exchange(self) -> None:
         self._sent_before, self._received_before = self.sent_bytes, self.received_bytes
@@ -94,6 +135,9 @@ class Pool:
         self._address = address
         self._connect_s = connect_s
         self._idle: dict[InstanceConnection, None] = {}  # in the order of their last use
+        self._open: set[InstanceConnection] = set()  # idle or in use
+        self._is_check_scheduled = False
+        self.is_listed = True  # False once the instance has left the store
 
     def take(self) -> InstanceConnection | None:
         """Returns the most recently used connection, or None if none is idle."""
@@ -110,9 +154,27 @@ class Pool:
             loop = asyncio.get_running_loop()
             _, connection = await loop.create_connection(InstanceConnection, *split_address(self._address))
         connection.on_end = lambda: self._remove(connection)
+        if _IS_LINUX and not connection.is_ended:
+            self._open.add(connection)
+            self._schedule_check()
         return connection
 
+    def _schedule_check(self) -> None:
+        if self._open and not self._is_check_scheduled:
+            self._is_check_scheduled = True
+            asyncio.get_running_loop().call_later(PROBE_S, self._check_host)
+
+    def _check_host(self) -> None:
+        self._is_check_scheduled = False
+        self._schedule_check()
+        for connection in list(self._open):
+            if connection.is_ended:
+                self._open.discard(connection)
+            else:
+                connection.check_host(self.is_listed)
+
     def _remove(self, connection: InstanceConnection) -> None:
+        self._open.discard(connection)
         self._idle.pop(connection, None)
         idle_connections.discard(connection)
 

@@ -82,6 +82,7 @@ class Upstream(Candidate):
     def retire(self) -> None:
         """Called when the instance has left the set."""
         self._is_retired = True
+        self.pool.is_listed = False
         self._start_drain_timer()
         self._close_if_idle()
 
