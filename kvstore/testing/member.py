@@ -114,9 +114,9 @@ class RunningMember:
         """Starts the member unless it is running, and waits until it responds. Raises `MemberFailed` if it does not."""
         if self._process is not None and (self._owner_pid != os.getpid() or self._process.poll() is None):
             return
-        environment = {
-            name: value for name, value in os.environ.items() if not name.startswith(("ETCD_", "KVSTORE_"))
-        }
+        # With NOTIFY_SOCKET, the member would report its own start and stop as those of the enclosing service.
+        excluded = ("ETCD_", "KVSTORE_", "NOTIFY_SOCKET")
+        environment = {name: value for name, value in os.environ.items() if not name.startswith(excluded)}
         # -P keeps files such as raft.py in the working directory from replacing the member's modules. The new session
         # keeps Ctrl-C from stopping the member before the application has finished with it.
         command = [sys.executable, "-P", "-c", *self._launcher, str(os.getpid()), *self._flags]
