@@ -6,7 +6,7 @@ import pytest
 
 from kvstore.services.routing.builtin.pool import LISTED_PROBES, PROBE_S
 from kvstore.shared.instance import Instance, encode
-from tests.integration.routing.test_announce_network import enter, machine  # noqa: F401
+from tests.support.routing.machine import network, running_machine
 from tools.launcher.programs import KVCTL, require_program
 
 pytestmark = pytest.mark.slow
@@ -27,8 +27,15 @@ server.serve_forever()
 SLOW, DEAD, HEALTHY = 8001, 8002, 8003
 
 
+@pytest.fixture
+async def machine(tmp_path):
+    with network() as namespace:
+        async with running_machine(["nsenter", f"--net={namespace}"], tmp_path) as host:
+            yield host
+
+
 @pytest.mark.parametrize("reaches_store", [True, pytest.param(False, marks=pytest.mark.deep)])
-async def test_requests_leave_a_dead_host_and_stay_with_a_slow_one(machine, reaches_store):  # noqa: F811
+async def test_requests_leave_a_dead_host_and_stay_with_a_slow_one(machine, reaches_store):
     """If the proxy is cut off from the store, it never learns that the dead instance has left."""
     require_program("iptables")
     proxy = await machine.run("proxy", *KVCTL, "route", "builtin", "--service=web", "--listen=127.0.0.1:8000")
