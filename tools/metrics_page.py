@@ -34,7 +34,7 @@ names and types, so some gauges end in `_total` and some counters do not.
 """
 PLACEHOLDERS = "Placeholders for etcd's dashboards"
 MEMBER_SECTIONS = {
-    "Archive, certificates, quotas and services": ("kvstore_",),
+    "Archive, certificates, hosts, quotas and services": ("kvstore_",),
     "Server and Raft": ("etcd_server_", "etcd_cluster_"),
     "Storage": ("etcd_disk_", "etcd_mvcc_", "etcd_snap_"),
     "Network and gRPC": ("etcd_network_", "grpc_"),

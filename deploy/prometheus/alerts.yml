@@ -50,6 +50,22 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations: { summary: "changes of the last {{ $value | humanizeDuration }} cannot be restored from the archive" }
+      # The leader writes the archive. If it runs without one, it reports no lag either.
+      - alert: KvstoreArchiveNotRunning
+        expr: kvstore_archive_configured == 1 unless kvstore_archive_behind_seconds
+        for: 10m
+        labels: { severity: warning }
+        annotations: { summary: "{{ $labels.instance }} runs without the cluster's archive setting" }
+      - alert: KvstoreHostsUnavailable
+        expr: max by (job, condition) (kvstore_hosts{condition=~"absent|rejected"}) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations: { summary: "{{ $labels.condition }} hosts: {{ $value }}; see kvctl host list" }
+      - alert: KvstoreHostsOutdated
+        expr: max by (job) (kvstore_hosts{condition="outdated"}) > 0
+        for: 1h
+        labels: { severity: warning }
+        annotations: { summary: "outdated hosts: {{ $value }}; see kvctl host list" }
       - alert: KvstoreCertificateExpiresSoon
         expr: min by (job, instance, file) (kvstore_certificate_expiration_timestamp_seconds) - time() >= 0 < 30 * 86400
         labels: { severity: warning }

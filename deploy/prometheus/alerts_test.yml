@@ -251,3 +251,43 @@ tests:
           - exp_labels: { job: kvstore, service: web, severity: critical }
             exp_annotations: { summary: no instance of web is ready }
       - { eval_time: 68m, alertname: KvstoreServiceDown }
+
+  - name: hosts need attention, but a reboot or a rolling upgrade raises nothing
+    interval: 1m
+    input_series:
+      - { series: 'kvstore_hosts{job="kvstore", instance="a", condition="ok"}', values: "9x90" }
+      - { series: 'kvstore_hosts{job="kvstore", instance="a", condition="absent"}', values: "1x3 0x10 2x75" }
+      - { series: 'kvstore_hosts{job="kvstore", instance="b", condition="absent"}', values: "1x3 0x10 2x75" }
+      - { series: 'kvstore_hosts{job="kvstore", instance="a", condition="rejected"}', values: "0x14 1x75" }
+      - { series: 'kvstore_hosts{job="kvstore", instance="a", condition="outdated"}', values: "3x90" }
+    alert_rule_test:
+      - { eval_time: 3m, alertname: KvstoreHostsUnavailable }
+      - { eval_time: 14m, alertname: KvstoreHostsUnavailable }
+      - eval_time: 25m
+        alertname: KvstoreHostsUnavailable
+        exp_alerts:
+          - exp_labels: { severity: warning, job: kvstore, condition: absent }
+            exp_annotations: { summary: "absent hosts: 2; see kvctl host list" }
+          - exp_labels: { severity: warning, job: kvstore, condition: rejected }
+            exp_annotations: { summary: "rejected hosts: 1; see kvctl host list" }
+      - { eval_time: 55m, alertname: KvstoreHostsOutdated }
+      - eval_time: 65m
+        alertname: KvstoreHostsOutdated
+        exp_alerts:
+          - exp_labels: { severity: warning, job: kvstore }
+            exp_annotations: { summary: "outdated hosts: 3; see kvctl host list" }
+
+  - name: a member runs without the cluster's archive setting
+    interval: 1m
+    input_series:
+      - { series: 'kvstore_archive_configured{job="kvstore", instance="a"}', values: "1x20" }
+      - { series: 'kvstore_archive_configured{job="kvstore", instance="b"}', values: "1x20" }
+      - { series: 'kvstore_archive_behind_seconds{job="kvstore", instance="b"}', values: "0x20" }
+      - { series: 'kvstore_archive_configured{job="other", instance="c"}', values: "0x20" }
+    alert_rule_test:
+      - { eval_time: 5m, alertname: KvstoreArchiveNotRunning }
+      - eval_time: 15m
+        alertname: KvstoreArchiveNotRunning
+        exp_alerts:
+          - exp_labels: { severity: warning, job: kvstore, instance: a }
+            exp_annotations: { summary: "a runs without the cluster's archive setting" }

@@ -40,18 +40,32 @@ class OverviewRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class OverviewResponse(_message.Message):
-    __slots__ = ("header", "leader", "members", "alarms", "routed")
+    __slots__ = ("header", "leader", "members", "alarms", "routed", "host_problems")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     LEADER_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
     ALARMS_FIELD_NUMBER: _ClassVar[int]
     ROUTED_FIELD_NUMBER: _ClassVar[int]
+    HOST_PROBLEMS_FIELD_NUMBER: _ClassVar[int]
     header: _etcdserverpb_pb2.ResponseHeader
     leader: int
     members: _containers.RepeatedCompositeFieldContainer[MemberOverview]
     alarms: _containers.RepeatedCompositeFieldContainer[_etcdserverpb_pb2.AlarmMember]
     routed: _containers.RepeatedCompositeFieldContainer[RoutedInstance]
-    def __init__(self, header: _Optional[_Union[_etcdserverpb_pb2.ResponseHeader, _Mapping]] = ..., leader: _Optional[int] = ..., members: _Optional[_Iterable[_Union[MemberOverview, _Mapping]]] = ..., alarms: _Optional[_Iterable[_Union[_etcdserverpb_pb2.AlarmMember, _Mapping]]] = ..., routed: _Optional[_Iterable[_Union[RoutedInstance, _Mapping]]] = ...) -> None: ...
+    host_problems: _containers.RepeatedCompositeFieldContainer[HostProblem]
+    def __init__(self, header: _Optional[_Union[_etcdserverpb_pb2.ResponseHeader, _Mapping]] = ..., leader: _Optional[int] = ..., members: _Optional[_Iterable[_Union[MemberOverview, _Mapping]]] = ..., alarms: _Optional[_Iterable[_Union[_etcdserverpb_pb2.AlarmMember, _Mapping]]] = ..., routed: _Optional[_Iterable[_Union[RoutedInstance, _Mapping]]] = ..., host_problems: _Optional[_Iterable[_Union[HostProblem, _Mapping]]] = ...) -> None: ...
+
+class HostProblem(_message.Message):
+    __slots__ = ("id", "name", "condition", "detail")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    CONDITION_FIELD_NUMBER: _ClassVar[int]
+    DETAIL_FIELD_NUMBER: _ClassVar[int]
+    id: str
+    name: str
+    condition: str
+    detail: str
+    def __init__(self, id: _Optional[str] = ..., name: _Optional[str] = ..., condition: _Optional[str] = ..., detail: _Optional[str] = ...) -> None: ...
 
 class MemberOverview(_message.Message):
     __slots__ = ("id", "name", "client_urls", "is_learner", "is_reached", "version", "uptime_s", "applied", "commit", "revision", "db_bytes", "db_used_bytes", "quota_bytes", "disk_bytes", "disk_free_bytes", "round_trips", "samples", "database_replaced_s", "certificates")

@@ -20,6 +20,7 @@ from google.protobuf.message import DecodeError
 
 from kvstore import errors
 from kvstore.member.api.context import Context
+from kvstore.member.api.host_conditions import HOSTS, read_hosts
 from kvstore.member.api.server_stream import ServerStream
 from kvstore.member.api.services.cluster import listed_members
 from kvstore.member.console.history import KEPT, History
@@ -30,6 +31,7 @@ from kvstore.pb import overview_pb2 as pb
 from kvstore.pb.etcdserverpb_pb2 import RangeRequest
 from kvstore.rpc import Methods, StreamCall, StreamMethod, UnaryCall
 from kvstore.shared.meters import ROUTED_SECONDS, Histogram
+from kvstore.shared.scheduler import Job
 from kvstore.version import VERSION
 
 MARK: Final = b"\1"
@@ -85,6 +87,8 @@ class Overview:
         self._due = 0.0
         self._routed: dict[tuple[bytes, int], pb.RoutedInstance] = {}  # reported to this member by routers
         self._sent_routed: list[pb.RoutedInstance] = []
+        self._host_problems: list[pb.HostProblem] = []
+        self._is_reading_hosts = False
         self.ready_to_routed = Histogram(ROUTED_SECONDS)
 
     def methods(self) -> Methods:
@@ -98,6 +102,7 @@ class Overview:
     def join(self, stream: WatchStream) -> None:
         if not self._streams:
             self._ask_others()
+            self._refresh_hosts()
             self._last_sent_at = self._history.last_at
             self._due = self._now() + FIRST_ANSWERS_S
         self._streams[stream] = None
@@ -107,6 +112,7 @@ class Overview:
         self._streams.pop(stream, None)
         if not self._streams:
             self._others.clear()
+            self._host_problems = []
 
     def tick(self, now: float) -> None:
         if not self._streams or now < self._due:
@@ -130,6 +136,26 @@ class Overview:
             else:
                 stream.send(update, message)
         self._ask_others()
+        self._refresh_hosts()
+
+    def _refresh_hosts(self) -> None:
+        """Starts to read the hosts that need attention, for the next response."""
+        machine = self._context.machine
+
+        def read() -> Job[None]:
+            try:
+                hosts = yield from read_hosts(machine)
+            finally:
+                self._is_reading_hosts = False
+            self._host_problems = [
+                pb.HostProblem(id=_utf8(host.id), name=_utf8(host.name), condition=condition, detail=detail)
+                for host, condition, detail, *_ in (hosts.conditions if hosts else ())
+                if condition != "ok"
+            ]
+
+        if not self._is_reading_hosts:
+            self._is_reading_hosts = True
+            machine.scheduler.start(read())
 
     def _full_response(self) -> pb.OverviewResponse:
         response = self._response(
@@ -143,6 +169,7 @@ class Overview:
         context, now = self._context, self._now()
         response = pb.OverviewResponse(leader=context.driver.leader_id, alarms=context.machine.alarms)
         response.MergeFromString(context.headers.encode(context.machine.revision))
+        response.host_problems.extend(self._host_problems)
         for member in listed_members(context.machine):
             entry = response.members.add()
             if member.ID == context.member_id:
@@ -257,6 +284,11 @@ class Overview:
         return sorted(merged_reports.values(), key=lambda entry: (entry.since_ms, entry.key))
 
 
+def _utf8(text: str) -> str:
+    """Replaces lone surrogates, which JSON allows and protobuf rejects."""
+    return text.encode(errors="replace").decode()
+
+
 def _add(
     merged_reports: dict[tuple[bytes, int], pb.RoutedInstance], report: pb.RoutedInstance, routers: int
 ) -> None:
@@ -286,12 +318,18 @@ class WatchStream(ServerStream[pb.OverviewRequest]):
         self.is_behind = self._call.buffered_bytes > UNREAD_BYTES_MAX
         if self.is_behind:
             return
-        if response.routed and self._context.auth.enabled:
+        if (response.routed or response.host_problems) and self._context.auth.enabled:
             readable_reports = [report for report in response.routed if self._may_read(report.key)]
             response, unfiltered_response = pb.OverviewResponse(), response
             response.CopyFrom(unfiltered_response)
             del response.routed[:]
             response.routed.extend(readable_reports)
+            del response.host_problems[:]
+            response.host_problems.extend(
+                host
+                for host in unfiltered_response.host_problems
+                if all(self._may_read(HOSTS + kind + host.id.encode()) for kind in (b"records/", b"status/"))
+            )
             encoded = b""
         self._call.send(encoded or response.SerializeToString())
 

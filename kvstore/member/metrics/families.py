@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate, chain
+from typing import TYPE_CHECKING
 
 from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
 from prometheus_client.utils import floatToGoString
@@ -22,6 +23,9 @@ from kvstore.shared.meters import DISK_SECONDS, REQUEST_SECONDS, Histogram, doub
 from kvstore.shared.proto_pool import POOL
 from kvstore.transport.wire.call_metrics import HANDLING_SECONDS, CallCounts
 from kvstore.version import CLUSTER_VERSION, ETCD_VERSION
+
+if TYPE_CHECKING:
+    from kvstore.member.api.host_conditions import Hosts
 
 CODES = (
     "OK Canceled Unknown InvalidArgument DeadlineExceeded NotFound AlreadyExists PermissionDenied"
@@ -64,6 +68,16 @@ def lines(reading: Reading, instances: Mapping[tuple[str, str], int], scrapes: S
     `scrapes` holds the numbers of successful and failed scrapes."""
     for family in chain(_families(reading, scrapes), [_instances(instances)]):
         yield from family
+
+
+def host_lines(hosts: Hosts | None) -> Lines:
+    """Yields the metrics of a managed cluster. They name no host, because /metrics needs no permission."""
+    if hosts is not None:
+        from kvstore.hosts.conditions import CONDITIONS
+
+        counts = Counter(host.condition for host in hosts.conditions)
+        yield from _family("kvstore_hosts", [([condition], counts[condition]) for condition in CONDITIONS])
+        yield from _family("kvstore_archive_configured", [((), hosts.has_archive)])
 
 
 def process_text() -> str:

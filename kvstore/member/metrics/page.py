@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
+from kvstore.member.api.host_conditions import read_hosts
 from kvstore.member.http.checks import Checks
 from kvstore.member.http.pages import Page, PageHandler, Query, Route
 from kvstore.member.http.server import HttpServer
@@ -61,7 +62,8 @@ class MetricsPage:
         scheduler = self._sources.context.machine.scheduler
 
         def render() -> Job[str]:
-            parts = [process_metrics]
+            hosts = yield from read_hosts(self._sources.context.machine)
+            parts = [process_metrics, *families.host_lines(hosts)]
             lines = families.lines(self._sources.read(), instances, (self._succeeded, self._failed))
             for batch in scheduler.budget.batches(lines):
                 parts += batch

@@ -7,6 +7,12 @@ const FULL = 0.85; // fraction of a quota or disk above which a warning is shown
 const BEHIND = 1000; // log entries by which a member may lag before a warning is shown
 const DAY_S = 86400;
 const EXPIRY_WARNING_S = 30 * DAY_S; // as in the member's log and the shipped alert
+const HOSTS_NAMED = 5; // the most hosts that one notice names
+const HOST_REMEDIES = {
+  rejected: "Run kvctl status on a rejected host to see the cause.",
+  absent: "Start an absent host, or remove it with kvctl host remove if it is lost permanently.",
+  outdated: "This is expected only during an upgrade or a CA rotation.",
+};
 
 const RATE = { unit: "/s", format: rate };
 const LATENCY = { unit: " ms", format: ms };
@@ -102,7 +108,7 @@ function summed({ members, leader, alarms }) {
 }
 
 /** Returns the problems that need attention, worst first: [{level, title, text, command}]. Also used by the navigation. */
-export function problems({ members, leader, alarms }) {
+export function problems({ members, leader, alarms, hostProblems = [] }) {
   const found = [];
   const revision = Math.max(...members.map((member) => member.revision));
   const name = (id) => members.find((member) => member.id === id)?.name ?? "a member";
@@ -177,7 +183,7 @@ export function problems({ members, leader, alarms }) {
       });
     }
   }
-  found.push(...expiring(members));
+  found.push(...hostNotices(hostProblems), ...expiring(members));
   const versions = new Set(members.map((member) => member.version).filter(Boolean));
   if (versions.size > 1) {
     found.push({
@@ -187,6 +193,22 @@ export function problems({ members, leader, alarms }) {
     });
   }
   return found;
+}
+
+/** Returns one notice for all hosts that have the same condition. */
+function hostNotices(hostProblems) {
+  return Object.entries(HOST_REMEDIES).flatMap(([condition, remedy]) => {
+    const hosts = hostProblems.filter((host) => host.condition === condition);
+    if (!hosts.length) return [];
+    const named = hosts.slice(0, HOSTS_NAMED).map(({ name, detail }) => (detail ? `${name} (${detail})` : name));
+    const rest = hosts.length > HOSTS_NAMED ? ` and ${number(hosts.length - HOSTS_NAMED)} more` : "";
+    return {
+      level: "warn",
+      title: `${number(hosts.length)} ${hosts.length === 1 ? "host is" : "hosts are"} ${condition}`,
+      text: `${named.join(", ")}${rest}. ${remedy}`,
+      command: "kvctl host list",
+    };
+  });
 }
 
 /** Returns a notice for each certificate that has expired or will soon. Members that share one, such as a CA, share the notice. */

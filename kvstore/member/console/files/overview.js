@@ -13,6 +13,8 @@ export class Overview extends EventTarget {
   leader = "0";
   /** [{memberID, alarm}] */
   alarms = [];
+  /** [{name, condition, detail}]: the hosts of a managed cluster that need attention */
+  hostProblems = [];
   /** "key since" -> {ms, routers}: how long it took until requests were routed to an instance */
   routed = new Map();
   /** The member that sends the overview. */
@@ -49,6 +51,7 @@ export class Overview extends EventTarget {
     this.teller = response.header.member_id;
     this.leader = response.leader ?? "0";
     this.alarms = response.alarms ?? [];
+    this.hostProblems = response.host_problems ?? [];
     this.members = (response.members ?? [])
       .toSorted((one, other) => (one.name ?? "").localeCompare(other.name ?? "", "en", { numeric: true }))
       .map((member) => ({
