@@ -80,7 +80,7 @@ class Authority:
     def issue(
         self,
         identity: Identity,
-        key: Key,
+        key: Key | ec.EllipticCurvePublicKey,
         valid_for: timedelta,
         *,
         is_server: bool,
@@ -141,8 +141,14 @@ def issuers_of(ca: x509.Certificate, candidates: Sequence[x509.Certificate]) -> 
 
 
 def _builder(
-    subject: x509.Name, key: Key, expiry: datetime, *, is_ca: bool, start: datetime | None = None
+    subject: x509.Name,
+    key: Key | ec.EllipticCurvePublicKey,
+    expiry: datetime,
+    *,
+    is_ca: bool,
+    start: datetime | None = None,
 ) -> x509.CertificateBuilder:
+    public_key = key.public_key() if isinstance(key, Key) else key
     usage = x509.KeyUsage(
         digital_signature=True,
         content_commitment=False,
@@ -157,11 +163,11 @@ def _builder(
     return (
         x509.CertificateBuilder()
         .subject_name(subject)
-        .public_key(key.public_key())
+        .public_key(public_key)
         .serial_number(x509.random_serial_number())
         .not_valid_before(start or datetime.now(UTC) - CLOCK_SKEW)
         .not_valid_after(expiry)
         .add_extension(x509.BasicConstraints(ca=is_ca, path_length=0 if is_ca else None), critical=True)
         .add_extension(usage, critical=True)
-        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(public_key), critical=False)
     )

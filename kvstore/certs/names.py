@@ -29,7 +29,7 @@ def parse_members(words: Sequence[str]) -> list[Member]:
     members = []
     for word in words:
         name, equals, host_list = word.rpartition("=")
-        hosts = tuple(dict.fromkeys(_host(host) for host in host_list.split(",")))
+        hosts = tuple(dict.fromkeys(parse_host(host) for host in host_list.split(",")))
         name = name if equals else hosts[0].replace(":", "_")
         if not re.fullmatch(r"\w[\w.-]*", name, re.ASCII) or len(name) > NAME_BYTES_MAX:
             raise CertsError(
@@ -68,7 +68,8 @@ def ip_address(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | Non
         return None
 
 
-def _host(text: str) -> str:
+def parse_host(text: str) -> str:
+    """Returns the normal form of an IP address or DNS name. Raises CertsError."""
     address = ip_address(text.removeprefix("[").removesuffix("]"))
     if address is not None and not address.is_unspecified and "%" not in text:
         return str(address)

@@ -5,27 +5,14 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from kvstore.cli.failures import bad_arguments
-from kvstore.rpc import BACKUP_ROLE
-from kvstore.services.certificates.records import ROOT as CERTIFICATES_ROOT
+from kvstore.hosts.grants import PRESETS, Grant
 from kvstore.services.readiness.traefik_schema import ROOT as TRAEFIK_ROOT
 from kvstore.services.readiness.traefik_schema import WRITER_KEY
 from kvstore.shared.instance import ROOT, InvalidInstance, prefix
 from kvstore.shared.routes import ROUTES_ROOT, claims_prefix
 
+__all__ = ["EXPECTED", "Grant", "Preset", "parse_preset"]
 EXPECTED = "application=PREFIX, announcer, announcer=SERVICE, router, proxy, traefik, prometheus or backup"
-
-
-class Grant(NamedTuple):
-    """A permission on a prefix or on one key. `kind` is "read" or "readwrite"."""
-
-    kind: str
-    key: str
-    is_prefix: bool = True
-
-    def __str__(self) -> str:
-        if not self.key:
-            return f"{self.kind} on all keys"
-        return f"{self.kind} on the {'prefix' if self.is_prefix else 'key'} {self.key}"
 
 
 class Preset(NamedTuple):
@@ -41,8 +28,8 @@ def parse_preset(text: str) -> Preset:
     match text.split("=", 1):
         case ["application", keys] if keys:
             return Preset(role, (Grant("readwrite", keys),))
-        case ["announcer"]:
-            return Preset(role, (Grant("readwrite", ROOT), Grant("readwrite", ROUTES_ROOT)))
+        case [name] if name in PRESETS:
+            return Preset(role, PRESETS[name])
         case ["announcer", service]:
             try:
                 prefixes = prefix(service), claims_prefix(service)
@@ -57,10 +44,6 @@ def parse_preset(text: str) -> Preset:
                     Grant("read", ROUTES_ROOT),
                 ),
             )
-        case ["router"]:
-            return Preset(role, (Grant("read", ROOT), Grant("read", ROUTES_ROOT)))
-        case ["proxy"]:
-            return Preset(role, (*parse_preset("router").grants, Grant("readwrite", CERTIFICATES_ROOT)))
         case ["traefik"]:
             return Preset(
                 role,
@@ -68,6 +51,4 @@ def parse_preset(text: str) -> Preset:
             )
         case ["prometheus"]:
             return Preset(role, (Grant("read", ROOT),))
-        case ["backup"]:
-            return Preset(BACKUP_ROLE, (Grant("read", ""),))
     raise bad_arguments(f'invalid preset "{text}": expected {EXPECTED}')

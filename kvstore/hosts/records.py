@@ -26,7 +26,11 @@ RECORDS, STATUSES, TOKENS = f"{ROOT}records/", f"{ROOT}status/", f"{ROOT}tokens/
 ISSUED, PRIVATE = f"{ROOT}issued/", f"{ROOT}private/"
 FORMAT = 1
 PLAIN, MEMBER = "plain", "member"
-IDENTITIES = {PLAIN: ("host", "proxy"), MEMBER: ("host", "proxy", "admin", "member")}
+_UNPRIVILEGED = ("host", "proxy", "announcer", "router")
+IDENTITIES: dict[str, tuple[str, ...]] = {
+    PLAIN: _UNPRIVILEGED,
+    MEMBER: (*_UNPRIVILEGED, "admin", "member", "backup"),
+}
 """The certificates that a host of each role has."""
 STATUS_BYTES_MAX = 16 << 10
 """A larger status is ignored, so that one host cannot make every reader parse megabytes."""
@@ -104,6 +108,10 @@ class Host(Record):
     client_port: int = 0
     held: tuple[str, ...] = ()  # the labels of its certificates from before the adoption
     demoted_until_s: int = 0  # its admin and member certificates that start up to this Unix time are revoked
+
+    @property
+    def peer_port(self) -> int:
+        return int(self.peer_url.rpartition(":")[2] or 0)
 
 
 @dataclass(frozen=True)

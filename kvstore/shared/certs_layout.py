@@ -9,6 +9,9 @@ MEMBER_DNS_NAME = "member.kvstore.invalid"
 """A subject alternative name that every member certificate has, and no client certificate. One CA signs both kinds, so
 without this name any user could connect to the peer port as a member. The domain .invalid never resolves (RFC 6761)."""
 
+ENROLL_PATH = "/kvstore.v1.Hosts/Enroll"
+"""The only RPC that is served to the certificate of a join token."""
+
 REVOCATION_ROLE = "kvstore-revoked:"
 """The prefix of the roles that record revocations. The role kvstore-revoked:clients/web:1700000000 revokes every
 certificate of the client `web` whose validity begins at or before that Unix time.
@@ -33,3 +36,14 @@ def revocations(roles: Iterable[str]) -> dict[str, int]:
             if label and digits.isascii() and digits.isdigit() and len(digits) <= 11:
                 revoked_until[label] = max(int(digits), revoked_until.get(label, 0))
     return revoked_until
+
+
+def is_join_name(common_name: str) -> bool:
+    """Returns whether a certificate with this common name is a join token."""
+    return common_name.startswith("join-") and may_enroll(common_name)
+
+
+def may_enroll(common_name: str) -> bool:
+    """Returns whether the common name is a join token's or a host's. A user such as join-service is neither."""
+    kind, _, digits = common_name.partition("-")
+    return kind in ("join", "host") and len(digits) == 24 and not digits.strip("0123456789abcdef")

@@ -44,6 +44,7 @@ from kvstore.member.server.certificate_check import CertificateCheck
 from kvstore.member.server.certificate_service import CertificateService
 from kvstore.member.server.cutover import Cutover
 from kvstore.member.server.fatal import MemberFailed
+from kvstore.member.server.host_service import HostService
 from kvstore.member.server.monitoring import Monitoring
 from kvstore.member.server.peer_address import PeerAddress
 from kvstore.member.server.process.allocator import tune_allocator
@@ -452,7 +453,12 @@ class MemberServer:
         cutover = Cutover(self._given_data_dir, context)
         console_methods = console.methods() if console is not None else {}
         methods = member.methods(
-            more={**cutover.methods(), **console_methods, **self._certificates.methods()}
+            more={
+                **cutover.methods(),
+                **console_methods,
+                **self._certificates.methods(),
+                **HostService().methods(),
+            }
         )
         self._http = HttpServer(context, methods)
         if console is not None:

@@ -14,6 +14,7 @@ from time import perf_counter
 from typing import Final, cast
 
 from kvstore.rpc import Methods, StreamHandler
+from kvstore.shared.certs_layout import ENROLL_PATH, is_join_name
 from kvstore.shared.scheduler import Scheduler, TimeSlice
 from kvstore.transport.wire.address_penalties import AddressPenalties
 from kvstore.transport.wire.call_metrics import CallMetrics
@@ -76,6 +77,12 @@ class WireProtocol(asyncio.Protocol):
         """`common_name` is the CN of the client's certificate. It identifies the user only for gRPC requests."""
         self._shared = shared
         self._common_name = common_name
+        self._methods: Methods = shared.methods
+        self._http1_factory: Http1Factory | None = shared.http1_factory
+        if is_join_name(common_name):
+            # Confining the connection also covers what needs no user, such as logins, metrics and the console.
+            self._methods = {path: method for path, method in shared.methods.items() if path == ENROLL_PATH}
+            self._http1_factory = None
         self._loop = asyncio.get_running_loop()
         self._call_metrics, self._read_queue = shared.call_metrics, shared.read_queue
         self._host = self._address = ""  # the client's address, without and with its port
@@ -227,7 +234,7 @@ class WireProtocol(asyncio.Protocol):
             self._initial_input = b""
             return self._open_connection()
         is_http1 = any(verb.startswith(data[: len(verb)]) for verb in _HTTP1_VERBS)
-        if is_http1 and self._shared.http1_factory is not None:
+        if is_http1 and self._http1_factory is not None:
             self._switch_to_http1(data)
         else:
             self._end()
@@ -235,30 +242,30 @@ class WireProtocol(asyncio.Protocol):
 
     def _open_connection(self) -> Connection:
         self._connection = connection = Connection(
-            self._shared.methods,
+            self._methods,
             self._shared.limits,
             now=self._loop.time(),
             on_output=self._schedule_flush,
             call_metrics=self._call_metrics,
-            open_http=self._open_http if self._shared.http1_factory is not None else None,
+            open_http=self._open_http if self._http1_factory is not None else None,
         )
         connection.common_name, connection.remote = self._common_name, self._address
         connection.usage = self._call_metrics.usages.of(self._host)
         return connection
 
     def _open_http(self, stream: Stream, has_body: bool) -> StreamHandler:
-        assert self._transport is not None and self._shared.http1_factory is not None
-        bridge = Http1Bridge(stream, self._transport, self._shared.http1_factory)
+        assert self._transport is not None and self._http1_factory is not None
+        bridge = Http1Bridge(stream, self._transport, self._http1_factory)
         stream.handler = bridge
         bridge.begin(has_body=has_body)
         return bridge
 
     def _switch_to_http1(self, data: bytes) -> None:
-        assert self._transport is not None and self._shared.http1_factory is not None
+        assert self._transport is not None and self._http1_factory is not None
         self._shared.connections.discard(self)
         if self._keepalive is not None:
             self._keepalive.cancel()
-        protocol = self._shared.http1_factory()
+        protocol = self._http1_factory()
         self._transport.set_write_buffer_limits()  # the defaults: HTTP/1.1 writers wait for the socket
         self._transport.set_protocol(protocol)
         protocol.connection_made(self._transport)

@@ -1,0 +1,78 @@
+"""Carries out an enrollment: the record, the member, the users, and finally the certificates.
+
+Every step can be repeated. The record is written first, so that a removal finds whatever an interrupted enrollment
+has left. The revocations are read last, so that a concurrent removal always wins.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from dataclasses import replace
+
+from kvstore import client as aio
+from kvstore.certs.names import CertsError
+from kvstore.client.rpc import methods
+from kvstore.hosts import admission, credentials, removal, store, users, vault
+from kvstore.hosts.application import verify
+from kvstore.hosts.records import CLUSTER_KEY, MEMBER, RECORDS, TOKENS, Fleet, Host, Refused, label
+from kvstore.pb import etcdserverpb_pb2 as pb
+from kvstore.pb.hosts_pb2 import EnrollRequest, EnrollResponse, HostApplication
+from kvstore.shared.certs_layout import is_join_name
+
+
+async def enroll(
+    client: aio.Client, secret: str, caller: str | None, request: EnrollRequest, lock: asyncio.Lock
+) -> EnrollResponse:
+    """Enrolls a host. `caller` is a verified common name, or None for an administrator. `lock` only saves concurrent
+    enrollments from repeating their transactions. Raises HostsError and ClientError."""
+    host_id, application = verify(request)
+    async with lock:
+        fleet, host, members = await _record(client, secret, caller, host_id, application)
+    try:
+        await users.add(client, host_id, credentials.identities(host, application))
+    finally:
+        if label("host", host_id) in await users.revoked(client):
+            await removal.purge(client, host)
+            raise Refused(admission.REMOVED)
+    try:
+        return credentials.issue(fleet, secret, host, application, members)
+    except CertsError as error:
+        raise Refused(str(error)) from None
+
+
+async def _record(
+    client: aio.Client, secret: str, caller: str | None, host_id: str, application: HostApplication
+) -> tuple[Fleet, Host, list[pb.Member]]:
+    """Changes the record and the membership, one step at a time, until both agree with the application."""
+    token_keys = [TOKENS + caller.removeprefix("join-")] if caller and is_join_name(caller) else []
+    host = None
+    while True:
+        fleet, now_s = await store.load(client), int(time.time())
+        members, revoked = await asyncio.gather(store.members(client), users.revoked(client))
+        vault.authority(fleet, secret)
+        if host is not None and label("host", host_id) in revoked:
+            await removal.purge(client, host)
+        role = admission.role_for(caller, host_id, fleet, revoked, now_s)
+        host = admission.plain_record(host_id, application, fleet, now_s)
+        if role == MEMBER and caller and not token_keys and store.member_of(host, members) is None:
+            await removal.demote(client, fleet, host)  # A host cannot undo the removal of its member.
+            continue
+        if role == MEMBER:
+            host = admission.member_record(caller, host, application, fleet, members)
+        elif application.has_member_data and host_id not in fleet.hosts:
+            raise Refused("this host has a member, so it needs a token from `kvctl host token --member`")
+        change = {RECORDS + host_id: host.encode()}
+        if not await store.commit(client, fleet, change, [CLUSTER_KEY, RECORDS, *token_keys]):
+            continue
+        member = store.member_of(host, members)
+        if role == MEMBER and member is None:
+            # A new voter is a learner until it has caught up, but does not count toward the limit for learners. A host
+            # that never starts therefore neither blocks other hosts nor affects the quorum.
+            await client.caller.write(methods.MEMBER_ADD, pb.MemberAddRequest(peerURLs=[host.peer_url]))
+        elif member is not None and host.peer_url not in member.peerURLs:
+            update = pb.MemberUpdateRequest(ID=member.ID, peerURLs=[host.peer_url])
+            await client.caller.write(methods.MEMBER_UPDATE, update)
+        else:
+            until_s = max(host.demoted_until_s, revoked.get(label("admin", host_id), 0))
+            return fleet, replace(host, demoted_until_s=until_s), members

@@ -1,0 +1,157 @@
+"""The part of a member host's agent that enrolls hosts and maintains their records."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+import socket
+import time
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+from google.protobuf.message import DecodeError
+
+from kvstore import client as aio
+from kvstore.hosts import channel, removal, rotation, store, users
+from kvstore.hosts.records import (
+    CLUSTER_KEY,
+    RECORDS,
+    TOKENS,
+    Fleet,
+    HostsError,
+    Refused,
+    decode_settings,
+    label,
+)
+from kvstore.rpc import Status
+from kvstore.shared.system.durable import write_file
+
+STALE_COPY_PASSES = 5
+"""The passes for which a registrar that has just started leaves a restoration to others, whose copies may be newer."""
+
+
+def read_copy(path: Path) -> Fleet:
+    """Returns the records in a registrar's copy, or an empty fleet if there is no valid copy. Raises OSError."""
+    try:
+        values = decode_settings(path.read_bytes())
+        return Fleet.parse((key.encode(), value.encode("latin-1")) for key, value in values.items())
+    except (FileNotFoundError, ValueError):
+        return Fleet()
+
+
+class Registrar:
+    """Acts for the host `host_id` with its administrator's client, and keeps a copy of the records at `copy_path`."""
+
+    def __init__(self, client: aio.Client, secret: str, host_id: str, copy_path: Path) -> None:
+        self._client = client
+        self._secret = secret
+        self._host_id = host_id
+        self._copy_path = copy_path
+        self._copy: Fleet | None = None
+        self._passes_to_wait = STALE_COPY_PASSES
+        self._lock = asyncio.Lock()
+
+    @contextlib.asynccontextmanager
+    async def serving(self, socket_path: str | os.PathLike[str]) -> AsyncIterator[None]:
+        """Serves the member's requests at a socket to which only the current user can connect. Raises OSError."""
+        tasks: set[asyncio.Task[None]] = set()
+
+        def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            tasks.add(task := asyncio.create_task(self._serve(reader, writer)))
+            task.add_done_callback(tasks.discard)
+            task.add_done_callback(lambda _: writer.close())
+
+        with socket.socket(socket.AF_UNIX) as sock, channel.address(socket_path) as address:
+            Path(socket_path).unlink(missing_ok=True)
+            sock.bind(address)
+            os.chmod(address, 0o600)
+            server = await asyncio.start_unix_server(accept, sock=sock, backlog=1024)
+            try:
+                yield
+            finally:
+                server.close()
+                for task in tasks:
+                    task.cancel()
+                await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with contextlib.suppress(OSError, EOFError):
+            async with asyncio.timeout(channel.TIMEOUT_S):
+                caller, _, request = (await channel.receive(reader)).partition(b"\n")
+                status, response = await self._enroll(caller.decode(), request)
+                await channel.send(writer, bytes([status]) + response)
+
+    async def _enroll(self, caller: str, data: bytes) -> tuple[Status, bytes]:
+        # These are imported late, because an idle agent does not need the memory that cryptography takes.
+        from kvstore.hosts.enrollment import enroll
+        from kvstore.pb.hosts_pb2 import EnrollRequest
+
+        try:
+            response = await enroll(
+                self._client, self._secret, caller, EnrollRequest.FromString(data), self._lock
+            )
+        except (Refused, DecodeError) as error:
+            return Status.PERMISSION_DENIED, str(error).encode()
+        except (HostsError, aio.ClientError) as error:
+            return Status.UNAVAILABLE, f"the member cannot enroll a host now: {error}".encode()
+        return Status.OK, response.SerializeToString()
+
+    async def upkeep(self) -> None:
+        """Restores deleted records, completes removals, deletes dead tokens, advances a rotation by one stage, and
+        updates the copy. Any number of registrars may do so concurrently. Raises ClientError and OSError."""
+        client = self._client
+        if self._copy is None:
+            self._copy = read_copy(self._copy_path)
+        fleet, revoked = await store.load(client), await users.revoked(client)
+        if fleet.cluster is None:
+            self._passes_to_wait -= 1
+            if self._passes_to_wait < 0 and self._copy.cluster is not None:
+                await self._restore(fleet, self._copy, revoked)
+            return
+        self._passes_to_wait = 0
+        for key in (
+            store.PROXY_SECRET_KEY,
+            store.CA_KEYS + fleet.cluster.signer,
+            store.CA_KEYS + fleet.cluster.next_signer,
+        ):
+            if (
+                key not in fleet.values and key in self._copy.values
+            ):  # The copy may be all that is left of it.
+                await store.commit(client, fleet, {key: self._copy.values[key]}, [CLUSTER_KEY])
+                return
+        try:
+            await self._maintain(fleet, revoked)
+        finally:
+            if fleet.values != self._copy.values:
+                content = json.dumps({key: value.decode("latin-1") for key, value in fleet.values.items()})
+                await asyncio.to_thread(write_file, self._copy_path, content.encode(), mode=0o600)
+                self._copy = fleet
+
+    async def _maintain(self, fleet: Fleet, revoked: dict[str, int]) -> None:
+        client, cluster = self._client, fleet.managed()
+        for host in fleet.hosts.values():
+            if label("host", host.id) in revoked and host.id != self._host_id:
+                await removal.purge(client, host)
+        for token in fleet.tokens.values():
+            if token.expires_s <= time.time() or token.issuer != cluster.signer:
+                await client.delete(TOKENS + token.id)
+        if cluster.next_signer and (
+            after := rotation.advanced(fleet, store.strays(fleet, await store.members(client)))
+        ):
+            changes: dict[str, bytes | None] = {CLUSTER_KEY: after.encode()}
+            if after.signer != cluster.signer:
+                changes[store.CA_KEYS + cluster.signer] = None
+            await store.commit(client, fleet, changes, [RECORDS])
+
+    async def _restore(self, fleet: Fleet, copy: Fleet, revoked: dict[str, int]) -> None:
+        """Puts the missing keys back. The cluster's record goes last, so that an interrupted restoration resumes."""
+        skipped = {CLUSTER_KEY, *fleet.values}
+        skipped |= {TOKENS + token_id for token_id in copy.tokens if label("join", token_id) in revoked}
+        for host in copy.hosts.values():
+            if label("host", host.id) in revoked and host.id != self._host_id:
+                skipped.add(RECORDS + host.id)
+                await removal.purge(self._client, host)
+        for key in [*(copy.values.keys() - skipped), CLUSTER_KEY]:
+            await store.commit(self._client, fleet, {key: copy.values[key]}, [CLUSTER_KEY])

@@ -1,0 +1,99 @@
+"""Removes a host, or takes its member role away. Functions raise ClientError.
+
+A removal is decided by one write: the revocation of the certificate host-ID. No deletion of keys undoes it, and any
+registrar completes the removal from there.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from dataclasses import replace
+
+from kvstore import client as aio
+from kvstore.client.endpoints import parse_endpoints
+from kvstore.client.rpc import methods
+from kvstore.hosts import store, users
+from kvstore.hosts.records import IDENTITIES, MEMBER, PLAIN, RECORDS, STATUSES, Fleet, Host, HostsError, label
+from kvstore.pb import etcdserverpb_pb2 as pb
+
+_PRIVILEGED = [identity for identity in IDENTITIES[MEMBER] if identity not in IDENTITIES[PLAIN]]
+PROBE_S = 3.0
+"""A member that takes longer to respond counts as down."""
+
+
+async def remove(client: aio.Client, fleet: Fleet, host: Host, own_label: str = "") -> None:
+    """Ends all access of a host. `own_label` names the client's certificate. If that is one of the host's, the other
+    member hosts complete the removal. Raises HostsError, before any change, if the cluster needs the host."""
+    if host.role == MEMBER:
+        await _check_dispensable(client, fleet, host)
+    await users.revoke(client, [label("host", host.id)])
+    try:
+        await purge(client, host)
+    except aio.ClientError:
+        if own_label not in (label("admin", host.id), *host.held):
+            raise
+
+
+async def _check_dispensable(client: aio.Client, fleet: Fleet, host: Host) -> None:
+    members, revoked = await store.members(client), await users.revoked(client)
+    staying = [
+        other
+        for other in fleet.hosts.values()
+        if other.id != host.id and label("host", other.id) not in revoked
+    ]
+    leaving = [store.member_of(other, members) for other in fleet.hosts.values() if other not in staying]
+    voters = [
+        member for member in members if member not in leaving and member.clientURLs and not member.isLearner
+    ]
+    if not any(store.member_of(other, voters) for other in staying):
+        raise HostsError(
+            f"{host.name} is the last member host: join another with a token from `kvctl host token --member` first"
+        )
+    responses = await asyncio.gather(*(_responds(client, member) for member in voters))
+    if sum(responses) <= len(voters) // 2:
+        down = ", ".join(
+            member.name for member, responds in zip(voters, responses, strict=True) if not responds
+        )
+        raise HostsError(
+            f"the cluster would lose its quorum without {host.name}: first start or remove {down}"
+        )
+
+
+async def _responds(client: aio.Client, member: pb.Member) -> bool:
+    with contextlib.suppress(aio.ClientError):
+        endpoint = parse_endpoints(list(member.clientURLs))[0]
+        return bool(
+            (await client.caller.at(endpoint, methods.STATUS, pb.StatusRequest(), timeout_s=PROBE_S)).leader
+        )
+    return False
+
+
+async def purge(client: aio.Client, host: Host) -> None:
+    """Completes a removal. The record goes last, so that it marks unfinished work."""
+    await users.revoke(client, [label(identity, host.id) for identity in IDENTITIES[PLAIN]])
+    await users.delete(client, host.id, IDENTITIES[PLAIN])
+    members, fleet = await store.members(client), await store.load(client)
+    host = fleet.hosts.get(host.id, host)  # It may have become a member host in the meantime.
+    if host.role == MEMBER:
+        # Another registrar may have finished already, and a new host may have joined at the same URL.
+        taken = [store.member_of(other, members) for other in fleet.hosts.values() if other.id != host.id]
+        if (member := store.member_of(host, members)) is not None and member not in taken:
+            with contextlib.suppress(aio.MemberNotFound):
+                await client.caller.read(methods.MEMBER_REMOVE, pb.MemberRemoveRequest(ID=member.ID))
+        await users.revoke(client, host.held, users.issued_so_far_s(host.held, await users.revoked(client)))
+        await users.revoke(client, [label(identity, host.id) for identity in reversed(_PRIVILEGED)])
+        await users.delete(client, host.id, _PRIVILEGED)
+    await client.txn([], [aio.Op.delete(STATUSES + host.id), aio.Op.delete(RECORDS + host.id)])
+
+
+async def demote(client: aio.Client, fleet: Fleet, host: Host) -> None:
+    """Makes a plain host of one whose member is gone. The record stays if it has changed since `fleet` was read."""
+    labels = [*host.held, *(label(identity, host.id) for identity in _PRIVILEGED)]
+    until_s = users.issued_so_far_s(labels, await users.revoked(client))
+    await users.revoke(client, labels, until_s)
+    await users.delete(client, host.id, _PRIVILEGED)
+    plain = replace(
+        host, role=PLAIN, member_id="", peer_url="", client_port=0, held=(), demoted_until_s=until_s
+    )
+    await store.commit(client, fleet, {RECORDS + host.id: plain.encode()})

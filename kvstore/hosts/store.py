@@ -1,0 +1,66 @@
+"""Reads and writes the host records with an administrator's client. Functions raise ClientError."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from kvstore import client as aio
+from kvstore.client.rpc import methods
+from kvstore.hosts.records import PRIVATE, ROOT, SETTINGS_KEY, Fleet, Host, encode_settings
+from kvstore.pb.etcdserverpb_pb2 import Member, MemberListRequest
+
+ARCHIVE_KEY, PROXY_SECRET_KEY, CA_KEYS = f"{PRIVATE}archive", f"{PRIVATE}proxy-secret", f"{PRIVATE}ca/"
+
+
+async def load(client: aio.Client) -> Fleet:
+    result = await client.get(ROOT, prefix=True)
+    return Fleet.parse(((kv.key, kv.value) for kv in result.kvs), result.header.revision)
+
+
+async def commit(
+    client: aio.Client, fleet: Fleet, changes: Mapping[str, bytes | None], depends_on: Iterable[str] = ()
+) -> bool:
+    """Writes the changes, in which None deletes a key. Returns False without writing if one of their keys, or of
+    `depends_on`, has changed since `fleet` was read. A dependency that ends with a slash is a prefix, in which only
+    deletions go unnoticed."""
+    guards = []
+    for key in {*changes, *depends_on}:
+        if key.endswith("/"):
+            guards.append(aio.Compare.mod_revision(key, prefix=True) < fleet.revision + 1)
+        elif key in fleet.values:
+            guards.append(aio.Compare.value(key) == fleet.values[key])
+        else:
+            guards.append(aio.Compare.version(key) == 0)
+    writes = [
+        aio.Op.delete(key) if value is None else aio.Op.put(key, value)
+        for key, value in changes.items()
+        if value != fleet.values.get(key)
+    ]
+    return (await client.txn(guards, writes)).succeeded
+
+
+async def write_settings(client: aio.Client, changes: Mapping[str, str]) -> None:
+    """Changes some of the settings that all hosts follow. An empty value deletes a setting. Raises HostsError."""
+    while True:
+        fleet = await load(client)
+        fleet.managed()
+        settings = {name: value for name, value in {**fleet.settings, **changes}.items() if value}
+        if await commit(client, fleet, {SETTINGS_KEY: encode_settings(settings)}):
+            return
+
+
+async def members(client: aio.Client) -> list[Member]:
+    return list((await client.caller.read(methods.MEMBER_LIST, MemberListRequest(linearizable=True))).members)
+
+
+def member_of(host: Host, all_members: list[Member]) -> Member | None:
+    """Returns a host's member. The ID finds it during a move, and the URL before the ID has been recorded."""
+    matches = [member for member in all_members if f"{member.ID:x}" == host.member_id]
+    matches += [member for member in all_members if host.peer_url in member.peerURLs]
+    return next(iter(matches), None)
+
+
+def strays(fleet: Fleet, all_members: list[Member]) -> list[str]:
+    """Returns the names of the members that belong to no enrolled host."""
+    known = [member_of(host, all_members) for host in fleet.hosts.values()]
+    return [member.name or member.peerURLs[0] for member in all_members if member not in known]
