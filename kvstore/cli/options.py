@@ -40,7 +40,7 @@ DEFRAG_TIMEOUT_S = 3600.0
 """The default time to wait for a defragmentation, which copies the whole database."""
 DURATIONS = ("command_timeout", "dial_timeout", "keepalive_time", "keepalive_timeout")
 OFFLINE = (
-    *("completion", "context", "help", "options", "version"),
+    *("completion", "context", "help", "host recover", "options", "version"),
     *("certs init", "certs create-ca", "certs create-member", "certs create-client"),
     *("certs list", "certs renew", "certs rotate-ca"),
     *("snapshot status", "snapshot restore", "archive list", "archive verify", "route xds-bootstrap"),
