@@ -9,38 +9,52 @@ from __future__ import annotations
 
 import os
 import stat
-import subprocess
 import sys
-from pathlib import Path
 
-from kvstore.client.tls import CLIENT_FILES
 from kvstore.shared.system.memory_files import memory_file
+from kvstore.up.parts import ENDPOINTS_VARIABLE
 from kvstore.up.plan import DESCRIPTORS, Program
 
 USER_ID = 65531
 """The proxy's user and group. Debian and systemd leave this number unassigned, whereas other services run as nobody."""
 _CAPABILITIES = {"CAP_CHOWN": 0, "CAP_KILL": 5, "CAP_SETGID": 6, "CAP_SETUID": 7}
 _READ_FLAGS = ("--secret-file", "--tls-cert", "--tls-key", "--acme-cacert")
-_TLS_VARIABLES = ("KVCTL_CACERT", "KVCTL_CERT", "KVCTL_KEY")  # in the order of CLIENT_FILES
+_TLS_FILES = {"KVCTL_CACERT": "ca.crt", "KVCTL_CERT": "client.crt", "KVCTL_KEY": "client.key"}
 _OF_OTHER_PARTS = ("KVSTORE_", "ETCD_", "AWS_", "DOCKER_")  # These variables may contain credentials.
+_pipe_contents: dict[str, bytes] = {}  # by path, because a pipe can be read only once
 
 
-def confine(proxy: Program, state_directory: str) -> str:
-    """Changes the program so that it runs as USER_ID. Returns a warning instead if that is impossible, because an
-    upgrade must not take working sites down. Raises OSError."""
+def prepare(state_directory: str) -> str:
+    """Prepares for confine(). Returns a warning if the proxy cannot be confined, because an upgrade must not take
+    working sites down. Raises OSError."""
     if os.geteuid():
         return "the proxy runs as your user, and can read the cluster's keys; start kvctl up as root to confine it"
-    if obstacle := _obstacle(proxy) or _give_away(state_directory):
+    if obstacle := _obstacle() or _give_away(state_directory):
         return f"the proxy runs as root, because {obstacle}"
+    return ""
+
+
+def confine(proxy: Program, state_directory: str) -> None:
+    """Changes the program so that it runs as USER_ID. Raises OSError."""
+    try:
+        _replace_paths(proxy, state_directory)
+    except OSError:
+        proxy.close()
+        raise
     proxy.user_id = USER_ID
+
+
+def _replace_paths(proxy: Program, state_directory: str) -> None:
     variables = {
         name: value for name, value in proxy.environment.items() if not name.startswith(_OF_OTHER_PARTS)
     }
     if certs := variables.pop("KVCTL_CERTS_DIR", ""):
-        variables |= {
-            variable: os.path.join(certs, name) for variable, name in zip(_TLS_VARIABLES, CLIENT_FILES)
-        }
-    copies = {name: _copy(proxy, variables[name]) for name in _TLS_VARIABLES if variables.get(name)}
+        variables |= {variable: os.path.join(certs, name) for variable, name in _TLS_FILES.items()}
+    copies = {
+        name: _copy(proxy, variables[name])
+        for name in (*_TLS_FILES, ENDPOINTS_VARIABLE)
+        if variables.get(name)
+    }
     proxy.environment = variables | copies | {"HOME": "/", "KVCTL_CONFIG": os.devnull}
     words, proxy.command = iter(proxy.command), []
     for word in words:
@@ -51,11 +65,13 @@ def confine(proxy: Program, state_directory: str) -> str:
         proxy.command.append(word)
     descriptor = os.open(state_directory, getattr(os, "O_PATH", 0) | os.O_DIRECTORY)
     proxy.command.append(f"--state-dir={_inherit(proxy, descriptor, state_directory)}")
-    return ""
 
 
-def _obstacle(proxy: Program) -> str:
+def _obstacle() -> str:
     """Returns why the proxy cannot run as USER_ID and what to do, or ""."""
+    import subprocess  # imported late, to keep the supervisor small
+    from pathlib import Path
+
     effective = int(Path("/proc/self/status").read_text().partition("CapEff:")[2].split()[0], 16)
     if missing := [name for name, bit in _CAPABILITIES.items() if not effective >> bit & 1]:
         return f"kvctl up lacks {', '.join(missing)}: install the current kvstore-up.service, or add the capabilities"
@@ -68,7 +84,6 @@ def _obstacle(proxy: Program) -> str:
                 "-c",
                 "import kvstore.up, importlib.util as u; open(u.find_spec('click').origin)",
             ],
-            env=proxy.environment,
             cwd="/",
             user=USER_ID,
             group=USER_ID,
@@ -104,10 +119,15 @@ def _inherit(proxy: Program, descriptor: int, path: str) -> str:
 
 
 def _copy(proxy: Program, path: str) -> str:
-    with open(path, "rb") as original, memory_file(original.read()) as copy:
+    if (content := _pipe_contents.get(path)) is None:
+        with open(path, "rb") as original:
+            content = original.read()
+            if not stat.S_ISREG(os.fstat(original.fileno()).st_mode):
+                _pipe_contents[path] = content
+    with memory_file(content) as copy:
         descriptor = os.dup(copy.fileno())
-        if stat.S_ISREG(os.fstat(original.fileno()).st_mode):  # A pipe can be read only once.
-            proxy.copies.append(descriptor)
+    if path not in _pipe_contents:
+        proxy.copies.append(descriptor)
     os.fchmod(descriptor, 0o444)  # The file has no name, so only the proxy can open it.
     return _inherit(proxy, descriptor, path)
 

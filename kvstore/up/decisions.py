@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 
-MEMBER, SETUP, ANNOUNCER, PROXY = "member", "setup", "announcer", "proxy"
+MEMBER, SETUP, ANNOUNCER, AGENT, PROXY = "member", "setup", "announcer", "agent", "proxy"
 START, TERMINATE, KILL = "start", "terminate", "kill"
 FIRST_DELAY_S, MAX_DELAY_S = 0.1, 10.0
 """The range of the delay before a restart, which doubles with each consecutive failure."""
@@ -19,7 +19,7 @@ MEMBER_WAIT_S = 5.0
 HEARTBEAT_S = 1.0
 STALLED_S = 4.0
 """A part that has been silent for this many seconds makes the host unhealthy."""
-HUNG_S = {PROXY: 10.0, ANNOUNCER: 10.0, MEMBER: 30.0}
+HUNG_S = {PROXY: 10.0, ANNOUNCER: 10.0, AGENT: 30.0, MEMBER: 30.0}
 """The seconds of silence after which a part is killed. A member may be waiting for a slow disk."""
 START_HUNG_S = 60.0
 """The same limit for a part that is still starting, which takes long on a host that is booting."""
@@ -36,6 +36,9 @@ class Part:
         self.start_count = 0
         self.last_action = ""
         self.problem = ""  # as the part has reported it, or the reason for its last exit
+        self.agent_problem: str | None = None  # None until an agent in this process has reported
+        self.is_outdated = False  # whether the process must stop, because its settings have changed
+        self.is_retired = False  # whether the part is dropped once its process has stopped
 
     def condition(self, now: float) -> tuple[str, str]:
         """Returns the part's state, and its problem or ""."""
@@ -47,7 +50,8 @@ class Part:
             return "stalled", f"does not respond; it is restarted after {HUNG_S[self.name]:g} s"
         if self.last_action == TERMINATE:
             return "stopping", ""
-        return "failing" if self.problem else "ready" if self.is_ready else "starting", self.problem
+        problem = self.agent_problem or self.problem
+        return "failing" if problem else "ready" if self.is_ready else "starting", problem
 
 
 class Supervision:
@@ -58,14 +62,29 @@ class Supervision:
         self.parts = {name: Part(name) for name in names}
         self.exit_status: int | None = None  # set when stopping begins
         self._is_new, self._log = is_new, log
-        self._kills_all = False
+        self._waiting_since = 0.0  # when the other parts began to wait for the member
+        self._kills_all = self._has_agent_reported = False
 
     @property
     def is_finished(self) -> bool:
         return self.exit_status is not None and not any(part.is_running for part in self.parts.values())
 
+    @property
+    def has_started(self) -> bool:
+        """Whether the host serves what it can, so that no failure ends the run anymore."""
+        return self.parts[PROXY].was_ready if PROXY in self.parts else self._has_agent_reported
+
     def add(self, name: str) -> None:
-        self.parts[name] = Part(name)
+        """Adds a part, or restarts it with new settings."""
+        part = self.parts.setdefault(name, Part(name))
+        part.is_outdated, part.is_retired, part.start_at = part.is_running, False, 0.0
+
+    def retire(self, name: str) -> None:
+        """Stops a part permanently."""
+        if (part := self.parts.get(name)) and part.is_running:
+            part.is_outdated = part.is_retired = True
+        else:
+            self.parts.pop(name, None)
 
     def actions(self, now: float) -> list[tuple[str, str]]:
         """Returns each due action with the name of its part. The caller reports a failed start with exited()."""
@@ -88,6 +107,8 @@ class Supervision:
             return ""
         if self._kills_all or now - part.heard_at >= (HUNG_S[part.name] if part.is_ready else START_HUNG_S):
             return KILL
+        if part.is_outdated and part.last_action == START and SETUP not in self.parts:
+            return TERMINATE
         # The other parts use the member while they stop.
         is_in_use = part.name == MEMBER and sum(other.is_running for other in self.parts.values()) > 1
         return (
@@ -95,12 +116,14 @@ class Supervision:
         )
 
     def _may_start(self, part: Part, now: float) -> bool:
+        if part.name == ANNOUNCER and AGENT in self.parts:
+            return False  # The announcer takes over the agent's work, which only one process may do.
         if part.start_count or part.name == MEMBER:
             return now >= part.start_at
-        has_store = MEMBER not in self.parts or self.parts[MEMBER].is_ready
+        has_store = (member := self.parts.get(MEMBER)) is None or (member.is_ready and not member.is_outdated)
         if SETUP in self.parts:
             return part.name == SETUP and has_store
-        return has_store or now >= MEMBER_WAIT_S
+        return has_store or now >= self._waiting_since + MEMBER_WAIT_S
 
     def pause_s(self, now: float) -> float:
         """Returns the most seconds until actions() must be called again."""
@@ -109,28 +132,38 @@ class Supervision:
         )
 
     def heard(self, name: str, variables: Mapping[str, str], now: float) -> None:
-        """Applies an sd_notify message of a running part. STATUS is its problem."""
+        """Applies an sd_notify message of a running part. STATUS is its problem, and X_AGENT is that of its agent."""
         part = self.parts[name]
         part.heard_at = now
         if variables.get("READY") == "1" and not part.is_ready:
             part.is_ready = part.was_ready = True
             part.problem = ""
         part.problem = variables.get("STATUS", part.problem)
+        if "X_AGENT" in variables:
+            part.agent_problem, self._has_agent_reported = variables["X_AGENT"], True
 
     def exited(self, name: str, status: int, last_line: str, now: float) -> None:
         """Applies the exit of a part. `status` is negative for a signal, and `last_line` is its last output."""
         part = self.parts[name]
         part.is_running = part.is_ready = False
+        part.agent_problem = None
         reason = f"exited with status {status}" if status >= 0 else f"was killed by signal {-status}"
         # An existing member or an announcer that cannot start must not stop the proxy, which has its saved state.
         is_needed = name in (PROXY, SETUP) or (name == MEMBER and self._is_new)
         if self.exit_status is not None:
             self._log(f"the {name} has stopped")
+        elif part.is_retired:
+            self._log(f"the {name} has stopped, and is no longer needed")
+            del self.parts[name]
+        elif part.is_outdated:
+            self._log(f"restarting the {name} with new settings")
+            part.is_outdated, part.problem = False, ""
         elif status == 0 and name in (SETUP, MEMBER):
             if name == MEMBER:
                 self._log("the member has left the cluster, and is not restarted")
+            self._waiting_since = now
             del self.parts[name]
-        elif status > 0 and is_needed and not (part.was_ready or self.parts[PROXY].was_ready):
+        elif status > 0 and is_needed and not (part.was_ready or self.has_started):
             self._log(f"error: the {name} {reason} while it was starting")
             self.exit_status = 1
         else:

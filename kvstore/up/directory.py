@@ -4,12 +4,13 @@
     member.etcd/     the member's data
     proxy/           the proxy's saved state
     kvctl.yaml       a context for kvctl on this host
+    endpoints        the members' client URLs, which the agent keeps up to date
     up.lock          locked while `kvctl up` runs; contains a summary of its state
     status.sock      the socket at which `kvctl up` reports the state of its parts
     setup-pending    exists until the users of a new cluster have been added
     cluster-forced   exists while KVSTORE_FORCE_NEW_CLUSTER is still set, but has been carried out
 
-Operations raise CertsError and OSError.
+A managed host has the files of layout.py instead of certs/. Operations raise CertsError and OSError.
 """
 
 from __future__ import annotations
@@ -20,15 +21,14 @@ from datetime import timedelta
 from pathlib import Path
 from urllib.parse import urlsplit
 
-import yaml
-
 from kvstore.certs import files, settings
 from kvstore.certs.cluster import create_clients, create_cluster
 from kvstore.certs.directory import Directory, Holder
-from kvstore.certs.names import CertsError, Member
-from kvstore.client import contexts
+from kvstore.certs.names import CertsError, Member, ip_address
 from kvstore.shared.certs_layout import CA_KEY
 from kvstore.shared.context_file import UP_FILE
+from kvstore.up import layout
+from kvstore.up.managed.files import HostFiles
 
 DEFAULT_PATH = os.path.dirname(UP_FILE)
 FIRST_MEMBER = Member("local", ("127.0.0.1",))
@@ -47,16 +47,17 @@ class HostDirectory:
         self.path = path
         self.certs = Directory(path / "certs")
         self.secret = self.certs.path / "proxy.secret"
-        self.member_data = path / "member.etcd"
-        self.proxy_state = path / "proxy"
-        self.context_file = path / os.path.basename(UP_FILE)
+        self.files = HostFiles(path)
+        self.member_data = path / layout.MEMBER_DATA
+        self.proxy_state = path / layout.PROXY_STATE
+        self.context_file = path / layout.CONTEXT
         self.lock_file = path / "up.lock"
-        self.setup_marker = path / "setup-pending"
-        self.forced_marker = path / "cluster-forced"
+        self.setup_marker = path / layout.SETUP_MARKER
+        self.forced_marker = path / layout.FORCED_MARKER
 
     @property
     def has_member_data(self) -> bool:
-        return (self.member_data / "member").exists()
+        return self.files.has_member_data
 
     def lock(self) -> int:
         """Creates the directory, and returns a file descriptor that locks it."""
@@ -73,7 +74,7 @@ class HostDirectory:
             ) from None
         return descriptor
 
-    def create_cluster(self, ports: settings.Ports) -> None:
+    def create_cluster(self, ports: settings.Ports, address: str = "") -> None:
         """Prepares a new cluster if there are no certificates. If this host has the CA key, it completes an unfinished
         preparation.
         Every step can be repeated after an interruption."""
@@ -83,18 +84,36 @@ class HostDirectory:
             raise CertsError(
                 f"{self.member_data} exists, but {self.certs.path} does not: restore it from a copy"
             )
+        first = Member(FIRST_MEMBER.name, (address,)) if address else FIRST_MEMBER
+        if self._has_lost_data():
+            raise CertsError(
+                f"{self.certs.path} belongs to a cluster, but the data in {self.member_data} is missing: restore it "
+                f"from a backup, or replace this member. To create a new, empty cluster, delete {self.certs.path}"
+            )
         if not self.certs.path.exists():
+            self.files.remove(layout.ENDPOINTS)
             for port in (ports.client, ports.peer):
-                _require_free(port)
+                _require_free(address if ip_address(address) else FIRST_MEMBER.hosts[0], port)
         if not self.certs.path.exists() or ((self.certs.path / CA_KEY).exists() and not self.has_member_data):
             files.write(self.setup_marker, b"")
         if not self.setup_marker.exists():
             return
         if not settings.members(self.certs) or not self.certs.holder("client", "root").path.exists():
-            create_cluster(self.certs, [FIRST_MEMBER], ports, VALIDITY, VALIDITY)
+            create_cluster(self.certs, [first], ports, VALIDITY, VALIDITY)
         missing_users = [user for user in USERS if not self.certs.holder("client", user).path.exists()]
         create_clients(self.certs, missing_users, VALIDITY)
         create_secret(str(self.secret))
+
+    def _has_lost_data(self) -> bool:
+        """Returns whether the member would found its cluster a second time. A directory from `kvctl certs init` that
+        has never been used has no proxy secret, or names the several members that found the cluster together."""
+        if self.has_member_data or self.setup_marker.exists() or not self.secret.exists():
+            return False
+        values = settings.read(member) if (member := self.own_member()) else {}
+        is_first = values.get("ETCD_NAME") == FIRST_MEMBER.name or "," not in values.get(
+            "ETCD_INITIAL_CLUSTER", ""
+        )
+        return is_first and "ETCD_INITIAL_CLUSTER_TOKEN" in values
 
     def own_member(self) -> Holder | None:
         """Returns the directory of the member that runs on this host, or None if the host has no member."""
@@ -132,25 +151,11 @@ class HostDirectory:
             raise CertsError(f"{holder.path} names no endpoints: pass --endpoints")
         return {"endpoints": endpoints, "certs-dir": str(holder.path)}
 
-    def write_context(self, endpoints: str = "") -> None:
-        """Saves the kvctl context `up`. It connects as root if this host has root's certificate, and otherwise as the
-        announcer. Other contexts in the file are kept."""
-        user = "root" if self.certs.holder("client", "root").path.exists() else "announcer"
-        try:
-            file = contexts.load(str(self.context_file))
-        except ValueError as error:
-            raise CertsError(f"{error}; correct or delete the file") from None
-        # The path is relative, so that it is valid both inside and outside of a container.
-        context = self.connection(user, endpoints) | {"certs-dir": f"certs/clients/{user}"}
-        if file.contexts.get("up") != context:
-            content = {"current-context": file.current or "up", "contexts": file.contexts | {"up": context}}
-            files.write(self.context_file, yaml.safe_dump(content, sort_keys=False).encode(), mode=0o600)
 
-
-def _require_free(port: int) -> None:
+def _require_free(host: str, port: int) -> None:
     """Raises CertsError if the first member could not listen on a port, before that port is saved in its settings."""
     try:
-        socket.create_server((FIRST_MEMBER.hosts[0], port)).close()
+        socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET).close()
     except OSError as error:
         raise CertsError(
             f"the member cannot listen on port {port}: {os.strerror(error.errno or 0)}; choose other ports with "

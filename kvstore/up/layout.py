@@ -2,11 +2,14 @@
 
     host.json        who this host is (managed/state.py); a directory that has this file never founds a cluster
     identity/NAME/   a certificate directory for each identity; `identity` is a link that is replaced atomically
+    id.key           signs enrollments; the host's ID is the hash of its public key
+    join.json        a join that the agent repeats until it succeeds
     new-keys.json    the private keys of an enrollment that has not finished
     cluster.secret   decrypts the CA key in the store; only on member hosts
     proxy.secret     encrypts the private keys of sites
     settings.json    the cluster's HTTPS settings, with acme-ca.crt
     archive.json     the cluster's archive settings, with archive.key; only on member hosts
+    archive.seen     the encrypted value from which archive.json was made
     hosts-copy.json  a copy of the host records, for the case that they are deleted; only on member hosts
     registrar.sock   the socket to which the member forwards enrollments
 
@@ -26,10 +29,13 @@ FORMAT = 2
 STATE, IDENTITY, NEW_KEYS, ENDPOINTS = "host.json", "identity", "new-keys.json", "endpoints"
 CLUSTER_SECRET, PROXY_SECRET = "cluster.secret", "proxy.secret"
 SETTINGS, ACME_CA = "settings.json", "acme-ca.crt"
-ARCHIVE, ARCHIVE_KEY = "archive.json", "archive.key"
+ID_KEY, PENDING_JOIN = "id.key", "join.json"
+ARCHIVE, ARCHIVE_KEY, ARCHIVE_SEEN = "archive.json", "archive.key", "archive.seen"
 RECORDS_COPY, REGISTRAR = "hosts-copy.json", "registrar.sock"
 MEMBER_DATA, PROXY_STATE, CONTEXT = "member.etcd", "proxy", "kvctl.yaml"
 SETUP_MARKER, FORCED_MARKER = "setup-pending", "cluster-forced"
+AGENT_VARIABLE = "_KVSTORE_AGENT_DIR"
+"""The variable that tells the Docker announcer to run the agent of a directory too."""
 
 
 def read_object(directory: str | os.PathLike[str], name: str) -> dict[str, Any]:

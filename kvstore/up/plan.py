@@ -1,9 +1,13 @@
-"""The description of each part's process, which `kvctl up` passes to the supervisor, and the code that starts it."""
+"""What `kvctl up` passes to the supervisor, the description of each part's process, and the code that starts it."""
 
 from __future__ import annotations
 
 import os
 import signal
+
+TYPE_CHECKING = False  # instead of typing.TYPE_CHECKING, to save the import
+if TYPE_CHECKING:
+    from typing import Any
 
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 DESCRIPTORS = "/proc/{pid}/fd/"
@@ -12,12 +16,40 @@ part's child processes."""
 _PR_SET_PDEATHSIG, _PR_SET_NO_NEW_PRIVS = 1, 38
 
 
-class Program:
-    """How to run a part. All attributes are plain data, so that they can be marshaled."""
+class Launch:
+    """What the command line has decided for the whole run. All attributes are plain data, which can be marshaled."""
 
-    def __init__(self, name: str, command: list[str], environment: dict[str, str]) -> None:
+    def __init__(self, directory: str) -> None:
+        self.directory = directory
+        self.lock = -1  # the descriptor of the lock file, which also gets a summary of the state
+        self.is_new = False  # whether the run fails if the member cannot start
+        self.warnings: list[str] = []
+        self.engine = ""
+        self.awaited_path = ""  # The announcer is added only once this path exists.
+        self.follows_members = False  # whether an agent runs
+        self.connections: dict[str, dict[str, str]] = {}  # the context of each user
+        self.member: dict[str, str] = {}  # the settings of an unmanaged host's member
+        self.setup: list[str] = []  # the name and address for the setup of a new cluster, if that is pending
+        self.settings: dict[str, Any] = {}  # the HTTPS settings from the flags, which an adoption stores
+        self.archive: dict[str, Any] = {}  # the archive settings from the flags, likewise
+        self.proxy_flags: list[str] = []  # empty without a proxy
+        self.unmanaged_proxy_options: dict[str, str] = {}  # those that the cluster decides for a managed host
+        self.has_https_flag = False
+        self.sockets: dict[str, list[int]] = {}  # the listening sockets for each of the proxy's flags
+        self.confined_state = ""  # the proxy's state directory, if the proxy runs as another user
+
+    def descriptors(self) -> list[int]:
+        return [self.lock, *(number for numbers in self.sockets.values() for number in numbers)]
+
+
+class Program:
+    """How to run a part. `read_at_start` is the content of a file that the part does not reload."""
+
+    def __init__(
+        self, name: str, command: list[str], environment: dict[str, str], read_at_start: str | None = None
+    ) -> None:
         self.name, self.command, self.environment = name, command, environment
-        self.awaited_path = ""  # The part is added only once this path exists.
+        self._read_at_start = read_at_start or ""
         self.user_id: int | None = None  # the user and group, unless they are those of the supervisor
         self.sockets: list[int] = []  # the listening sockets that it inherits
         self.paths: dict[
@@ -25,6 +57,15 @@ class Program:
         ] = {}  # the other descriptors that it inherits, and the path that each stands for
         self.copies: list[int] = []  # those of `paths` that are in-memory copies
         self.appended: dict[int, str] = {}  # the pipes whose output the supervisor appends to a file
+
+    def definition(self) -> object:
+        """Returns a value that differs between two programs if changing from one to the other needs a restart."""
+        return [*self.command], {**self.environment}, self._read_at_start
+
+    def close(self) -> None:
+        """Closes the descriptors that only this program uses."""
+        for descriptor in (*self.paths, *self.appended):
+            os.close(descriptor)
 
     def spawn(self, output: int) -> int:
         """Starts a process that the kernel kills when this process dies, and returns its ID. Raises OSError."""

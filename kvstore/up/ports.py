@@ -18,6 +18,7 @@ from kvstore.shared.system import listening, sd_notify
 
 RELEASE_S = 2.0
 """How long systemd may take to close a socket that is no longer needed."""
+HTTPS = (listening.ALL_ADDRESSES, 443)
 _FIRST_DESCRIPTOR = 3  # see sd_listen_fds(3)
 
 Addresses = Mapping[str, Sequence[tuple[str, int]]]
@@ -51,6 +52,12 @@ def open_ports(addresses: Addresses, takes_over: bool) -> dict[str, list[socket.
     for unused in stored:
         _discard(unused)
     return sockets
+
+
+def close(descriptors: Sequence[int]) -> None:
+    """Closes sockets that open_ports() has returned."""
+    for descriptor in descriptors:
+        _discard(socket.socket(fileno=descriptor))
 
 
 def _stored() -> list[socket.socket]:

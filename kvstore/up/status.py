@@ -2,7 +2,10 @@
 
     {"status": "ready", "starting", "stopping" or "unhealthy",
      "parts": [{"name": "proxy", "pid": 7, "state": …, "problem": "", "restarts": 0, "details": {}}],
-     "warnings": ["…"]}
+     "warnings": ["…"],
+     "flags": {…}}
+
+"flags" is for `kvctl host adopt`, and can contain credentials, so only the directory's owner may connect.
 
 A part's state is "starting", "ready", "failing", "stalled", "restarting" or "stopping". Unlike a file, the socket
 cannot show the state of a supervisor that has died or hangs.

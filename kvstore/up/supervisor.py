@@ -19,10 +19,12 @@ if __name__ == "__main__":  # The script runs without site-packages, which saves
     sys.path.append(__file__.rsplit("/", 3)[0])
 
 from kvstore.shared.system import sd_notify
+from kvstore.shared.system.memory_files import memory_file
 from kvstore.up import status
-from kvstore.up.decisions import HEARTBEAT_S, KILL, PROXY, START, Supervision
+from kvstore.up.decisions import HEARTBEAT_S, KILL, START, Supervision
 from kvstore.up.output import LineReader, Log
-from kvstore.up.plan import STOP_SIGNALS, Program
+from kvstore.up.plan import STOP_SIGNALS, Launch, Program
+from kvstore.up.planner import Planner
 
 _MESSAGE_BYTES_MAX = 1 << 17
 _SO_PASSCRED = getattr(socket, "SO_PASSCRED", 0)  # only on Linux
@@ -34,6 +36,7 @@ class Child:
 
     def __init__(self, program: Program) -> None:
         self.program = program
+        self.successor: Program | None = None  # replaces the program at the next start
         self.pid = 0  # 0 while the part is not running
         reader, self.output_pipe = os.pipe()
         self.output = LineReader(reader)
@@ -41,31 +44,33 @@ class Child:
         self.last_line = ""
         self.details: object = {}
 
+    def advance(self) -> None:
+        """Replaces the program with its successor, if it has one."""
+        if self.successor is not None:
+            self.program.close()
+            self.program, self.successor = self.successor, None
+            self.appended = {LineReader(pipe): path for pipe, path in self.program.appended.items()}
+
 
 class Supervisor:
-    """Runs the programs. `lock` is the descriptor of the directory's lock file, which also gets a summary of the state.
-    `is_new` means that the member has no data yet, and `warnings` apply to the whole run."""
+    """Runs the parts. The constructor raises OSError if a file that they need is unusable."""
 
-    def __init__(
-        self, programs: list[Program], directory: str, lock: int, is_new: bool, warnings: list[str]
-    ) -> None:
+    def __init__(self, launch: Launch) -> None:
         self._log = Log()
-        self._children = {program.name: Child(program) for program in programs}
-        names = [program.name for program in programs if not program.awaited_path]
-        self._decisions = Supervision(names, is_new, self._log.say)
-        self._directory, self._lock, self._summary = directory, lock, ""
+        self._launch, self._planner = launch, Planner(launch)
+        self._children: dict[str, Child] = {}
+        self._decisions = Supervision((), launch.is_new, self._log.say)
+        self._directory, self._lock, self._summary = launch.directory, launch.lock, ""
         self._has_reported_ready = False
         self._warnings: dict[str, list[str]] = {}  # by cause
-        self._warn("start", warnings)
+        self._warn("start", launch.warnings)
         self._now = self._next_check_at = 0.0
         self._woken_at = time.monotonic()
         self._status_socket: socket.socket | None = None
         self._notifications = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         self._notifications.bind("")  # The kernel chooses an abstract address.
         self._notifications.setsockopt(socket.SOL_SOCKET, _SO_PASSCRED, 1)
-        for program in programs:
-            program.environment["NOTIFY_SOCKET"] = "@" + self._notifications.getsockname()[1:].decode()
-            program.environment["WATCHDOG_USEC"] = str(int(2e6 * HEARTBEAT_S))
+        self._follow_plan()
 
     def run(self) -> int:
         """Returns the exit status, after all parts have exited."""
@@ -90,6 +95,23 @@ class Supervisor:
             os.unlink(os.path.join(self._directory, status.SOCKET_NAME))
         return self._decisions.exit_status or 0
 
+    def _follow_plan(self) -> None:
+        """Adds, replaces and retires parts as the host's files demand. Raises OSError."""
+        for name, program in self._planner.changes().items():
+            if program is None:
+                self._decisions.retire(name)
+                continue
+            program.environment["NOTIFY_SOCKET"] = "@" + self._notifications.getsockname()[1:].decode()
+            program.environment["WATCHDOG_USEC"] = str(int(2e6 * HEARTBEAT_S))
+            if child := self._children.get(name):
+                if child.successor is not None:
+                    child.successor.close()
+                child.successor = program
+            else:
+                self._children[name] = Child(program)
+            self._decisions.add(name)
+        self._warn("plan", self._planner.warnings)
+
     def _act(self) -> None:
         for action, name in self._decisions.actions(self._now):
             child = self._children[name]
@@ -98,11 +120,14 @@ class Supervisor:
                 continue
             os.kill(child.pid, signal.SIGKILL if action == KILL else signal.SIGTERM)
             # Connections must not wait on a port that no later process will serve. systemd has its own descriptors.
-            while self._decisions.exit_status is not None and child.program.sockets:
-                os.close(child.program.sockets.pop())
+            while self._decisions.exit_status is not None and self._launch.sockets:
+                for descriptor in self._launch.sockets.popitem()[1]:
+                    os.close(descriptor)
 
     def _start(self, child: Child) -> None:
         name = child.program.name
+        child.advance()
+        self._warn(name, child.program.refresh_copies())
         try:
             child.pid = child.program.spawn(child.output_pipe)
             self._log.say(f"started the {name}, process {child.pid}")
@@ -158,6 +183,10 @@ class Supervisor:
             variables = dict(line.partition("=")[::2] for line in lines)
             with contextlib.suppress(KeyError, ValueError, RecursionError):
                 child.details = json.loads(variables["X_DETAILS"])
+            if (
+                "X_AGENT" in variables
+            ):  # A host that the agent has just changed must not be reported as ready.
+                self._next_check_at = self._now
             self._decisions.heard(child.program.name, variables, self._now)
 
     def _child_with(self, pid: int) -> Child | None:
@@ -172,13 +201,19 @@ class Supervisor:
                     exit_status = os.waitstatus_to_exitcode(result[1])
                     self._decisions.exited(child.program.name, exit_status, child.last_line, self._now)
                     child.pid, child.last_line, child.details = 0, "", {}
+                    self._next_check_at = self._now  # The setup may have changed the plan.
 
     def _check_surroundings(self) -> None:
         """Follows the changes that cause no event."""
         for name, child in self._children.items():
             self._warn(name, child.program.refresh_copies())
-            if os.path.exists(child.program.awaited_path) and name not in self._decisions.parts:
-                self._decisions.add(name)
+        try:
+            if self._decisions.exit_status is None:
+                self._follow_plan()
+        except OSError as error:
+            self._warn(
+                "plan", [f"the parts keep their previous settings: {error.filename}: {error.strerror}"]
+            )
         if self._status_socket is None or not os.path.exists(
             os.path.join(self._directory, status.SOCKET_NAME)
         ):
@@ -206,11 +241,19 @@ class Supervisor:
             fields = {"name": name, "pid": child.pid, "state": state, "problem": problem}
             parts.append(fields | {"restarts": max(part.start_count - 1, 0), "details": child.details})
         warnings = [warning for warnings in self._warnings.values() for warning in warnings]
-        return {"status": self._decisions.status(self._now), "parts": parts, "warnings": warnings}
+        launch = self._launch
+        engine = "" if launch.awaited_path else launch.engine
+        flags = {"settings": launch.settings, "archive": launch.archive, "engine": engine}
+        return {
+            "status": self._decisions.status(self._now),
+            "parts": parts,
+            "warnings": warnings,
+            "flags": flags,
+        }
 
     def _report(self) -> None:
         """Publishes a changed summary to systemd and in the lock file."""
-        if self._decisions.parts[PROXY].was_ready and not self._has_reported_ready:
+        if self._decisions.has_started and not self._has_reported_ready:
             self._has_reported_ready = self._notify("READY=1")
         if (summary := self._decisions.summary(self._now)) == self._summary:
             return
@@ -234,35 +277,27 @@ class Supervisor:
         return not self._warnings["systemd"]
 
 
-def execute(programs: list[Program], directory: str, lock: int, is_new: bool, warnings: list[str]) -> None:
+def execute(launch: Launch) -> None:
     """Replaces this process with a Supervisor, which needs far less memory. Raises OSError."""
-    from kvstore.shared.system.memory_files import memory_file
-
-    with memory_file(
-        marshal.dumps(([vars(program) for program in programs], lock, is_new, warnings))
-    ) as file:
-        for descriptor in (file.fileno(), lock, *_descriptors(programs)):
+    with memory_file(marshal.dumps(vars(launch))) as file:
+        for descriptor in (file.fileno(), *launch.descriptors()):
             os.set_inheritable(descriptor, True)
         signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)  # until the supervisor handles them
         # The image's health check finds the directory in this command line.
-        os.execv(sys.executable, [sys.executable, "-I", "-S", __file__, str(file.fileno()), directory])
+        os.execv(sys.executable, [sys.executable, "-I", "-S", __file__, str(file.fileno()), launch.directory])
 
 
-def _descriptors(programs: list[Program]) -> list[int]:
-    return [
-        number for program in programs for number in (*program.sockets, *program.paths, *program.appended)
-    ]
-
-
-def _main(plan_descriptor: str, directory: str) -> int:
-    with open(int(plan_descriptor), "rb") as file:
-        descriptions, lock, is_new, warnings = marshal.load(file)
-    programs = [Program("", [], {}) for _ in descriptions]
-    for program, attributes in zip(programs, descriptions):
-        vars(program).update(attributes)
-    for descriptor in (lock, *_descriptors(programs)):
+def _main(launch_descriptor: str, directory: str) -> int | str:
+    launch = Launch(directory)
+    with open(int(launch_descriptor), "rb") as file:
+        vars(launch).update(marshal.load(file))
+    for descriptor in launch.descriptors():
         os.set_inheritable(descriptor, False)
-    return Supervisor(programs, directory, lock, is_new, warnings).run()
+    try:
+        supervisor = Supervisor(launch)
+    except OSError as error:
+        return f"Error: {error.filename}: {error.strerror}"
+    return supervisor.run()
 
 
 if __name__ == "__main__":

@@ -88,6 +88,7 @@ ALLOWED = {
         "kvstore.member.archive.repository",
         "kvstore.member.console.assets",
         "kvstore.member.settings.memory",
+        "kvstore.member.settings.values",
     },
 }
 # Modules that own a clock, a thread, a socket or a disk: the pure cores must not import them.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import logging
 import os
 import socket
 from collections.abc import Mapping, Sequence
@@ -13,8 +12,6 @@ ALL_ADDRESSES = "*"
 BACKLOG = 4096
 """The number of connections that can wait on a socket, for example while the proxy restarts."""
 _VARIABLE = "_KVSTORE_SOCKETS"
-
-log = logging.getLogger(__name__)
 
 
 def listen(
@@ -40,7 +37,11 @@ def listen(
                 try:
                     sockets += on("::", port)
                 except OSError as error:  # The host has no IPv6, or another process serves IPv6.
-                    log.warning("port %d serves only IPv4: %s", port, error.strerror or error)
+                    import logging  # imported late, to keep the supervisor of `kvctl up` small
+
+                    logging.getLogger(__name__).warning(
+                        "port %d serves only IPv4: %s", port, error.strerror or error
+                    )
         opened.pop_all()
         return sockets
 
@@ -53,9 +54,9 @@ def _open(family: socket.AddressFamily, address: tuple[object, ...], takes_over:
     return sock
 
 
-def variables_for(sockets: Mapping[str, Sequence[socket.socket]]) -> dict[str, str]:
-    """Returns the environment with which a child process finds the sockets by calling inherited()."""
-    return {_VARIABLE: ",".join(f"{flag}={sock.fileno()}" for flag in sockets for sock in sockets[flag])}
+def variables_for(sockets: Mapping[str, Sequence[int]]) -> dict[str, str]:
+    """Returns the environment with which a child process finds these descriptors by calling inherited()."""
+    return {_VARIABLE: ",".join(f"{flag}={number}" for flag in sockets for number in sockets[flag])}
 
 
 def inherited() -> dict[str, list[socket.socket]]:

@@ -6,7 +6,10 @@ import contextlib
 import os
 import sys
 from collections.abc import Iterator
-from typing import IO
+
+TYPE_CHECKING = False  # instead of typing.TYPE_CHECKING, which the supervisor of `kvctl up` does not import
+if TYPE_CHECKING:
+    from typing import IO
 
 
 def memory_file(content: bytes = b"") -> IO[bytes]:

@@ -45,6 +45,17 @@ class HostFiles:
     def write_object(self, name: str, content: Mapping[str, Any]) -> None:
         self.write(name, json.dumps(content, indent=2, sort_keys=True) + "\n")
 
+    def remove(self, name: str) -> None:
+        (self.path / name).unlink(missing_ok=True)
+
+    @property
+    def has_member_data(self) -> bool:
+        return (self.path / layout.MEMBER_DATA / "member").exists()
+
+    def secret(self) -> str:
+        """Returns the cluster's secret, which only member hosts have."""
+        return (self.path / layout.CLUSTER_SECRET).read_text().strip()
+
     def state(self) -> HostState | None:
         """Returns the content of host.json, or None if the host is not managed."""
         if not (path := self.path / layout.STATE).exists():
@@ -100,7 +111,7 @@ class HostFiles:
 
     def write_endpoints(self, endpoints: Iterable[str]) -> None:
         """Saves the members' client URLs for the parts and in the context."""
-        text = ",".join(dict.fromkeys(endpoints))
+        text = ",".join(sorted(set(endpoints)))
         self.write(layout.ENDPOINTS, f"{text}\n")
         self.write_context(text)
 

@@ -68,7 +68,7 @@ def status(*flags, **variables):
 
 
 def test_the_directory_is_found_only_for_its_own_cluster(host):
-    expected = {"member": "ready", "proxy": "ready", "shop.example": "served"}, ""
+    expected = {"member": "ready", "agent": "ready", "proxy": "ready", "shop.example": "served"}, ""
     assert status(**host.variables)[:2] == status(f"--dir={host.directory}")[:2] == expected
     assert b"has never run in" in host.kvctl("status", f"--dir={host.folder}")[2]
     with running_cluster() as cluster:
@@ -90,7 +90,7 @@ def test_a_stopped_host_without_the_identity_of_root(host, tmp_path):
         shutil.copytree(host.directory / "certs/clients" / user, tmp_path / "certs/clients" / user)
     directory = HostDirectory(tmp_path)
     directory.lock_file.touch()
-    directory.write_context()
+    directory.files.write_context(directory.connection("announcer")["endpoints"])
     states, problems, warnings = status(KVCTL_CONFIG=str(directory.context_file))
     assert (states, warnings) == ({"shop.example": "not served"}, "") and "is not running" in problems
     with open(directory.lock()):

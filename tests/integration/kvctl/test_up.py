@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.certs.names import CertsError
+from kvstore.certs.settings import Ports
 from kvstore.shared import context_file
 from kvstore.up.confinement import USER_ID
 from kvstore.up.directory import HostDirectory
@@ -77,7 +78,8 @@ def test_the_first_start_creates_a_secure_store_and_stops_in_order(host):
         assert host.kvctl("put", "a", "b")[0] == 0, "the member must outlast the proxy"
     os.kill(pids(up)["proxy"], signal.SIGCONT)
     assert up.wait_exit() == 0
-    assert re.findall(r"the (\w+) has stopped", "\n".join(up.lines)) == ["proxy", "member"]
+    stopped = re.findall(r"the (\w+) has stopped", "\n".join(up.lines))
+    assert sorted(stopped[:2]) == ["agent", "proxy"] and stopped[2:] == ["member"]
 
 
 @pytest.mark.slow
@@ -241,7 +243,7 @@ def test_a_host_with_another_secret_or_none_does_not_start(host):
     shutil.copy(host.directory / "certs/proxy.secret", other / "certs")
     up = start_second_host()
     up.wait_output(READY)
-    assert pids(up).keys() == {"proxy"}
+    assert pids(up).keys() == {"agent", "proxy"}
 
 
 @pytest.mark.deep
@@ -272,6 +274,10 @@ def test_no_member_runs_with_the_endpoints_of_a_cluster(host):
         ("--listen=127.0.0.1:0 -- --nosuch", "unknown flag: --nosuch"),
         ("--listen=127.0.0.1:0 --engine=docker.sock", "invalid Docker engine"),
         ("--listen=127.0.0.1:0 --user=a:b", "also pass --endpoints"),
+        ("--no-proxy --listen=127.0.0.1:0", "--no-proxy cannot be combined"),
+        ("--no-proxy --address=127.0.0.1:80", "invalid host"),
+        ("--no-proxy --archive=file:///archive", "--archive needs --address"),
+        ("--no-proxy --join-file=/dev/null", "invalid join token"),
         ("--listen=127.0.0.1:0 --dir=/dev/null/up", "Not a directory"),
     ],
 )
@@ -295,6 +301,15 @@ def test_a_host_runs_only_a_member_that_has_its_address(tmp_path, monkeypatch):
     assert own_member("removed", "a=127.0.0.8", "b=127.0.0.9") is None
     with pytest.raises(CertsError, match="more than one of the members"):
         own_member("mixed", "a=127.0.0.1", "b=127.0.0.2")
+
+
+def test_certificates_without_data_found_no_second_cluster(tmp_path):
+    directory, ports = HostDirectory(tmp_path), Ports(*free_ports(2))
+    for _ in range(2):  # An interrupted first start can be repeated.
+        directory.create_cluster(ports)
+    directory.setup_marker.unlink()
+    with pytest.raises(CertsError, match="belongs to a cluster, but the data"):
+        directory.create_cluster(ports)
 
 
 def test_the_context_of_up_applies_only_without_another_file(tmp_path, monkeypatch):

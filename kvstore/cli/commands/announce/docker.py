@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import math
+import os
 import socket
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import click
@@ -19,6 +21,7 @@ from kvstore.services.readiness.docker.address import Site
 from kvstore.services.readiness.docker.containers import Containers
 from kvstore.shared.instance import LOOPBACK, InvalidInstance, split_address
 from kvstore.shared.system.address_guard import own_guard
+from kvstore.up.layout import AGENT_VARIABLE
 
 MISSING = "this command requires aiodocker: pip install aiodocker"
 MAX_LINGER_S = 3600
@@ -103,4 +106,13 @@ def docker(settings: Settings, /, **options: Any) -> int:
         guard=own_guard(),
     )
     linger_ms = math.ceil(options["linger"] * 1000)
-    return asyncio.run(run(options["engine"], Containers(site), make_plan, client_maker(settings), linger_ms))
+
+    async def announce() -> int:
+        return await run(options["engine"], Containers(site), make_plan, client_maker(settings), linger_ms)
+
+    if directory := os.environ.pop(AGENT_VARIABLE, ""):
+        from kvstore.up.agent import shared_process
+
+        shared_process.describe_host(Path(directory), site)
+        return asyncio.run(shared_process.run_with_agent(Path(directory), announce))
+    return asyncio.run(announce())

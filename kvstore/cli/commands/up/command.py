@@ -1,6 +1,6 @@
 """The command line of kvctl up, which checks the configuration and then becomes the supervisor.
 
-The supervisor's child processes are called *parts*: the member, the one-time setup, the announcer and the proxy.
+Its child processes are called *parts*: the member, the one-time setup, the announcer or agent, and the proxy.
 """
 
 from __future__ import annotations
@@ -15,26 +15,30 @@ from typing import Any
 import click
 
 from kvstore.certs.names import CertsError
-from kvstore.certs.settings import Ports
-from kvstore.cli.commands.certs import port_options
 from kvstore.cli.commands.route import https
 from kvstore.cli.commands.route.shared import listen_address
-from kvstore.cli.commands.up import docker
+from kvstore.cli.commands.up import docker, membership, shared_settings
 from kvstore.cli.failures import CommandFailed, bad_arguments
-from kvstore.cli.options import CONNECTION, DURATIONS, Command, Settings, flag
+from kvstore.cli.options import CONNECTION, DURATIONS, Command, Settings, flag, switch
 from kvstore.cli.text import format_duration
+from kvstore.hosts.records import HostsError, Refused
 from kvstore.shared.context_file import location
-from kvstore.shared.system import listening
-from kvstore.up import confinement, parts, ports, supervisor
-from kvstore.up.decisions import MEMBER
+from kvstore.shared.system.address_guard import RUN_VARIABLE
+from kvstore.up import confinement, layout, ports, supervisor
 from kvstore.up.directory import DEFAULT_PATH, GUIDE, USERS, HostDirectory
 from kvstore.up.output import Log
-from kvstore.up.plan import Program
+from kvstore.up.parts import Parts
+from kvstore.up.plan import Launch
 
 EXAMPLES = f"""\b
 Examples:
   kvctl up --acme-email admin@shop.example
   docker run -d -l kvstore.route=shop.example nginx
+
+\b
+  # The first of several hosts, and each further one, with a token from `kvctl host token`:
+  kvctl up --acme-email admin@shop.example --address 10.0.0.1
+  kvctl up --join-file /etc/kvstore/join
 
 \b
   # Flags after -- are those of `kvctl route builtin`:
@@ -45,15 +49,11 @@ Examples:
   kvctl up --dir ./up --listen 127.0.0.1:8080
 
 Guide: {GUIDE}."""
-_PROXY_OPTIONS = (
-    "listen",
-    "listen_https",
-    "acme_email",
-    "acme_directory",
-    "acme_cacert",
-    "tls_cert",
-    "tls_key",
-)
+REFUSED = 78
+"""The exit status after a failure to join that a restart would repeat (EX_CONFIG). The systemd unit then gives up."""
+_PROXY_OPTIONS = ("listen", "listen_https", "tls_cert", "tls_key")
+_ACME_OPTIONS = ("acme_email", "acme_directory", "acme_cacert")
+_PORT = click.IntRange(1, 65535)
 
 
 @click.command("up", cls=Command, epilog=EXAMPLES)
@@ -75,61 +75,132 @@ _PROXY_OPTIONS = (
     "--engine URL",
     f"Docker engine: unix:///PATH, tcp://HOST:PORT or none.  [default: DOCKER_HOST, or {docker.SOCKET} if it exists]",
 )
-@port_options
+@flag(
+    "--address HOST",
+    "Address at which other hosts reach this one. At the first start, it creates a cluster that hosts can join.  "
+    "[default when joining: the address from which this host reaches the cluster]",
+)
+@flag("--join-file FILE", "Join the cluster of the token in this file.  [default: the token in KVCTL_JOIN]")
+@flag("--name NAME", "Name of this host in the cluster.  [default: the host name]")
+@switch("--no-proxy", "Run no proxy.")
+@flag(
+    "--archive URL",
+    "Back up a new cluster continuously to file:///DIRECTORY or s3://BUCKET/PREFIX, encrypted with cluster.secret. "
+    "Needs --address.",
+)
+@flag("--client-port PORT", "Port for clients.", type=_PORT, default=2379, show_default=True)
+@flag("--peer-port PORT", "Port for traffic between members.", type=_PORT, default=2380, show_default=True)
 @click.argument("proxy_flags", nargs=-1, metavar="[-- PROXY FLAGS]")
 @click.pass_obj
 def up(settings: Settings, /, path: str, proxy_flags: Sequence[str], **options: Any) -> None:
     """Run a member, the Docker announcer and the built-in proxy, and restart them if they fail.
 
-    The first start creates a single-member cluster on 127.0.0.1, with mutual TLS and authentication; --client-port and
-    --peer-port apply only then. If DIR/certs has been copied from another host, this host joins that cluster instead.
-    With --endpoints or --context, no member runs.
+    The first start creates a single-member cluster on 127.0.0.1 or --address, with mutual TLS and authentication;
+    --client-port and --peer-port apply only to a new member. With a token, this host joins a cluster instead, and takes
+    its ACME and archive settings from there. It also joins if DIR/certs has been copied from another host. With
+    --endpoints or --context, no member runs.
     """
     if not path:
         raise bad_arguments("--dir is empty: expected a directory")
-    flags, proxy_options = _proxy_flags(options, proxy_flags)
-    addresses = _addresses(proxy_options)
-    engine, connection = docker.find_engine(options["engine"]), _given_connection(settings)
-    _export_client_flags(settings)
-    directory = HostDirectory(Path(os.path.abspath(path)))
     try:
-        lock = directory.lock()
-        sockets = _listen(
-            addresses, proxy_options["take_over"]
-        )  # early, so that visitors can already connect
-        if not connection:
-            directory.create_cluster(Ports(options["client_port"], options["peer_port"]))
-        awaits_docker = not (engine or options["engine"] or os.environ.get("DOCKER_HOST"))
-        plan = _plan(directory, connection, f"unix://{docker.SOCKET}" if awaits_docker else engine, flags)
-        log, proxy = Log(), plan[-1]
-        if awaits_docker:
-            plan[-2].awaited_path = docker.SOCKET
-        proxy.environment |= listening.variables_for(sockets)
-        proxy.sockets = [sock.fileno() for group in sockets.values() for sock in group]
-        warning = confinement.confine(proxy, proxy_options["state_dir"] or str(directory.proxy_state))
-        if plan[0].name != MEMBER:
-            log.say("running without a member; connecting to an existing cluster")
-        if not engine:
-            log.say("running without Docker; announce services with `kvctl announce`")
-        if directory.context_file.exists() and location(os.environ) != str(directory.context_file):
-            log.say(f"to use kvctl with this cluster: export KVCTL_CONFIG={directory.context_file}")
-        warnings = [warning] if warning else []
-        supervisor.execute(plan, str(directory.path), lock, not directory.has_member_data, warnings)
-    except CertsError as error:
+        supervisor.execute(
+            _prepare(settings, HostDirectory(Path(os.path.abspath(path))), proxy_flags, options)
+        )
+    except Refused as error:
+        raise CommandFailed(str(error), REFUSED) from None
+    except (CertsError, HostsError) as error:
         raise CommandFailed(str(error)) from None
     except OSError as error:
         remedy = "; run as root, or choose another --dir" if isinstance(error, PermissionError) else ""
         raise CommandFailed(f"{error.filename or path}: {error.strerror}{remedy}") from None
 
 
-def _proxy_flags(options: Mapping[str, Any], extra_flags: Sequence[str]) -> tuple[list[str], dict[str, Any]]:
-    """Returns the flags for `kvctl route builtin`, and their values. Raises click.UsageError and CommandFailed."""
+def _prepare(
+    settings: Settings, directory: HostDirectory, extra_flags: Sequence[str], options: Mapping[str, Any]
+) -> Launch:
+    """Validates all flags, and only then prepares the directory and the ports."""
+    launch, state = Launch(str(directory.path)), directory.files.state()
+    request = _request(options, is_enrolled=bool(state and state.is_enrolled))
+    is_joined = bool(state or request.token)
+    proxy_options = _configure_proxy(launch, options, extra_flags, is_joined)
+    addresses = _addresses(proxy_options) if proxy_options else {}
+    launch.archive = shared_settings.archive_settings(options["archive"])
+    is_first_start = not directory.certs.path.exists() or directory.setup_marker.exists()
+    if options["archive"] and not (is_joined or (request.address and is_first_start)):
+        raise bad_arguments(
+            "--archive needs --address at the first start; for an existing cluster, run `kvctl host adopt` and "
+            "`kvctl host settings --archive URL`"
+        )
+    launch.engine, connection = docker.find_engine(options["engine"]), _given_connection(settings)
+    if connection and (is_joined or request.address or request.name or not proxy_options):
+        raise bad_arguments(
+            "--endpoints, --context and their variables cannot be combined with a join token, --address, --name, "
+            "--no-proxy or the directory of a host that has joined"
+        )
+    _export_client_flags(settings)
+    os.environ[RUN_VARIABLE] = os.urandom(8).hex()
+    launch.lock = directory.lock()
+    if proxy_options and not launch.has_https_flag and Parts(launch).needs_https:
+        addresses = {**addresses, "listen_https": [ports.HTTPS]}
+    # The ports are opened early, so that visitors can already connect.
+    sockets = _listen(addresses, proxy_options.get("take_over", False))
+    launch.sockets = {name: [sock.detach() for sock in group] for name, group in sockets.items()}
+    if connection:
+        _connect(directory, connection, launch)
+    else:
+        membership.settle(directory, request, launch)
+    if directory.certs.path.exists():
+        launch.unmanaged_proxy_options["secret_file"] = str(directory.secret)
+    if proxy_options:
+        proxy_state = proxy_options["state_dir"] or str(directory.proxy_state)
+        if warning := confinement.prepare(proxy_state):
+            launch.warnings.append(warning)
+        else:
+            launch.confined_state = proxy_state
+    _introduce(directory, launch)
+    if not (launch.engine or options["engine"] or os.environ.get("DOCKER_HOST")):
+        launch.engine, launch.awaited_path = f"unix://{docker.SOCKET}", docker.SOCKET
+    return launch
+
+
+def _request(options: Mapping[str, Any], *, is_enrolled: bool) -> membership.Request:
+    source = click.get_current_context().get_parameter_source
+    client_port, peer_port = (
+        0 if source(name) is click.core.ParameterSource.DEFAULT else options[name]
+        for name in ("client_port", "peer_port")
+    )
+    address = shared_settings.checked_address(options["name"], options["address"])
+    token = membership.take_token(options["join_file"], is_enrolled)
+    return membership.Request(token, options["name"], address, client_port, peer_port)
+
+
+def _introduce(directory: HostDirectory, launch: Launch) -> None:
+    log = Log()
+    if not (launch.member or layout.read_object(directory.path, layout.STATE).get("member")):
+        log.say("running without a member; connecting to an existing cluster")
+    if not launch.engine:
+        log.say("running without Docker; announce services with `kvctl announce`")
+    if directory.context_file.exists() and location(os.environ) != str(directory.context_file):
+        log.say(f"to use kvctl with this cluster: export KVCTL_CONFIG={directory.context_file}")
+
+
+def _configure_proxy(
+    launch: Launch, options: Mapping[str, Any], extra_flags: Sequence[str], is_joined: bool
+) -> dict[str, Any]:
+    """Records the flags for `kvctl route builtin` in `launch`, and returns their values, or {} without a proxy. Raises
+    click.UsageError and CommandFailed."""
     from kvstore.cli.commands.route.builtin import builtin
 
     has_certificates = https.authority_settings(options) is not None or bool(https.key_pairs(options))
-    if not (has_certificates or options["listen"] or options["listen_https"]):
+    launch.settings = shared_settings.https_settings(options)
+    launch.unmanaged_proxy_options = {name: options[name] for name in _ACME_OPTIONS}
+    if options["no_proxy"]:
+        if extra_flags or any(options[name] for name in _PROXY_OPTIONS):
+            raise click.UsageError("--no-proxy cannot be combined with the flags of the proxy")
+        return {}
+    if not (has_certificates or options["listen"] or options["listen_https"] or is_joined):
         raise click.UsageError(
-            "pass --acme-email ADDRESS or --tls-cert FILE for HTTPS, or --listen :80 for plain HTTP"
+            "pass --acme-email ADDRESS or --tls-cert FILE for HTTPS, --listen :80 for plain HTTP, or --no-proxy"
         )
     values = {name: options[name] for name in _PROXY_OPTIONS}
     values["listen"] = values["listen"] or ":80"
@@ -141,8 +212,10 @@ def _proxy_flags(options: Mapping[str, Any], extra_flags: Sequence[str]) -> tupl
         if item
     ]
     # Parsing rejects invalid flags before anything is changed.
-    flags += extra_flags
-    return flags, builtin.make_context("kvctl route builtin", [*flags]).params
+    launch.proxy_flags = [*flags, *extra_flags]
+    parsed = builtin.make_context("kvctl route builtin", [*launch.proxy_flags]).params
+    launch.has_https_flag = bool(parsed["listen_https"])
+    return parsed
 
 
 def _addresses(proxy_options: Mapping[str, Any]) -> ports.Addresses:
@@ -201,29 +274,15 @@ def _export_client_flags(settings: Settings) -> None:
         os.environ["KVCTL_DEBUG"] = "true"
 
 
-def _plan(
-    directory: HostDirectory, connection: dict[str, str], engine: str, flags: list[str]
-) -> list[Program]:
-    """Returns the child processes to run, and writes the context for kvctl. Raises CertsError and OSError."""
-    plan = []
-    if connection and directory.has_member_data:
+def _connect(directory: HostDirectory, connection: dict[str, str], launch: Launch) -> None:
+    """Makes the parts use the operator's endpoints. They do not follow the members, which may be behind a gateway.
+    Raises CertsError and OSError."""
+    if directory.has_member_data:
         raise CertsError(
             f"{directory.path} has a member, which would not run with --endpoints or --context: remove the flag or "
             "unset its variable, or choose another --dir"
         )
-    if not connection and (member := directory.own_member()) is not None:
-        plan.append(parts.member(directory, member))
-        if directory.setup_marker.exists():
-            plan.append(parts.setup(directory))
-    if directory.certs.path.exists() and connection.keys() <= {"endpoints"}:
-        connections = {user: directory.connection(user, connection.get("endpoints", "")) for user in USERS}
-        directory.write_context(connection.get("endpoints", ""))
-    else:
-        connections = dict.fromkeys(USERS, connection)
-    if directory.certs.path.exists():
-        # The proxies of all hosts share TLS private keys through the store, encrypted with a common secret. If this
-        # proxy created its own secret, the others would be unable to decrypt the keys that it stores.
-        flags = [f"--secret-file={directory.secret}", *flags]
-    if engine:
-        plan.append(parts.announcer(connections["announcer"], engine))
-    return [*plan, parts.proxy(directory, connections["proxy"], flags)]
+    launch.connections = dict.fromkeys(USERS, connection)
+    if directory.certs.path.exists() and connection.keys() == {"endpoints"}:
+        launch.connections = {user: directory.connection(user, connection["endpoints"]) for user in USERS}
+        directory.files.write_context(connection["endpoints"])

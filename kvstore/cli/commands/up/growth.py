@@ -25,9 +25,9 @@ def belongs_to_up(directory: Directory) -> bool:
     return host.certs.path == directory.path.resolve() and host.lock_file.exists()
 
 
-async def check_move(old_url: str, new: Member) -> None:
+async def check_move(old_url: str, new: Member, engine: str | None = None) -> None:
     """Raises CertsError or CommandFailed if moving the first member from loopback to its new address would cause an
-    outage."""
+    outage. `engine` is the Docker engine's URL, "" for none, or None to look for one."""
     from kvstore.services.readiness.own_address import is_own_address
 
     address = new.hosts[0]
@@ -35,7 +35,7 @@ async def check_move(old_url: str, new: Member) -> None:
         return
     if ip_address(address) is not None and not is_own_address(address):
         raise CertsError(f"{address} is not an address of this host, so its member could not listen there")
-    engine = docker.find_engine("")
+    engine = docker.find_engine("") if engine is None else engine
     if engine and (names := await docker.local_containers(engine, address)):
         raise CertsError(
             f"other hosts cannot reach these containers, so they would stop getting traffic: {', '.join(names)}. "

@@ -30,6 +30,9 @@ class Site:
     # The address at which proxies reach published ports, from --host. If empty, the address is detected.
     host: str = ""
     name: str = ""  # the engine's host name
+    is_managed: bool = (
+        False  # whether `name` and `host` are instead those by which the cluster knows this host
+    )
     remote_host: str = ""  # the host in the engine's URL, if that is another machine
     is_announcer_in_container: bool = False  # if so, the announcer's address is not the host's address
     allows_local_addresses: bool = False  # the user has stated that all proxies run on this host
@@ -67,7 +70,7 @@ class Site:
 
     def instance_id(self, container_name: str) -> str:
         """Returns the default ID of a container's instance: HOST:NAME."""
-        host = self.name if not self.host or is_loopback(self.host) else self.host
+        host = self.name if self.is_managed or not self.host or is_loopback(self.host) else self.host
         text = re.sub(r"^[^A-Za-z0-9]+|[^A-Za-z0-9._:-]", "", f"{host}:{container_name}")
         if len(text) <= MAX_ID_CHARACTERS:
             return text

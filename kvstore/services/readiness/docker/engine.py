@@ -156,7 +156,8 @@ class Engine:
     async def _locate(self, docker: Docker, info: Mapping[str, Any]) -> None:
         """Finds out where the announcer runs: on the engine's host, in one of its containers, or on another machine."""
         site = self._containers.site
-        site.name = info.get("Name") or site.name
+        if not site.is_managed:
+            site.name = info.get("Name") or site.name
         async with asyncio.timeout(REQUEST_TIMEOUT_S):
             running = await docker.containers.list()
         site.is_announcer_in_container = any(

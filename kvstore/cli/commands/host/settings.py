@@ -1,0 +1,138 @@
+"""kvctl host settings: shows and changes the settings that all hosts of a managed cluster follow."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Mapping
+from typing import Any
+
+import click
+
+from kvstore import client as aio
+from kvstore.cli.commands.host.adopt import own_directory
+from kvstore.cli.commands.route import https
+from kvstore.cli.commands.services.options import output_format
+from kvstore.cli.commands.status.command import directory_option
+from kvstore.cli.commands.up import shared_settings
+from kvstore.cli.commands.up.shared_settings import RETENTION
+from kvstore.cli.failures import CommandFailed, bad_arguments
+from kvstore.cli.options import Command, Settings, flag
+from kvstore.shared.durations import parse_duration
+from kvstore.up.managed.files import HostFiles
+from kvstore.up.managed.settings import NONE
+
+_ACME = ("acme_email", "acme_directory", "acme_cacert")
+
+
+@click.command("settings", cls=Command, example="host settings --archive s3://backups/kvstore")
+@flag(
+    "--acme-email ADDRESS",
+    "Obtain certificates with this contact address, and accept the CA's terms of service.",
+)
+@flag("--acme-directory URL", "Directory of the ACME CA; none: Let's Encrypt.")
+@flag("--acme-cacert FILE", "Verify the ACME server with this CA certificate; none: the public roots.")
+@flag(
+    "--archive URL",
+    "Back up continuously to file:///DIRECTORY or s3://BUCKET/PREFIX. The credentials, region and endpoint in this "
+    "command's AWS_* variables are stored with the URL.",
+)
+@flag(
+    "--archive-key-file FILE",
+    "Encrypt the archive with these keys instead of cluster.secret; none: no encryption.",
+)
+@flag(
+    "--archive-retention DURATION", "How far back the archive can be restored; 0: keep everything; none: 30d."
+)
+@directory_option
+@click.pass_obj
+def settings(connection: Settings, /, path: str, **options: Any) -> None:
+    """Show or change the ACME and archive settings of all hosts. Run this on a member host.
+
+    The value `none` removes a setting. New ACME settings restart the proxies, whose ports stay open. New archive
+    settings restart the members, one at a time.
+    """
+    form = output_format(connection)
+    with own_directory(connection, path) as directory:
+        if not directory.files.identity("admin").exists():
+            raise CommandFailed(
+                "this is not a member host of a managed cluster: use one, or run `kvctl host adopt`"
+            )
+        shown = asyncio.run(_apply(directory.files, options, connection.command_timeout_s))
+    click.echo(
+        json.dumps(shown) if form == "json" else "\n".join(f"{name}: {text}" for name, text in shown.items())
+    )
+
+
+async def _apply(files: HostFiles, options: Mapping[str, str], timeout_s: float) -> dict[str, str]:
+    """Validates all changes, stores them, and returns the settings without their secrets."""
+    from kvstore.hosts import store, vault
+    from kvstore.member.settings.values import redacted
+
+    async with aio.Client(
+        files.endpoints(), certs_dir=files.identity("admin"), timeout_s=timeout_s
+    ) as client:
+        (fleet := await store.load(client)).managed()
+        old_archive = vault.archive(fleet, files.secret())
+        changes, archive = _acme_changes(fleet.settings, options), _new_archive(old_archive, options)
+        if changes:
+            await store.write_settings(client, changes)
+        if archive != old_archive:
+            await vault.write_archive(client, files.secret(), archive)
+    acme = fleet.settings | changes
+    shown = {
+        "acme-email": acme.get("acme_email"),
+        "acme-directory": acme.get("acme_directory"),
+        "acme-cacert": acme.get("acme_cacert") and "stored",
+        "archive": redacted(archive.get("url", "")),
+    }
+    if archive:
+        shown["archive-key-file"] = {"": "cluster.secret", NONE: NONE}.get(archive.get("key", ""), "stored")
+        shown["archive-retention"] = archive.get(RETENTION, "30d")
+    return {name: text or NONE for name, text in shown.items()}
+
+
+def _acme_changes(old: Mapping[str, str], options: Mapping[str, str]) -> dict[str, str]:
+    changes = dict.fromkeys(_ACME, "") if options["acme_email"] == NONE else {}
+    changes |= {name: "" if options[name] == NONE else options[name] for name in _ACME if options[name]}
+    if changes:
+        https.authority_settings({**dict.fromkeys(_ACME, ""), **old, "acme_cacert": "", **changes})
+    if path := changes.get("acme_cacert"):
+        changes["acme_cacert"] = shared_settings.read_certificates(path)
+    return changes
+
+
+def _new_archive(old: Mapping[str, str], options: Mapping[str, str]) -> dict[str, str]:
+    url, key_file, retention = options["archive"], options["archive_key_file"], options["archive_retention"]
+    if url == NONE or not (url or old):
+        if key_file or retention:
+            raise bad_arguments(
+                "--archive-key-file and --archive-retention need an archive: pass --archive URL"
+            )
+        return {}
+    archive = dict(old)
+    if url:
+        location = shared_settings.archive_location(url)
+        if location.keys() != {"url"} or not url.startswith(
+            "s3:"
+        ):  # Without new credentials, the old ones stay.
+            archive = {name: value for name, value in old.items() if not name.startswith("AWS_")}
+        archive |= location
+    if key_file:
+        archive["key"] = NONE if key_file == NONE else shared_settings.read_keys(key_file)
+        if archive["url"] == old.get("url") and (old_keys := old.get("key", "")) != NONE:
+            if key_file == NONE:
+                raise bad_arguments(
+                    "an encrypted archive cannot continue without a key: also pass another --archive"
+                )
+            # A member can append only to a history that it can read.
+            archive["key"] = "\n".join(dict.fromkeys([*archive["key"].split(), *old_keys.split()]))
+    if retention == NONE:
+        archive.pop(RETENTION, None)
+    elif retention:
+        try:
+            parse_duration(retention)
+        except ValueError as error:
+            raise bad_arguments(f'invalid --archive-retention "{retention}": {error}') from None
+        archive[RETENTION] = retention
+    return archive

@@ -1,0 +1,125 @@
+"""What the agent does only on a member host: it runs the registrar, and gives the member the archive settings.
+
+Invariant: new settings restart one member at a time, and none while the others could not keep their quorum because a
+member is down. A member that cannot start with new settings gets its previous ones back.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from kvstore.client import Client, ClientError
+from kvstore.hosts import store
+from kvstore.hosts.records import Unavailable
+from kvstore.hosts.registrar import Registrar
+from kvstore.up import layout, status
+from kvstore.up.agent.health import Health
+from kvstore.up.agent.view import following_client
+from kvstore.up.decisions import MEMBER
+from kvstore.up.managed import settings
+from kvstore.up.managed.files import HostFiles
+
+INTERVAL_S = 1.0
+RESTART_LOCK = "/kvstore/member-restart"
+RESTART_S = 60.0
+"""The most seconds for which a restarting member keeps the others waiting."""
+_JOBS = _ENROLL, _UPKEEP, _ARCHIVE = (
+    "enroll other hosts",
+    "maintain the host records",
+    "apply the archive settings",
+)
+
+log = logging.getLogger(__name__)
+
+
+async def member_part(files: HostFiles) -> dict[str, Any]:
+    """Returns the supervisor's report on the member, or {} if it runs none. Raises OSError."""
+    state = await asyncio.to_thread(status.query, str(files.path))
+    return next((part for part in state["parts"] if part["name"] == MEMBER), {})
+
+
+class MemberDuties:
+    """Works with the host's administrator identity until run() is canceled."""
+
+    def __init__(self, files: HostFiles, host_id: str, health: Health) -> None:
+        self._files, self._host_id, self._health = files, host_id, health
+        self._failed: tuple[dict[str, str], str] | None = (
+            None  # settings with which the member exits, and why
+        )
+
+    async def run(self) -> None:
+        try:
+            await self._repeat(_ENROLL, self._serve)
+        finally:
+            for job in _JOBS:
+                self._health.clear(job)
+
+    async def _repeat(self, job: str, action: Callable[[], Awaitable[object]]) -> None:
+        while True:
+            with self._health.attempt(job):
+                await action()
+            await asyncio.sleep(INTERVAL_S)
+
+    async def _serve(self) -> None:
+        files = self._files
+        async with following_client(files, files.identity("admin")) as client:
+            registrar = Registrar(client, files.secret(), self._host_id, files.path / layout.RECORDS_COPY)
+            async with registrar.serving(str(files.path / layout.REGISTRAR)), asyncio.TaskGroup() as group:
+                self._health.clear(_ENROLL)
+                group.create_task(self._repeat(_UPKEEP, registrar.upkeep))
+                group.create_task(self._repeat(_ARCHIVE, lambda: self._follow_archive(client)))
+
+    async def _follow_archive(self, client: Client) -> None:
+        files = self._files
+        # Comparing the encrypted value saves importing `cryptography` while nothing changes.
+        kvs = (await client.get(store.ARCHIVE_KEY)).kvs
+        if (sealed := kvs[0].value.hex() if kvs else settings.NONE) == files.read(layout.ARCHIVE_SEEN):
+            return
+        (fleet := await store.load(client)).managed()  # Deleting all keys must not turn the archive off.
+        archive = {}
+        if store.ARCHIVE_KEY in fleet.values:
+            from kvstore.hosts import vault
+
+            archive = vault.archive(fleet, files.secret())
+        if self._failed and self._failed[0] == archive:
+            raise Unavailable(
+                f"the member {self._failed[1]}; change the settings, or fix this host and restart it"
+            )
+        if archive == (previous := layout.read_object(files.path, layout.ARCHIVE)):
+            files.write(layout.ARCHIVE_SEEN, sealed)
+            return
+        async with client.lock(RESTART_LOCK, ttl_s=RESTART_S):
+            if was_ready := (await member_part(files)).get("state") == "ready":
+                await _require_spare_member(client)
+            log.info("the archive settings have changed; restarting the member")
+            if (problem := await self._restart_with(archive)) and was_ready:
+                self._failed = archive, problem
+                await self._restart_with(previous, accepts_exit=False)
+
+    async def _restart_with(self, archive: dict[str, str], *, accepts_exit: bool = True) -> str:
+        """Returns "" once the member is ready again, or the reason for its exit. Raises TimeoutError and OSError."""
+        before = await member_part(self._files)
+        settings.save_archive(self._files, archive)
+        async with asyncio.timeout(RESTART_S):
+            while part := await member_part(self._files):
+                if part["restarts"] != before.get("restarts") and part["state"] == "ready":
+                    break
+                if accepts_exit and part["problem"].startswith("exited"):
+                    return str(part["problem"])
+                await asyncio.sleep(0.2)
+        return ""
+
+
+async def _require_spare_member(client: Client) -> None:
+    """Raises Unavailable if members are down, and a restart of another one would cost the quorum."""
+    voters, down = [member for member in await client.members() if not member.is_learner], []
+    for member in voters:
+        try:
+            await client.status(member.client_urls[0])
+        except (ClientError, IndexError):
+            down.append(member.name)
+    if down and len(voters) - len(down) - 1 <= len(voters) // 2:
+        raise Unavailable(f"the member cannot restart while these members are down: {', '.join(down)}")

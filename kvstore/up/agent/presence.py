@@ -1,0 +1,36 @@
+"""Keeps a host's status key in the store for as long as its agent runs."""
+
+from __future__ import annotations
+
+import time
+
+from kvstore.client import Client
+from kvstore.client.errors import LeaseNotFound
+from kvstore.hosts.records import STATUSES, HostStatus
+
+TTL_S = 15
+"""The seconds after which a silent host counts as absent. A restart takes less."""
+
+
+class Presence:
+    """The status key and its lease."""
+
+    def __init__(self) -> None:
+        self._lease = 0
+        self._status: HostStatus | None = None
+        self._renewed_at = 0.0
+
+    async def report(self, client: Client, host_id: str, status: HostStatus) -> None:
+        """Writes the status if the store has another one, and renews the lease when it is due. Raises ClientError."""
+        if status == self._status and time.monotonic() - self._renewed_at < TTL_S / 4:
+            return
+        try:
+            is_alive = bool(self._lease and await client.lease_keep_alive_once(self._lease))
+        except LeaseNotFound:
+            is_alive = False
+        if not is_alive:
+            self._lease = (await client.lease_grant(TTL_S)).id
+        stored = (await client.get(key := STATUSES + host_id)).kvs
+        if [(kv.value, kv.lease) for kv in stored] != [(status.encode(), self._lease)]:
+            await client.put(key, status.encode(), lease=self._lease)
+        self._status, self._renewed_at = status, time.monotonic()

@@ -1,0 +1,91 @@
+"""Reads what a host must follow, and finds the cluster again when the host's endpoints no longer work.
+
+Invariant: a host follows only a quorum of its own cluster, and never returns to a generation before a recovery.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from dataclasses import dataclass
+from pathlib import Path
+
+from kvstore.client import Client, ClientError, Op
+from kvstore.client.results import Member, RangeResult
+from kvstore.client.rpc.sources import EndpointsFile, followed
+from kvstore.hosts.records import CLUSTER_KEY, RECORDS, SETTINGS_KEY, Fleet, Unavailable
+from kvstore.shared.certs_layout import MEMBER_DNS_NAME
+from kvstore.shared.srv_records import secure
+from kvstore.up import layout
+from kvstore.up.managed.files import HostFiles
+from kvstore.up.managed.state import HostState
+
+
+@dataclass(frozen=True)
+class View:
+    """The members, and the records that this host may read. An unmanaged host reads no records."""
+
+    members: list[Member]
+    fleet: Fleet
+
+    def endpoints(self, state: HostState) -> list[str]:
+        """Returns the voters' client URLs. The host's own member may be about to restart at a new address."""
+        return sorted(
+            url
+            for member in self.members
+            if not member.is_learner
+            for url in ([state.client_url] if self._is_own(member, state) else member.client_urls)
+        )
+
+    def has_member_of(self, state: HostState) -> bool:
+        return any(self._is_own(member, state) for member in self.members)
+
+    @property
+    def generation(self) -> int:
+        return self.fleet.cluster.generation if self.fleet.cluster else 0
+
+    def _is_own(self, member: Member, state: HostState) -> bool:
+        return bool(state.member) and (member.id, self.generation) == (state.member_id, state.generation)
+
+
+def following_client(files: HostFiles, certs: Path) -> Client:
+    """Returns a client that follows the host's endpoints. Raises ValueError and OSError."""
+    source = EndpointsFile(str(files.path / layout.ENDPOINTS))
+    return Client(followed(files.endpoints(), source), certs_dir=certs, wait_for_endpoints=False)
+
+
+async def read(client: Client, state: HostState) -> View:
+    """Returns the present view. Raises ClientError, and Unavailable if the host must not follow what it has read."""
+    members = await client.members()
+    if not state.is_enrolled:
+        return View(members, Fleet())
+    endpoint = client.caller.choice.pinned
+    result = await client.txn(
+        success=[Op.get(key) for key in (CLUSTER_KEY, SETTINGS_KEY, RECORDS + state.id)]
+    )
+    ranges = [response for response in result.responses if isinstance(response, RangeResult)]
+    fleet = Fleet.parse((kv.key, kv.value) for response in ranges for kv in response.kvs)
+    if endpoint != client.caller.choice.pinned:  # The two responses could come from different generations.
+        raise Unavailable(f"{endpoint.name} has stopped responding")
+    if fleet.cluster is None:
+        raise Unavailable(f"the key {CLUSTER_KEY} is missing; a running member host restores it")
+    if fleet.cluster.uid != state.cluster or fleet.cluster.generation < state.generation:
+        raise Unavailable(f"{endpoint.name} belongs to another cluster, or was left behind by a recovery")
+    return View(members, fleet)
+
+
+async def search(endpoints: Iterable[str], certs: Path, state: HostState) -> View | None:
+    """Asks all endpoints concurrently, and returns the view with the highest generation, or None."""
+
+    async def ask(endpoint: str) -> View | None:
+        try:
+            async with Client(endpoint, certs_dir=certs, wait_for_endpoints=False, timeout_s=2) as client:
+                return await read(client, state)
+        except (ClientError, Unavailable, ValueError):
+            return None
+
+    urls = list(set(endpoints))
+    if state.is_enrolled:  # A seed can be a DNS name that is in no member's certificate.
+        urls = secure(urls, MEMBER_DNS_NAME)
+    views = await asyncio.gather(*map(ask, urls))
+    return max(filter(None, views), key=lambda view: view.generation, default=None)

@@ -1,0 +1,67 @@
+"""Finds a host's address, and moves the host to a new one. Operations raise CertsError, HostsError and OSError."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import replace
+from urllib.parse import urlsplit
+
+from kvstore.certs.names import CertsError, ip_address
+from kvstore.services.readiness.own_address import is_own_address, local_host
+from kvstore.shared.certs_layout import MEMBER_CERT
+from kvstore.shared.instance import is_loopback
+from kvstore.up import layout
+from kvstore.up.managed.files import HostFiles
+from kvstore.up.managed.state import HostState
+
+
+def detect(endpoints: Iterable[str]) -> str:
+    """Returns the source address toward the first endpoint to which this host has a route, or ""."""
+    for endpoint in endpoints:
+        source = local_host(endpoint).strip("[]")
+        if not is_loopback(source) or is_loopback(urlsplit(endpoint).hostname or ""):
+            return source
+    return ""
+
+
+def is_foreign(address: str) -> bool:
+    """Returns whether this is an IP address that the host does not have."""
+    return ip_address(address) is not None and not is_own_address(address)
+
+
+def require_own(address: str) -> None:
+    if is_foreign(address):
+        raise CertsError(f"{address} is not an address of this host, so its member could not listen there")
+
+
+def follow(files: HostFiles, state: HostState, given: str) -> list[str]:
+    """Moves a stopped host to the `given` address. Without one, a host that has no member follows its network. The
+    agent tells the cluster later. Returns warnings."""
+    address = given
+    if not given and is_foreign(state.address):
+        if state.member:
+            return [
+                f"this host no longer has the address {state.address}: restart with --address to move its member"
+            ]
+        address = detect([*files.endpoints(), *state.seeds])
+    if address and address != state.address:
+        member = _move_member(files, state, address) if state.member else {}
+        files.write_state(replace(state, address=address, member=member))
+    return []
+
+
+def _move_member(files: HostFiles, state: HostState, address: str) -> dict[str, str]:
+    """Returns the member's new settings. Its certificate is signed offline, because the cluster may have no quorum
+    until the member is back. The member itself then updates its peer URL."""
+    from kvstore.hosts import founding, registrar
+    from kvstore.up.managed import enrollment
+
+    require_own(address)
+    ports = enrollment.ports_of(state.member)
+    applicant = enrollment.prepare(files, name=state.name, address=address, is_member=True, ports=ports)
+    fleet = registrar.read_copy(files.path / layout.RECORDS_COPY)
+    reply = founding.issue_offline(fleet, files.secret(), replace(applicant, keys=files.keys()))
+    files.write(f"{layout.IDENTITY}/member/{MEMBER_CERT}", reply.certificates["member"])
+    others = [url for url in files.endpoints() if url != state.client_url]
+    files.write_endpoints([*others, reply.member_settings["ETCD_ADVERTISE_CLIENT_URLS"]])
+    return dict(reply.member_settings) | {"ETCD_INITIAL_CLUSTER_STATE": "existing"}

@@ -1,0 +1,110 @@
+"""Makes the keys for an enrollment, and turns the cluster's reply into the host's directory.
+
+Invariant: keys are on disk before they are sent, so an interrupted enrollment is repeated as the same host. Operations
+raise CertsError, HostsError and OSError.
+"""
+
+from __future__ import annotations
+
+import re
+import socket
+import time
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import TYPE_CHECKING
+from urllib.parse import urlsplit
+
+from kvstore.hosts import joining
+from kvstore.hosts.records import IDENTITIES, MEMBER, PLAIN, Unavailable
+from kvstore.transport.tls.der import first_to_expire
+from kvstore.up import layout
+from kvstore.up.managed import settings
+from kvstore.up.managed.files import HostFiles
+from kvstore.up.managed.state import HostState
+
+if TYPE_CHECKING:
+    from kvstore.pb.hosts_pb2 import EnrollResponse
+
+RENEWAL_PAUSE_S = 3600.0
+"""The fewest seconds between two renewals by age, which would otherwise become continuous as the CA expires."""
+
+
+def default_name() -> str:
+    return re.sub(r"[^A-Za-z0-9_.-]", "-", socket.gethostname())[:48].strip("_.-") or "host"
+
+
+def ports_of(member: Mapping[str, str]) -> tuple[int, int]:
+    """Returns the client port and the peer port in a member's settings, or zeros if they have none."""
+    client, peer = (
+        urlsplit(member.get(name, "")).port or 0
+        for name in ("ETCD_ADVERTISE_CLIENT_URLS", "ETCD_INITIAL_ADVERTISE_PEER_URLS")
+    )
+    return client, peer
+
+
+def prepare(
+    files: HostFiles, *, name: str, address: str, is_member: bool, ports: tuple[int, int] = (0, 0)
+) -> joining.Applicant:
+    """Returns the host's application, with new keys. `ports` are those for clients and peers; 0 keeps a port."""
+    if not files.read(layout.ID_KEY):
+        files.write(layout.ID_KEY, joining.new_key())
+    keys = layout.read_object(files.path, layout.NEW_KEYS)
+    keys |= {
+        each: joining.new_key() for each in IDENTITIES[MEMBER if is_member else PLAIN] if each not in keys
+    }
+    files.write_object(layout.NEW_KEYS, keys)
+    return joining.Applicant(
+        files.read(layout.ID_KEY),
+        keys,
+        name or default_name(),
+        address,
+        client_port=ports[0],
+        peer_port=ports[1],
+        has_member_data=files.has_member_data,
+    )
+
+
+def install(files: HostFiles, reply: EnrollResponse, applicant: joining.Applicant) -> HostState:
+    """Writes all files of an enrolled host except the member's data, and returns its new state."""
+    old = files.state() or HostState(reply.cluster_uid)
+    if reply.cluster_uid == old.cluster and reply.generation < old.generation:
+        raise Unavailable("the member that has responded was left behind by a recovery")
+    member = dict(reply.member_settings)
+    if member:
+        # These settings must never found a cluster, even if the member's data is lost.
+        member.pop("ETCD_INITIAL_CLUSTER_TOKEN", None)
+        member["ETCD_INITIAL_CLUSTER_STATE"] = "existing"
+        files.write(layout.CLUSTER_SECRET, f"{reply.cluster_secret}\n")
+        if _is_same_member(old, reply) and files.has_member_data:
+            member = old.member  # A newer list of peers would restart all members during a rotation.
+        else:
+            settings.save_archive(files, reply.archive_settings)
+    files.write(layout.PROXY_SECRET, f"{reply.proxy_secret}\n")
+    settings.save(files, reply.settings)
+    files.write_identities(applicant.keys, reply.certificates, reply.trusted)
+    files.write_endpoints(reply.endpoints)
+    now, (expiry, _) = time.time(), first_to_expire(reply.certificates["host"].encode())
+    state = replace(
+        old,
+        cluster=reply.cluster_uid,
+        id=reply.host_id,
+        name=reply.name,
+        address=applicant.address,
+        role=reply.role,
+        generation=reply.generation,
+        member=member,
+        member_id=reply.member_id,
+        issuer=reply.issuer,
+        renew_at=now + max((expiry - now) / 2, RENEWAL_PAUSE_S),
+    )
+    files.write_state(state)
+    files.remove(layout.NEW_KEYS)
+    return state
+
+
+def _is_same_member(old: HostState, reply: EnrollResponse) -> bool:
+    return (old.member_id, old.generation) == (reply.member_id, reply.generation) and all(
+        old.member.get(name) == value
+        for name, value in reply.member_settings.items()
+        if name.endswith("_URLS")
+    )

@@ -1,0 +1,1 @@
+"""The hosts of `kvctl up` in a managed cluster."""
