@@ -217,11 +217,12 @@ class Directory:
         *,
         new_keys: bool = False,
         keeps_periods: bool = False,
+        never_shortens: bool = False,
         authority: Authority | None = None,
     ) -> None:
         """Replaces certificates. Keys are kept by default: then only one file changes, so a process that starts during
         the renewal cannot read a mismatched pair. With `keeps_periods`, a user's new certificate is valid no longer
-        than the old one was."""
+        than the old one was. With `never_shortens`, none expires before the old one, unless its CA does."""
         authority, new_credentials = authority or self.authority(), []
         ledger = self.ledger()
         for holder in holders:
@@ -232,6 +233,8 @@ class Directory:
                 )
             key = new_key() if new_keys else files.read_key(holder.key_path)
             period = self._period(holder, valid_for) if keeps_periods else valid_for
+            if never_shortens:
+                period = max(period, holder.certificate().not_valid_after_utc - datetime.now(UTC))
             start, is_server = ledger.next_start(holder.label, has_new_key=new_keys), holder.kind == "member"
             new_credentials.append(
                 (holder, key, authority.issue(identity, key, period, is_server=is_server, start=start))

@@ -72,7 +72,14 @@ def reissue(directory: Directory, valid_for: timedelta, *, keeps_periods: bool =
             f"reissuing would revive the expired certificates of {', '.join(lapsed)}: renew them by name, "
             "or remove them with `kvctl certs revoke` or by deleting their directories"
         )
-    directory.renew(outdated, valid_for, new_keys=True, keeps_periods=keeps_periods, authority=authority)
+    directory.renew(
+        outdated,
+        valid_for,
+        new_keys=True,
+        keeps_periods=keeps_periods,
+        never_shortens=keeps_periods,
+        authority=authority,
+    )
     if stage == "reissue":
         (directory.path / NEXT_KEY).replace(directory.path / CA_KEY)
         sync_directory(directory.path)

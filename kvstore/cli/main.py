@@ -37,7 +37,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "compaction": ("kvstore.cli.commands.kv", "Delete old revisions"),
     "lease": ("kvstore.cli.commands.lease", "Manage leases: grant, revoke, timetolive, list, keep-alive"),
     "member": ("kvstore.cli.commands.member", "Manage members: list, add, replace, promote, update, remove"),
-    "host": ("kvstore.cli.commands.host", "Manage the hosts of a secure cluster: add, replace, move"),
+    "host": ("kvstore.cli.commands.host", "Manage the hosts of a cluster: token, list, remove, recover"),
     "move-leader": ("kvstore.cli.commands.member", "Transfer leadership to another member"),
     "endpoint": ("kvstore.cli.commands.cluster", "Check servers: status, health, hashkv"),
     "snapshot": ("kvstore.cli.commands.backup.snapshot", "Manage snapshots: save, status, restore"),

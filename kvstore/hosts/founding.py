@@ -120,7 +120,9 @@ async def start_generation(
             break
     # Members whose hosts never joined still have their certificates from before the adoption.
     old_members = [
-        label for label in issued.valid(fleet, await users.revoked(client)) if label.startswith("members/")
+        label
+        for label in fleet.accepted(await users.revoked(client), time.time())
+        if label.startswith("members/")
     ]
     await revoke_shared(client, old_members)
     await client.delete(STATUSES, prefix=True)

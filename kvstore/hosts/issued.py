@@ -5,7 +5,6 @@ The store records them, so that any member host can revoke them and a rotation k
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
@@ -14,7 +13,8 @@ from cryptography import x509
 from kvstore import client as aio
 from kvstore.certs.authority import Authority, has_issued
 from kvstore.certs.directory import Directory, Holder
-from kvstore.certs.ledger import Ledger, Record, start_of
+from kvstore.certs.ledger import Ledger, Record
+from kvstore.certs.revocation import is_revoked
 from kvstore.hosts import pem, vault
 from kvstore.hosts.records import ISSUED, Fleet, Issued, fingerprint
 
@@ -40,13 +40,19 @@ class ManagedDirectory(Directory):
         return vault.authority(self.fleet, self.secret)
 
     def holders(self) -> list[Holder]:
-        """Returns the client directories that are not revoked. Members get their certificates by enrollment."""
+        """Returns the client directories, without those that a revocation or rotation on another host has ended.
+        Members get their certificates by enrollment."""
         return [
-            holder
-            for holder in super().holders()
-            if holder.kind == "client"
-            and not (holder.named() and start_of(holder.certificate()) <= self.revoked.get(holder.label, 0))
+            holder for holder in super().holders() if holder.kind == "client" and not self._has_ended(holder)
         ]
+
+    def _has_ended(self, holder: Holder) -> bool:
+        if not holder.named():
+            return False
+        certificate = holder.certificate()
+        return is_revoked(certificate, self.revoked) or not any(
+            has_issued(ca, certificate) for ca in self.trusted()
+        )
 
     def ledger(self) -> Ledger:
         self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -72,13 +78,3 @@ async def publish(client: aio.Client, directory: Directory, holders: Iterable[Ho
             record.latest, record.key_replaced, int(certificate.not_valid_after_utc.timestamp()), issuer
         )
         await client.put(ISSUED + holder.label, entry.encode())
-
-
-def valid(fleet: Fleet, revoked: Mapping[str, int]) -> dict[str, Issued]:
-    """Returns the recorded certificates that the cluster accepts, by label."""
-    trusted, now_s = fleet.managed().fingerprints, time.time()
-    return {
-        label: entry
-        for label, entry in sorted(fleet.issued.items())
-        if entry.issuer in trusted and entry.expires_s > now_s and entry.latest > revoked.get(label, 0)
-    }

@@ -4,6 +4,7 @@
     settings          the settings of all hosts, by name; hosts can read them
     records/ID        Host; that host can read it
     status/ID         HostStatus; that host writes it with a lease, so it is untrusted input
+    removed           Host; the last one to be removed, so that a repeated removal is told from a mistyped name
     tokens/ID         TokenRecord
     issued/LABEL      Issued
     private/NAME      encrypted values (vault.py)
@@ -24,6 +25,7 @@ ROOT = "/kvstore/hosts/"
 CLUSTER_KEY, SETTINGS_KEY = f"{ROOT}cluster", f"{ROOT}settings"
 RECORDS, STATUSES, TOKENS = f"{ROOT}records/", f"{ROOT}status/", f"{ROOT}tokens/"
 ISSUED, PRIVATE = f"{ROOT}issued/", f"{ROOT}private/"
+REMOVED_KEY = f"{ROOT}removed"
 FORMAT = 1
 PLAIN, MEMBER = "plain", "member"
 _UNPRIVILEGED = ("host", "proxy", "announcer", "router")
@@ -156,6 +158,7 @@ class Fleet:
     statuses: dict[str, HostStatus] = field(default_factory=dict)
     tokens: dict[str, TokenRecord] = field(default_factory=dict)
     issued: dict[str, Issued] = field(default_factory=dict)
+    removed: Host | None = None
     values: dict[str, bytes] = field(default_factory=dict)  # by key, without the statuses
 
     @classmethod
@@ -178,6 +181,8 @@ class Fleet:
             self.cluster = cluster if cluster.signer in cluster.fingerprints else None
         elif key == SETTINGS_KEY:
             self.settings = decode_settings(value)
+        elif key == REMOVED_KEY:
+            self.removed = Host.decode(value)
         elif key.startswith(RECORDS):
             self.hosts[key.removeprefix(RECORDS)] = Host.decode(value)
         elif key.startswith(TOKENS):
@@ -192,6 +197,15 @@ class Fleet:
                 "the cluster does not manage its hosts: run `kvctl host adopt` on the host that has the CA key"
             )
         return self.cluster
+
+    def accepted(self, revoked: Mapping[str, int], now_s: float) -> list[str]:
+        """Returns the labels in `issued` whose certificates the cluster accepts at this Unix time."""
+        trusted = self.managed().fingerprints
+        return sorted(
+            label
+            for label, entry in self.issued.items()
+            if entry.issuer in trusted and entry.expires_s > now_s and entry.latest > revoked.get(label, 0)
+        )
 
 
 def encode_settings(settings: Mapping[str, str]) -> bytes:

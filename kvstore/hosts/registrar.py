@@ -138,7 +138,7 @@ class Registrar:
             if token.expires_s <= time.time() or token.issuer != cluster.signer:
                 await client.delete(TOKENS + token.id)
         if cluster.next_signer and (
-            after := rotation.advanced(fleet, store.strays(fleet, await store.members(client)))
+            after := rotation.advanced(fleet, await store.rotation_obstacles(client, fleet, revoked))
         ):
             changes: dict[str, bytes | None] = {CLUSTER_KEY: after.encode()}
             if after.signer != cluster.signer:

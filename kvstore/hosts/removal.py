@@ -14,7 +14,18 @@ from kvstore import client as aio
 from kvstore.client.endpoints import parse_endpoints
 from kvstore.client.rpc import methods
 from kvstore.hosts import store, users
-from kvstore.hosts.records import IDENTITIES, MEMBER, PLAIN, RECORDS, STATUSES, Fleet, Host, HostsError, label
+from kvstore.hosts.records import (
+    IDENTITIES,
+    MEMBER,
+    PLAIN,
+    RECORDS,
+    REMOVED_KEY,
+    STATUSES,
+    Fleet,
+    Host,
+    HostsError,
+    label,
+)
 from kvstore.pb import etcdserverpb_pb2 as pb
 
 _PRIVILEGED = [identity for identity in IDENTITIES[MEMBER] if identity not in IDENTITIES[PLAIN]]
@@ -84,7 +95,8 @@ async def purge(client: aio.Client, host: Host) -> None:
         await users.revoke(client, host.held, users.issued_so_far_s(host.held, await users.revoked(client)))
         await users.revoke(client, [label(identity, host.id) for identity in reversed(_PRIVILEGED)])
         await users.delete(client, host.id, _PRIVILEGED)
-    await client.txn([], [aio.Op.delete(STATUSES + host.id), aio.Op.delete(RECORDS + host.id)])
+    deletions = [aio.Op.delete(prefix + host.id) for prefix in (STATUSES, RECORDS)]
+    await client.txn([], [*deletions, aio.Op.put(REMOVED_KEY, host.encode())])
 
 
 async def demote(client: aio.Client, fleet: Fleet, host: Host) -> None:

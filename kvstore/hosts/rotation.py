@@ -10,7 +10,7 @@ if one of them has been off.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from kvstore.hosts.records import Cluster, Fleet, fingerprint
@@ -32,10 +32,18 @@ def started(cluster: Cluster, new_ca: str, target: str) -> Cluster:
     )
 
 
-def waiting_for(fleet: Fleet, strays: Sequence[str] = ()) -> list[str]:
-    """Returns the hosts that have not confirmed the present stage. `strays` names the members without a host record,
-    which cannot follow a rotation."""
-    cluster, names = fleet.managed(), [f"{name} (a member whose host has not joined)" for name in strays]
+def stranded(fleet: Fleet, revoked: Mapping[str, int], now_s: float) -> list[str]:
+    """Returns the labels of the client certificates that no host renews, and that the last stage would end."""
+    return [
+        label
+        for label in fleet.accepted(revoked, now_s)
+        if label.startswith("clients/") and fleet.issued[label].issuer != fleet.managed().next_signer
+    ]
+
+
+def waiting_for(fleet: Fleet, obstacles: Sequence[str] = ()) -> list[str]:
+    """Returns the hosts that have not confirmed the present stage, together with the other obstacles."""
+    cluster, names = fleet.managed(), list(obstacles)
     trusted = set(cluster.fingerprints)
     for host in fleet.hosts.values():
         if (status := fleet.statuses.get(host.id)) is None:
@@ -45,10 +53,10 @@ def waiting_for(fleet: Fleet, strays: Sequence[str] = ()) -> list[str]:
     return sorted(names)
 
 
-def advanced(fleet: Fleet, strays: Sequence[str] = ()) -> Cluster | None:
+def advanced(fleet: Fleet, obstacles: Sequence[str] = ()) -> Cluster | None:
     """Returns the record for the next stage, or None if the rotation must not advance."""
     cluster = fleet.managed()
-    if stage(cluster) in (FINISH, cluster.rotation_target) or waiting_for(fleet, strays):
+    if stage(cluster) in (FINISH, cluster.rotation_target) or waiting_for(fleet, obstacles):
         return None
     if stage(cluster) == START:
         return replace(cluster, signer=cluster.next_signer)

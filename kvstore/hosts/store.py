@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterable, Mapping
 
 from kvstore import client as aio
 from kvstore.client.rpc import methods
+from kvstore.hosts import rotation
 from kvstore.hosts.records import PRIVATE, ROOT, SETTINGS_KEY, Fleet, Host, encode_settings
 from kvstore.pb.etcdserverpb_pb2 import Member, MemberListRequest
 
@@ -64,3 +66,16 @@ def strays(fleet: Fleet, all_members: list[Member]) -> list[str]:
     """Returns the names of the members that belong to no enrolled host."""
     known = [member_of(host, all_members) for host in fleet.hosts.values()]
     return [member.name or member.peerURLs[0] for member in all_members if member not in known]
+
+
+async def rotation_obstacles(client: aio.Client, fleet: Fleet, revoked: Mapping[str, int]) -> list[str]:
+    """Describes what, besides its hosts, a rotation has to wait for."""
+    cluster = fleet.managed()
+    obstacles = [
+        f"{name} (a member whose host has not joined)" for name in strays(fleet, await members(client))
+    ]
+    if (rotation.stage(cluster), cluster.rotation_target) == (rotation.REISSUE, rotation.FINISH):
+        obstacles += [
+            f"{label} (renew or revoke it)" for label in rotation.stranded(fleet, revoked, time.time())
+        ]
+    return obstacles

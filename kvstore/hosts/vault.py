@@ -60,7 +60,10 @@ def archive(fleet: Fleet, secret: str) -> dict[str, str]:
 
 
 async def write_archive(client: aio.Client, secret: str, settings: Mapping[str, str]) -> None:
-    """Replaces the archive's settings. Also raises ClientError."""
+    """Replaces the archive's settings. Their key exists only if there are any. Also raises ClientError."""
     authority(await store.load(client), secret)  # No host could read a value with the wrong secret.
+    if not settings:
+        await client.delete(store.ARCHIVE_KEY)
+        return
     value = sealed(secret, store.ARCHIVE_KEY, encode_settings(settings))[store.ARCHIVE_KEY]
     await client.put(store.ARCHIVE_KEY, value)

@@ -1,7 +1,8 @@
-"""The subcommands of kvctl certs that work on local files. certs_live.py adds those that connect to a cluster."""
+"""The subcommands of kvctl certs that issue certificates. certs_live.py adds those that ask every member."""
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import shlex
 from collections.abc import Callable, Sequence
@@ -18,20 +19,26 @@ from kvstore.certs.cluster import create_clients, create_cluster, create_members
 from kvstore.certs.directory import Directory, Holder
 from kvstore.certs.names import CertsError, check_users, parse_members
 from kvstore.certs.settings import INSTALLED_AT, Ports, endpoints, membership
+from kvstore.cli.commands import certs_managed as managed
 from kvstore.cli.failures import CommandFailed, bad_arguments
 from kvstore.cli.options import CommandGroup, Settings, all_of
 from kvstore.cli.run import write
+from kvstore.hosts.issued import ManagedDirectory
+from kvstore.hosts.records import HostsError
 from kvstore.shared.durations import parse_duration
 
 VALIDITY, CA_VALIDITY = "365d", "3650d"
 VALIDITY_MAX_S = 36_500 * 86_400
 MEMBERS = "[NAME=]HOST[,HOST]..."
+IS_MANAGED = "this cluster manages its hosts"
+JOIN_ADVICE = "start the new host with `kvctl up --join-file` and a token from `kvctl host token --member`"
 COPY_ADVICE = (
     "Copy the directories to their hosts. Running members and clients reload them without a restart."
 )
 
 
-def _duration(context: click.Context, parameter: click.Parameter, text: str) -> timedelta:
+def parse_validity(context: click.Context, parameter: click.Parameter, text: str) -> timedelta:
+    """Converts the value of --valid-for. Raises click.BadParameter."""
     try:
         seconds = parse_duration(text)
     except ValueError:
@@ -44,7 +51,7 @@ def _duration(context: click.Context, parameter: click.Parameter, text: str) -> 
 def _validity(name: str, default: str, subject: str) -> Callable[[Any], Any]:
     text = f"Validity period of {subject}."
     return click.option(
-        name, default=default, show_default=True, metavar="DURATION", callback=_duration, help=text
+        name, default=default, show_default=True, metavar="DURATION", callback=parse_validity, help=text
     )
 
 
@@ -61,12 +68,35 @@ valid_for_option = _validity("--valid-for", VALIDITY, "member and client certifi
 ca_valid_for_option = _validity("--valid-for", CA_VALIDITY, "the CA")
 
 
-def in_directory(function: Callable[..., None], *, connects: bool = False) -> Callable[..., None]:
+def _default_directory(*, has_context: bool) -> Directory:
+    """Returns ./certs if it has a CA, and otherwise the directory of the `kvctl up` that kvctl connects to, if any."""
+    directory, settings = Directory(Path("certs")), click.get_current_context().obj
+    with contextlib.suppress(PermissionError):
+        if directory.has_ca:
+            return directory
+    with contextlib.suppress(
+        CommandFailed
+    ):  # Commands on local files work even with an invalid configuration file.
+        if host_path := managed.up_directory(settings if has_context else settings.with_context()):
+            return Directory(host_path / "certs")
+    return directory
+
+
+def in_directory(
+    function: Callable[..., None], *, connects: bool = False, creates_ca: bool = False, if_managed: str = ""
+) -> Callable[..., None]:
     """Adds --dir to a command, passes its value to `function` as a Directory, and converts the function's
-    errors to CommandFailed. `connects` says that the command also connects to the cluster."""
+    errors to CommandFailed. `connects` says that the command also connects to the cluster. On a managed host,
+    the function gets a ManagedDirectory, or else the command fails with the advice `if_managed`."""
 
     @click.option(
-        "--dir", "path", default="certs", show_default=True, metavar="DIR", help="Directory of the CA."
+        "--dir",
+        "path",
+        default="certs",
+        show_default=True,
+        metavar="DIR",
+        help="Directory of the CA."
+        + ("" if creates_ca else " If ./certs has no CA, that of `kvctl up` is used."),
     )
     @functools.wraps(function)
     def run(path: str, **flags: Any) -> None:
@@ -78,9 +108,17 @@ def in_directory(function: Callable[..., None], *, connects: bool = False) -> Ca
             context = context.parent
         if not path:
             raise bad_arguments("--dir is empty: expected the directory of the CA")
+        context, directory = click.get_current_context(), Directory(Path(path))
         try:
-            function(Directory(Path(path)), **flags)
-        except CertsError as error:
+            if not creates_ca and context.get_parameter_source("path") in (None, ParameterSource.DEFAULT):
+                directory = _default_directory(has_context=connects)
+            if managed.is_managed(directory):
+                if if_managed:
+                    raise CertsError(f"{IS_MANAGED}: {if_managed}")
+                context.obj = context.obj if connects else context.obj.with_context()
+                directory = managed.open_directory(directory.path)
+            function(directory, **flags)
+        except (CertsError, HostsError) as error:
             raise CommandFailed(str(error)) from None
         except BrokenPipeError:
             raise
@@ -91,6 +129,9 @@ def in_directory(function: Callable[..., None], *, connects: bool = False) -> Ca
 
 
 in_directory_and_cluster = functools.partial(in_directory, connects=True)
+_in_new_directory = functools.partial(
+    in_directory, creates_ca=True, if_managed="choose another --dir for a new CA"
+)
 
 
 def has_default_validity() -> bool:
@@ -98,6 +139,9 @@ def has_default_validity() -> bool:
 
 
 def _report(verb: str, directory: Directory, holders: Sequence[Holder]) -> None:
+    """Reports new certificates to the user, and to the store if it has the CA."""
+    if isinstance(directory, ManagedDirectory):
+        managed.publish(directory, holders)
     ca_expiry, is_capped = directory.authority().certificate.not_valid_after_utc, False
     for holder in holders:
         expiry = holder.certificate().not_valid_after_utc
@@ -116,7 +160,8 @@ def certs() -> None:
     """Create, renew and revoke TLS certificates for members and users.
 
     The directory of the CA has ca.crt, ca.key, members/NAME/ and clients/USER/. Pass one of these subdirectories as
-    --certs-dir to a member or a client. Keep ca.key private: it can issue a certificate for any user.
+    --certs-dir to a member or a client. Keep ca.key private: it can issue a certificate for any user. A managed
+    cluster has its CA in the store instead, and these commands work on any of its member hosts.
     """
 
 
@@ -125,7 +170,7 @@ def certs() -> None:
 @valid_for_option
 @_validity("--ca-valid-for", CA_VALIDITY, "the CA")
 @port_options
-@in_directory
+@_in_new_directory
 def init(
     directory: Directory,
     members: Sequence[str],
@@ -153,7 +198,7 @@ def init(
 
 @certs.command("create-ca", example="certs create-ca --dir certs")
 @ca_valid_for_option
-@in_directory
+@_in_new_directory
 def create_ca(directory: Directory, valid_for: timedelta) -> None:
     """Create only a certificate authority (CA)."""
     expiry = directory.create_ca(valid_for).certificate.not_valid_after_utc
@@ -163,7 +208,7 @@ def create_ca(directory: Directory, valid_for: timedelta) -> None:
 @certs.command("create-member", example="certs create-member n4=10.0.0.4,n4.example.com")
 @click.argument("members", nargs=-1, required=True, metavar=f"{MEMBERS} ...")
 @valid_for_option
-@in_directory
+@functools.partial(in_directory, if_managed=JOIN_ADVICE)
 def create_member(directory: Directory, members: Sequence[str], valid_for: timedelta) -> None:
     """Create a directory with a certificate for each member.
 
@@ -230,7 +275,8 @@ def renew(directory: Directory, names: Sequence[str], valid_for: timedelta, new_
     """Replace the certificates of the named members and users, or of all.
 
     Without names, users whose certificates have expired are skipped, except root, and short-term certificates keep
-    their period unless --valid-for is given. The previous certificates stay valid: see `kvctl certs revoke`.
+    their period unless --valid-for is given. Only --valid-for can bring an expiry forward. The previous certificates
+    stay valid: see `kvctl certs revoke`.
     """
     directory.authority()
     holders = directory.find(names) if names else directory.holders()
@@ -240,17 +286,38 @@ def renew(directory: Directory, names: Sequence[str], valid_for: timedelta, new_
         click.echo(f"Skipped {holder.path}, which has expired; to revive it, run `{remedy}`", err=True)
     if not holders:
         raise CommandFailed(f"{directory.path} has no member or client certificates to renew")
-    directory.renew(holders, valid_for, new_keys=new_key, keeps_periods=not names and has_default_validity())
+    directory.renew(
+        holders,
+        valid_for,
+        new_keys=new_key,
+        keeps_periods=not names and has_default_validity(),
+        never_shortens=has_default_validity(),
+    )
     _report("Renewed", directory, holders)
     click.echo(COPY_ADVICE)
 
 
-@certs.group("rotate-ca", cls=CommandGroup)
-def rotate_ca() -> None:
-    """Replace the CA without downtime, in three stages: start, reissue, finish.
+@certs.group("rotate-ca", cls=CommandGroup, epilog="\b\nExample:\n  kvctl certs rotate-ca")
+@click.pass_context
+def rotate_ca(context: click.Context) -> None:
+    """Replace the CA without downtime.
 
-    After each stage, copy the directories to all members and clients, and confirm with `kvctl certs status`.
+    On a member host of a managed cluster, this one command does everything, and names the hosts that it waits for.
+
+    If you distribute certificates yourself, run the three stages: start, reissue, finish. After each stage, copy the
+    directories to their members and clients, and confirm with `kvctl certs status`.
     """
+    if context.invoked_subcommand is None:
+        _rotate_in_one_step(path="certs")
+
+
+@in_directory
+def _rotate_in_one_step(directory: Directory) -> None:
+    """Rotates the CA of a managed cluster and exits. For any other cluster, the group goes on to print its help."""
+    if isinstance(directory, ManagedDirectory):
+        managed.rotate(directory, "finish", timedelta(seconds=parse_duration(CA_VALIDITY)))
+        click.echo("Every host has new keys and trusts only the new CA. Earlier join tokens no longer work.")
+        click.get_current_context().exit()
 
 
 @rotate_ca.command("start", example="certs rotate-ca start")
@@ -258,7 +325,10 @@ def rotate_ca() -> None:
 @in_directory
 def start(directory: Directory, valid_for: timedelta) -> None:
     """Stage 1: create a new CA, and trust both CAs."""
-    rotation.start(directory, valid_for)
+    if isinstance(directory, ManagedDirectory):
+        managed.rotate(directory, "start", valid_for)
+    else:
+        rotation.start(directory, valid_for)
     click.echo(f"Every directory in {directory.path} trusts the old and the new CA.\n{COPY_ADVICE}")
     click.echo("When all members and clients have their copy, run `kvctl certs rotate-ca reissue`.")
 
@@ -268,8 +338,20 @@ def start(directory: Directory, valid_for: timedelta) -> None:
 @in_directory
 def reissue(directory: Directory, valid_for: timedelta) -> None:
     """Stage 2: issue new keys and certificates from the new CA, and delete the old CA's key."""
-    rotation.reissue(directory, valid_for, keeps_periods=has_default_validity())
-    _report("Reissued", directory, directory.holders())
+    is_default, holders = has_default_validity(), directory.holders()
+    if isinstance(directory, ManagedDirectory):
+        managed.rotate(directory, "reissue")
+        directory.renew(
+            managed.outdated(directory),
+            valid_for,
+            new_keys=True,
+            keeps_periods=is_default,
+            never_shortens=is_default,
+        )
+        holders = [holder for holder in holders if not directory.has_lapsed(holder)]
+    else:
+        rotation.reissue(directory, valid_for, keeps_periods=is_default)
+    _report("Reissued", directory, holders)
     click.echo(
         f"{COPY_ADVICE}\nWhen all members and clients have their copy, run `kvctl certs rotate-ca finish`."
     )
@@ -279,7 +361,10 @@ def reissue(directory: Directory, valid_for: timedelta) -> None:
 @in_directory
 def finish(directory: Directory) -> None:
     """Stage 3: stop trusting the old CA."""
-    rotation.finish(directory)
+    if isinstance(directory, ManagedDirectory):
+        managed.rotate(directory, "finish")
+    else:
+        rotation.finish(directory)
     click.echo(f"Every directory in {directory.path} trusts only the new CA.\n{COPY_ADVICE}")
     click.echo(
         "A member without its copy still accepts the old certificates: confirm with `kvctl certs status`."

@@ -26,6 +26,7 @@ from kvstore.cli.lazy import methods, pb
 from kvstore.cli.options import Settings
 from kvstore.cli.run import with_client, write
 from kvstore.client.endpoints import parse_endpoints
+from kvstore.hosts.issued import ManagedDirectory
 from kvstore.shared.certs_layout import CA_KEY, revocation_role
 
 __all__ = ["certs"]
@@ -181,6 +182,10 @@ def status(directory: Directory) -> None:
     summary = f"All members agree with {directory.path}."
     if not compares_with_ca:
         summary = f"All members agree. They were not compared with a CA, because {directory.path} has none."
+    elif isinstance(directory, ManagedDirectory):
+        summary = "All members agree with the CA in the store. `kvctl host list` shows the other hosts."
+        if directory.fleet.managed().next_signer:
+            summary += " A CA rotation is in progress: see `kvctl certs rotate-ca --help`."
     elif (directory.path / CA_KEY).exists() and (stage := rotation.next_stage(directory)) != "start":
         completed_stage = "start" if stage == "reissue" else "reissue"
         summary += (

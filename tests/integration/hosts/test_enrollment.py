@@ -19,6 +19,7 @@ from kvstore.hosts.records import (
     MEMBER,
     PLAIN,
     RECORDS,
+    REMOVED_KEY,
     SETTINGS_KEY,
     STATUSES,
     TOKENS,
@@ -159,13 +160,14 @@ async def test_removal_closes_streams_and_survives_the_deletion_of_all_keys(site
     web, other = await site.machine().join(token), await site.machine().join(token)
     await site.first.registrar.upkeep()
     before = await site.fleet()
-    async with (await web.client("host")).watch(SETTINGS_KEY, start_revision=before.revision) as watch:
+    async with (await web.client("host")).watch(SETTINGS_KEY) as watch:
+        await watch.created()
         await store.write_settings(site.admin, {"a": "c"})
-        await anext(aiter(watch))
+        await watch.next(20)
         await remove(site, web)
         await store.write_settings(site.admin, {"a": "d"})
         with pytest.raises(aio.ClientError, match="revoked"):
-            await asyncio.wait_for(anext(aiter(watch)), 20)
+            await watch.next(20)
     await assert_revoked(web, IDENTITIES[PLAIN])
     await invitations.revoke(site.admin, revoked_token.id)
 
@@ -175,7 +177,7 @@ async def test_removal_closes_streams_and_survives_the_deletion_of_all_keys(site
             await other.renew()
         await site.first.registrar.upkeep()
         await other.renew()
-    assert (await site.fleet()).values.keys() == before.values.keys() - {
+    assert (await site.fleet()).values.keys() - {REMOVED_KEY} == before.values.keys() - {
         RECORDS + web.id,
         TOKENS + revoked_token.id,
     }

@@ -4,6 +4,7 @@ tests/system/deploy/test_year.py runs it on real hosts.
 """
 
 import json
+import re
 import shutil
 
 import pytest
@@ -24,7 +25,7 @@ class Hosts:
         self.directory = Directory(folder / "certs")
         self.client_port, peer_port = free_ports(2)
         self.kvctl(f"certs init 127.0.0.1 --client-port={self.client_port} --peer-port={peer_port}")
-        self.start("127.0.0.1")
+        self.first = self.start("127.0.0.1")
 
     def kvctl(self, line, status=0):
         """Returns stdout followed by stderr."""
@@ -43,6 +44,7 @@ class Hosts:
         member.start()
         self._request.addfinalizer(member.close)
         member.wait_output("ready to serve client requests")
+        return member
 
     def members(self):
         """Returns the members' hosts, after checking that the cluster and all directories agree on them."""
@@ -71,6 +73,24 @@ def test_a_host_joins_with_the_generated_settings(hosts):
     hosts.start("127.0.0.2")
     assert f"https://127.0.0.2:{hosts.client_port}" in hosts.kvctl("member list")
     assert "kvctl host replace 127.0.0.2 127.0.0.2" in hosts.kvctl("host add 127.0.0.2", 1)
+
+
+def test_a_change_that_cannot_work_names_its_obstacle(hosts):
+    assert "kvctl host add 127.0.0.2" in hosts.kvctl("host replace 127.0.0.1 127.0.0.2", 1)
+    hosts.kvctl("host add 127.0.0.22")
+    assert re.search(
+        r"127.0.0.22:\d+ has not started .`kvctl member remove", hosts.kvctl("host add 127.0.0.3", 1)
+    )
+    assert hosts.members() == ["127.0.0.1", "127.0.0.22"]
+
+
+def test_the_only_member_is_moved_while_it_is_down(hosts):
+    hosts.kvctl("put greeting hello")
+    hosts.first.stop()
+    hosts.kvctl("host move 127.0.0.1 127.0.0.9 --command-timeout 0.5s")
+    shutil.move("127.0.0.1.etcd", "127.0.0.9.etcd")
+    hosts.start("127.0.0.9").wait_output("updated this member's peer URLs")
+    assert "hello" in hosts.kvctl(f"get greeting --endpoints 127.0.0.9:{hosts.client_port}")
 
 
 @pytest.mark.deep

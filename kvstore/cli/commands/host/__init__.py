@@ -4,6 +4,10 @@ from __future__ import annotations
 
 import click
 
+from kvstore.cli.commands.host.adopt import adopt
+from kvstore.cli.commands.host.fleet import list_, remove, token
+from kvstore.cli.commands.host.recover import recover
+from kvstore.cli.commands.host.settings import settings
 from kvstore.cli.commands.host.unmanaged import Change, Peer, add, move, replace
 from kvstore.cli.options import CommandGroup
 
@@ -20,6 +24,12 @@ def host() -> None:
     """
 
 
+host.add_command(adopt)
+host.add_command(settings)
+host.add_command(token)
+host.add_command(list_)
+host.add_command(remove)
 host.add_command(add)
 host.add_command(replace)
 host.add_command(move)
+host.add_command(recover)

@@ -7,6 +7,7 @@ import shutil
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
 from urllib.parse import urlsplit
 
 import click
@@ -18,6 +19,8 @@ from kvstore.certs.directory import Directory
 from kvstore.certs.names import CertsError, Member, parse_members
 from kvstore.certs.settings import INSTALLED_AT, Ports
 from kvstore.cli.commands.certs import (
+    IS_MANAGED,
+    JOIN_ADVICE,
     MEMBERS,
     has_default_validity,
     in_directory_and_cluster,
@@ -28,6 +31,7 @@ from kvstore.cli.commands.up import growth
 from kvstore.cli.lazy import methods, pb
 from kvstore.cli.options import Command
 from kvstore.cli.run import with_client
+from kvstore.hosts.records import CLUSTER_KEY
 from kvstore.up.directory import VALIDITY
 
 
@@ -48,7 +52,7 @@ Change = Callable[[aio.Client, str, Peer | None], Awaitable[None]]
 @click.command("add", cls=Command, example="host add 10.0.0.4")
 @click.argument("new", metavar=MEMBERS)
 @valid_for_option
-@in_directory_and_cluster
+@partial(in_directory_and_cluster, if_managed=JOIN_ADVICE)
 def add(directory: Directory, new: str, valid_for: timedelta) -> None:
     """Add a member. It becomes a voter once it has caught up."""
     _change_host(directory, "", new, valid_for, _add, "enable --now")
@@ -58,7 +62,9 @@ def add(directory: Directory, new: str, valid_for: timedelta) -> None:
 @click.argument("old", metavar="OLD")
 @click.argument("new", metavar=MEMBERS)
 @valid_for_option
-@in_directory_and_cluster
+@partial(
+    in_directory_and_cluster, if_managed=f"{JOIN_ADVICE}, and remove the old one with `kvctl host remove`"
+)
 def replace(directory: Directory, old: str, new: str, valid_for: timedelta) -> None:
     """Replace the member OLD (a name, host or ID) with one that starts without data.
 
@@ -71,9 +77,12 @@ def replace(directory: Directory, old: str, new: str, valid_for: timedelta) -> N
 @click.argument("old", metavar="OLD")
 @click.argument("new", metavar=MEMBERS)
 @valid_for_option
-@in_directory_and_cluster
+@partial(in_directory_and_cluster, if_managed="restart `kvctl up` on that host with the new --address")
 def move(directory: Directory, old: str, new: str, valid_for: timedelta) -> None:
-    """Give the member OLD (a name, host or ID) a new address. It keeps its data."""
+    """Give the member OLD (a name, host or ID) a new address. It keeps its data.
+
+    A cluster's only member can be moved while it is down.
+    """
     _change_host(directory, old, new, valid_for, _move, "restart")
 
 
@@ -84,7 +93,18 @@ async def _add(client: aio.Client, url: str, old: Peer | None) -> None:
     elif old is not None:
         metadata += (("kvstore-replaces", f"{old.id:x}"),)
     request = pb.MemberAddRequest(peerURLs=[url], isLearner=True)
-    await client.caller.write(methods.OWN_MEMBER_ADD, request, metadata=metadata)
+    try:
+        await client.caller.write(methods.OWN_MEMBER_ADD, request, metadata=metadata)
+    except aio.ClientError as error:
+        if "too many learner members" not in error.message:
+            raise
+        learners = "; ".join(
+            f"the member at {member.peerURLs[0]} {'is still a learner' if member.name else 'has not started'} "
+            f"(`kvctl member remove {member.ID:x}` removes it)"
+            for member in (await members_of(client)).members
+            if member.isLearner
+        )
+        raise CertsError(f"another host must finish joining first: {learners or 'try again'}") from None
 
 
 async def _move(client: aio.Client, url: str, old: Peer | None) -> None:
@@ -102,9 +122,21 @@ def _change_host(
     is_from_kvctl_up = growth.belongs_to_up(directory)
     if is_from_kvctl_up and has_default_validity():
         valid_for = VALIDITY
+    only_member = _only_member(directory, old_text) if change is _move else None
 
     async def change_membership(client: aio.Client) -> tuple[Ports, list[Peer], str]:
-        member_list = await members_of(client)
+        try:
+            member_list = await members_of(client)
+        except aio.Unreachable as error:
+            if only_member is None or error.by_tls:
+                raise
+            # The member may be unable to listen at its old address. It records its new URL itself when it starts.
+            ports, old_name, old_url = only_member
+            if is_from_kvctl_up:
+                await growth.check_move(old_url, new)
+            return ports, [], old_name
+        if (await client.get(CLUSTER_KEY)).kvs:  # The directory is a copy from before the adoption.
+            raise CertsError(f"{IS_MANAGED}: use `kvctl host token` and `kvctl host remove` on a member host")
         ports, peers = _read_members(directory, member_list)
         url = ports.peer_url(new)
         old = next((peer for peer in peers if old_text in (peer.name, f"{peer.id:x}", _host(peer.url))), None)
@@ -129,6 +161,11 @@ def _change_host(
                     f"{conflicting.name} is already a member at {conflicting.url}: if it has lost its data, "
                     f"run `kvctl host replace {conflicting.name} {new_text}`"
                 )
+            if change is _add and old is not None and not any(peer.has_started for peer in others):
+                raise CertsError(
+                    f"{old.name} is the only member, so it must run until the new one has its data: run `kvctl host "
+                    f"add {new_text}`, start that host, and then run `kvctl member remove {old.id:x}`"
+                )
             if is_from_kvctl_up and change is _add:
                 await growth.check_add(
                     client,
@@ -140,7 +177,9 @@ def _change_host(
             await change(client, url, old)
         return ports, [peer for peer in others if peer != peer_at_new_url], old_name
 
-    ports, other_peers, old_name = with_client(click.get_current_context().obj, change_membership)
+    ports, other_peers, old_name = with_client(
+        click.get_current_context().obj, change_membership, anyway=only_member is not None
+    )
     peers = {peer.name: peer.url for peer in other_peers} | {new.name: ports.peer_url(new)}
     shutil.rmtree(directory.holder("member", new.name).path, ignore_errors=True)
     create_members(directory, [new], valid_for, (ports, peers))
@@ -153,6 +192,19 @@ def _change_host(
         _print_next_steps(directory, new, verb, settings_files.endpoints(ports, peers))
     if old_name not in ("", new.name) and change is _add:
         click.echo(f"If others may get the old host's disk, run `kvctl certs revoke members/{old_name}`.")
+
+
+def _only_member(directory: Directory, text: str) -> tuple[Ports, str, str] | None:
+    """Returns the ports, name and peer URL of the directory's only member, if both `text` and the command's endpoints
+    name that member."""
+    membership = settings_files.membership(directory)
+    if membership is None or len(membership[1]) != 1:
+        return None
+    ports, peers = membership
+    ((name, url),) = peers.items()
+    client_url, endpoints = settings_files.endpoints(ports, peers), click.get_current_context().obj.endpoints
+    is_endpoint = client_url in endpoints or client_url.removeprefix("https://") in endpoints
+    return (ports, name, url) if is_endpoint and text in (name, _host(url)) else None
 
 
 def _read_members(directory: Directory, member_list: pb.MemberListResponse) -> tuple[Ports, list[Peer]]:
