@@ -60,7 +60,7 @@ class Pebble:
         return self.count(r"authz \S+ set INVALID")
 
     def resolve(self, host: str, address: str) -> None:
-        """Makes a name resolve to another loopback address, or to the default if `address` is ""."""
+        """Makes a name resolve to another local address, or to the default if `address` is ""."""
         _curl(self._enter, "--data", json.dumps({"host": host}), f"{self._dns_management}/clear-a")
         if address:
             record = json.dumps({"host": host, "addresses": [address]})
@@ -69,13 +69,19 @@ class Pebble:
 
 @contextlib.contextmanager
 def running_pebble(
-    folder: Path, http_port: int, *, validity_s: int = 90 * 86400, enter: Sequence[str] = ()
+    folder: Path,
+    http_port: int,
+    *,
+    validity_s: int = 90 * 86400,
+    enter: Sequence[str] = (),
+    host: str = "127.0.0.1",
 ) -> Iterator[Pebble]:
     """Yields a Pebble that sends HTTP challenges to `http_port`, and keeps its files in `folder`. `enter` is a command
-    prefix that enters a network namespace."""
+    prefix that enters a network namespace, and `host` is the address of the ACME server in that namespace."""
     acme, management, dns, dns_management, unused = (f"127.0.0.1:{port}" for port in free_ports(5))
+    acme = acme.replace("127.0.0.1", host)
     authority = Authority(folder, "pebble-server-ca")
-    pair = authority.issue("pebble-server", hosts=["127.0.0.1"])
+    pair = authority.issue("pebble-server", hosts=sorted({"127.0.0.1", host}))
     settings = {
         "listenAddress": acme,
         "managementListenAddress": management,

@@ -1,4 +1,4 @@
-"""Follows docs/tutorials/https.md with the real image, and then adds hosts as docs/how-to/up.md describes.
+"""Follows docs/tutorials/https.md with the real image, and then adds hosts as docs/how-to/production.md describes.
 
 The hosts are network namespaces without a route to any other host, and Pebble replaces Let's Encrypt. The first host
 runs `kvctl up` in the image, and the others run it from this checkout.
@@ -14,19 +14,20 @@ import pytest
 
 from tests.system.containers.image import ROOT
 from tests.system.containers.up_hosts import ADD_SITE, COMPOSE, REPLACE, START, STATUS, Hosts, commands
+from tests.system.deploy.fleet import block
 from tools.code_blocks import blocks
 from tools.launcher.programs import require_program, require_root
 from tools.launcher.waiting import wait_for
 
 MEMORY_LIMIT = 114 * 10**6
-PUBLISH, MOVE, ADD_HOST, UPDATE, WITHOUT_MEMBER = commands("docs/how-to/up.md", "machines")
+PUBLISH, TOKEN = block("production", "docker run"), block("production", "host token")
+ADOPT = block("members", "host adopt")
 
 
 @pytest.fixture(scope="module")
 def hosts(tmp_path_factory):
     """The hosts after the tutorial's first two steps. The tests share this state, and must run in order."""
     require_root("start a Docker engine")
-    require_program("rsync")
     with contextlib.ExitStack() as stack:
         deployment = Hosts(stack, tmp_path_factory.mktemp("hosts"))
         deployment.check_output(START)
@@ -148,18 +149,16 @@ def test_the_container_is_replaced_without_a_failed_request(hosts):
 
 def test_the_host_grows_to_three_with_its_sites_and_certificates(hosts):
     first, issued_before = hosts.first, hosts.pebble.issued_count
-    assert "kvctl host move local" in hosts.run("kvctl host add 10.0.0.2").stderr
-    assert "not an address of this host" in hosts.run("kvctl host move local 10.0.0.9").stderr
-    rejected_move = hosts.run(MOVE)
+    assert "kvctl host adopt" in hosts.run(TOKEN).stderr
+    assert "not an address of this host" in hosts.run(ADOPT.replace("10.0.0.1", "10.0.0.9")).stderr
+    rejected_move = hosts.run(ADOPT)
     assert rejected_move.returncode == 1 and "would stop getting traffic: shop-2." in rejected_move.stderr
     assert hosts.get("shop.example", first)
 
     hosts.check_output(PUBLISH)
-    assert "Restart `kvctl up` on this host" in hosts.check_output(MOVE)
+    hosts.check_output("kvctl services wait shop.example --ready 2 && docker stop shop-2")
+    hosts.check_output(ADOPT)
     hosts.wait_served("shop.example", first)
-
-    hosts.check_output("docker exec -d kvstore kvctl announce admin --address 127.0.0.1:9 --check none")
-    hosts.check_output("kvctl services wait admin")
 
     def voters():
         listed = json.loads(hosts.run("kvctl member list -w json").stdout or "{}").get("members", ())
@@ -167,18 +166,10 @@ def test_the_host_grows_to_three_with_its_sites_and_certificates(hosts):
 
     second, third, fourth = (hosts.add(number) for number in (2, 3, 4))
     second.start_engine()
-    for count, host in enumerate((second, third), 2):
-        output = hosts.check_output("exec 2>&1\n" + ADD_HOST.replace("10.0.0.2", host.address), host)
-        assert "other hosts cannot reach admin/127.0.0.1:9" in output
-        assert ADD_HOST.splitlines()[2].replace("$host", host.address) in output
-        hosts.start_up(host)
-        wait_for(lambda count=count: voters() == count, f"{count} voters", 60)
-        assert not (host.directory / "certs/ca.key").exists()
-    hosts.check_output(UPDATE, second)
-    hosts.wait_served("shop.example", first)
-    hosts.start_up(second)
-    hosts.check_output(WITHOUT_MEMBER, fourth)
-    hosts.start_up(fourth)
+    for host in (second, third):
+        hosts.join(host, hosts.check_output(TOKEN))
+    hosts.join(fourth, hosts.check_output("kvctl host token"))
+    wait_for(lambda: voters() == 3, "three voters", 60)
     hosts.wait_served("shop.example", first, second, third, fourth)
     assert (voters(), hosts.pebble.issued_count) == (3, issued_before)
 

@@ -109,20 +109,17 @@ class Hosts:
             f"--endpoints={target}",
         )
 
-    def start_up(self, host):
-        """Starts or restarts `kvctl up` on an additional host, in place of `ssh HOST systemctl …`."""
-        if host.up is not None:
-            assert host.up.stop() == 0
+    def join(self, host, token):
+        """Starts `kvctl up` on an additional host."""
+        (host.folder / "token").write_text(token)
         engine = host.engine.url if host.engine else "none"
-        flags = [f"--dir={host.directory}", f"--engine={engine}", *self.pebble.flags]
+        flags = [f"--dir={host.directory}", f"--engine={engine}", f"--join-file={host.folder}/token"]
         host.up = host.start("up", *KVCTL, "up", *flags)
         host.up.wait_output("all parts are ready", 60)
 
-    def run(self, script, target=None):
-        """Runs commands from the documentation on the first host. `target` is the host to which they copy files."""
+    def run(self, script):
+        """Runs commands from the documentation on the first host."""
         first, pebble = self.first, self.pebble
-        if target is not None:
-            script = script.replace(f":{DIRECTORY}/", f":{target.directory}/")
         for old, new in {
             "--acme-email admin@shop.example": shlex.join(pebble.flags),
             "-v /var/run/docker.sock:": f"-v {pebble.server_ca}:{pebble.server_ca} -v {first.engine.url[7:]}:",
@@ -135,9 +132,6 @@ class Hosts:
                 if [ "$1" = compose ]; then {self._compose} "${{@:2}}"; else command docker "$@"; fi
             }}
             kvctl() {{ docker exec kvstore kvctl "$@"; }}
-            systemctl() {{ docker restart kvstore; }}
-            ssh() {{ :; }}
-            rsync() {{ command rsync "${{@/#root@*:/}}"; }}
             curl() {{ command curl --noproxy '*' --cacert {pebble.root} --connect-to :443:127.0.0.1:443 "$@"; }}
         """
         return subprocess.run(
@@ -151,9 +145,9 @@ class Hosts:
             timeout=120,
         )
 
-    def check_output(self, script, target=None):
+    def check_output(self, script):
         """Calls run(), asserts that the commands succeeded, and returns their stdout."""
-        result = self.run(script, target)
+        result = self.run(script)
         assert result.returncode == 0, f"{script}: {result.stderr}{self.log()}"
         return result.stdout
 

@@ -92,12 +92,6 @@ class Booted:
         assert result.returncode == 0, f"{script}: {result.stdout}{result.stderr}{log}"
         return result.stdout
 
-    def change_address(self, address):
-        run_shell(
-            f"ip address flush dev host0; ip address add {address}/16 dev host0", enter=self.enter_network
-        )
-        self.address = address
-
     def cut_power(self):
         """Kills the machine, unless it has already stopped."""
         if self._container.returncode is not None:
@@ -158,6 +152,11 @@ class Network:
         machine = Booted(root, name, self.addresses[name])
         self._machines.append(machine)
         return machine
+
+    def restart(self, stopped):
+        """Boots a machine again after cut_power(), with its files."""
+        self._machines.append(Booted(stopped.root, stopped.name, stopped.address))
+        return self._machines[-1]
 
     def end(self):
         for machine in self._machines:

@@ -121,8 +121,6 @@ class Writer:
 
 def follow_guide(folder):
     init, copy, start, enable, application, etcdctl, *replacements = blocks(GUIDE.read_text())
-    # test_year.py covers the block that revokes a certificate.
-    replacements = [block for block in replacements if "revoke" not in block.text]
     assert len((init.text + start.text + enable.text).splitlines()) <= 5
     assert len(replacements) == 4
     workstation = Workstation(folder)

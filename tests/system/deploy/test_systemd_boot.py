@@ -1,4 +1,4 @@
-"""Follows docs/how-to/systemd.md on a machine whose PID 1 is a real systemd."""
+"""Follows docs/how-to/systemd.md with a standalone member, on a machine whose PID 1 is a real systemd."""
 
 import re
 import shutil
@@ -8,6 +8,7 @@ import pytest
 
 from tests.system.containers.image import ROOT, wheels
 from tests.system.deploy.booted import booted
+from tests.system.deploy.fleet import block
 from tests.system.installed import copy_tracked
 from tools.launcher.programs import require_root
 from tools.launcher.waiting import wait_for
@@ -15,7 +16,7 @@ from tools.launcher.waiting import wait_for
 pytestmark = [pytest.mark.deep, pytest.mark.timeout(900)]
 PAGE = (ROOT / "docs/how-to/systemd.md").read_text()
 INSTALL, ANNOUNCE, ROUTE = re.findall(r"```sh root\n(.*?)```", PAGE, re.DOTALL)
-WEB_SERVER_UNIT = "[Service]\nExecStart=python3 -m http.server 80\n"
+WEB_SERVER_UNIT = "[Service]\nExecStart=python3 -m http.server 8000\n"
 
 
 @pytest.fixture(scope="module")
@@ -26,6 +27,7 @@ def machine():
         shutil.copytree(wheels(), host.root / "src" / "wheels")
         offline = "export PIP_NO_INDEX=1 PIP_FIND_LINKS=/src/wheels KVSTORE_COMPILE=0"
         host.check_output(f"cd /src; {offline}; {INSTALL}", 600.0)
+        host.check_output(block("standalone", "systemctl enable"))
         yield host
 
 
@@ -86,7 +88,7 @@ def test_service_is_deregistered_before_it_stops(machine):
     machine.check_output(f"systemctl daemon-reload; {ANNOUNCE}")
 
     def announced():
-        return "127.0.0.1:80" in machine.check_output("kvctl services list nginx -w json")
+        return "127.0.0.1:8000" in machine.check_output("kvctl services list nginx -w json")
 
     wait_for(announced, "nginx to be announced", 60.0)
     machine.check_output(ROUTE)

@@ -1,20 +1,18 @@
-"""Follows the first sections of docs/how-to/up.md with the Debian package, a real systemd and Pebble."""
+"""Follows docs/how-to/production.md on one host, with the Debian package, a real systemd and Pebble."""
 
 import shutil
 
 import pytest
 
-from tests.system.containers.image import ROOT
 from tests.system.deploy.booted import booted, package
-from tools.code_blocks import blocks
+from tests.system.deploy.fleet import block
 from tools.launcher.pebble import running_pebble
 from tools.launcher.programs import require_root
 from tools.launcher.waiting import wait_for
 
 pytestmark = [pytest.mark.deep, pytest.mark.timeout(1200)]
-ENABLE, ANNOUNCE, ADD_USER = (
-    block.text for block in blocks((ROOT / "docs/how-to/up.md").read_text()) if block.label == "root"
-)
+ENABLE = block("production", "--address").replace("10.0.0.1", "127.0.0.1")
+ANNOUNCE, ADD_USER = block("up", "kvctl announce"), block("production", "create-client")
 APPLICATION = """
 import http.server, time
 
@@ -78,7 +76,7 @@ def test_the_unit_serves_an_announced_service_over_https(tmp_path, monkeypatch):
         assert unit_property("StatusText") == "ready"
         assert "shop.example" in machine.check_output("kvctl services routes")
         machine.check_output(ADD_USER)
-        machine.check_output("kvctl --certs-dir /var/lib/kvstore-up/certs/clients/shop services list shop")
+        machine.check_output("kvctl --certs-dir /var/lib/kvstore-up/certs/clients/shop put shop/a b")
 
         assert "runs as root" not in machine.check_output("journalctl -u kvstore-up; kvctl status")
         for command in ("systemctl restart kvstore-up", "dpkg -i /kvstore.deb"):

@@ -1,213 +1,217 @@
-"""Simulates a year of operating a secure cluster, using only commands that are pasted from the guides.
+"""Simulates a year of operating the production setup with the commands of the guides, under constant HTTPS traffic.
 
-The hosts and the workstation boot a real systemd, have the Debian package, and reach each other with OpenSSH. After
-every step, the data is complete, an anonymous write is rejected, and the site responds.
+After every step, each member has all data, outsiders are refused, no request has failed, and no certificate has been
+ordered again. Host 4 has no member, and nobody touches it after its first day.
 """
 
-import json
+import contextlib
 import shlex
 import shutil
 import subprocess
+import threading
 import time
 
 import pytest
 
-from tests.support.pages import ROOT
-from tests.system.deploy.booted import network, package, system
-from tools.code_blocks import blocks
-from tools.launcher.programs import require_root
-from tools.launcher.waiting import wait_for
+from tests.system.deploy.fleet import block, running_fleet
 
-pytestmark = [pytest.mark.deep, pytest.mark.timeout(1500)]
-SITE_ADDRESS = "10.0.0.7"
-WEB_SERVER = "[Service]\nExecStart=python3 -m http.server 80\n[Install]\nWantedBy=multi-user.target\n"
-PREPARATION = """
-dpkg --install /root/kvstore.deb
-ssh-keygen -q -t ed25519 -N '' -f /root/.ssh/id_ed25519
-cp /root/.ssh/id_ed25519.pub /root/.ssh/authorized_keys
-printf 'StrictHostKeyChecking no\\nUserKnownHostsFile /dev/null\\nLogLevel ERROR\\n' >/root/.ssh/config
-"""
-
-
-def block(page, text):
-    """Returns the commands of the only shell block on a page that contains the text."""
-    (path,) = ROOT.glob(f"docs/*/{page}.md")
-    (commands,) = [
-        candidate.text
-        for candidate in blocks(path.read_text())
-        if candidate.language == "sh" and text in candidate.text
-    ]
-    return commands
+pytestmark = [pytest.mark.deep, pytest.mark.timeout(1800)]
+DIRECTORY = "var/lib/kvstore-up"
 
 
 class Operator:
-    """A workstation with one shell session, and the hosts by address."""
+    """Changes the fleet, and checks it. `members` are the numbers of the hosts that should vote."""
 
-    def __init__(self, machines):
-        self._machines = machines
-        self._boot_count = 0
-        self.hosts = {}
-        self.keys = {}  # the keys and values that the store must contain
-        self.has_site = False
-        self._workstation = self._start("10.0.0.100")
-        self._workstation.check_output("touch /root/session")
-        self._started_at = time.monotonic()
+    def __init__(self, fleet, folder):
+        self.fleet, self.hosts, self.members = fleet, fleet.hosts, []
+        self._folder, self._started_at = folder, time.monotonic()
+        self._keys = {}  # the keys and values that the store must contain
+        self._outsiders = []  # copies of the identities that have lost their access
+        self._in_dns, self._visitors = set(), []
+        self._responses = []
 
-    def _start(self, address):
-        self._boot_count += 1
-        self._machines.addresses[f"host{self._boot_count}"] = address
-        return self._machines.start(f"host{self._boot_count}")
+    @property
+    def admin(self):
+        return self.hosts[self.members[0]]
 
-    def boot(self, *addresses):
-        """Starts hosts on which the package is installed but not configured."""
-        for address in addresses:
-            self.hosts[address] = self._start(address)
+    def send_visitors(self, number):
+        """Adds a host to DNS. Its responses count until it is taken out again."""
+        self.fleet.wait_served(number)
+        self._in_dns.add(host := self.hosts[number])
 
-    def destroy(self, *addresses):
-        for address in addresses:
-            self.hosts.pop(address).cut_power()
+        def visit():
+            while (response := self.fleet.visit(number)) and host in self._in_dns:
+                self._responses.append((response, host.name, time.strftime("%X")))
+                time.sleep(0.1)
 
-    def paste(self, text):
-        """Runs commands on the workstation, all of which must succeed, and returns their output."""
-        save = "{ declare -p HOSTS ${!KVCTL_@} 2>/dev/null || true; declare -f; } >session"
-        return self._workstation.check_output(f"cd /root; . ./session\n{text}\ntest $? = 0\n{save}", 300)
+        self._visitors.append(threading.Thread(target=visit))
+        self._visitors[-1].start()
 
-    def fails(self, command):
-        """Runs a command that must fail, and returns its output."""
-        return self.paste(f"! {command} 2>&1")
+    def close(self):
+        self._in_dns.clear()
+        for visitor in self._visitors:
+            visitor.join()
 
-    def follow(self, page, *texts):
-        """Pastes the blocks that contain the texts, and then any `export KVCTL_ENDPOINTS` line that they print."""
-        for text in texts:
-            output = self.paste(block(page, text))
-            if exports := [
-                line for line in output.splitlines() if line.startswith("  export KVCTL_ENDPOINTS")
-            ]:
-                self.paste(exports[-1])
+    def add_members(self, *numbers):
+        token = self.admin.check_output(block("production", "host token")).strip()
+        for number in numbers:
+            self.fleet.boot(number).check_output(block("production", "KVCTL_JOIN").replace("TOKEN", token))
+            self.members.append(number)
+            self.send_visitors(number)
+        self.fleet.wait_voters(self.members)
 
-    def check(self, step, members):
+    def add_plain_host(self, number):
+        self.fleet.boot(number)
+        self.fleet.apply_user_data(number, self.admin.check_output("kvctl host token"))
+        self.send_visitors(number)
+
+    def give_up(self, number):
+        """Takes a host out of DNS, and returns it."""
+        self.members = [member for member in self.members if member != number]
+        self._in_dns.remove(host := self.hosts.pop(number))
+        return host
+
+    def destroy(self, *numbers):
+        lost = [self.give_up(number) for number in numbers]
+        for host in lost:
+            host.cut_power()
+        return lost
+
+    def remove(self, *hosts):
+        for host in hosts:
+            self.leak_identities(host)
+            self.admin.check_output(block("members", "host remove").replace("NAME", host.name))
+
+    def leak_identities(self, host):
+        copy = shutil.copytree(
+            host.root / DIRECTORY / "identity", self._folder / f"leak{len(self._outsiders)}"
+        )
+        self._outsiders += [path.parent for path in copy.glob("*/client.key")]
+
+    def is_admitted(self, number, identity):
+        """Returns whether a member completes any request with an identity, or without one."""
+        files = [f"--cert {identity}/client.crt --key {identity}/client.key"] if identity else []
+        command = " ".join(["curl -sk -m 20 --noproxy '*'", *files, f"https://10.0.0.{number}:2379/version"])
+        return subprocess.run(shlex.split(command), capture_output=True, check=False).returncode == 0
+
+    def check(self, step):
         """Checks the cluster after a step, and writes a key that every later step must preserve."""
-
-        def voters():
-            listed = json.loads(self.paste("kvctl member list -w json"))["members"]
-            return sorted(
-                member.get("clientURLs", [""])[0] + "?" * member.get("isLearner", 0) for member in listed
-            )
-
-        urls = sorted(f"https://{address}:2379" for address in members)
-        wait_for(lambda: voters() == urls, lambda: f"the voters {urls}, not {voters()}", 60)
-        self.keys[f"year/{step}"] = str(len(self.keys))
-        self.paste(f"kvctl put {shlex.quote(f'year/{step}')} {len(self.keys) - 1}")
-        for url in urls:
-            lines = self.paste(f"KVCTL_ENDPOINTS={url} kvctl get year/ --prefix").splitlines()
-            assert dict(zip(lines[::2], lines[1::2], strict=True)) == self.keys, url
-            put = f'curl -sS --cacert certs/ca.crt {url}/v3/kv/put -d \'{{"key": "YQ=="}}\''
-            assert "certificate required" in self.fails(put)
-            # A member's certificate passes the handshake but names no user, so it shows that authentication is on.
-            member_files = f"certs/members/{members[0]}/member"
-            assert "user name is empty" in self.paste(
-                f"{put} --cert {member_files}.crt --key {member_files}.key"
-            )
-        if self.has_site:
-            self.paste("kvctl services wait nginx --timeout 30s")
-            assert "Directory listing" in self.paste(
-                f"curl -sSf --retry 5 --retry-all-errors http://{SITE_ADDRESS}:8080/"
-            )
-        print(f"{time.monotonic() - self._started_at:4.0f} s  {step}", flush=True)
+        self.fleet.wait_voters(self.members)
+        self._keys[key := f"year/{step}"] = str(len(self._keys))
+        self.admin.check_output(f"kvctl put {shlex.quote(key)} {self._keys[key]}")
+        for number in self.members:
+            own = f"--endpoints https://10.0.0.{number}:2379 --certs-dir /{DIRECTORY}/identity"
+            lines = self.hosts[number].check_output(f"kvctl {own}/admin get year/ --prefix").splitlines()
+            assert dict(zip(lines[::2], lines[1::2], strict=True)) == self._keys, number
+            assert "permission denied" in self.hosts[number].run(f"kvctl {own}/host put a b").stderr
+            assert self.is_admitted(number, self.admin.root / DIRECTORY / "identity/host")
+            assert [each for each in (None, *self._outsiders) if self.is_admitted(number, each)] == []
+        self.admin.check_output("kvctl services wait nginx --timeout 60s")
+        for number, host in self.hosts.items():
+            self.fleet.wait(number, lambda host=host: host.run("kvctl status").returncode == 0)
+        assert [each for each in self._responses if not each[0].startswith("200 ")] == []
+        assert self.fleet.pebble.issued_count == 1
+        print(
+            f"{time.monotonic() - self._started_at:4.0f} s {len(self._responses):6} requests  {step}",
+            flush=True,
+        )
 
 
 @pytest.fixture
-def operator(tmp_path):
-    require_root("boot a system with systemd-nspawn")
-    with system() as root:
-        shutil.copy(package(tmp_path), root / "root/kvstore.deb")
-        (root / "etc/systemd/system/nginx.service").write_text(WEB_SERVER)
-        (root / "root/.ssh").mkdir(mode=0o700, exist_ok=True)
-        subprocess.run(["chroot", str(root), "sh", "-ec", PREPARATION], check=True, timeout=300)
-        with network(root, {}) as machines:
-            yield Operator(machines)
+def operator(tmp_path, monkeypatch):
+    with (
+        running_fleet(tmp_path, monkeypatch) as fleet,
+        contextlib.closing(Operator(fleet, tmp_path)) as operator,
+    ):
+        yield operator
 
 
 def test_a_year_of_operations(operator):
-    members = ["10.0.0.1", "10.0.0.2", "10.0.0.3"]
-    operator.boot(*members, SITE_ADDRESS)
-    operator.follow(
-        "secure-cluster", "certs init", "cat >copy-certs", "xargs", "auth enable", "create-client web"
-    )
-    operator.check("set up", members)
+    fleet = operator.fleet
+    secret = (fleet.found().root / DIRECTORY / "cluster.secret").read_text()
+    operator.members = [1]
+    fleet.add_site(1)
+    operator.send_visitors(1)
+    operator.check("start")
 
-    operator.follow("systemd", "create-client")
-    operator.hosts[SITE_ADDRESS].check_output("systemctl enable --now nginx")
-    for text in ("kvstore-announce@nginx", "kvstore-route@web"):
-        operator.hosts[SITE_ADDRESS].check_output(block("systemd", text))
-    operator.has_site = True
-    operator.check("site", members)
+    operator.add_members(2, 3)
+    operator.add_plain_host(4)
+    fleet.add_site(4)
+    bystander = fleet.hosts[4]
+    bystander.check_output(block("systemd", "kvstore-route@web"))
+    bystander.check_output("systemd-sysusers --inline 'u prometheus'\n" + block("monitoring", "usermod"))
+    bystander.check_output("kvctl services wait nginx --ready 2")
+    invocations = "systemctl show -p InvocationID kvstore-up kvstore-announce@nginx kvstore-route@web"
+    first_invocations = bystander.check_output(invocations)
+    operator.check("grow to four hosts")
 
-    operator.follow("systemd", "ssh root@10.0.0.7")
-    operator.hosts[SITE_ADDRESS].check_output(
-        "systemd-sysusers --inline 'u prometheus'"
-    )  # as Prometheus's package does
-    operator.follow("monitoring", "create-client prometheus")
-    client = "/etc/kvstore/clients/prometheus"
-    files = f"--cacert {client}/ca.crt --cert {client}/client.crt --key {client}/client.key"
-    scrape = f"runuser -u prometheus -- curl -sSf {files}"
-    assert "etcd_server_has_leader 1" in operator.hosts[SITE_ADDRESS].check_output(
-        f"{scrape} https://10.0.0.1:2379/metrics"
-    )
-    assert f"{SITE_ADDRESS}:80" in operator.hosts[SITE_ADDRESS].check_output(
-        f"{scrape} https://10.0.0.1:2379/prometheus/targets"
-    )
-    operator.check("backups and monitoring", members)
+    (first,) = operator.destroy(1)
+    fleet.wait(2, lambda: "absent" in operator.admin.run(block("members", "host list")).stdout)
+    operator.remove(first)
+    operator.add_members(5)
+    operator.check("destroy the first host")
 
-    operator.boot("10.0.0.4")
-    operator.follow("members", "host add")
-    operator.check("add", members := [*members, "10.0.0.4"])
+    for old, new in ((2, 6), (3, 7)):
+        operator.add_members(new)
+        operator.remove(replaced := operator.give_up(old))
+        replaced.cut_power()
+    operator.check("replace every original member")
 
-    operator.destroy("10.0.0.3")
-    operator.boot("10.0.0.5")
-    operator.follow("members", "host replace")
-    operator.check("replace", members := ["10.0.0.1", "10.0.0.2", "10.0.0.4", "10.0.0.5"])
+    operator.add_plain_host(8)
+    operator.remove(retired := operator.give_up(8))
+    fleet.wait(5, lambda: "rejects" in retired.run("kvctl status").stdout)
+    assert retired.run("kvctl services").returncode != 0
+    retired.cut_power()
+    operator.check("retire a host")
 
-    moved_host = operator.hosts["10.0.0.9"] = operator.hosts.pop("10.0.0.2")
-    moved_host.change_address("10.0.0.9")
-    operator.follow("members", "host move")
-    operator.check("move", members := ["10.0.0.1", "10.0.0.4", "10.0.0.5", "10.0.0.9"])
+    operator.leak_identities(operator.admin)
+    (sleeper,) = operator.destroy(7)
+    rotate, output = block("members", "rotate-ca"), operator.admin.root / "root/rotation"
+    operator.admin.check_output(f"exec >/root/rotation 2>&1; ({rotate} echo succeeded) &")
+    fleet.wait(5, lambda: sleeper.name in output.read_text())
+    time.sleep(10)
+    assert "succeeded" not in output.read_text()
+    fleet.power_on(7, sleeper)
+    operator.members.append(7)
+    operator.send_visitors(7)
+    fleet.wait(5, lambda: "succeeded" in output.read_text())
+    operator.check("rotate the CA while a host is off")
 
-    as_web = "KVCTL_CERTS_DIR=leaked kvctl get /kvstore/services/web/ --prefix"
-    operator.paste(f"cp -a certs/clients/web leaked; {as_web}")
-    operator.follow("secure-cluster", "certs renew", "certs revoke")
-    operator.paste("kvctl user delete web; kvctl user add web --no-password; kvctl user grant-role web root")
-    for address in members:
-        assert "revoked" in operator.fails(f"env KVCTL_ENDPOINTS={address}:2379 {as_web}")
-    operator.check("revoke", members)
+    lost = operator.destroy(6, 7)
+    assert operator.admin.run("kvctl get a --command-timeout 3s").returncode != 0
+    survivor = operator.give_up(5)
+    survivor.check_output(block("recovery", "systemctl stop"))
+    fleet.hosts[5], operator.members = survivor, [5]
+    operator.send_visitors(5)
+    operator.remove(*lost)
+    operator.add_members(1, 2)
+    operator.check("lose the quorum")
 
-    operator.paste("cp -a certs/clients/root old-root")
-    operator.follow("secure-cluster", "rotate-ca start", "rotate-ca reissue")
-    finish, confirm = block("secure-cluster", "rotate-ca finish").splitlines()
-    # One host gets its old certificates back, as if the operator had skipped it. The confirmation must name that host.
-    outdated_host = operator.hosts["10.0.0.4"]
-    outdated_host.check_output("cp -a /etc/kvstore/certs /root/certs")
-    operator.paste(finish)
-    outdated_host.check_output("cp -a /root/certs /etc/kvstore")
-    assert "10.0.0.4" in operator.fails(confirm)
-    operator.paste(f"./copy-certs\n{confirm}\ncp certs/ca.crt old-root/")
-    for address in members:
-        operator.fails(f"env KVCTL_ENDPOINTS={address}:2379 KVCTL_CERTS_DIR=old-root kvctl put a b")
-    operator.check("rotate", members)
+    operator.admin.check_output(block("backup", "kvstore-backup.timer"))
+    backup = max(operator.admin.root.glob("var/lib/kvstore-backups/*.db")).read_bytes()
+    lost = operator.destroy(5, 1, 2)
+    successor = fleet.boot(1)
+    (successor.root / "backup.db").write_bytes(backup)
+    (successor.root / "cluster.secret").write_text(secret)
+    for text in ("--from backup.db", "systemctl enable"):
+        successor.check_output("cd /\n" + block("disaster-recovery", text))
+    operator.members = [1]
+    operator.send_visitors(1)
+    operator.remove(*lost)
+    operator.add_members(2, 3)
+    operator.check("lose every member and restore")
 
-    operator.destroy(*members[1:])
-    operator.boot(*members[1:])
-    operator.fails("kvctl put a b --command-timeout 2s")
-    operator.follow("recovery", "FORCE_NEW_CLUSTER", "host add")
-    operator.check("lose the quorum", members)
-
-    operator.hosts[SITE_ADDRESS].check_output("systemctl start kvstore-backup")  # as the timer does
-    operator.destroy(*members)
-    operator.boot(*members)
-    operator.follow("disaster-recovery", "HOSTS=", "restore()", "scp", "xargs", "auth status")
-    operator.check("lose everything", members)
-    # The units have run since the first day, and still work after a restart with the current endpoints.
-    operator.hosts[SITE_ADDRESS].check_output(
-        "systemctl restart kvstore-announce@nginx kvstore-route@web kvstore-backup"
-    )
-    operator.check("restart the units", members)
+    # The bystander's units still follow the store: they learn of a new instance.
+    fleet.add_site(3)
+    newest = fleet.hosts[3].name
+    fleet.wait(4, lambda: fleet.visit(4) == f"200 {newest}")
+    fleet.wait(4, lambda: newest in bystander.run("curl -s --noproxy '*' http://127.0.0.1:8080/").stdout)
+    identity = "/run/kvstore-up/router"
+    files = f"--cacert {identity}/ca.crt --cert {identity}/client.crt --key {identity}/client.key"
+    scrape = f"curl -sSf --noproxy '*' {files} https://10.0.0.1:2379/prometheus/targets"
+    assert "10.0.0.4:8000" in bystander.check_output(f"runuser -u prometheus -- {scrape}")
+    assert bystander.run(f"runuser -u nobody -- {scrape}").returncode != 0
+    assert bystander.check_output(invocations) == first_invocations
+    fleet.hosts[3].check_output(block("production", "create-client"))
+    fleet.hosts[3].check_output(f"kvctl --certs-dir /{DIRECTORY}/certs/clients/shop put shop/a b")
+    operator.check("connect an application")
