@@ -340,3 +340,15 @@ def test_a_client_keeps_its_pair_until_both_new_files_have_arrived():
         for name, is_complete in zip(order, (False, True), strict=True):
             shutil.copy(f"certs/clients/root/{name}", "host")
             assert (context.current() is not old) == is_complete
+
+
+def test_only_valid_for_brings_an_expiry_forward():
+    certs("init n1=10.0.0.1 --dir long --valid-for 3000d")
+    before = rows_by_name("--dir long")
+    for words in ("renew", "renew n1 root", *(f"rotate-ca {stage}" for stage in STAGES)):
+        certs(f"{words} --dir long")
+        assert all(
+            rows_by_name("--dir long")[name]["expires"] >= before[name]["expires"] for name in ("n1", "root")
+        )
+    certs("renew n1 --dir long --valid-for 90d")
+    assert rows_by_name("--dir long")["n1"]["expires"] < before["n1"]["expires"]
