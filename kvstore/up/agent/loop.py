@@ -31,8 +31,9 @@ from kvstore.version import VERSION
 
 ROUND_S = 1.5
 """The mean seconds between rounds. A new member needs longer to start, so every host hears of it in time."""
-SEEDS_S = 60.0
-"""The seconds between two questions to seeds that are not members, where a recovered cluster may appear."""
+SEARCH_S, MEMBER_SEARCH_S = 60.0, 10.0
+"""The seconds between two searches for a recovered cluster while the present one works. Members that a recovery has
+left behind can form their old quorum again, and must stop soon."""
 _FOLLOW, _JOIN = "follow the cluster", "join the cluster"
 
 log = logging.getLogger(__name__)
@@ -46,7 +47,7 @@ class Agent:
         self._health, self._presence = Health(), Presence()
         self._has_followed = False
         self._newcomers: list[str] = []  # the likely client URLs of members that do not vote yet
-        self._seeds_due_at = 0.0
+        self._search_due_at = 0.0
 
     async def run(self) -> None:
         """Runs until it is canceled."""
@@ -137,9 +138,11 @@ class Agent:
             if found := await views.search(known, certs, state):
                 return found
             raise
-        if time.monotonic() >= self._seeds_due_at:
-            self._seeds_due_at = time.monotonic() + SEEDS_S
-            found = await views.search({*state.seeds} - {*endpoints}, certs, state)
+        if state.is_enrolled and time.monotonic() >= self._search_due_at:
+            self._search_due_at = time.monotonic() + (MEMBER_SEARCH_S if state.member else SEARCH_S)
+            found = await views.search(
+                {*state.seeds, *endpoints} - {client.caller.choice.pinned.name}, certs, state
+            )
             if found and found.generation > view.generation:
                 return found
         return view
@@ -161,7 +164,8 @@ class Agent:
         applicant = enrollment.prepare(files, name=state.name, address=state.address, is_member=True)
         applicant = replace(applicant, has_member_data=bool(state.member) and files.has_member_data)
         reply = await joining.renew(from_directory(files.identity("host")), files.endpoints(), applicant)
-        state = enrollment.install(files, reply, applicant)
+        # Syncing many files must not delay the announcer's lease renewals.
+        state = await asyncio.to_thread(enrollment.install, files, reply, applicant)
         log.info("renewed this host's certificates")
         return state
 

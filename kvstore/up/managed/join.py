@@ -78,7 +78,7 @@ async def attempt(files: HostFiles, join: Join, timeout_s: float = ATTEMPT_S) ->
         files.write_state(replace(state, member={}, member_id=0))
         files.remove(layout.ID_KEY)
         raise Unavailable("this host was removed, and joins again with a new identity") from None
-    state = replace(enrollment.install(files, reply, applicant), token=token.id)
+    state = replace(await asyncio.to_thread(enrollment.install, files, reply, applicant), token=token.id)
     files.write_state(state)
     files.remove(layout.PENDING_JOIN)
     return state
