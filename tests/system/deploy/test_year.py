@@ -91,7 +91,7 @@ class Operator:
     def is_admitted(self, number, identity):
         """Returns whether a member completes any request with an identity, or without one."""
         files = [f"--cert {identity}/client.crt --key {identity}/client.key"] if identity else []
-        command = " ".join(["curl -sk -m 20 --noproxy '*'", *files, f"https://10.0.0.{number}:2379/version"])
+        command = " ".join(["curl -skf -m 20 --noproxy '*'", *files, f"https://10.0.0.{number}:2379/version"])
         return subprocess.run(shlex.split(command), capture_output=True, check=False).returncode == 0
 
     def check(self, step):
