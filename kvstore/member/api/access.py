@@ -16,6 +16,7 @@ from kvstore.pb import (
     changes_pb2,
     etcdserverpb_pb2,
     health_pb2,
+    hosts_pb2,
     overview_pb2,
     quota_pb2,
     readiness_pb2,
@@ -82,7 +83,7 @@ def _request_types() -> dict[str, type[Message]]:
     request_types: dict[str, type[Message]] = {}
     for module in (
         *(etcdserverpb_pb2, v3lockpb_pb2, v3electionpb_pb2),
-        *(health_pb2, readiness_pb2, quota_pb2, overview_pb2, changes_pb2),
+        *(health_pb2, readiness_pb2, quota_pb2, overview_pb2, changes_pb2, hosts_pb2),
     ):
         for service in module.DESCRIPTOR.services_by_name.values():
             for method in service.methods:

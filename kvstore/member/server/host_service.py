@@ -7,7 +7,6 @@ import os
 
 from kvstore import errors
 from kvstore.hosts import channel
-from kvstore.pb import hosts_pb2  # noqa: F401  # Reflection describes the services whose modules are loaded.
 from kvstore.rpc import GATEWAY, Methods, Status, UnaryCall, UnaryMethod
 from kvstore.shared.certs_layout import ENROLL_PATH, may_enroll
 
