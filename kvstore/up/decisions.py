@@ -107,7 +107,9 @@ class Supervision:
             return ""
         if self._kills_all or now - part.heard_at >= (HUNG_S[part.name] if part.is_ready else START_HUNG_S):
             return KILL
-        if part.is_outdated and part.last_action == START and SETUP not in self.parts:
+        # An announcer that stops needs the member to keep its instances registered.
+        is_needed = part.name == MEMBER and ANNOUNCER in self.parts and self.parts[ANNOUNCER].is_outdated
+        if part.is_outdated and part.last_action == START and SETUP not in self.parts and not is_needed:
             return TERMINATE
         # The other parts use the member while they stop.
         is_in_use = part.name == MEMBER and sum(other.is_running for other in self.parts.values()) > 1

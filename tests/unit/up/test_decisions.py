@@ -110,3 +110,15 @@ def test_neither_a_hung_part_nor_a_slow_one_can_prevent_a_stop():
     assert supervision.actions(HUNG_S[ANNOUNCER]) == [(KILL, ANNOUNCER)]
     supervision.stop("SIGINT")
     assert supervision.actions(11) == [(KILL, MEMBER), (KILL, PROXY)]
+
+
+def test_new_settings_stop_the_announcer_before_the_member_and_spare_the_proxy():
+    supervision = Supervision([MEMBER, ANNOUNCER, PROXY], False, print)
+    assert len(supervision.actions(10)) == 3
+    supervision.add(MEMBER)
+    supervision.add(ANNOUNCER)
+    assert supervision.actions(10) == [(TERMINATE, ANNOUNCER)]
+    supervision.exited(ANNOUNCER, 0, "", 10)
+    assert supervision.actions(10) == [(TERMINATE, MEMBER), (START, ANNOUNCER)]
+    supervision.exited(MEMBER, 0, "", 10)
+    assert supervision.actions(10) == [(START, MEMBER)]

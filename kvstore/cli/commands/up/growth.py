@@ -16,7 +16,7 @@ from kvstore.certs.directory import Directory
 from kvstore.certs.names import CertsError, Member, ip_address
 from kvstore.cli.commands.up import docker
 from kvstore.shared.instance import ROOT, is_loopback, split_address
-from kvstore.up.directory import DEFAULT_PATH, GUIDE, USERS, HostDirectory
+from kvstore.up.directory import DEFAULT_PATH, USERS, HostDirectory
 
 
 def belongs_to_up(directory: Directory) -> bool:
@@ -40,7 +40,7 @@ async def check_move(old_url: str, new: Member, engine: str | None = None) -> No
         raise CertsError(
             f"other hosts cannot reach these containers, so they would stop getting traffic: {', '.join(names)}. "
             f"Replace them with containers that publish their port (`docker run -p {address}::PORT`), and run this "
-            f"command again; see {GUIDE}"
+            "command again; see docs/how-to/production.md"
         )
 
 
