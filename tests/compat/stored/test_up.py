@@ -1,4 +1,4 @@
-"""An installation that a release of `kvctl up` has made works with this version (see make_up.py)."""
+"""An installation that a release of `kvctl up` has made works with this version (see make_up*.py)."""
 
 import json
 import subprocess
@@ -15,8 +15,9 @@ from tools.launcher.waiting import wait_for
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("size", ["1-host", "3-host"])
-@pytest.mark.parametrize("release", ["83926786"])
+@pytest.mark.parametrize(
+    ("release", "size"), [("83926786", "1-host"), ("83926786", "3-host"), ("layout-2", "4-host")]
+)
 def test_every_host_serves_the_stored_site_with_the_stored_certificate(release, size, tmp_path):
     require_namespaces()
     with tarfile.open(Path(__file__).with_name(f"up-{release}") / f"{size}.tar.xz") as packed:
@@ -28,7 +29,8 @@ def check(directory):
     """Starts the hosts. The Pebble on their loopback address no longer runs, so no certificate can be replaced."""
     make_bridge()
     expected = json.loads((directory / "expected.json").read_text())
-    hosts = [UpHost(Installation(ROOT, directory), number + 1) for number in range(len(expected["voters"]))]
+    count = len(list(directory.glob("host?")))
+    hosts = [UpHost(Installation(ROOT, directory), number + 1) for number in range(count)]
     first = hosts[0]
     first.start_site()
     for host in hosts:

@@ -3,6 +3,8 @@
 import json
 import subprocess
 import sys
+import tarfile
+from pathlib import Path
 
 from tools.launcher import hosts
 from tools.launcher.process import Process
@@ -63,3 +65,31 @@ class UpHost(hosts.Host):
         """Returns whether the site responds over HTTPS, with a certificate from the CA in the file `root`."""
         curl = ["curl", "-sm5", "--noproxy", "*", "--cacert", root, "--resolve", f"{SITE}:443:{self.address}"]
         return subprocess.run([*curl, f"https://{SITE}/"], capture_output=True).stdout == b"shop\n"
+
+
+def start_stored(installation):
+    """Starts the stored three-host installation. Returns its hosts, and what they are expected to contain."""
+    with tarfile.open(Path(__file__).with_name("up-83926786") / "3-host.tar.xz") as packed:
+        packed.extractall(installation.directory)
+    expected = json.loads((installation.directory / "expected.json").read_text())
+    hosts = [UpHost(installation, number) for number in (1, 2, 3)]
+    hosts[0].start_site()
+    for host in hosts:
+        host.start("--acme-email=admin@shop.example", f"--acme-directory={expected['acme']}")
+    for host in hosts:
+        host.wait_ready()
+    return hosts, expected
+
+
+def join(host, token):
+    (path := host.directory.with_suffix(".token")).write_text(token)
+    host.start(f"--join-file={path}")
+    host.wait_ready()
+
+
+def adopt(first, *others):
+    first.kvctl("host", "adopt")
+    token = first.kvctl("host", "token", "--member")
+    for host in others:
+        assert host.up.stop() == 0
+        join(host, token)

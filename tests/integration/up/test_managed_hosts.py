@@ -162,7 +162,6 @@ def test_a_member_that_cannot_start_with_new_settings_gets_the_old_ones_back(hos
     host.wait(lambda: query(host.directory)["status"] == "ready")
 
 
-@pytest.mark.deep
 def test_a_running_host_on_loopback_is_adopted_at_another_address(hosts):
     first, host, *_ = hosts
     first.process = first.up()
@@ -173,3 +172,21 @@ def test_a_running_host_on_loopback_is_adopted_at_another_address(hosts):
         assert first.is_served() and not (first.directory / "certs/ca.key").exists()
     host.launch(proxy=True, KVCTL_JOIN=first.token()).ready().wait(host.is_served)
     host.run("status")
+
+
+@pytest.mark.deep
+def test_former_members_that_return_together_give_up_their_old_quorum(hosts):
+    first, *others = hosts[:3]
+    token = first.launch().ready().token("--member")
+    for host in others:
+        host.launch(KVCTL_JOIN=token)
+    first.wait(lambda: all(len(host.files.endpoints()) == len(host.voters()) == 3 for host in hosts[:3]))
+    assert first.process.stop() == 0
+    assert not any(host.process.stop() for host in others)
+    first.run("host", "recover", f"--dir={first.directory}")
+    for host in [host.launch() for host in others]:
+        host.ready()
+    first.launch().ready().run("put", "after", "recovery")
+    for host in others:
+        host.wait(lambda host=host: not host.files.has_member_data and host.states() == {"agent": "ready"})
+        assert host.files.endpoints() == first.files.endpoints()
