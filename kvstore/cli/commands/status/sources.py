@@ -110,7 +110,10 @@ async def _ask_store(settings: Settings, directory: str, facts: Facts) -> None:
     clients = os.path.join(directory, "certs", "clients")
     if settings.certs_dir == os.path.join(clients, "announcer") and "certs_dir" not in settings.sources:
         # On a host without root's identity, only the proxy may read the certificates too.
-        settings = replace(settings, certs_dir=os.path.join(clients, "proxy"))
+        # A copy of the endpoints keeps the client from following the context back to the announcer.
+        settings = replace(
+            settings, certs_dir=os.path.join(clients, "proxy"), endpoints=(*settings.endpoints,)
+        )
     timeout_s = settings.command_timeout_s if "command_timeout" in settings.sources else status.TIMEOUT_S
     effect = "cannot read the sites from the store"
     try:
