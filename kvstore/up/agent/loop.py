@@ -27,6 +27,7 @@ from kvstore.up.decisions import HEARTBEAT_S
 from kvstore.up.managed import settings
 from kvstore.up.managed.files import HostFiles
 from kvstore.up.managed.state import HostState
+from kvstore.up.status import query
 from kvstore.version import VERSION
 
 ROUND_S = 1.5
@@ -119,15 +120,28 @@ class Agent:
         files.write_trusted(cluster.bundle)
         settings.save(files, view.fleet.settings)
         with self._health.attempt("renew the certificates"):
-            if _needs_enrollment(state, view):
+            if _needs_enrollment(state, view) and not self._presence.has_twin:
                 state = await self._renew(state)
         unit_identities.publish(files.path)
         self._health.clear(_FOLLOW)
-        status = HostStatus(
-            VERSION, cluster.fingerprints, state.issuer, self._health.problem, self._health.is_rejected
-        )
         with self._health.attempt("report the host's status"):
+            problem = self._health.problem or await self._failing_part()
+            status = HostStatus(
+                VERSION, cluster.fingerprints, state.issuer, problem, self._health.is_rejected
+            )
             await self._presence.report(client, state.id, status)
+            if self._presence.has_twin:
+                raise Unavailable(
+                    "another host runs with a copy of this host's directory; empty the copy, and join it with a token"
+                )
+
+    async def _failing_part(self) -> str:
+        """Returns the problem of a part that the supervisor reports, or ""."""
+        with contextlib.suppress(OSError):
+            for part in (await asyncio.to_thread(query, str(self._files.path)))["parts"]:
+                if part["problem"]:
+                    return f"{part['name']}: {part['problem']}"
+        return ""
 
     async def _view(self, client: Client, state: HostState) -> View:
         endpoints, certs = self._files.endpoints(), self._certs(state)

@@ -16,9 +16,15 @@ class Presence:
     """The status key and its lease."""
 
     def __init__(self) -> None:
-        self._lease = 0
+        self._lease = self._written_lease = 0
         self._status: HostStatus | None = None
         self._renewed_at = 0.0
+        self._is_shared_until = 0.0
+
+    @property
+    def has_twin(self) -> bool:
+        """Whether another process has recently overwritten the status, which takes a copy of this host's identity."""
+        return time.monotonic() < self._is_shared_until
 
     async def report(self, client: Client, host_id: str, status: HostStatus) -> None:
         """Writes the status if the store has another one, and renews the lease when it is due. Raises ClientError."""
@@ -31,6 +37,9 @@ class Presence:
         if not is_alive:
             self._lease = (await client.lease_grant(TTL_S)).id
         stored = (await client.get(key := STATUSES + host_id)).kvs
+        if self._written_lease == self._lease and stored and stored[0].lease != self._lease:
+            self._is_shared_until = time.monotonic() + TTL_S
         if [(kv.value, kv.lease) for kv in stored] != [(status.encode(), self._lease)]:
             await client.put(key, status.encode(), lease=self._lease)
+        self._written_lease = self._lease
         self._status, self._renewed_at = status, time.monotonic()

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 from collections.abc import Iterable
 from dataclasses import replace
 from urllib.parse import urlsplit
 
 from kvstore.certs.names import CertsError, ip_address
+from kvstore.client import Client, ClientError
 from kvstore.services.readiness.own_address import is_own_address, local_host
 from kvstore.shared.certs_layout import MEMBER_CERT
 from kvstore.shared.instance import is_loopback
@@ -31,7 +34,9 @@ def is_foreign(address: str) -> bool:
 
 def require_own(address: str) -> None:
     if is_foreign(address):
-        raise CertsError(f"{address} is not an address of this host, so its member could not listen there")
+        raise CertsError(
+            f"{address} is not an address of this host, so its member could not listen there: pass another --address"
+        )
 
 
 def follow(files: HostFiles, state: HostState, given: str) -> list[str]:
@@ -57,6 +62,12 @@ def _move_member(files: HostFiles, state: HostState, address: str) -> dict[str, 
     from kvstore.up.managed import enrollment
 
     require_own(address)
+    if asyncio.run(_is_member_running(files, state)):
+        # Two processes with one member ID could each vote, and so make the cluster lose acknowledged writes.
+        raise CertsError(
+            f"{files.path} is a copy of the host {state.name}, which is still running at {state.address}: empty the "
+            "directory, and join with a token"
+        )
     ports = enrollment.ports_of(state.member)
     applicant = enrollment.prepare(files, name=state.name, address=address, is_member=True, ports=ports)
     fleet = registrar.read_copy(files.path / layout.RECORDS_COPY)
@@ -65,3 +76,13 @@ def _move_member(files: HostFiles, state: HostState, address: str) -> dict[str, 
     others = [url for url in files.endpoints() if url != state.client_url]
     files.write_endpoints([*others, reply.member_settings["ETCD_ADVERTISE_CLIENT_URLS"]])
     return dict(reply.member_settings) | {"ETCD_INITIAL_CLUSTER_STATE": "existing"}
+
+
+async def _is_member_running(files: HostFiles, state: HostState) -> bool:
+    """Returns whether this host's member responds at its recorded address."""
+    with contextlib.suppress(ClientError):
+        async with Client(
+            state.client_url, certs_dir=files.identity("host"), wait_for_endpoints=False, timeout_s=3
+        ) as client:
+            return (await client.status(state.client_url)).member_id == state.member_id
+    return False

@@ -57,7 +57,7 @@ class StoreCheck:
         except (AuthenticationFailed, NoUserName, PermissionDenied, Unauthenticated) as error:
             return (
                 f"the store rejects the proxy ({error.message}), so routes are not updated: "
-                "check that its user exists and has the preset `proxy`"
+                "check that this host was not removed, and that its user has the preset `proxy`"
             )
         except (ClientError, OSError):
             return "cannot reach the store, so routes are not updated: check the member and the proxy's log"
