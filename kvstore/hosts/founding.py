@@ -90,14 +90,14 @@ def issue_offline(fleet: Fleet, secret: str, applicant: Applicant) -> EnrollResp
 
 
 def root_credentials(fleet: Fleet, secret: str) -> tuple[str, str]:
-    """Returns a certificate and key of root in PEM, valid for an hour. Revocations of root do not cover them."""
+    """Returns a certificate and key of root in PEM, for use in memory. Revocations of root do not cover them."""
     authority, key, start = (
         vault.authority(fleet, secret),
         new_key(),
         datetime.now(UTC) - timedelta(minutes=1),
     )
     certificate = authority.issue(
-        Identity.of_user("root"), key, timedelta(hours=1), is_server=False, start=start
+        Identity.of_user("root"), key, timedelta(days=365), is_server=False, start=start
     )
     return pem.of_certificates(certificate, *authority.intermediates), pem.of_key(key)
 

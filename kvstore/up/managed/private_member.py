@@ -27,7 +27,7 @@ from kvstore.up.plan import Program
 
 TIMEOUT_S = 30.0
 """The time limit for one request in seconds. The start has no limit, because it may check a large database."""
-_VALIDITY = timedelta(days=1)
+_VALIDITY = timedelta(days=365)  # Clients warn about a certificate that expires soon.
 _POLL_S = 0.1
 
 

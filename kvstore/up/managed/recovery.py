@@ -59,7 +59,7 @@ async def recover(
                 "the data has no host records, because its cluster was never adopted or they were deleted: choose "
                 "another backup, or restore this one with `kvctl snapshot restore`"
             )
-        if old is not None and old.cluster != fleet.cluster.uid:
+        if old is not None and old.is_enrolled and old.cluster != fleet.cluster.uid:
             raise HostsError(
                 f"{files.path} belongs to another cluster than the backup: move the directory away"
             )

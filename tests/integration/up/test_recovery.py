@@ -53,7 +53,8 @@ def test_a_restore_changes_nothing_until_it_succeeds_and_can_be_repeated(hosts, 
     assert "--from" in refusal(empty)
     assert "--secret-file" in refusal(empty, *elsewhere)
     assert "still running" in refusal(empty, *elsewhere, f"--secret-file={host.directory}/cluster.secret")
-    assert [path.name for path in empty.directory.iterdir()] == ["up.lock"]
+    empty.launch().process.wait_output("repeat `kvctl host recover`", 60)
+    assert not empty.files.has_member_data
     assert host.process.stop() == 0
 
     def contents():

@@ -23,6 +23,7 @@ from kvstore.shared.context_file import location
 from kvstore.up import layout
 from kvstore.up.directory import DEFAULT_PATH, HostDirectory
 from kvstore.up.managed.address import require_own
+from kvstore.up.managed.state import HostState
 
 if TYPE_CHECKING:
     from kvstore.up.managed.recovery import Recovered
@@ -43,7 +44,11 @@ Examples:
 @flag("--secret-file FILE", "Copy of the cluster's secret.  [default: cluster.secret in --dir]")
 @flag("--address HOST", "Address at which other hosts reach this one.  [default: its last address]")
 @flag("--name NAME", "Name of a new host in the cluster.  [default: the host name]")
-@flag("--dir DIR", f"Directory of `kvctl up`.  [default: that of KVCTL_CONFIG, or {DEFAULT_PATH}]", "path")
+@flag(
+    "--dir DIR",
+    f"Directory of `kvctl up`.  [default: that of the kvctl.yaml in KVCTL_CONFIG, or {DEFAULT_PATH}]",
+    "path",
+)
 @archive_options.target_flags
 @flag(
     "--bump-revision N",
@@ -94,8 +99,8 @@ def _check_flags(backup: str | None, flags: dict[str, Any]) -> None:
 
 
 def _default_path() -> str:
-    beside_context = Path(location(os.environ)).parent
-    return str(beside_context) if (beside_context / layout.STATE).exists() else DEFAULT_PATH
+    directory, name = os.path.split(location(os.environ))
+    return directory if name == layout.CONTEXT else DEFAULT_PATH
 
 
 def _lock(directory: HostDirectory) -> int:
@@ -115,6 +120,10 @@ def _checked_host(directory: HostDirectory, address: str, *, has_backup: bool) -
             f"{directory.path} has an installation that was never adopted: start it once with "
             "KVSTORE_FORCE_NEW_CLUSTER=true, or move the directory away to restore a backup"
         )
+    if (
+        state is None and has_backup
+    ):  # Otherwise, a start after a failed recovery would found an empty cluster.
+        directory.files.write_state(HostState(""))
     if not has_backup and not (state and state.member and directory.files.has_member_data):
         raise HostsError(
             f"{directory.path} has no member's data: use a member host, or pass a backup with --from"

@@ -81,8 +81,9 @@ def settle(directory: HostDirectory, request: Request, launch: Launch) -> None:
         unit_identities.publish(directory.path)
     elif (state or (directory.path / layout.IDENTITY).exists()) and not directory.certs.path.exists():
         raise Refused(
-            f"{directory.path} belongs to a cluster that this host has not finished joining: pass a token with "
-            f"--join-file or {TOKEN_VARIABLE}, or empty the directory to create a new cluster"
+            f"{directory.path} belongs to a cluster that this host has not finished joining or recovering: pass a "
+            f"token with --join-file or {TOKEN_VARIABLE}, repeat `kvctl host recover`, "
+            "or empty the directory to create a new cluster"
         )
     else:
         _settle_unmanaged(directory, request, launch)
