@@ -238,7 +238,8 @@ verify-differential: $(STAMP) ## compare kvstore with etcd and kvctl with etcdct
 
 verify-generated: $(STAMP) ## run the property tests with new examples, and fuzz the parsers; DEPTH=100 runs more
 	$(RUN) -m tests.fuzz.parsers --minutes $(or $(MINUTES),2) --seed $$(date +%s)
-	FUZZ_SEED=$$(date +%s) DEPTH=$(or $(DEPTH),10) $(PYTEST) tests/unit tests/fuzz --hypothesis-profile search $(ALL_CORES)
+	FUZZ_SEED=$$(date +%s) DEPTH=$(or $(DEPTH),10) $(PYTEST) tests/unit tests/fuzz --hypothesis-profile search $(ALL_CORES) \
+		--timeout $$((120 * $(or $(DEPTH),10)))
 
 verify-cluster: $(STAMP) ## kill, partition, upgrade and grow real clusters under load; needs root
 	DEPTH=$(or $(DEPTH),3) $(PYTEST) tests/integration/cluster tests/integration/backup tests/integration/kvctl \
