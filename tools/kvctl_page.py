@@ -32,6 +32,7 @@ ADDED = (
     "services release, export, import, context list, context set, context use, context delete, "
     "certs init, certs create-ca, certs create-member, certs create-client, certs list, certs renew, "
     "up, status, console, certs revoke, certs status, host add, host replace, host move, "
+    "host adopt, host list, host recover, host remove, host settings, host token, "
     "certs rotate-ca start, certs rotate-ca reissue, certs rotate-ca finish"
 )
 # Maps each command to (SAME, OURS or the version of etcdctl that added it, notes on the differences).
