@@ -151,6 +151,8 @@ class TlsContext:
                 not_after_s, name = first_to_expire(file.read())
         except (OSError, ValueError):
             return  # Loading the file reports the error.
+        if name.startswith("join-"):  # A join token is meant to expire soon.
+            return
         left_s = not_after_s - time.time()
         if left_s < EXPIRY_WARNING_S and (state := (not_after_s, int(left_s // 86_400))) != self._warned:
             self._warned = state

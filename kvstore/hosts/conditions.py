@@ -36,6 +36,8 @@ def conditions(fleet: Fleet, revoked: Collection[str] = ()) -> list[HostConditio
             condition, detail = ABSENT, "it is off or cannot connect"
         elif status.is_rejected:
             condition, detail = REJECTED, ""
+        elif status.is_member_down and host.role == MEMBER:
+            condition, detail = ABSENT, "its member does not work"
         elif set(status.trusted) != trusted or status.issuer != fleet.cluster.signer:
             condition, detail = OUTDATED, "it has not followed the CA rotation"
         elif _release(status) < newest:

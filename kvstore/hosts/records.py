@@ -125,6 +125,7 @@ class HostStatus(Record):
     issuer: str = ""  # the CA that has signed all of its certificates
     problem: str = ""
     is_rejected: bool = False  # the cluster refuses its enrollment or one of its identities
+    is_member_down: bool = False  # the host should run a member, but that member does not work
 
 
 @dataclass(frozen=True)

@@ -125,23 +125,24 @@ class Agent:
         unit_identities.publish(files.path)
         self._health.clear(_FOLLOW)
         with self._health.attempt("report the host's status"):
-            problem = self._health.problem or await self._failing_part()
             status = HostStatus(
-                VERSION, cluster.fingerprints, state.issuer, problem, self._health.is_rejected
+                VERSION, cluster.fingerprints, state.issuer, self._health.problem, self._health.is_rejected
             )
-            await self._presence.report(client, state.id, status)
+            await self._presence.report(client, state.id, await self._with_parts(status))
             if self._presence.has_twin:
                 raise Unavailable(
                     "another host runs with a copy of this host's directory; empty the copy, and join it with a token"
                 )
 
-    async def _failing_part(self) -> str:
-        """Returns the problem of a part that the supervisor reports, or ""."""
+    async def _with_parts(self, status: HostStatus) -> HostStatus:
+        """Adds what the supervisor knows about the parts to a status."""
         with contextlib.suppress(OSError):
             for part in (await asyncio.to_thread(query, str(self._files.path)))["parts"]:
-                if part["problem"]:
-                    return f"{part['name']}: {part['problem']}"
-        return ""
+                if part["name"] == MEMBER and part["state"] != "ready":
+                    status = replace(status, is_member_down=True)
+                if part["problem"] and not status.problem:
+                    status = replace(status, problem=f"{part['name']}: {part['problem']}")
+        return status
 
     async def _view(self, client: Client, state: HostState) -> View:
         endpoints, certs = self._files.endpoints(), self._certs(state)

@@ -18,8 +18,8 @@ from kvstore.certs.settings import Ports
 from kvstore.client import Client, ClientError, Tls
 from kvstore.client.endpoints import parse_endpoints
 from kvstore.client.rpc import methods
-from kvstore.hosts import founding, store
-from kvstore.hosts.records import MEMBER, Fleet, HostsError
+from kvstore.hosts import founding, store, users
+from kvstore.hosts.records import MEMBER, Fleet, HostsError, label
 from kvstore.hosts.registrar import Registrar, read_copy
 from kvstore.pb.etcdserverpb_pb2 import StatusRequest
 from kvstore.shared.system.durable import move_into_place
@@ -65,6 +65,9 @@ async def recover(
             )
         if restored is not None:
             await _require_stopped(fleet, secret, files.endpoints())
+        if old is not None and label("host", old.id) in await users.revoked(client):
+            files.remove(layout.ID_KEY)  # A removed ID is refused forever, so this becomes a new host.
+        name = name or (old.name if old else "")
         applicant = enrollment.prepare(files, name=name, address=address, is_member=True)
         applicant = replace(applicant, has_member_data=True)
         # A backup does not know the recoveries that came after it, so the clock orders them.

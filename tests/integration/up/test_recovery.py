@@ -1,5 +1,7 @@
 """`kvctl host recover`: what it refuses, and how the other hosts find the recovered cluster."""
 
+import socket
+
 import pytest
 
 from tests.support.programs import run_kvctl
@@ -72,3 +74,18 @@ def test_a_restore_changes_nothing_until_it_succeeds_and_can_be_repeated(hosts, 
         assert status == 0 and host.files.state().generation > generation, text
     assert len(list(host.directory.glob("member.etcd.*"))) == 2
     assert host.launch().ready().run("get", "greeting") == "greeting\nsaved\n"
+
+
+def test_a_host_whose_member_is_down_is_absent_and_can_restore_after_its_removal(hosts, tmp_path):
+    first, second, *_ = hosts
+    token = first.launch().ready().token("--member")
+    with socket.create_server((second.address, second.peer_port)):
+        second.launch(KVCTL_JOIN=token)
+        second.wait(lambda: b"its member does not work" in first.kvctl("host", "list")[1])
+        first.run("host", "remove", "h2")
+        second.process.stop()
+    first.run("snapshot", "save", str(backup := tmp_path / "backup.db"))
+    first.process.stop()
+    status, text = recover(second, "--from", backup, "--secret-file", first.directory / "cluster.secret")
+    assert status == 0, text
+    assert second.launch().ready().voters() == ["h2"]
