@@ -14,6 +14,7 @@ import weakref
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from kvstore.shared.certs_layout import is_join_name
 from kvstore.shared.system.memory_files import memory_file
 
 if TYPE_CHECKING:
@@ -151,7 +152,7 @@ class TlsContext:
                 not_after_s, name = first_to_expire(file.read())
         except (OSError, ValueError):
             return  # Loading the file reports the error.
-        if name.startswith("join-"):  # A join token is meant to expire soon.
+        if is_join_name(name):  # A join token is meant to expire soon.
             return
         left_s = not_after_s - time.time()
         if left_s < EXPIRY_WARNING_S and (state := (not_after_s, int(left_s // 86_400))) != self._warned:
