@@ -7,7 +7,7 @@ import json
 import re
 import ssl
 import subprocess
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -16,7 +16,7 @@ from tools.launcher.ports import free_ports
 from tools.launcher.process import Process
 from tools.launcher.programs import require_program
 
-_ENVIRONMENT = {"PEBBLE_VA_NOSLEEP": "1", "PEBBLE_WFE_NONCEREJECT": "0", "PEBBLE_AUTHZREUSE": "0"}
+_ENVIRONMENT = {"PEBBLE_VA_NOSLEEP": "1"}
 
 
 @dataclass(frozen=True)
@@ -27,7 +27,8 @@ class Pebble:
     server_ca: Path  # verifies Pebble's own HTTPS server
     server_pair: KeyPair
     root: Path  # verifies the certificates that Pebble issues
-    _dns_management: str
+    dns_address: str
+    dns_management: str  # the URL at which DNS records are changed
     _enter: Sequence[str]
 
     @property
@@ -61,10 +62,10 @@ class Pebble:
 
     def resolve(self, host: str, address: str) -> None:
         """Makes a name resolve to another local address, or to the default if `address` is ""."""
-        _curl(self._enter, "--data", json.dumps({"host": host}), f"{self._dns_management}/clear-a")
+        _curl(self._enter, "--data", json.dumps({"host": host}), f"{self.dns_management}/clear-a")
         if address:
             record = json.dumps({"host": host, "addresses": [address]})
-            _curl(self._enter, "--data", record, f"{self._dns_management}/add-a")
+            _curl(self._enter, "--data", record, f"{self.dns_management}/add-a")
 
 
 @contextlib.contextmanager
@@ -75,9 +76,11 @@ def running_pebble(
     validity_s: int = 90 * 86400,
     enter: Sequence[str] = (),
     host: str = "127.0.0.1",
+    eab_keys: Mapping[str, str] | None = None,
 ) -> Iterator[Pebble]:
     """Yields a Pebble that sends HTTP challenges to `http_port`, and keeps its files in `folder`. `enter` is a command
-    prefix that enters a network namespace, and `host` is the address of the ACME server in that namespace."""
+    prefix that enters a network namespace, and `host` is the address of the ACME server in that namespace. With
+    `eab_keys`, which maps key IDs to keys in base64url, Pebble requires external account binding."""
     acme, management, dns, dns_management, unused = (f"127.0.0.1:{port}" for port in free_ports(5))
     acme = acme.replace("127.0.0.1", host)
     authority = Authority(folder, "pebble-server-ca")
@@ -90,6 +93,8 @@ def running_pebble(
         "httpPort": http_port,
         "tlsPort": int(unused.rpartition(":")[2]),
         "certificateValidityPeriod": validity_s,
+        "externalAccountBindingRequired": bool(eab_keys),
+        "externalAccountMACKeys": eab_keys,
     }
     (folder / "pebble.json").write_text(json.dumps({"pebble": settings}))
     resolver = [require_program("pebble-challtestsrv"), f"-dns01={dns}", f"-management={dns_management}"]
@@ -107,7 +112,7 @@ def running_pebble(
         processes[-1].wait_output("ACME directory available")
         root = folder / "pebble-root.pem"
         root.write_bytes(_curl(enter, "--cacert", str(authority.cert), f"https://{management}/roots/0"))
-        yield Pebble(processes[-1], authority.cert, pair, root, f"http://{dns_management}", enter)
+        yield Pebble(processes[-1], authority.cert, pair, root, dns, f"http://{dns_management}", enter)
 
 
 def _curl(enter: Sequence[str], *arguments: str) -> bytes:

@@ -64,7 +64,6 @@ class Host:
             **{name: value for name, value in engine.environment.items() if "proxy" not in name.lower()},
             "DOCKER_SOCKET": engine.url.removeprefix("unix://"),
             "PEBBLE_VA_NOSLEEP": "1",
-            "PEBBLE_WFE_NONCEREJECT": "0",
         }
 
     def shell(self, script, check=True):
