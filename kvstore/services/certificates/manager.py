@@ -9,9 +9,10 @@ from collections.abc import Callable, Sequence
 from kvstore.client import Client
 from kvstore.services.certificates.feed import CertificateFeed, Mirror
 from kvstore.services.certificates.issuer import Issuer, wall_clock_ms
-from kvstore.services.certificates.records import ROOT, Records, Status, authority_name, is_certifiable
+from kvstore.services.certificates.records import ROOT, Records, authority_name, is_certifiable
 from kvstore.services.certificates.secret import Secret
 from kvstore.services.certificates.selection import ServedCertificates
+from kvstore.services.certificates.status import Status, status_of
 from kvstore.services.certificates.supplied import SuppliedCertificates
 from kvstore.services.certificates.worker_process import AuthoritySettings, WorkerProcess
 from kvstore.shared.routes import RouteTable
@@ -85,9 +86,9 @@ class CertificateManager:
         """Returns the status of the certificate that this proxy serves for each routed host."""
         served_records, now_ms = self.served.records, wall_clock_ms()
         records = Records(served_records.supplied, served_records.issued, self.mirror.records.orders)
-        return {host: records.status(host, now_ms) for host in routes.hosts if is_certifiable(host)}
+        return {host: status_of(records, host, now_ms) for host in routes.hosts if is_certifiable(host)}
 
     def _is_supplied(self, host: str) -> bool:
         now_ms = wall_clock_ms()
-        status = self.served.records.status(host, now_ms)
+        status = status_of(self.served.records, host, now_ms)
         return status.source == "supplied" and now_ms < status.not_after_ms

@@ -166,25 +166,6 @@ class Candidate(NamedTuple):
     certificate: Certificate
 
 
-class Status(NamedTuple):
-    """The status of a host's certificate, as shown to operators. Times are in milliseconds of Unix time."""
-
-    source: str  # "supplied", the name of the CA, or "" if the host has no certificate
-    not_before_ms: int
-    not_after_ms: int
-    error: str  # the CA's last error; "" if a certificate has been obtained since
-    retry_ms: int  # the time of the next attempt, if there is an error
-
-    def to_json(self) -> dict[str, str | None]:
-        """Returns the fields that kvctl and the built-in proxy's status page show."""
-        return {
-            "source": self.source or None,
-            "expires": format_time(self.not_after_ms) if self.source else None,
-            "error": self.error or None,
-            "next_attempt": format_time(self.retry_ms) if self.error else None,
-        }
-
-
 @dataclass(slots=True)
 class Records:
     """The decoded keys under ROOT. `issued` and `orders` are indexed by host name, and then by CA."""
@@ -253,15 +234,6 @@ class Records:
         ]
         usable = [candidate for candidate in supplied + issued if candidate.certificate.chain]
         return sorted(usable, key=lambda candidate: candidate.certificate.not_after_ms <= now_ms)
-
-    def status(self, host: str, now_ms: int) -> Status:
-        """Returns the status of a route's host, which may be a wildcard."""
-        source, best = next(iter(self.candidates(host, now_ms)), ("", Certificate()))
-        orders = [stored.record for stored in self.orders.get(host, {}).values()]
-        latest = max(orders, key=lambda order: order.updated_ms, default=Order())
-        if not latest.error or (source == "supplied" and now_ms < best.not_after_ms):
-            latest = Order()
-        return Status(source, best.not_before_ms, best.not_after_ms, latest.error, latest.retry_ms)
 
 
 def _split(key: bytes) -> list[str]:

@@ -8,6 +8,7 @@ import pytest
 
 from kvstore.client.sync import Client
 from kvstore.services.certificates.records import ROOT, Certificate, Order, Records, encode, is_certifiable
+from kvstore.services.certificates.status import status_of
 from kvstore.shared.routes import CLAIM_VALUE, claim_key, parse_route
 from tests.integration.console.browser import chromium
 from tests.support.programs import run_kvctl
@@ -75,7 +76,7 @@ def expected_statuses(events, now):
             continue
     if not (records.supplied or records.issued or records.orders):
         return []
-    statuses = {host: records.status(host, now) for host in HOSTS if is_certifiable(host)}
+    statuses = {host: status_of(records, host, now) for host in HOSTS if is_certifiable(host)}
     return [
         [host, status.source, status.not_after_ms, status.error, status.retry_ms]
         for host, status in statuses.items()

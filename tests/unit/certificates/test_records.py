@@ -12,7 +12,6 @@ from kvstore.services.certificates.records import (
     Order,
     Records,
     Site,
-    Status,
     authority_name,
     decode,
     encode,
@@ -20,6 +19,7 @@ from kvstore.services.certificates.records import (
     supplied_key,
 )
 from kvstore.services.certificates.secret import create_secret, read_secret
+from kvstore.services.certificates.status import Status, status_of
 
 # Each record is paired with its stored encoding in version 1.
 STORED = [
@@ -67,8 +67,8 @@ def test_unexpired_supplied_exactly_matching_and_newer_certificates_are_preferre
     ]
     for number, (key, source) in enumerate(worst_to_best, 1):
         records.put(key, encode(Certificate("PEM", not_after_ms=9000 - number, obtained_ms=number)), number)
-        assert records.status(site.name, 0) == Status(source, 0, 9000 - number, "", 0)
-    assert records.status(site.name, 8997).source == "ca"
+        assert status_of(records, site.name, 0) == Status(source, 0, 9000 - number, "", 0)
+    assert status_of(records, site.name, 8997).source == "ca"
     for host in ("shop.example", "b.a.shop.example", ".shop.example"):
         assert records.candidates(host, 0) == []
     for key, _ in worst_to_best:
@@ -79,9 +79,9 @@ def test_unexpired_supplied_exactly_matching_and_newer_certificates_are_preferre
 def test_only_the_error_of_the_latest_attempt_is_shown():
     records = Records()
     records.put(Site("a", "staging").key("orders"), encode(Order(error="dns", retry_ms=5, updated_ms=1)), 1)
-    assert records.status("a", 0) == Status("", 0, 0, "dns", 5)
+    assert status_of(records, "a", 0) == Status("", 0, 0, "dns", 5)
     records.put(Site("a", "ca").key("orders"), encode(Order(updated_ms=2)), 2)
-    assert records.status("a", 0).error == ""
+    assert status_of(records, "a", 0).error == ""
 
 
 def test_addresses_and_localhost_need_no_certificate():

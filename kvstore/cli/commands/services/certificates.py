@@ -9,7 +9,8 @@ import click
 from kvstore.cli.commands.services.table import age
 from kvstore.client import Client
 from kvstore.client.errors import PermissionDenied
-from kvstore.services.certificates.records import ROOT, Records, Status, is_certifiable
+from kvstore.services.certificates.records import ROOT, Records, is_certifiable
+from kvstore.services.certificates.status import Status, status_of
 from kvstore.shared.instance import format_time
 
 
@@ -28,7 +29,7 @@ async def read_statuses(client: Client, hosts: Iterable[str], now_ms: int) -> di
             click.echo(f"{kv.key.decode(errors='replace')!r} is ignored: {error}", err=True)
     if not (records.supplied or records.issued or records.orders):
         return None
-    return {host: records.status(host, now_ms) for host in hosts if is_certifiable(host)}
+    return {host: status_of(records, host, now_ms) for host in hosts if is_certifiable(host)}
 
 
 def as_json(status: Status | None) -> dict[str, str | None] | None:

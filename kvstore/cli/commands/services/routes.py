@@ -24,7 +24,7 @@ from kvstore.cli.run import with_client
 from kvstore.client import Compare, Op
 from kvstore.client.errors import PermissionDenied
 from kvstore.client.recipes.own_keys import wait_event
-from kvstore.services.certificates.records import Status
+from kvstore.services.certificates.status import Status
 from kvstore.services.readiness.route_claims import YIELD_S
 from kvstore.services.readiness.stored import load
 from kvstore.shared.instance import ROOT, prefix

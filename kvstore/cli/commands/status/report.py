@@ -16,6 +16,7 @@ from typing import Any
 from kvstore.cli.commands.services.certificates import error_lines
 from kvstore.services.certificates.records import ROOT as CERTIFICATES_ROOT
 from kvstore.services.certificates.records import Records, is_certifiable
+from kvstore.services.certificates.status import status_of
 from kvstore.services.readiness.docker.containers import NO_ADDRESS
 from kvstore.shared.instance import Instance, State, format_time
 from kvstore.shared.routes import InvalidRoute, Route, RouteTable, parse_route
@@ -185,7 +186,7 @@ def _add_certificate(site: Entry, route: Route, facts: Facts, now_ms: int) -> No
         return
     if not facts.part("proxy").get("https", records.supplied or records.issued or records.orders):
         return
-    status = records.status(route.host, now_ms)
+    status = status_of(records, route.host, now_ms)
     day = format_time(status.not_after_ms)[:10]
     if status.not_after_ms > now_ms:
         site.summary = "; ".join(filter(None, [site.summary, f"certificate until {day}"]))
