@@ -48,6 +48,7 @@ class announce(Background):
     - `redirect_to` is a host name to which proxies redirect the requests for the other hosts in `routes`.
     - `response_timeout_s` is how long proxies wait for a response to start or continue, instead of their default.
     - `sticky=True` makes proxies keep each client on one instance, with a cookie.
+    - `plain_http=True` makes the built-in proxy serve the routes' hosts over HTTP, without a certificate.
     - `ttl_s` is how long the instance stays announced if its host loses the connection. If only the process crashes,
       the instance is deregistered after half a second.
     - `when_listening=True` enters the block immediately, and announces the instance when this process listens on the
@@ -85,6 +86,7 @@ class announce(Background):
         ttl_s: float = 10.0,
         wait_s: float = 5.0,
         when_listening: bool = False,
+        plain_http: bool = False,
     ) -> None:
         if not port and not address:
             raise TypeError("give a port, or an address with a port")
@@ -107,6 +109,7 @@ class announce(Background):
             redirect_to=redirect_to,
             response_timeout_s=response_timeout_s,
             sticky=sticky,
+            plain_http=plain_http,
         )
         self._configured_instance = with_sticky_salt(instance)
         self.instance = check(at_host(self._configured_instance))

@@ -16,7 +16,8 @@ claims themselves (routes.py), and not this field.
 
 The optional object `route_options` tells proxies how to treat the instance's requests. Its fields are optional too:
 
-    {"strip_prefix":true,"redirect_to":"shop.example","response_timeout_ms":5000,"sticky":true,"sticky_salt":"5f0c"}
+    {"strip_prefix":true,"redirect_to":"shop.example","response_timeout_ms":5000,"sticky":true,"sticky_salt":"5f0c",
+     "plain_http":true}
 
 The optional object `guard` lets a proxy on a container's host verify that the address still leads to that container:
 
@@ -67,6 +68,7 @@ _ROUTE_OPTIONS: dict[str, type] = {
     "response_timeout_ms": int,
     "sticky": bool,
     "sticky_salt": str,
+    "plain_http": bool,
 }
 _GUARD: dict[str, type] = {"boot": str, "namespace": int, "run": str, "interface": str, "host_only": bool}
 _TYPE_DESCRIPTIONS = {int: "a number", str: "text", bool: "true or false", dict: "a JSON object"}
@@ -129,10 +131,17 @@ class Instance:
     sticky: bool = False  # whether a cookie keeps a client on this instance
     sticky_salt: str = ""  # a salt for the cookie's hash, so that clients cannot derive the instance's ID
     guard: Guard | None = None  # None unless the instance was announced from container labels
+    plain_http: bool = False  # whether the service's hosts are served over HTTP, without a certificate
 
     @property
     def has_route_options(self) -> bool:
-        return bool(self.strip_prefix or self.redirect_to or self.response_timeout_ms or self.sticky)
+        return bool(
+            self.strip_prefix
+            or self.redirect_to
+            or self.response_timeout_ms
+            or self.sticky
+            or self.plain_http
+        )
 
     @property
     def key(self) -> bytes:

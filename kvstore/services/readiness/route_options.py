@@ -21,6 +21,7 @@ def with_route_options(
     redirect_to: str,
     response_timeout_s: float | None,
     sticky: bool,
+    plain_http: bool,
     prefix: str = "",
 ) -> Instance:
     """Returns the instance with these options. Raises InvalidInstance if an option is invalid or would have no effect.
@@ -54,6 +55,7 @@ def with_route_options(
         redirect_to=redirect_to,
         response_timeout_ms=round((response_timeout_s or 0) * 1000),
         sticky=bool(sticky),
+        plain_http=bool(plain_http),
     )
 
 

@@ -21,6 +21,7 @@ ALL_OPTIONS = {
     "redirect-to": "Shop.Example.",
     "response-timeout": "1m30s",
     "sticky": "true",
+    "plain-http": "true",
 }
 WITHOUT_OPTIONS = Instance("web", "a", "10.0.0.1:80")
 WITH_OPTIONS = replace(
@@ -30,6 +31,7 @@ WITH_OPTIONS = replace(
     response_timeout_ms=90_000,
     sticky=True,
     sticky_salt="s",
+    plain_http=True,
 )
 
 
@@ -46,7 +48,13 @@ def from_labels(fields, prefix="kvstore."):
 
 
 def options_of(instance):
-    return instance.strip_prefix, instance.redirect_to, instance.response_timeout_ms, instance.sticky
+    return (
+        instance.strip_prefix,
+        instance.redirect_to,
+        instance.response_timeout_ms,
+        instance.sticky,
+        instance.plain_http,
+    )
 
 
 def test_every_source_sets_the_same_options():
@@ -55,6 +63,7 @@ def test_every_source_sets_the_same_options():
         "redirect_to": "Shop.Example.",
         "response_timeout_s": 90,
         "sticky": True,
+        "plain_http": True,
     }
     assert options_of(announce("web", port=80, routes=ROUTE, **arguments).instance) == options_of(
         WITH_OPTIONS

@@ -135,6 +135,7 @@ class Announce(Command):
     default=None,
 )
 @switch("--sticky", "Sticky sessions: proxies keep each client on one instance, with a cookie.")
+@switch("--plain-http", "The built-in proxy serves the routes' hosts over HTTP, and orders no certificate.")
 @flag(
     "--check CHECK",
     "Health check: tcp or tcp:HOST:PORT (accepts connections), /PATH or http(s)://… (returns 2xx or 3xx), "
@@ -226,6 +227,7 @@ def make_plan(settings: Settings, service: str, command: tuple[str, ...], option
             redirect_to=options["redirect_to"],
             response_timeout_s=options["response_timeout"],
             sticky=options["sticky"],
+            plain_http=options["plain_http"],
             prefix="--",
         )
         check(at_host(instance))

@@ -8,7 +8,8 @@
     kvstore.protocol, kvstore.weight, kvstore.zone, kvstore.tags (separated by commas)
     kvstore.check     a check besides the engine's health check: tcp, /PATH, http://…, grpc…; not cmd, file, notify
     kvstore.check-interval, kvstore.check-timeout   durations that override --interval and --timeout
-    kvstore.strip-prefix, kvstore.sticky (true or false), kvstore.redirect-to, kvstore.response-timeout: route options
+    kvstore.strip-prefix, kvstore.sticky, kvstore.plain-http (true or false), kvstore.redirect-to,
+    kvstore.response-timeout: route options
 
 The label kvstore.NAME.port or kvstore.NAME.route declares a further service, NAME, whose other labels have the same
 prefix. Any other label that begins with "kvstore." has no effect, and is logged.
@@ -39,7 +40,7 @@ from kvstore.shared.routes import NAME
 
 PREFIX = "kvstore."
 SERVICE = PREFIX + "service"
-ROUTE_OPTIONS = ("strip-prefix", "redirect-to", "response-timeout", "sticky")
+ROUTE_OPTIONS = ("strip-prefix", "redirect-to", "response-timeout", "sticky", "plain-http")
 CHECK_FIELDS = ("check", "check-interval", "check-timeout")
 FIELDS = (
     "route",
@@ -188,6 +189,7 @@ def read_labels(labels: Mapping[str, str], prefix: str = PREFIX) -> Labels:
             redirect_to=text("redirect-to"),
             response_timeout_s=_seconds(prefix + "response-timeout", text("response-timeout")),
             sticky=_boolean(prefix + "sticky", text("sticky")),
+            plain_http=_boolean(prefix + "plain-http", text("plain-http")),
             prefix=prefix,
         )
     except InvalidInstance as error:
