@@ -62,14 +62,28 @@ class Order:
     renew_ms: int = 0  # the renewal time that the CA suggests; 0 if it suggests none
     check_ms: int = 0  # when to ask the CA for a renewal time again
     updated_ms: int = 0
+    cause: str = ""  # what `error` is charged to: a value of schedule.Cause, or "" if that is unknown
+    requested: bool = False  # whether an operator has asked for a new certificate
+    account: str = ""  # the URL of the account that owns the order in progress
+    stage: str = ""  # how far that order has come: "pending", "finalized" or "valid"
+    stalls: int = 0  # attempts on which the CA did not find or did not finish that order
+    addresses: str = ""  # what the name resolved to at the last rejection, separated by spaces
+    reached: bool = False  # whether a request for the name reached a proxy at that time
+    failed_checks: int = 0  # consecutive requests for a renewal time that have failed
 
 
 @dataclass(frozen=True, slots=True)
 class Account:
-    """The private key of an ACME account. The CA finds the account by this key."""
+    """An ACME account, and the backoff that all its orders share. Times are in milliseconds of Unix time."""
 
     key: str = ""
     secret_id: str = ""
+    url: str = ""  # "" until the key is registered
+    replaced_ms: int = 0  # when the key replaced one that the CA no longer accepted
+    failures: int = 0  # consecutive pauses
+    retry_ms: int = 0  # no attempt for any name starts before this time
+    error: str = ""  # the reason for the pause; "" once the CA has processed an order
+    cause: str = ""  # what `error` is charged to: a value of schedule.Cause
 
 
 Record = TypeVar("Record", Certificate, Order, Account)

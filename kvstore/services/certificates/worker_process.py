@@ -26,6 +26,8 @@ class AuthoritySettings(NamedTuple):
     directory_url: str
     email: str
     ca_file: str = ""  # the certificates that verify the CA's HTTPS server; "" for the public roots
+    eab_key_id: str = ""  # for external account binding (RFC 8555, 7.3.4)
+    eab_key: str = ""  # the MAC key of that binding, in base64url
 
 
 class Progress(NamedTuple):
