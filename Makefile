@@ -243,7 +243,7 @@ verify-generated: $(STAMP) ## run the property tests with new examples, and fuzz
 
 verify-cluster: $(STAMP) ## kill, partition, upgrade and grow real clusters under load; needs root
 	DEPTH=$(or $(DEPTH),3) $(PYTEST) tests/integration/cluster tests/integration/backup tests/integration/kvctl \
-		tests/integration/up tests/compat/stored tests/compat/released $(ALL_CORES)
+		tests/integration/hosts tests/integration/up tests/compat/stored tests/compat/released $(ALL_CORES)
 	$(PYTEST) tests/system/surroundings tests/system/chaos
 
 verify-conformance: $(STAMP) ## run the conformance tests against etcd, with etcdctl 3.4 and through the gRPC proxy
