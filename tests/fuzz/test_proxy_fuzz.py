@@ -277,6 +277,7 @@ def plain_interceptor():
     manager = SimpleNamespace(
         mirror=SimpleNamespace(challenge_response=challenge_response),
         served=SimpleNamespace(for_host=for_host),
+        plain_hosts=(),
     )
     return PlainHttp(manager, lambda: 8443).intercept
 

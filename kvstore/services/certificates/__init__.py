@@ -8,6 +8,8 @@
 
     records.py    the keys and values in the store
     schedule.py   when to order, renew and retry
+    write_back.py   restores certificates that the store has lost
+    plain_hosts.py  the hosts that need no certificate
     context.py    the TLS settings
     secret.py     the secret that encrypts private keys
     keys.py       creates and encrypts private keys, and reads certificates

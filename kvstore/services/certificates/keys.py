@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import base64
 import contextlib
+from datetime import UTC, datetime, timedelta
 
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
@@ -44,6 +45,19 @@ def signing_request(name: str, key: ec.EllipticCurvePrivateKey) -> x509.Certific
     builder = x509.CertificateSigningRequestBuilder().subject_name(x509.Name([]))
     names = x509.SubjectAlternativeName([x509.DNSName(name)])
     return builder.add_extension(names, critical=False).sign(key, hashes.SHA256())
+
+
+def placeholder(name: str, key: ec.EllipticCurvePrivateKey) -> str:
+    """Returns a self-signed certificate (PEM), with which a new host can answer a challenge over HTTPS."""
+    subject = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "kvstore placeholder")])
+    now, margin = datetime.now(UTC), timedelta(days=7)
+    builder = (
+        x509.CertificateBuilder(subject, subject, key.public_key(), x509.random_serial_number())
+        .not_valid_before(now - margin)
+        .not_valid_after(now + margin)
+    )
+    builder = builder.add_extension(x509.SubjectAlternativeName([x509.DNSName(name)]), critical=False)
+    return builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM).decode()
 
 
 def describe(

@@ -5,6 +5,7 @@
     /kvstore/certificates/orders/NAME/CA    Order: the attempt in progress, the backoff and the last error
     /kvstore/certificates/locks/NAME/CA     empty; attached to the lease of the proxy that works on the order
     /kvstore/certificates/accounts/CA       Account
+    /kvstore/certificates/authority         Preference: the CA of the proxy that started last
 
 CA is derived from the URL of the ACME directory, so proxies that use different CAs never overwrite each other's keys.
 
@@ -18,6 +19,7 @@ from __future__ import annotations
 import ipaddress
 import json
 import re
+from collections import Counter
 from dataclasses import dataclass, field, fields
 from datetime import datetime
 from typing import Any, Generic, NamedTuple, TypeVar
@@ -26,6 +28,10 @@ from kvstore.shared.instance import format_time
 
 ROOT = "/kvstore/certificates/"
 VERSION = 1
+AUTHORITY_KEY = f"{ROOT}authority".encode()
+MAX_SUCCESSOR_LEAD_MS = 15 * 24 * 3600 * 1000
+"""The earliest that a supplied certificate is replaced, in milliseconds before its expiry. The tools that renew such
+certificates usually start 30 days before the expiry, and should go first."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,13 +43,21 @@ class Certificate:
     secret_id: str = ""
     not_before_ms: int = 0
     not_after_ms: int = 0
-    obtained_ms: int = 0  # when the certificate was downloaded, or when its file was modified
+    obtained_ms: int = 0  # when the certificate was downloaded, or when its file was loaded
     renewal_id: str = ""  # its identifier for renewal information (RFC 9773, 4.1)
 
     @property
     def recency(self) -> tuple[int, int]:
         """A sort key. Of several certificates for one name, the greatest is the most recent."""
         return self.not_before_ms, self.obtained_ms
+
+    @property
+    def successor_ms(self) -> int:
+        """The time from which a supplied certificate needs a successor."""
+        return self.not_after_ms - min((self.not_after_ms - self.not_before_ms) // 6, MAX_SUCCESSOR_LEAD_MS)
+
+    def is_valid(self, now_ms: int) -> bool:
+        return self.not_before_ms <= now_ms < self.not_after_ms
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,6 +84,9 @@ class Order:
     addresses: str = ""  # what the name resolved to at the last rejection, separated by spaces
     reached: bool = False  # whether a request for the name reached a proxy at that time
     failed_checks: int = 0  # consecutive requests for a renewal time that have failed
+    placeholder: str = (
+        ""  # a self-signed certificate for `key` (PEM), served while the CA validates a new name
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +103,14 @@ class Account:
     cause: str = ""  # what `error` is charged to: a value of schedule.Cause
 
 
-Record = TypeVar("Record", Certificate, Order, Account)
+@dataclass(frozen=True, slots=True)
+class Preference:
+    """The CA whose certificates are served by proxies that have no CA in their configuration."""
+
+    authority: str = ""
+
+
+Record = TypeVar("Record", Certificate, Order, Account, Preference)
 
 
 class Site(NamedTuple):
@@ -189,16 +213,39 @@ class Records:
     orders: dict[str, dict[str, Stored[Order]]] = field(default_factory=dict)
     accounts: dict[str, Stored[Account]] = field(default_factory=dict)
     locks: set[Site] = field(default_factory=set)
+    authority: str = ""  # the preferred CA; "" if it is unknown
+    secret_ids: Counter[str] = field(default_factory=Counter, compare=False)
+    """The number of accounts and certificates that each secret encrypts, as maintained by put() and delete()."""
+    # Only a proxy knows the following supplied certificates (selection.py).
+    files: dict[str, Certificate] = field(default_factory=dict)  # from its own files
+    withdrawn: dict[str, Certificate] = field(default_factory=dict)  # no longer supplied, but unexpired
 
     def put(self, key: bytes, value: bytes, revision: int) -> None:
         """Applies a write. Unknown keys are ignored. For an invalid value, stores an empty record with the key's
         revision, so that a proxy can overwrite the key, and then raises ValueError.
         """
+        self._count_secret(key, -1)
         try:
             self._put(key, value, revision)
         except ValueError:
             self._put(key, encode(Order()), revision)
             raise
+        self._count_secret(key, 1)
+
+    def _count_secret(self, key: bytes, change: int) -> None:
+        match _split(key):
+            case ["supplied", name] if name in self.supplied:
+                secret_id = self.supplied[name].record.secret_id
+            case ["issued", name, authority]:
+                secret_id = self.certificate(Site(name, authority)).record.secret_id
+            case ["accounts", authority] if authority in self.accounts:
+                secret_id = self.accounts[authority].record.secret_id
+            case _:
+                return
+        if secret_id:
+            self.secret_ids[secret_id] += change
+            if self.secret_ids[secret_id] <= 0:
+                del self.secret_ids[secret_id]
 
     def _put(self, key: bytes, value: bytes, revision: int) -> None:
         match _split(key):
@@ -212,8 +259,11 @@ class Records:
                 self.accounts[authority] = Stored(decode(Account, value), revision)
             case ["locks", name, authority]:
                 self.locks.add(Site(name, authority))
+            case ["authority"]:
+                self.authority = decode(Preference, value).authority
 
     def delete(self, key: bytes) -> None:
+        self._count_secret(key, -1)
         match _split(key):
             case ["supplied", name]:
                 self.supplied.pop(name, None)
@@ -226,6 +276,8 @@ class Records:
                 self.accounts.pop(authority, None)
             case ["locks", name, authority]:
                 self.locks.discard(Site(name, authority))
+            case ["authority"]:
+                self.authority = ""
 
     def certificate(self, site: Site) -> Stored[Certificate]:
         """Returns a site's issued certificate. If there is none, the result has no chain."""
@@ -234,20 +286,41 @@ class Records:
     def order(self, site: Site) -> Stored[Order]:
         return self.orders.get(site.name, {}).get(site.authority) or Stored(Order(), 0)
 
-    def candidates(self, host: str, now_ms: int) -> list[Candidate]:
-        """Returns the certificates for a host with their sources, the best first: unexpired before expired, supplied
-        before issued, an exact name before a wildcard, and newer before older."""
-        issued = [
-            Candidate(authority, stored.record) for authority, stored in self.issued.get(host, {}).items()
+    def supplied_for(self, host: str) -> list[Certificate]:
+        """Returns the supplied certificates for a host: the proxy's own first, and an exact name before a wildcard."""
+        names = covering_names(host)
+        own = [self.files[name] for name in names if name in self.files]
+        return own + [self.supplied[name].record for name in names if name in self.supplied]
+
+    def candidates(self, host: str, now_ms: int, authority: str = "") -> list[Candidate]:
+        """Returns the certificates for a host with their sources, the best first. `authority` overrides the preferred
+        CA. Valid certificates precede all others, and then the order is:
+
+        1. supplied certificates that need no successor yet;
+        2. the preferred CA's certificate;
+        3. the other supplied certificates, and then the withdrawn ones;
+        4. the certificates of other CAs, the latest first.
+        """
+        preferred = authority or self.authority
+        supplied = [(1 if now_ms < found.successor_ms else 3, found) for found in self.supplied_for(host)]
+        supplied += [(3, self.withdrawn[name]) for name in covering_names(host) if name in self.withdrawn]
+        ranked = [
+            ((not found.is_valid(now_ms), rank, 0), Candidate("supplied", found)) for rank, found in supplied
         ]
-        issued.sort(key=lambda candidate: candidate.certificate.obtained_ms, reverse=True)
-        supplied = [
-            Candidate("supplied", self.supplied[name].record)
-            for name in covering_names(host)
-            if name in self.supplied
-        ]
-        usable = [candidate for candidate in supplied + issued if candidate.certificate.chain]
-        return sorted(usable, key=lambda candidate: candidate.certificate.not_after_ms <= now_ms)
+        for source, (found, _) in self.issued.get(host, {}).items():
+            # The start of the validity is ignored, because the CA's clock may be ahead of this host's.
+            rank = 2 if preferred in ("", source) else 4
+            ranked.append(
+                ((found.not_after_ms <= now_ms, rank, -found.obtained_ms), Candidate(source, found))
+            )
+        ranked.sort(key=lambda entry: entry[0])
+        return [candidate for _, candidate in ranked if candidate.certificate.chain]
+
+
+def name_in_key(key: bytes) -> str:
+    """Returns the host name to which a key belongs, or "" if it belongs to none."""
+    kind, *rest = _split(key)
+    return rest[0] if rest and kind in ("issued", "supplied", "orders", "locks") else ""
 
 
 def _split(key: bytes) -> list[str]:

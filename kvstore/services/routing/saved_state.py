@@ -31,7 +31,9 @@ log = logging.getLogger(__name__)
 class SavedFile:
     """A JSON file that is replaced in the background after changed() is called."""
 
-    def __init__(self, path: Path, content: Callable[[], object]) -> None:
+    def __init__(self, path: Path, content: Callable[[], Any], dump: Callable[[Any], object]) -> None:
+        """`content` returns a snapshot in the event loop. `dump` converts it to JSON values in another thread."""
+        self._dump = dump
         self.problem = ""  # the cause and the remedy while the file cannot be written
         self._path = path
         self._content = content
@@ -84,7 +86,7 @@ class SavedFile:
                     self._write(self._content())
 
     def _write(self, content: object) -> None:
-        write_file(self._path, json.dumps({"version": VERSION, "content": content}).encode())
+        write_file(self._path, json.dumps({"version": VERSION, "content": self._dump(content)}).encode())
 
 
 class SavedDirectory:
@@ -93,7 +95,7 @@ class SavedDirectory:
     """
 
     def __init__(self, path: Path, pass_on: DirectoryUpdate) -> None:
-        self.file = SavedFile(path, self._dump)
+        self.file = SavedFile(path, self._snapshot, self._dump)
         self._pass_on = pass_on
         self._current: Directory | None = None
         self._restored_services: Set[str] = frozenset()  # the services that came from the file
@@ -108,14 +110,17 @@ class SavedDirectory:
         if self._current is None:
             self.file.restore(self._load)
 
-    def _dump(self) -> dict[str, Any]:
+    def _snapshot(self) -> tuple[RouteTable, list[instance.Instance]]:
         assert self._current is not None
+        return self._current.routes, self._current.instances
+
+    @staticmethod
+    def _dump(snapshot: tuple[RouteTable, list[instance.Instance]]) -> dict[str, Any]:
+        routes, instances = snapshot
         return {
             "boot": _boot_id(),
-            "routes": {str(route): owner for route, owner in self._current.routes.owners.items()},
-            "instances": {
-                current.key.decode(): instance.encode(current).decode() for current in self._current.instances
-            },
+            "routes": {str(route): owner for route, owner in routes.owners.items()},
+            "instances": {current.key.decode(): instance.encode(current).decode() for current in instances},
         }
 
     def _load(self, saved: dict[str, Any]) -> None:

@@ -33,10 +33,10 @@ def test_a_private_key_in_the_certificate_file_is_not_copied_to_the_record(suppl
 
 @pytest.mark.parametrize(
     ("offset_ms", "secret_id", "writes"),
-    [(-1000, SECRET.id, 1), (1000, SECRET.id, 0), (-1000, "another", 0)],
+    [(-1000, SECRET.id, 1), (1000, SECRET.id, 1), (-1000, "another", 0)],
     ids=["older", "newer", "another secret"],
 )
-async def test_only_an_older_certificate_with_the_same_secret_is_overwritten(
+async def test_a_loaded_file_overwrites_only_a_certificate_with_the_same_secret(
     supplied, offset_ms, secret_id, writes
 ):
     own, mirror, client = supplied.by_name[SHOP.name], feed.Mirror(), AsyncMock()
@@ -52,8 +52,8 @@ async def test_only_an_older_certificate_with_the_same_secret_is_overwritten(
 def test_a_certificate_is_still_served_after_the_store_was_emptied(supplied):
     served, records = ServedCertificates(SECRET), Records()
     records.put(SHOP.key("issued"), encode(supplied.by_name[SHOP.name]), 1)
-    served.update(records, {})
-    served.update(Records(), {})
+    served.update(records)
+    served.update(Records())
     assert served.for_host(SHOP.name) is not None
     assert served.for_host("other.example") is None
 

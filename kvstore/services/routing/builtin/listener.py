@@ -55,9 +55,14 @@ class Listener:
     _servers: list[asyncio.Server] = field(default_factory=list)
 
     async def start(
-        self, sockets: Sequence[socket.socket], plain_sockets: Sequence[socket.socket] = ()
+        self,
+        sockets: Sequence[socket.socket],
+        plain_sockets: Sequence[socket.socket] = (),
+        *,
+        defer: bool = False,
     ) -> None:
-        """Starts accepting connections on listening sockets. `plain_sockets` do not use `tls`."""
+        """Starts accepting connections on listening sockets. `plain_sockets` do not use `tls`. With `defer`, the
+        connections to `sockets` wait in the kernel until accept() is called."""
         self.proxy.max_descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)[0] - RESERVED_FILES
         self.proxy.clients.max_memory_bytes = self.max_memory_bytes
         # Freeing a large block raises glibc's thresholds for returning memory to the kernel (see mallopt(3)).
@@ -66,12 +71,20 @@ class Listener:
         self.address, *others = (
             join_address(*sock.getsockname()[:2]) for sock in (*sockets, *plain_sockets[1:])
         )
-        for sock in sockets:
-            await self._accept_on(sock, self.tls)
+        if defer:
+            for sock in sockets:
+                sock.listen(BACKLOG)
+        else:
+            await self.accept(sockets)
         for sock in plain_sockets:
             await self._accept_on(sock, None)
         if others:
             log.info("also serving %s", ", ".join(others))
+
+    async def accept(self, sockets: Sequence[socket.socket]) -> None:
+        """Starts accepting connections on the sockets that start() has deferred."""
+        for sock in sockets:
+            await self._accept_on(sock, self.tls)
 
     async def _accept_on(self, sock: socket.socket, tls: ssl.SSLContext | None) -> None:
         def accept() -> ClientConnection:

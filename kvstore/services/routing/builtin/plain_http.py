@@ -1,4 +1,7 @@
-"""Handles plain HTTP requests when the proxy serves HTTPS: answers ACME challenges, and redirects the rest."""
+"""Redirects plain HTTP requests when the proxy serves HTTPS, and answers ACME challenges.
+
+Challenges are answered over HTTPS too, because a CA follows the redirect of a CDN in front of the proxy.
+"""
 
 from __future__ import annotations
 
@@ -15,14 +18,14 @@ _CHALLENGE = re.compile(rb"/\.well-known/acme-challenge/([A-Za-z0-9_-]{22,})")
 
 
 class PlainHttp:
-    """Decides which plain HTTP requests the proxy answers itself."""
+    """Decides which requests the proxy answers itself."""
 
     def __init__(self, certificates: CertificateManager, https_port: Callable[[], int]) -> None:
         self._https_port = https_port
         self._certificates = certificates
 
     async def intercept(self, exchange: Exchange, is_routed: bool) -> bool:
-        """Sets the response and returns True, or returns False if the request is handled like an HTTPS request."""
+        """Sets the response and returns True, or returns False if the request is to be routed."""
         request = exchange.request
         host = request_host(text(request.authority))
         if not is_certifiable(host):
@@ -33,6 +36,8 @@ class PlainHttp:
         ):
             exchange.respond(200, body.encode(errors="replace"))
             return True
+        if exchange.peer.scheme == b"https" or host in self._certificates.plain_hosts:
+            return False
         if exchange.peer.is_trusted and request.headers.get(b"x-forwarded-proto") == b"https":
             return False  # A load balancer has terminated TLS, so a redirect would loop.
         if self._certificates.served.for_host(host) is not None:

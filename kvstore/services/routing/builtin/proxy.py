@@ -153,7 +153,7 @@ class BuiltinProxy:
                     gap: Gap | None
                     if (
                         self._intercept_plain is not None
-                        and exchange.peer.scheme == b"http"
+                        and (exchange.peer.scheme == b"http" or request.target.startswith(b"/.well-known/"))
                         and await self._intercept_plain(exchange, bool(service))
                     ):
                         break

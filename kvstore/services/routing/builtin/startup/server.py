@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 
 STORE_WAIT_S = 2.0
 """The most seconds that the start waits for the routes, and then for the certificates."""
+HANDSHAKE_WAIT_S = 30.0
+"""The most seconds that HTTPS connections wait for the certificates after a start. Few clients wait longer."""
 RESTART_S = 1.0
 """The seconds before a background job that has failed is restarted."""
 
@@ -55,17 +57,22 @@ class ProxyServer:
         tls = Certificates(*config.key_pair).context() if config.key_pair else None
         intercept_plain = None
         if (https := config.https) is not None:
-            from kvstore.services.certificates import manager
+            from kvstore.services.certificates import manager, plain_hosts, selection
             from kvstore.services.routing.builtin.plain_http import PlainHttp
 
             self._certificates = manager.CertificateManager(
-                https.secret, https.key_pairs, https.authority, self._save_certificates
+                https.secret,
+                https.key_pairs,
+                https.authority,
+                self._save_certificates,
+                plain_hosts.PlainHosts(config.only_service),
             )
             served = self._certificates.served
             if config.state_dir is not None:
-                self._saved_certificates = SavedFile(config.state_dir / "certificates.json", served.dump)
+                self._saved_certificates = SavedFile(
+                    config.state_dir / "certificates.json", served.snapshot, selection.dump
+                )
                 self._saved_certificates.restore(served.restore)
-            self._certificates.refresh()
             tls = served.listening_context()
             intercept_plain = PlainHttp(self._certificates, self._https_port).intercept
         self.proxy = BuiltinProxy(config.only_service, config.options, access_log, intercept_plain)
@@ -78,9 +85,7 @@ class ProxyServer:
             is_supervised=bool(config.ports.inherited or (https and https.ports.inherited)),
         )
         self._saved_directory = (
-            SavedDirectory(config.state_dir / "directory.json", self.proxy.update)
-            if config.state_dir
-            else None
+            SavedDirectory(config.state_dir / "directory.json", self._route) if config.state_dir else None
         )
         self._reporter = RoutedReporter()
         reason = "the built-in proxy uses only plain HTTP/1.1"
@@ -88,6 +93,8 @@ class ProxyServer:
         self._store_check = StoreCheck(client, _followed_prefixes(config))
         self._cleanup = contextlib.AsyncExitStack()
         self._certificate_job: asyncio.Task[None] | None = None
+        self._deferred_accept: asyncio.Task[None] | None = None
+        self._have_hosts_changed = False
 
     async def start(self) -> None:
         """Returns once the proxy accepts connections. Raises StartFailed."""
@@ -112,6 +119,8 @@ class ProxyServer:
         """Drains the connections, and then stops following the store. May be called again."""
         if self._certificate_job is not None:
             self._certificate_job.cancel()  # Another proxy can take over the orders while this one drains.
+        if self._deferred_accept is not None:
+            self._deferred_accept.cancel()
         async with self._cleanup:
             await self._listener.stop()
 
@@ -140,12 +149,20 @@ class ProxyServer:
                 raise StartFailed("cannot serve HTTPS with this proxy's secret")
 
     def _update(self, directory: Directory, changed: Set[str]) -> None:
-        (self._saved_directory or self.proxy).update(directory, changed)
+        (self._saved_directory.update if self._saved_directory else self._route)(directory, changed)
         self._reporter.update(directory, changed)
         self._reporter.settled()
         self._warnings.update(directory, changed)
+        if self._certificates is not None and self._have_hosts_changed:
+            self._have_hosts_changed = False
+            self._certificates.hosts_changed()
+
+    def _route(self, directory: Directory, changed: Set[str]) -> None:
+        """Applies a directory from the store or from the saved state. Only the former may cause orders."""
+        self.proxy.update(directory, changed)
         if self._certificates is not None:
-            self._certificates.set_routes(directory.routes)
+            plain_hosts = self._certificates.plain_hosts
+            self._have_hosts_changed |= plain_hosts.update(directory.routes, directory.services, changed)
 
     async def _serve_status(self) -> None:
         if self._config.status_ports is None:
@@ -166,9 +183,21 @@ class ProxyServer:
         if config.https is None or self._certificates is None:
             await self._listener.start(sockets)
         else:
-            await self._listener.start(self._open(config.https.ports, config.takes_over), sockets)
+            tls_sockets = self._open(config.https.ports, config.takes_over)
+            known, answered = self._certificates.served.records, self._certificates.mirror.answered
+            # Saved certificates are served immediately, because the store may be down.
+            defer = not (answered.is_set() or known.issued or known.supplied or known.withdrawn)
+            await self._listener.start(tls_sockets, sockets, defer=defer)
+            if defer:
+                self._deferred_accept = self._spawn(
+                    "HTTPS", partial(self._accept_after, answered, tls_sockets)
+                )
             self.https_address = self._listener.address
             self._certificates.is_listening.set()
+
+    async def _accept_after(self, event: asyncio.Event, sockets: list[socket.socket]) -> None:
+        await _wait_briefly(event, HANDSHAKE_WAIT_S)
+        await self._listener.accept(sockets)
 
     def _open(self, ports: Ports, takes_over: bool) -> list[socket.socket]:
         try:
@@ -218,7 +247,7 @@ async def _cancel(task: asyncio.Task[None]) -> None:
     await asyncio.wait([task])
 
 
-async def _wait_briefly(event: asyncio.Event) -> None:
+async def _wait_briefly(event: asyncio.Event, timeout_s: float | None = None) -> None:
     with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(STORE_WAIT_S):
+        async with asyncio.timeout(timeout_s or STORE_WAIT_S):
             await event.wait()
