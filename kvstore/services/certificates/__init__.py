@@ -10,6 +10,11 @@
     schedule.py   when to order, renew and retry
     write_back.py   restores certificates that the store has lost
     plain_hosts.py  the hosts that need no certificate
+    agenda.py     the queue of sites
+    attempt.py    one attempt for one site
+    account.py    the ACME account and its pause
+    causes.py     what an error of the CA is charged to
+    probe.py      checks whether a name reaches a proxy; reachability.py repeats the check
     context.py    the TLS settings
     secret.py     the secret that encrypts private keys
     keys.py       creates and encrypts private keys, and reads certificates

@@ -4,6 +4,8 @@ Every proxy that has an ACME contact runs an Issuer. A *site* is a host name tog
 is due (schedule.py), the proxies race for the site's lock. The winner stores its progress after each step, and only
 while it holds the lock. If the winner dies, the lock expires and another proxy resumes the same order, so the CA issues
 one certificate however often that happens.
+
+A change of a route or a record plans only the affected sites again.
 """
 
 from __future__ import annotations
@@ -13,46 +15,30 @@ import contextlib
 import logging
 import time
 from collections.abc import Callable, Iterable
-from dataclasses import replace
-from typing import Any, Protocol
 
 from kvstore.client import Client, ClientError, Compare, Op
-from kvstore.client.results import RangeResult
 from kvstore.services.certificates import schedule
+from kvstore.services.certificates.account import AccountUnavailable, SharedAccount
+from kvstore.services.certificates.agenda import Agenda
+from kvstore.services.certificates.attempt import Attempt, LockLost
 from kvstore.services.certificates.feed import Mirror
-from kvstore.services.certificates.records import (
-    Account,
-    Certificate,
-    Order,
-    Site,
-    account_key,
-    decode,
-    encode,
-    is_certifiable,
-)
-from kvstore.services.certificates.schedule import Action, Window
-from kvstore.services.certificates.worker_process import AuthorityError, Progress
-from kvstore.shared.instance import format_time
+from kvstore.services.certificates.probe import observe
+from kvstore.services.certificates.reachability import Probe, Reachability
+from kvstore.services.certificates.records import Certificate, Order, Site, Stored, is_certifiable
+from kvstore.services.certificates.schedule import Action, Step
+from kvstore.services.certificates.worker_process import Worker
 
+MAX_ATTEMPTS = 8
+"""The most sites that one proxy works on concurrently."""
+LOCK_CHECK_MS = 60_000
+"""A locked site is tried after this many milliseconds, because a lock that was imported without a lease never expires."""
 LOCK_TTL_S = 5
 """A proxy that dies during an order delays it by about this many seconds."""
 PAUSE_S = 1.0
 """Seconds between two attempts of one proxy on one site. The pause also lets another proxy go first after a failure."""
-FIRST_POLL_S, MAX_POLL_S = 0.1, 3.0
-ORDER_TIMEOUT_S = 120.0
-"""An order that the CA has not finished after this many seconds is postponed."""
 MAX_SLEEP_S = 60.0  # bounds the effect of a change of the wall clock
 
 log = logging.getLogger(__name__)
-
-
-class Worker(Protocol):
-    async def call(self, method: str, *arguments: object) -> Any:
-        """Returns the result of a method of Authority. Raises AuthorityError."""
-
-
-class LockLost(Exception):
-    """The site's lock has expired, so another proxy may have continued the order."""
 
 
 def wall_clock_ms() -> int:
@@ -68,221 +54,175 @@ class Issuer:
         worker: Worker,
         authority: str,
         secret_id: str,
-        is_supplied: Callable[[str], bool],
+        not_before_ms: Callable[[str], int],
         clock_ms: Callable[[], int] = wall_clock_ms,
+        probe: Probe = observe,
     ) -> None:
-        """`is_supplied` returns whether a user has supplied an unexpired certificate for a host."""
+        """`not_before_ms` returns the time before which a host needs no order. Call reconsider() when it changes."""
         self._mirror = mirror
         self._worker = worker
         self._authority = authority
         self._secret_id = secret_id
-        self._is_supplied = is_supplied
+        self._not_before_ms = not_before_ms
         self._clock_ms = clock_ms
-        self._sites: set[Site] | None = None  # None until the routes are known
-        self._active_sites: set[Site] = set()  # sites that a task of this proxy is working on
+        self._hosts: set[str] = set()
+        self._has_routes = asyncio.Event()
+        self._changed_names: set[str] = set()  # names whose sites have to be planned again
+        self._agenda = Agenda()
+        self._active_sites: set[Site] = set()  # sites that this proxy is working on, or pausing after
         self._failed_sites: set[Site] = set()  # sites whose last order by this proxy failed
+        self._attempts = 0  # in progress
+        self._max_attempts = MAX_ATTEMPTS  # 1 after a pause of the account, and one more after each result
+        self._reachability = Reachability(
+            probe,
+            lambda name: mirror.records.order(Site(name, authority)).record,
+            lambda name: self.reconsider([name]),
+            clock_ms,
+        )
         self._wake = asyncio.Event()
-        mirror.listeners.append(self._wake.set)
+        mirror.name_listeners.append(self.reconsider)
 
     def set_hosts(self, hosts: Iterable[str]) -> None:
-        """Sets the hosts of all routes. A wildcard would need a DNS challenge, and is ignored."""
-        names = (host for host in hosts if is_certifiable(host) and not host.startswith("*"))
-        self._sites = {Site(name, self._authority) for name in names}
+        """Sets the hosts of all routes."""
+        names = set(hosts)
+        self.update_hosts(names - self._hosts, self._hosts - names)
+
+    def update_hosts(self, added: Iterable[str], removed: Iterable[str]) -> None:
+        """Applies a change of the routes. A wildcard would need a DNS challenge, and is ignored."""
+        new, old = {host for host in added if is_certifiable(host) and not host.startswith("*")}, set(removed)
+        self._hosts -= old
+        self._hosts |= new
+        self._has_routes.set()
+        self.reconsider(new | old)
+
+    def reconsider(self, names: Iterable[str] | None) -> None:
+        """Plans the next steps of these names again, or of all names for None."""
+        records = self._mirror.records
+        self._changed_names.update(
+            (*self._hosts, *records.issued, *records.orders) if names is None else names
+        )
         self._wake.set()
 
     async def run(self, client: Client) -> None:
         await self._mirror.listed.wait()
+        await self._has_routes.wait()
+        account = SharedAccount(client, self._worker, self._authority, self._secret_id, self._clock_ms)
+        planned_ms = float("inf")
         async with asyncio.TaskGroup() as group:
             while True:
+                if (
+                    now_ms := self._clock_ms()
+                ) < planned_ms:  # the first iteration, or the clock was set back
+                    self.reconsider(None)
+                planned_ms = now_ms
                 self._wake.clear()
-                due_steps, sleep_s = self._due_steps()
-                for site, action in due_steps:
-                    self._active_sites.add(site)
-                    group.create_task(self._work_on(client, site, action), name=f"certificate {site.name}")
+                while self._changed_names:
+                    self._plan(self._changed_names.pop(), group, now_ms)
+                sleep_s = self._start_due_steps(client, account, group, now_ms)
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(sleep_s):
+                    async with asyncio.timeout(min(sleep_s, MAX_SLEEP_S)):
                         await self._wake.wait()
 
-    def _due_steps(self) -> tuple[list[tuple[Site, Action | None]], float]:
-        """Returns the steps that are due, and the seconds until the next one. An action of None means that the site's
-        records are to be deleted.
-        """
-        records, now_ms, sleep_s = self._mirror.records, self._clock_ms(), MAX_SLEEP_S
-        due_steps: list[tuple[Site, Action | None]] = []
-        if self._sites is None or not self._mirror.accepts(self._secret_id):
-            return due_steps, sleep_s
-        stored_sites = {
-            Site(name, authority)
-            for by_name in (records.issued, records.orders)
-            for name, by_authority in by_name.items()
-            for authority in by_authority
-        }
-        for site in (self._sites | stored_sites) - self._active_sites - records.locks:
-            certificate, order = records.certificate(site).record, records.order(site).record
-            if site not in self._sites or self._is_supplied(site.name):
-                if site in stored_sites and schedule.is_obsolete(certificate, order, now_ms):
-                    due_steps.append((site, None))
-                continue
-            action, at_ms = schedule.next_step(certificate, order, now_ms)
-            left_s = (at_ms - now_ms) / 1000 + (PAUSE_S if site in self._failed_sites else 0)
-            if left_s <= 0:
-                due_steps.append((site, action))
-            else:
-                sleep_s = min(sleep_s, left_s)
-        return due_steps, sleep_s
-
-    async def _work_on(self, client: Client, site: Site, action: Action | None) -> None:
-        """Performs one step, unless another proxy holds the site's lock or the site's records have changed."""
+    def _plan(self, name: str, group: asyncio.TaskGroup, now_ms: int) -> None:
+        """Updates the agenda for all sites of a name, and starts or stops watching the name."""
         records = self._mirror.records
-        certificate, order = records.certificate(site), records.order(site)
+        is_wanted = name in self._hosts and self._not_before_ms(name) <= now_ms
+        if is_wanted and schedule.is_watched(records.order(Site(name, self._authority)).record):
+            self._reachability.watch(name, group)
+        else:
+            self._reachability.forget(name)
+        for authority in {self._authority, *records.issued.get(name, ()), *records.orders.get(name, ())}:
+            site = Site(name, authority)
+            if site in self._active_sites or (step := self._next_step(site, now_ms)) is None:
+                self._agenda.discard(site)
+                continue
+            certificate, order = records.certificate(site).record, records.order(site).record
+            rank = schedule.rank(step, certificate, order, now_ms, self._reachability.signs.get(name))
+            at_ms = max(step.at_ms, now_ms + LOCK_CHECK_MS) if site in records.locks else step.at_ms
+            self._agenda.put(site, at_ms, rank)
+
+    def _next_step(self, site: Site, now_ms: int) -> Step | None:
+        certificate, order = self._mirror.records.certificate(site), self._mirror.records.order(site)
+        deletion = None
+        if certificate.revision or order.revision:
+            deletion = Step(Action.DELETE, schedule.deletion_time(certificate.record, order.record, now_ms))
+        if site.authority != self._authority or site.name not in self._hosts:
+            return deletion
+        not_before_ms = self._not_before_ms(site.name)
+        if deletion and max(now_ms, deletion.at_ms) < not_before_ms:
+            return deletion
+        sign = self._reachability.signs.get(site.name)
+        action, at_ms = schedule.next_step(certificate.record, order.record, now_ms, sign)
+        return Step(action, max(at_ms + int(PAUSE_S * 1000) * (site in self._failed_sites), not_before_ms))
+
+    def _start_due_steps(
+        self, client: Client, account: SharedAccount, group: asyncio.TaskGroup, now_ms: int
+    ) -> float:
+        """Starts as many steps as the limits allow, and returns the seconds until more may be due."""
+        records = self._mirror.records
+        if not self._mirror.accepts(self._secret_id):
+            return MAX_SLEEP_S
+        if stored := records.accounts.get(self._authority):
+            # A proxy that failed goes last, because it may be the only one that cannot reach the CA.
+            pause_s = (account.pause_end_ms(stored.record) - now_ms) / 1000 + PAUSE_S * account.has_failed
+            if pause_s > 0:
+                self._max_attempts = 1
+                return pause_s
+        while self._attempts < self._max_attempts:
+            if (site := self._agenda.pop(now_ms)) is None:
+                return (self._agenda.next_ms - now_ms) / 1000
+            if (step := self._next_step(site, now_ms)) is None or step.at_ms > now_ms:
+                self.reconsider([site.name])
+                continue
+            self._attempts += 1
+            self._active_sites.add(site)
+            work = self._work_on(
+                client, account, site, step.action, records.certificate(site), records.order(site)
+            )
+            group.create_task(work, name=f"certificate {site.name}")
+        return MAX_SLEEP_S
+
+    async def _work_on(
+        self,
+        client: Client,
+        account: SharedAccount,
+        site: Site,
+        action: Action,
+        certificate: Stored[Certificate],
+        order: Stored[Order],
+    ) -> None:
+        """Performs one step, unless another proxy holds the site's lock or the site's records have changed."""
         conditions = [
-            Compare.version(site.key("locks")) == 0,
+            Compare.lease(site.key("locks")) == 0,
             Compare.mod_revision(site.key("issued")) == certificate.revision,
             Compare.mod_revision(site.key("orders")) == order.revision,
         ]
         self._failed_sites.discard(site)
+        pause_s = PAUSE_S
         try:
-            if action is None:
+            if action is Action.DELETE:
                 await client.txn(conditions, [Op.delete(site.key("issued")), Op.delete(site.key("orders"))])
             else:
                 async with client.lease(LOCK_TTL_S) as lease:
                     lock_put = Op.put(site.key("locks"), b"", lease=lease.id)
                     if (await client.txn(conditions, [lock_put])).succeeded:
                         attempt = Attempt(client, self._worker, site, lease.id, order.record, self._clock_ms)
+                        seen = self._reachability.observations.get(site.name)
                         if action is Action.CHECK:
                             await attempt.check(certificate.record)
-                        elif not await attempt.order(certificate.record, self._secret_id):
+                        elif not await attempt.order(certificate.record, account, seen):
                             self._failed_sites.add(site)
+                        self._max_attempts = min(self._max_attempts + 1, MAX_ATTEMPTS)
+        except AccountUnavailable:
+            await asyncio.sleep(PAUSE_S)  # The mirror is about to show why.
         except (ClientError, LockLost) as error:
             log.warning("%s: the work on its certificate was interrupted: %s", site.name, error)
+            await asyncio.sleep(PAUSE_S)  # The next site would meet the same failure of the store.
         except Exception:
             log.exception("%s: internal error while obtaining a certificate", site.name)
-            await asyncio.sleep(MAX_SLEEP_S)
-        await asyncio.sleep(PAUSE_S)
-        self._active_sites.discard(site)
+            pause_s = MAX_SLEEP_S
+        self._attempts -= 1
         self._wake.set()
-
-
-class Attempt:
-    """The work on one site while its lock is held. All methods raise ClientError and LockLost."""
-
-    def __init__(
-        self,
-        client: Client,
-        worker: Worker,
-        site: Site,
-        lease_id: int,
-        order: Order,
-        clock_ms: Callable[[], int],
-    ) -> None:
-        self._client = client
-        self._worker = worker
-        self._site = site
-        self._lease_id = lease_id
-        self._order = order
-        self._clock_ms = clock_ms
-
-    async def check(self, certificate: Certificate) -> None:
-        """Asks the CA when to renew a certificate, and stores the answer."""
-        try:
-            times, retry_after_ms = await self._worker.call("renewal_window", certificate.renewal_id)
-        except AuthorityError as error:
-            log.info("%s: no renewal information: %s", self._site.name, error)
-            times, retry_after_ms = [], error.retry_after_ms
-        window = Window(*times) if times else None
-        await self._store(
-            schedule.checked(self._order, certificate, window, self._clock_ms(), retry_after_ms)
-        )
-
-    async def order(self, current: Certificate, secret_id: str) -> bool:
-        """Starts or resumes an order, and stores the certificate or the error. Returns whether the order succeeded."""
-        name = self._site.name
-        try:
-            account = await self._account(secret_id)
-            if self._order.url:
-                log.info("%s: resuming the order of a certificate", name)
-            else:
-                log.info("%s: ordering a certificate", name)
-                key = await self._worker.call("new_key")
-                url = await self._worker.call("new_order", account, name, current.renewal_id)
-                await self._store(replace(self._order, url=url, key=key, secret_id=secret_id))
-            certificate = await self._complete(account)
-        except AuthorityError as error:
-            next_state = schedule.rejected if error.is_final else schedule.postponed
-            await self._store(next_state(self._order, str(error), self._clock_ms(), error.retry_after_ms))
-            retry_time = format_time(self._order.retry_ms)
-            log.warning("%s: cannot obtain a certificate: %s; next attempt at %s", name, error, retry_time)
-            return False
-        certificate_put = Op.put(self._site.key("issued"), encode(certificate))
-        await self._store(schedule.succeeded(self._order, certificate, self._clock_ms()), certificate_put)
-        log.info("%s: obtained a certificate that expires at %s", name, format_time(certificate.not_after_ms))
-        return True
-
-    async def _account(self, secret_id: str) -> str:
-        """Returns the encrypted key of the CA's account, after creating the key if no proxy has done so. Raises
-        AuthorityError.
-        """
-        key = account_key(self._site.authority)
-        if not (get_result := await self._client.get(key)).kvs:
-            value = encode(Account(await self._worker.call("new_key"), secret_id))
-            result = await self._client.txn(
-                [Compare.version(key) == 0], [Op.put(key, value), Op.get(key)], [Op.get(key)]
-            )
-            assert isinstance(result.responses[-1], RangeResult)
-            get_result = result.responses[-1]
-        try:
-            account = decode(Account, get_result.kvs[0].value)
-        except ValueError as error:
-            raise AuthorityError(f"{key.decode()} is invalid: {error}; delete it") from None
-        if account.secret_id != secret_id:
-            raise LockLost("a proxy with another secret has created the account")
-        return account.key
-
-    async def _complete(self, account: str) -> Certificate:
-        """Takes the stored order through its remaining states. Raises AuthorityError."""
-        call, url, key = self._worker.call, self._order.url, self._order.key
-        loop = asyncio.get_running_loop()
-        deadline, poll_s = loop.time() + ORDER_TIMEOUT_S, FIRST_POLL_S
-        # For each order status, the outcome of the request that this proxy sent in that status. A rejection may only
-        # mean that the previous holder of the lock already sent the same request, so the rejection is raised only if
-        # the status does not advance.
-        outcomes: dict[str, AuthorityError | None] = {}
-        while True:
-            progress = Progress(*await call("progress", account, url))
-            if progress.status == "valid":
-                return Certificate(**await call("download", account, url, key))
-            if (rejection := outcomes.get(progress.status)) is not None:
-                raise rejection
-            if progress.status in ("challenged", "ready") and progress.status not in outcomes:
-                outcomes[progress.status], poll_s = await self._advance(account, progress), FIRST_POLL_S
-            elif loop.time() > deadline:
-                raise AuthorityError(f"the CA has not completed the order within {ORDER_TIMEOUT_S:g} s")
-            else:
-                poll_s = max(min(poll_s * 1.5, MAX_POLL_S), min(progress.retry_after_ms / 1000, MAX_SLEEP_S))
-            await asyncio.sleep(poll_s)
-
-    async def _advance(self, account: str, progress: Progress) -> AuthorityError | None:
-        """Answers the challenge or finalizes the order. Returns the AuthorityError if retrying would not help, and
-        raises the error if it is temporary.
-        """
-        order = self._order
-        try:
-            if progress.status == "challenged":
-                await self._store(replace(order, challenge=progress.challenge_response))
-                await self._worker.call("answer", account, progress.challenge_url)
-            else:
-                await self._worker.call("finalize", account, order.url, self._site.name, order.key)
-        except AuthorityError as error:
-            if not error.is_final:
-                raise
-            return error
-        return None
-
-    async def _store(self, order: Order, *other_writes: Op) -> None:
-        """Writes the order and `other_writes` atomically, provided that the lock is still held."""
-        order = replace(order, updated_ms=self._clock_ms())
-        is_locked = Compare.lease(self._site.key("locks")) == self._lease_id
-        writes = [Op.put(self._site.key("orders"), encode(order)), *other_writes]
-        if not (await self._client.txn([is_locked], writes)).succeeded:
-            raise LockLost("its lock has expired")
-        self._order = order
+        await asyncio.sleep(pause_s)
+        self._active_sites.discard(site)
+        self.reconsider([site.name])

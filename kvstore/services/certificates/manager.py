@@ -59,7 +59,7 @@ class CertificateManager:
         self._worker = None if authority is None else WorkerProcess(authority, secret)
         self._issuer = None
         if authority is not None and self._worker is not None:
-            self._issuer = Issuer(self.mirror, self._worker, name, secret.id, self._is_supplied)
+            self._issuer = Issuer(self.mirror, self._worker, name, secret.id, self.served.order_not_before_ms)
 
     def hosts_changed(self) -> None:
         """Takes the hosts that need certificates from `plain_hosts`."""
@@ -103,10 +103,9 @@ class CertificateManager:
 
     def _pass_hosts(self, added: Set[str], removed: Set[str]) -> None:
         if self._issuer is not None:
-            self._issuer.set_hosts(self._hosts)
+            self._issuer.update_hosts(added, removed)
 
     def _reconsider(self, names: Set[str] | None) -> None:
         """Tells the issuer that order_not_before_ms() may have changed for these hosts, or for all hosts."""
-
-    def _is_supplied(self, host: str) -> bool:
-        return wall_clock_ms() < self.served.order_not_before_ms(host)
+        if self._issuer is not None:
+            self._issuer.reconsider(names)

@@ -29,10 +29,10 @@ def main() -> None:
         if not hasattr(local, "authority"):
             local.authority = Authority(AuthoritySettings(*settings), Secret(password))
         try:
-            with local.authority.errors():
+            with local.authority.errors(method):
                 reply = [call_id, getattr(local.authority, method)(*arguments), None]
         except AuthorityError as error:
-            reply = [call_id, None, [str(error), error.is_final, error.retry_after_ms]]
+            reply = [call_id, None, [str(error), error.is_final, error.retry_after_ms, error.cause]]
         with output_lock:
             print(json.dumps(reply), flush=True)
 

@@ -11,8 +11,9 @@ import contextlib
 import itertools
 import json
 import sys
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
+from kvstore.services.certificates.schedule import Cause
 from kvstore.services.certificates.secret import Secret
 
 IDLE_S = 5.0
@@ -37,15 +38,27 @@ class Progress(NamedTuple):
     challenge_url: str
     challenge_response: str
     retry_after_ms: int
+    error: str = ""  # why a validation has failed that the CA may still repeat (RFC 8555, 8.2)
 
 
 class AuthorityError(Exception):
     """A request to the CA has failed. If `is_final` is true, repeating it would not help."""
 
-    def __init__(self, reason: str, is_final: bool = False, retry_after_ms: int = 0) -> None:
+    def __init__(self, reason: str, is_final: bool = False, retry_after_ms: int = 0, cause: str = "") -> None:
+        """By default, a final error is charged to the name, and any other error to the CA."""
         super().__init__(reason)
         self.is_final = is_final
         self.retry_after_ms = retry_after_ms
+        self.cause = Cause(cause or (Cause.NAME if is_final else Cause.CA))
+
+    @property
+    def is_account_invalid(self) -> bool:
+        return self.is_final and self.cause is Cause.ACCOUNT
+
+
+class Worker(Protocol):
+    async def call(self, method: str, *arguments: object) -> Any:
+        """Returns the result of a method of Authority. Raises AuthorityError."""
 
 
 class WorkerProcess:
@@ -73,7 +86,8 @@ class WorkerProcess:
             try:
                 await self._run_process(first_call)
             except* (OSError, ValueError) as errors:
-                failure = AuthorityError(f"the ACME worker process has failed: {errors.exceptions[0]}")
+                reason = f"the ACME worker process has failed: {errors.exceptions[0]}"
+                failure = AuthorityError(reason, cause=Cause.CONFIGURATION)
                 for reply in self._replies.values():
                     if not reply.done():
                         reply.set_exception(failure)

@@ -61,10 +61,10 @@ def test_the_interval_between_checks_is_bounded(retry_after, expected):
 def test_an_outage_keeps_the_order_and_a_rejection_drops_it():
     order = Order(url="https://ca.example/1", key="key", challenge="a.b")
     assert schedule.postponed(order, "down", NOW) == replace(
-        order, outages=1, retry_ms=NOW + 2000, error="down"
+        order, outages=1, retry_ms=NOW + 2000, error="down", cause="ca"
     )
     assert schedule.rejected(order, "dns", NOW) == Order(
-        rejections=1, rejected_ms=(NOW,), retry_ms=NOW + 5000, error="dns"
+        rejections=1, rejected_ms=(NOW,), retry_ms=NOW + 5000, error="dns", cause="name", challenge="a.b"
     )
 
 
@@ -86,6 +86,5 @@ def test_no_sequence_of_outcomes_exceeds_the_hourly_limit(seed):
 
 def test_an_unrouted_site_keeps_its_backoff_and_its_valid_certificate():
     failed_order = schedule.rejected(Order(), "dns", NOW)
-    assert not schedule.is_obsolete(Certificate(), failed_order, NOW + HOUR)
-    assert not schedule.is_obsolete(certificate(), failed_order, NOW + 89 * DAY)
-    assert schedule.is_obsolete(certificate(), failed_order, NOW + 91 * DAY)
+    assert schedule.deletion_time(Certificate(), failed_order, NOW) == failed_order.retry_ms + DAY
+    assert schedule.deletion_time(certificate(), failed_order, NOW) == NOW + 90 * DAY

@@ -8,10 +8,10 @@ import pytest
 
 from kvstore.client import Client
 from kvstore.client.threads.cancellation import stop
-from kvstore.services.certificates import issuer
+from kvstore.services.certificates import attempt, issuer
 from kvstore.services.certificates.feed import CertificateFeed, Mirror
 from kvstore.services.certificates.records import ROOT, Certificate, Order, Site, decode, encode
-from kvstore.services.certificates.schedule import DAY, HOUR
+from kvstore.services.certificates.schedule import DAY, HOUR, Observation
 from kvstore.services.certificates.worker_process import AuthorityError, Progress
 from tools.launcher.waiting import until
 
@@ -24,6 +24,10 @@ def certificate(chain, age_days=0, key=""):
     """Returns a certificate with a lifetime of 90 days."""
     start_ms = NOW_MS - age_days * DAY
     return Certificate(chain, key, "secret", start_ms, start_ms + 90 * DAY, start_ms)
+
+
+async def unresolved(name, challenge):
+    return Observation()
 
 
 class FakeAuthority:
@@ -48,6 +52,12 @@ class FakeAuthority:
     def new_key(self):
         self._key_count += 1
         return f"key {self._key_count}"
+
+    def placeholder(self, name, key):
+        return "self-signed"
+
+    def register(self, key):
+        return f"account of {key}"
 
     def new_order(self, account, name, replaces):
         url = f"order {len(self.orders) + 1}"
@@ -77,7 +87,7 @@ def authority():
 @pytest.fixture
 async def client(store, monkeypatch):
     monkeypatch.setattr(issuer, "PAUSE_S", 0.01)
-    monkeypatch.setattr(issuer, "FIRST_POLL_S", 0.001)
+    monkeypatch.setattr(attempt, "FIRST_POLL_S", 0.001)
     monkeypatch.setattr(issuer, "LOCK_TTL_S", 600)  # Only the test may take a lock away.
     async with Client(store.endpoint) as connected:
         await connected.delete(ROOT, prefix=True)
@@ -88,7 +98,9 @@ async def client(store, monkeypatch):
 async def issuing(client, authority):
     """Runs an issuer for SHOP at the time NOW_MS."""
     mirror = Mirror()
-    running = issuer.Issuer(mirror, authority, SHOP.authority, "secret", lambda host: False, lambda: NOW_MS)
+    running = issuer.Issuer(
+        mirror, authority, SHOP.authority, "secret", lambda host: 0, lambda: NOW_MS, unresolved
+    )
     running.set_hosts([SHOP.name])
     async with contextlib.AsyncExitStack() as stack:
         for work in (CertificateFeed(client, mirror).run(), running.run(client)):

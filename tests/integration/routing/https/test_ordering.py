@@ -22,6 +22,7 @@ from kvstore.services.certificates.schedule import DAY, HOUR
 from kvstore.services.certificates.secret import read_secret
 from kvstore.services.certificates.worker_process import AuthoritySettings, WorkerProcess
 from kvstore.shared.instance import format_time
+from tests.integration.routing.https.test_issuer import unresolved
 from tests.integration.routing.https.world import running_world
 from tests.support.routing.sites import site
 from tools.launcher.waiting import until
@@ -88,7 +89,7 @@ async def test_the_error_of_a_name_that_points_elsewhere_is_shown_and_survives_r
         assert world.pebble.failed_validations == 2
 
         world.pebble.resolve("typo.example", "")
-        # Deleting the order is the documented way to retry immediately.
+        # Scripts may delete the order to retry immediately.
         await world.client.delete(f"{ROOT}orders/typo.example/", prefix=True)
         await proxy.until_served("typo.example")
         assert (await proxy.status())["certificates"]["typo.example"]["error"] is None
@@ -151,7 +152,9 @@ async def test_a_certificate_is_renewed_when_the_ca_suggests_it(world, relay):
     assert world.pebble.issued_count == 2, "a CA that always asks for a renewal must not cause a loop"
     payloads = [json.loads(body)["payload"] for path, body in relay.requests if path == "/order-plz"]
     orders = [json.loads(base64.urlsafe_b64decode(payload + "==")) for payload in payloads]
-    assert [order.get("replaces") for order in orders] == [None, renewal_id]
+    # A request is repeated if Pebble rejects its nonce.
+    assert [order.get("replaces") for order, _ in itertools.groupby(orders)] == [None, renewal_id]
+    assert world.pebble.count("Added order") == 2
 
 
 @pytest.mark.deep
@@ -169,7 +172,9 @@ async def test_an_invalid_name_stays_within_the_rate_limit_for_a_week_and_delays
 
     def start():
         mirror = Mirror()
-        new_issuer = issuer.Issuer(mirror, worker, "pebble", secret.id, lambda host: False, lambda: now_ms)
+        new_issuer = issuer.Issuer(
+            mirror, worker, "pebble", secret.id, lambda host: 0, lambda: now_ms, unresolved
+        )
         new_issuer.set_hosts(hosts)
         return new_issuer, asyncio.gather(
             CertificateFeed(world.client, mirror).run(), new_issuer.run(world.client)
@@ -200,7 +205,7 @@ async def test_an_invalid_name_stays_within_the_rate_limit_for_a_week_and_delays
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
     assert 10 <= len(failure_times_ms) <= 15
-    assert max(sum(first <= at < first + HOUR for at in failure_times_ms) for first in failure_times_ms) == 4
+    assert max(sum(first <= at < first + HOUR for at in failure_times_ms) for first in failure_times_ms) == 3
 
 
 @pytest.mark.deep
