@@ -84,9 +84,7 @@ class Order:
     addresses: str = ""  # what the name resolved to at the last rejection, separated by spaces
     reached: bool = False  # whether a request for the name reached a proxy at that time
     failed_checks: int = 0  # consecutive requests for a renewal time that have failed
-    placeholder: str = (
-        ""  # a self-signed certificate for `key` (PEM), served while the CA validates a new name
-    )
+    placeholder: str = ""  # a self-signed certificate for `key` (PEM), for challenges over HTTPS
 
 
 @dataclass(frozen=True, slots=True)

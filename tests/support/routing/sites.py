@@ -67,7 +67,7 @@ SETTLE_S = 20.0
 
 
 @contextlib.asynccontextmanager
-async def site(client, service, routes):
+async def site(client, service, routes, **options):
     """Runs a web server that responds with its service's name and the request's target. Yields once the server is
     announced and its service has claimed the routes."""
 
@@ -76,7 +76,7 @@ async def site(client, service, routes):
 
     async with (
         http_server(respond) as address,
-        announce(service, address=address, routes=routes, endpoints=client),
+        announce(service, address=address, routes=routes, endpoints=client, **options),
     ):
         for route in routes:
             await until(

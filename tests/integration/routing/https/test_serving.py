@@ -14,6 +14,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from kvstore.services.certificates import keys
 from kvstore.services.certificates.records import ROOT
 from kvstore.services.certificates.secret import create_secret, read_secret
+from tests.integration.routing.https.world import Relay
 from tests.support.routing.sites import site
 from tools.launcher.certificates import Authority
 from tools.launcher.waiting import until
@@ -123,25 +124,90 @@ async def test_corrupt_saved_state_is_ignored(world):
         await proxy.until_served("shop.example")
 
 
-@pytest.mark.deep
-async def test_a_deleted_or_corrupt_certificate_is_served_until_it_is_replaced(world):
+@pytest.mark.slow
+async def test_a_deleted_or_corrupt_certificate_is_restored_instead_of_ordered(world):
     proxy = await world.proxy(*world.pebble.flags).start()
     async with site(world.client, "shop", ["shop.example"]):
         serial = await proxy.until_served("shop.example")
-        for count, corrupt in enumerate((False, True), 2):
-            await asyncio.sleep(1.1)  # Certificates are dated in whole seconds.
-            if corrupt:
-                [kv] = (await world.client.get(f"{ROOT}issued/", prefix=True)).kvs
-                await world.client.put(kv.key, "{")
-            await world.client.delete(f"{ROOT}orders/" if corrupt else ROOT, prefix=True)
+        [kv] = (await world.client.get(f"{ROOT}issued/", prefix=True)).kvs
 
-            async def replacement(old=serial):
-                current = await proxy.serial("shop.example")
-                assert current is not None
-                return current != old and current
+        async def is_restored():
+            assert await proxy.serial("shop.example") == serial
+            return await world.client.value(kv.key) == kv.value
 
-            serial = await until(replacement, proxy.program.tail)
-            assert world.pebble.issued_count == count
+        await world.client.delete(ROOT, prefix=True)
+        await until(is_restored, proxy.program.tail)
+        await world.client.put(kv.key, "{")
+        await until(is_restored, proxy.program.tail)
+    assert world.pebble.count("Added order") == 1
+
+
+@pytest.mark.slow
+async def test_a_plain_host_is_routed_without_an_order_or_a_missing_certificate(world):
+    proxy = await world.proxy(*world.pebble.flags).start()
+    async with (
+        site(world.client, "nas", ["nas.home.arpa"], plain_http=True),
+        site(world.client, "shop", ["shop.example"]),
+        site(world.client, "files", ["shop.example/files"], plain_http=True),
+    ):
+        await proxy.until_served("shop.example")
+        assert (await proxy.get("nas.home.arpa", is_plain=True)).endswith("nas /")
+        for path in ("/", "/files"):
+            assert (await proxy.get("shop.example", path, is_plain=True)).startswith("HTTP/1.1 308")
+        assert (await proxy.status())["certificates"].keys() == {"shop.example"}
+    assert world.pebble.count("Added order") == 1
+
+
+@pytest.mark.slow
+async def test_the_challenge_of_a_new_host_is_answered_over_https(world):
+    proxy, responses = await world.proxy().start(), []
+    proxy.trust.check_hostname, proxy.trust.verify_mode = (
+        False,
+        ssl.CERT_NONE,
+    )  # as a CA does after a redirect
+
+    async def fetch_challenge(request):
+        if request.path.startswith("/chalZ/"):
+            [(order, _)] = (await world.records()).orders["shop.example"].values()
+            path = "/.well-known/acme-challenge/" + order.challenge.partition(".")[0]
+            for is_plain in (True, False):
+                response = await proxy.get("shop.example", path, is_plain=is_plain)
+                responses.append(response.endswith(order.challenge))
+
+    async with Relay(world.pebble).running() as relay, site(world.client, "shop", ["shop.example"]):
+        relay.before = fetch_challenge
+        await (await world.proxy(*relay.flags).start()).until_served("shop.example")
+    assert len(responses) >= 2 and all(responses)
+
+
+@pytest.mark.slow
+async def test_a_handshake_waits_until_the_certificates_have_been_read(world):
+    first, [member] = await world.proxy(*world.pebble.flags).start(), world.cluster.members
+    async with site(world.client, "shop", ["shop.example"]):
+        serial = await first.until_served("shop.example")
+    member.kill()
+    second = await world.proxy().start()
+    handshake = asyncio.create_task(second.serial("shop.example"))
+    await asyncio.wait([handshake], timeout=0.5)
+    member.serve()
+    assert await handshake == serial
+
+
+@pytest.mark.slow
+async def test_a_proxy_without_a_ca_follows_the_remaining_proxy_after_a_trial_with_another_ca(world):
+    await world.proxy(*world.pebble.flags).start()
+    follower = await world.proxy().start()
+    async with Relay(world.pebble).running() as staging, site(world.client, "shop", ["shop.example"]):
+        serial = await follower.until_served("shop.example")
+
+        async def serves_first(expected):
+            return (await follower.serial("shop.example") == serial) == expected
+
+        trial = await world.proxy(*staging.flags).start()
+        await until(lambda: serves_first(False), trial.program.tail)
+        assert await world.proxies[0].serial("shop.example") == serial
+        await trial.program.stop()
+        await until(lambda: serves_first(True), trial.program.tail)
 
 
 @pytest.mark.slow
