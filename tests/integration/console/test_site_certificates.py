@@ -6,9 +6,20 @@ import time
 
 import pytest
 
+from kvstore.cli.commands.services.certificates import is_in_use
 from kvstore.client.sync import Client
-from kvstore.services.certificates.records import ROOT, Certificate, Order, Records, encode, is_certifiable
+from kvstore.services.certificates.records import (
+    ROOT,
+    Account,
+    Certificate,
+    Order,
+    Preference,
+    Records,
+    encode,
+    is_certifiable,
+)
 from kvstore.services.certificates.status import status_of
+from kvstore.shared.instance import prefix
 from kvstore.shared.routes import CLAIM_VALUE, claim_key, parse_route
 from tests.integration.console.browser import chromium
 from tests.support.programs import run_kvctl
@@ -17,7 +28,7 @@ from tools.launcher.cluster import running_cluster
 pytestmark = [pytest.mark.deep, pytest.mark.timeout(120)]
 
 DAY_MS = 86_400_000
-NAMES = ("a.example", "*.example", "b.a.example", "example")
+NAMES = ("a.example", "*.example", "b.a.example", "example", "nas.lan")
 HOSTS = (
     *NAMES,
     "*.a.example",
@@ -42,7 +53,8 @@ return import("/console/certificates.js").then(({ Certificates }) => cases.map((
   const bytes = (text) => new TextEncoder().encode(text ?? "");
   for (const [key, value] of events)
     certificates.take([{ deleted: value === null, kv: { key: bytes(key), value: bytes(value) } }]);
-  return certificates.statuses(hosts, now).map((one) => [one.host, one.source, one.expires, one.error, one.retry]);
+  const statuses = certificates.statuses(hosts, now);
+  return statuses.map((one) => [one.host, one.source, one.expires, one.error, one.retry, one.step]);
 }));
 """
 
@@ -52,15 +64,27 @@ def random_event(generator):
     common."""
     pick = generator.choice
     name, authority, times = pick(NAMES), pick(("ca1", "ca2")), generator.choices(range(0, 4000, 1000), k=2)
-    key = pick(
-        (f"supplied/{name}", *[f"{kind}/{name}/{authority}" for kind in ("issued", "orders", "locks")])
-    )
+    site_keys = [f"{kind}/{name}/{authority}" for kind in ("issued", "orders", "locks")]
+    key = pick((f"supplied/{name}", f"accounts/{authority}", "authority", *site_keys * 3))
+    failure = {
+        "error": pick(("", "", "dns", "rateLimited", "rejectedIdentifier")),
+        "cause": pick(("", "name", "account", "ca", "order", "configuration", "unknown")),
+        "retry_ms": times[0],
+    }
     if key.startswith("orders"):
-        record = Order(
-            error=pick(("", "one", "two")), retry_ms=times[0], updated_ms=times[1], rejected_ms=(1,)
-        )
+        due = pick(({}, {"requested": True}, {"url": "u"}, {"renew_ms": 1000}))
+        record = Order(**failure, **due, updated_ms=times[1], rejected_ms=(1,))
+    elif key.startswith("accounts"):
+        record = Account(**failure)
+    elif key == "authority":
+        record = Preference(authority)
     else:
-        record = Certificate(chain=pick(("", "c", "c")), not_after_ms=times[0], obtained_ms=times[1])
+        record = Certificate(
+            pick(("", "c", "c")),
+            not_before_ms=pick((0, 0, 1000)),
+            not_after_ms=times[0],
+            obtained_ms=times[1],
+        )
     value = encode(record).decode()
     invalid = json.dumps(json.loads(value) | pick(INVALID_FIELDS))
     return ROOT + key, pick((*[value] * 5, invalid, pick(("{", "[]", "null", '{"chain":"c"}')), None))
@@ -74,11 +98,11 @@ def expected_statuses(events, now):
                 records.put(key.encode(), value.encode(), 1)
         except ValueError:
             continue
-    if not (records.supplied or records.issued or records.orders):
+    if not is_in_use(records):
         return []
     statuses = {host: status_of(records, host, now) for host in HOSTS if is_certifiable(host)}
     return [
-        [host, status.source, status.not_after_ms, status.error, status.retry_ms]
+        [host, status.source, status.not_after_ms, status.error, status.retry_ms, status.next_step]
         for host, status in statuses.items()
     ]
 
@@ -88,9 +112,9 @@ def test_the_console_follows_the_same_rules_as_kvctl():
     cases = [
         {
             "events": [random_event(generator) for _ in range(number % 40)],
-            "now": generator.randrange(0, 4000, 500),
+            "now": generator.randrange(0, 4000, 100),
         }
-        for number in range(400)
+        for number in range(1000)
     ]
     with running_cluster() as cluster, chromium() as browser:
         browser.open(f"http://{cluster.members[0].endpoint}/console")
@@ -122,6 +146,7 @@ def test_expiries_and_errors_are_shown_to_users_who_may_read_them(tmp_path):
             "old.example: expired",
             "typo.example: no certificate",
             "Next attempt: ",
+            "kvctl services renew typo.example",
             error,
         ):
             browser.see(text)
@@ -130,6 +155,12 @@ def test_expiries_and_errors_are_shown_to_users_who_may_read_them(tmp_path):
         assert not [text for text in ("PRIVATE", "CHAIN", '<img src="x"', "localhost: ") if text in page]
         client.delete(f"{ROOT}orders/typo.example/ca")
         browser.until("!document.body.innerText.includes('Cannot obtain')")
+        client.put(f"{ROOT}authority", encode(Preference("ca")))
+        browser.see("typo.example has no valid certificate. Next step: the name is queued")
+        client.put(prefix("web") + b"1", '{"address":"127.0.0.1:1","plain_http":true}')
+        browser.until("!document.body.innerText.includes('ertificate')")
+        client.delete(prefix("web") + b"1")
+        browser.see("typo.example has no valid certificate")
         assert browser.complaints() == []
 
         for line in (

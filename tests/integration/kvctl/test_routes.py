@@ -76,7 +76,10 @@ def test_certificates_are_shown_to_users_who_may_read_them(endpoint):
     assert re.search(
         r"old.example .* expired 2000-01-01 .*\n.*/api .* expires 2100-01-01 .*\n.*typo.* none", table
     )
-    assert table.endswith("certificate for typo.example (next attempt in 1h30m): dns: [2J [b]no A\n")
+    assert (
+        "certificate for typo.example (next attempt in 1h30m): dns: [2J [b]no A; check the DNS record"
+        in table
+    )
     assert "PRIVATE" not in table + json_output
     routes = json.loads(json_output)
     local, old, shop, typo = (route_record.pop("certificate") for route_record in routes)
@@ -87,6 +90,7 @@ def test_certificates_are_shown_to_users_who_may_read_them(endpoint):
         "expires": "2100-01-01T00:00:00.000Z",
         "error": None,
         "next_attempt": None,
+        "next_step": None,
     }
 
     for line in (

@@ -79,7 +79,7 @@ def test_unexpired_supplied_exactly_matching_and_newer_certificates_are_preferre
 def test_only_the_error_of_the_latest_attempt_is_shown():
     records = Records()
     records.put(Site("a", "staging").key("orders"), encode(Order(error="dns", retry_ms=5, updated_ms=1)), 1)
-    assert status_of(records, "a", 0) == Status("", 0, 0, "dns", 5)
+    assert status_of(records, "a", 0)[:5] == ("", 0, 0, "dns", 5)
     records.put(Site("a", "ca").key("orders"), encode(Order(updated_ms=2)), 2)
     assert status_of(records, "a", 0).error == ""
 

@@ -54,13 +54,15 @@ def certificates(left_ms=0, error=""):
         ({"routes": RouteTable()}, "not served", False, "has not claimed"),
         ({"parts": [part("proxy", "stalled")]}, "not served", False, "stalled"),
         (certificates(1), "served", True, "until 2027-01-15"),
+        ({"instances": [replace(SHOP, plain_http=True)], **certificates(0, "old")}, "served", True, "shop-1"),
+        (certificates(), "not served", False, "queued"),
         (certificates(-1), "not served", False, "expired"),
         (certificates(1, "NXDOMAIN"), "served", False, "NXDOMAIN"),
         (
             certificates(0, "NXDOMAIN"),
             "not served",
             False,
-            "del --prefix /kvstore/certificates/orders/shop.example/",
+            "kvctl services renew shop.example",
         ),
         ({"parts": [part("proxy", https=False)], **certificates(-1)}, "served", True, "shop-1"),
         (

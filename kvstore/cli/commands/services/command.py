@@ -7,6 +7,7 @@ from typing import Any
 import click
 
 from kvstore.cli.commands.services.listing import list_, show, watch
+from kvstore.cli.commands.services.renew import renew
 from kvstore.cli.commands.services.routes import release, routes
 from kvstore.cli.commands.services.shift import shift
 from kvstore.cli.commands.services.wait import wait
@@ -33,5 +34,5 @@ def services(ctx: click.Context) -> None:
         show(ctx.obj.with_context(), ROOT.encode())
 
 
-for command in (list_, watch, wait, shift, routes, release):
+for command in (list_, watch, wait, shift, routes, release, renew):
     services.add_command(command)

@@ -48,7 +48,7 @@ def routes(settings: Settings) -> None:
     they would take it over. The number of ready instances is ? if the user may not read all services.
 
     If the built-in proxy manages certificates and the user may read /kvstore/certificates/, each route also shows
-    when its host's certificate expires. The CA's last error and the next attempt follow the table.
+    when its host's certificate expires. The CA's last error, the next attempt and the next step follow the table.
     """
     form, now_ms = output_format(settings), time.time_ns() // 1_000_000
 
@@ -56,14 +56,13 @@ def routes(settings: Settings) -> None:
         table, invalid = read_table((await _read_claims(client)).items())
         for key, reason in invalid.items():
             click.echo(f"{key.decode(errors='replace')!r} is ignored: {reason}", err=True)
-        ready_counts = None
+        ready_counts, instances = None, []
         with contextlib.suppress(PermissionDenied):
-            ready_counts = Counter(
-                instance.service
-                for _, instance in (await load(client, ROOT.encode()))[0]
-                if instance.is_ready
-            )
-        statuses = await certificates.read_statuses(client, table.hosts, now_ms)
+            instances = [instance for _, instance in (await load(client, ROOT.encode()))[0]]
+            ready_counts = Counter(instance.service for instance in instances if instance.is_ready)
+        statuses = await certificates.read_statuses(
+            client, certificates.https_hosts(table, instances), now_ms
+        )
         route_records = [
             {
                 "route": str(route),
@@ -97,7 +96,10 @@ def routes(settings: Settings) -> None:
             cells.append(certificates.as_cell(statuses.get(record["route"].partition("/")[0]), now_ms))
         table.add_row(*map(Text, cells))
     print_table(table, "no route is claimed")
-    for line in certificates.error_lines(statuses or {}, now_ms):
+    for line in (
+        *certificates.waiting_lines(statuses or {}),
+        *certificates.error_lines(statuses or {}, now_ms),
+    ):
         click.echo(line)
 
 

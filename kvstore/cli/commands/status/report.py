@@ -13,9 +13,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
-from kvstore.cli.commands.services.certificates import error_lines
-from kvstore.services.certificates.records import ROOT as CERTIFICATES_ROOT
-from kvstore.services.certificates.records import Records, is_certifiable
+from kvstore.cli.commands.services.certificates import error_lines, https_hosts, is_in_use
+from kvstore.services.certificates.records import Records
 from kvstore.services.certificates.status import status_of
 from kvstore.services.readiness.docker.containers import NO_ADDRESS
 from kvstore.shared.instance import Instance, State, format_time
@@ -71,11 +70,12 @@ def build(facts: Facts, now_ms: int) -> dict[str, Any]:
             by_route[route].append(instance)
     sites, shown_services = {}, set()
     if facts.routes is not None:
+        certified = set(https_hosts(facts.routes, facts.instances))
         for route in sorted({*facts.routes.owners, *by_route}, key=str):
             owner = facts.routes.owners.get(route, "")
             sites[route] = site = _site(route, owner, by_service.get(owner, []), by_route[route], facts)
             shown_services.add(owner)
-            if owner and site.state != REMOVED:
+            if owner and site.state != REMOVED and route.host in certified:
                 _add_certificate(site, route, facts, now_ms)
     containers = list(_add_containers(facts.part("announcer").get("containers", ()), sites))
     rejected = {entry.name for entry in containers if entry.problems}
@@ -182,29 +182,25 @@ def _why_idle(instance: Instance) -> str:
 
 
 def _add_certificate(site: Entry, route: Route, facts: Facts, now_ms: int) -> None:
-    if (records := facts.certificates) is None or not is_certifiable(route.host):
+    if (records := facts.certificates) is None:
         return
-    if not facts.part("proxy").get("https", records.supplied or records.issued or records.orders):
+    if not facts.part("proxy").get("https", is_in_use(records)):
         return
     status = status_of(records, route.host, now_ms)
     day = format_time(status.not_after_ms)[:10]
-    if status.not_after_ms > now_ms:
+    if status.source == "supplied" and now_ms < status.not_before_ms:
+        site.fail(f"the certificate of --tls-cert is not valid before {format_time(status.not_before_ms)}")
+    elif status.not_after_ms > now_ms:
         site.summary = "; ".join(filter(None, [site.summary, f"certificate until {day}"]))
         if status.source == "supplied" and status.not_after_ms - now_ms < EXPIRY_WARNING_MS:
             site.warnings.append("the certificate expires soon; renew the file of --tls-cert")
     elif status.source:
-        site.fail(f"the certificate expired on {day}; renew the file of --tls-cert, or use --acme-email")
+        site.fail(f"the certificate expired on {day}" + ("" if status.error else f"; {status.next_step}"))
     elif status.error:
         site.state = NOT_SERVED
-    elif route.is_wildcard:
-        site.fail("a wildcard needs your own certificate; pass --tls-cert and --tls-key")
     else:
-        site.fail("there is no certificate yet; if this lasts, check --acme-email, or pass --tls-cert")
-    site.problems += [
-        f"{line}; check the DNS record and port 80, then retry with "
-        f"`kvctl del --prefix {CERTIFICATES_ROOT}orders/{route.host}/`"
-        for line in error_lines({route.host: status}, now_ms)
-    ]
+        site.fail(f"there is no certificate yet; {status.next_step}")
+    site.problems += error_lines({route.host: status}, now_ms)
 
 
 def _add_containers(containers: Sequence[dict[str, Any]], sites: dict[Route, Entry]) -> Iterator[Entry]:

@@ -24,7 +24,7 @@ export const STATES = {
 
 export class Instances {
   /** key -> instance: {key, service, id, state, since, address, protocol, weight, zone, tags, routes, host, name, check,
-   *  answer, heldUntil, drained, problem}; since in milliseconds, null where it is not known */
+   *  answer, isPlain, heldUntil, drained, problem}; since in milliseconds, null where it is not known */
   all = new Map();
   /** service -> {tag, percent, modified}: the traffic split set by `kvctl services shift` */
   shares = new Map();
@@ -167,6 +167,7 @@ function read(name, kv) {
     zone: String(value.zone ?? ""),
     tags: Array.isArray(value.tags) ? value.tags.map(String) : [],
     routes: Array.isArray(value.routes) ? value.routes.map(String) : [],
+    isPlain: value.plain_http === true,
     host: String(value.host ?? ""),
     name: String(value.name ?? ""),
     check: String(value.check ?? ""),

@@ -190,10 +190,11 @@ export function mount(element, context) {
   /** Errors are shown for all services too, because nothing else on that page reveals them. */
   function drawCertificates(service, shownClaims) {
     const now = Date.now();
-    const statuses = certificates.statuses(shownClaims.map((one) => one.route), now);
+    const plain = certifying.plainHosts(settled, instances.all.values());
+    const statuses = certificates.statuses(shownClaims.map((one) => one.route), now).filter((one) => !plain.has(one.host));
     const found = service ? certifying.expiries(statuses, now) : [];
     redraw(expiries, found, () => certifying.drawExpiries(found));
-    const failing = statuses.filter((one) => one.error);
+    const failing = statuses.filter((one) => one.step).sort((one, other) => !one.error - !other.error);
     redraw(certificateErrors, failing, () => certifying.drawErrors(failing));
   }
 
