@@ -30,8 +30,13 @@ def sealed(secret: str, key: str, value: bytes) -> dict[str, bytes]:
 def _open(fleet: Fleet, secret: str, key: str) -> bytes:
     if key not in fleet.values:
         raise HostsError(f"the key {key} is missing from the store")
+    return unsealed(secret, key, fleet.values[key])
+
+
+def unsealed(secret: str, key: str, value: bytes) -> bytes:
+    """Returns the plaintext of a value from sealed()."""
     try:
-        data = base64.b64decode(fleet.values[key])
+        data = base64.b64decode(value)
         return AESGCM(bytes.fromhex(secret)).decrypt(data[:NONCE_BYTES], data[NONCE_BYTES:], key.encode())
     except (InvalidTag, ValueError):
         raise HostsError(

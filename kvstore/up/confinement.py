@@ -18,7 +18,7 @@ from kvstore.up.plan import DESCRIPTORS, Program
 USER_ID = 65531
 """The proxy's user and group. Debian and systemd leave this number unassigned, whereas other services run as nobody."""
 _CAPABILITIES = {"CAP_CHOWN": 0, "CAP_KILL": 5, "CAP_SETGID": 6, "CAP_SETUID": 7}
-_READ_FLAGS = ("--secret-file", "--tls-cert", "--tls-key", "--acme-cacert")
+_READ_FLAGS = ("--secret-file", "--tls-cert", "--tls-key", "--acme-cacert", "--acme-eab-key-file")
 _TLS_FILES = {"KVCTL_CACERT": "ca.crt", "KVCTL_CERT": "client.crt", "KVCTL_KEY": "client.key"}
 _OF_OTHER_PARTS = ("KVSTORE_", "ETCD_", "AWS_", "DOCKER_")  # These variables may contain credentials.
 _pipe_contents: dict[str, bytes] = {}  # by path, because a pipe can be read only once

@@ -7,7 +7,7 @@
     new-keys.json    the private keys of an enrollment that has not finished
     cluster.secret   decrypts the CA key in the store; only on member hosts
     proxy.secret     encrypts the private keys of sites
-    settings.json    the cluster's HTTPS settings, with acme-ca.crt
+    settings.json    the cluster's HTTPS settings, with acme-ca.crt and acme-eab.key
     archive.json     the cluster's archive settings, with archive.key; only on member hosts
     archive.seen     the encrypted value from which archive.json was made
     hosts-copy.json  a copy of the host records, for the case that they are deleted; only on member hosts
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 FORMAT = 2
 STATE, IDENTITY, NEW_KEYS, ENDPOINTS = "host.json", "identity", "new-keys.json", "endpoints"
 CLUSTER_SECRET, PROXY_SECRET = "cluster.secret", "proxy.secret"
-SETTINGS, ACME_CA = "settings.json", "acme-ca.crt"
+SETTINGS, ACME_CA, ACME_EAB_KEY = "settings.json", "acme-ca.crt", "acme-eab.key"
 ID_KEY, PENDING_JOIN = "id.key", "join.json"
 ARCHIVE, ARCHIVE_KEY, ARCHIVE_SEEN = "archive.json", "archive.key", "archive.seen"
 RECORDS_COPY, REGISTRAR = "hosts-copy.json", "registrar.sock"

@@ -67,7 +67,7 @@ class Parts:
         if not self._is_managed:
             return []
         archive = self._state["member"] and self._launch.archive.get("url")
-        given = self._launch.settings | {"archive": archive, "https": ""}
+        given = self._launch.settings | {"archive": archive, "https": "", "acme_eab_key_file": ""}
         actual = self._settings | {"archive": self._archive.get("url")}
         return [
             f"this host's --{name.replace('_', '-')} differs from the cluster's setting, which takes precedence: "
@@ -133,13 +133,16 @@ class Parts:
             if self._settings.get("acme_email"):
                 values |= {name: self._settings.get(name) for name in ("acme_email", "acme_directory")}
                 values["acme_cacert"] = self._settings.get("acme_cacert") and self._path(layout.ACME_CA)
+                # Without the key, the proxy must still start and serve its certificates.
+                if self._settings.get("acme_eab_kid") and os.path.exists(self._path(layout.ACME_EAB_KEY)):
+                    values["acme_eab_kid"] = self._settings["acme_eab_kid"]
+                    values["acme_eab_key_file"] = self._path(layout.ACME_EAB_KEY)
             if self.needs_https and not launch.has_https_flag:
                 values["listen_https"] = ":443"
         flags += [f"--{name.replace('_', '-')}={value}" for name, value in values.items() if value]
         command = [*_KVCTL, "route", "builtin", *flags, *launch.proxy_flags]
-        return Program(
-            PROXY, command, self._client_environment("proxy", "proxy"), self._settings.get("acme_cacert")
-        )
+        contents = "".join(self._settings.get(name, "") for name in ("acme_cacert", "acme_eab_key"))
+        return Program(PROXY, command, self._client_environment("proxy", "proxy"), contents)
 
     def _client_environment(self, user: str, identity: str) -> dict[str, str]:
         """Returns the environment of a part that connects as `identity`, or as `user` on an unmanaged host."""

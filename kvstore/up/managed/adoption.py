@@ -20,6 +20,7 @@ from kvstore.shared.certs_layout import CA_KEY
 from kvstore.up import layout
 from kvstore.up.directory import HostDirectory
 from kvstore.up.managed import enrollment
+from kvstore.up.managed.settings import with_sealed_key
 from kvstore.up.managed.state import HostState
 
 TIMEOUT_S = 30.0
@@ -68,7 +69,7 @@ async def _import_and_enroll(
             secret,
             proxy_secret,
             settings.Ports(*ports),
-            flags["settings"],
+            with_sealed_key(flags["settings"], proxy_secret),
             flags["archive"],
         )
         reply = await founding.enroll_locally(client, secret, applicant)

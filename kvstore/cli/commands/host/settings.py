@@ -20,9 +20,7 @@ from kvstore.cli.failures import CommandFailed, bad_arguments
 from kvstore.cli.options import Command, Settings, flag
 from kvstore.shared.durations import parse_duration
 from kvstore.up.managed.files import HostFiles
-from kvstore.up.managed.settings import NONE
-
-_ACME = ("acme_email", "acme_directory", "acme_cacert")
+from kvstore.up.managed.settings import EAB_KEY, NONE, with_sealed_key
 
 
 @click.command("settings", cls=Command, example="host settings --archive s3://backups/kvstore")
@@ -32,6 +30,11 @@ _ACME = ("acme_email", "acme_directory", "acme_cacert")
 )
 @flag("--acme-directory URL", "Directory of the ACME CA; none: Let's Encrypt.")
 @flag("--acme-cacert FILE", "Verify the ACME server with this CA certificate; none: the public roots.")
+@flag(
+    "--acme-eab-kid ID",
+    "Key ID for external account binding; none: no binding. A change of the CA removes it.",
+)
+@flag("--acme-eab-key-file FILE", "File with the HMAC key for --acme-eab-kid. The key is stored encrypted.")
 @flag(
     "--archive URL",
     "Back up continuously to file:///DIRECTORY or s3://BUCKET/PREFIX. The credentials, region and endpoint in this "
@@ -76,6 +79,7 @@ async def _apply(files: HostFiles, options: Mapping[str, str], timeout_s: float)
         old_archive = vault.archive(fleet, files.secret())
         changes, archive = _acme_changes(fleet.settings, options), _new_archive(old_archive, options)
         if changes:
+            changes = with_sealed_key(changes, vault.proxy_secret(fleet, files.secret()))
             await store.write_settings(client, changes)
         if archive != old_archive:
             await vault.write_archive(client, files.secret(), archive)
@@ -84,6 +88,7 @@ async def _apply(files: HostFiles, options: Mapping[str, str], timeout_s: float)
         "acme-email": acme.get("acme_email"),
         "acme-directory": acme.get("acme_directory"),
         "acme-cacert": acme.get("acme_cacert") and "stored",
+        "acme-eab-kid": acme.get("acme_eab_kid"),
         "archive": redacted(archive.get("url", "")),
     }
     if archive:
@@ -93,10 +98,17 @@ async def _apply(files: HostFiles, options: Mapping[str, str], timeout_s: float)
 
 
 def _acme_changes(old: Mapping[str, str], options: Mapping[str, str]) -> dict[str, str]:
-    changes = dict.fromkeys(_ACME, "") if options["acme_email"] == NONE else {}
-    changes |= {name: "" if options[name] == NONE else options[name] for name in _ACME if options[name]}
+    names = https.ACME_OPTIONS
+    changes = dict.fromkeys(names, "") if options["acme_email"] == NONE else {}
+    changes |= {name: "" if options[name] == NONE else options[name] for name in names if options[name]}
     if changes:
-        https.authority_settings({**dict.fromkeys(_ACME, ""), **old, "acme_cacert": "", **changes})
+        kept = {name: old.get(name, "") for name in ("acme_email", "acme_directory")}
+        https.authority_settings(dict.fromkeys(names, "") | kept | changes)
+    # A binding is valid only at the CA that has issued its key.
+    is_other_ca = changes.get("acme_directory") not in (None, old.get("acme_directory"))
+    if is_other_ca or changes.keys() & {"acme_eab_kid", "acme_eab_key_file"}:
+        key_file = changes.pop("acme_eab_key_file", "")
+        changes = {"acme_eab_kid": "", **changes, EAB_KEY: key_file and https.read_eab_key(key_file)}
     if path := changes.get("acme_cacert"):
         changes["acme_cacert"] = shared_settings.read_certificates(path)
     return changes

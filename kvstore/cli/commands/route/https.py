@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
 LETS_ENCRYPT = "https://acme-v02.api.letsencrypt.org/directory"
 SECRET_NAME = "proxy.secret"
+ACME_OPTIONS = ("acme_email", "acme_directory", "acme_cacert", "acme_eab_kid", "acme_eab_key_file")
 
 certificate_options = all_of(
     flag(
@@ -33,6 +34,8 @@ certificate_options = all_of(
     flag(
         "--acme-cacert FILE", "Verify the ACME server with this CA certificate.  [default: the public roots]"
     ),
+    flag("--acme-eab-kid ID", "Key ID for external account binding (EAB), which some CAs require."),
+    flag("--acme-eab-key-file FILE", "File with the HMAC key for --acme-eab-kid, in base64url."),
     flag(
         "--tls-cert FILE",
         "Serve this certificate chain (PEM). With --listen-https, it can be repeated, and is shared with the other "
@@ -88,6 +91,13 @@ def authority_settings(options: Mapping[str, Any]) -> AuthoritySettings | None:
     from kvstore.services.certificates.worker_process import AuthoritySettings
 
     email, url, ca_file = options["acme_email"], options["acme_directory"], options["acme_cacert"]
+    key_id, key_file = options["acme_eab_kid"], options["acme_eab_key_file"]
+    if bool(key_id) != bool(key_file):
+        raise click.UsageError(
+            "--acme-eab-kid and --acme-eab-key-file must be used together: give both or neither"
+        )
+    if key_id and not (email and url):
+        raise click.UsageError("--acme-eab-kid needs --acme-email, and the --acme-directory of the key's CA")
     if not email:
         if url or ca_file:
             raise click.UsageError("--acme-directory and --acme-cacert need --acme-email")
@@ -102,7 +112,25 @@ def authority_settings(options: Mapping[str, Any]) -> AuthoritySettings | None:
         raise CommandFailed(
             "--acme-email needs the package acme: pip install 'acme>=5', or kvctl's extra `acme`"
         )
-    return AuthoritySettings(url or LETS_ENCRYPT, email, ca_file and os.path.abspath(ca_file))
+    key = key_file and read_eab_key(key_file)
+    return AuthoritySettings(url or LETS_ENCRYPT, email, ca_file and os.path.abspath(ca_file), key_id, key)
+
+
+def read_eab_key(path: str) -> str:
+    """Returns the HMAC key in a file as unpadded base64url. Raises click.BadParameter, whose message omits the path,
+    because a user may have passed the key in its place."""
+    # A pipe would not work, because `kvctl up` and its proxy both read the file.
+    if not os.path.isfile(path):
+        refuse(
+            "--acme-eab-key-file", "no such file: expected the path of a regular file that contains the key"
+        )
+    try:
+        key = Path(path).read_text("utf-8-sig", "replace").strip().rstrip("=")
+    except OSError as error:
+        refuse("--acme-eab-key-file", f"cannot read the file: {error.strerror}")
+    if not re.fullmatch(r"[A-Za-z0-9_+/-]{16,1024}", key) or len(key) % 4 == 1:
+        refuse("--acme-eab-key-file", "the file must contain only the CA's HMAC key, in base64url")
+    return key.replace("+", "-").replace("/", "_")
 
 
 def https_config(options: Mapping[str, Any], ports: Ports, state_dir: Path | None) -> HttpsConfig:

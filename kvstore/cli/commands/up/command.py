@@ -52,7 +52,6 @@ Guide: {GUIDE}."""
 REFUSED = 78
 """The exit status after a failure to join that a restart would repeat (EX_CONFIG). The systemd unit then gives up."""
 _PROXY_OPTIONS = ("listen", "listen_https", "tls_cert", "tls_key")
-_ACME_OPTIONS = ("acme_email", "acme_directory", "acme_cacert")
 _PORT = click.IntRange(1, 65535)
 
 
@@ -193,7 +192,7 @@ def _configure_proxy(
 
     has_certificates = https.authority_settings(options) is not None or bool(https.key_pairs(options))
     launch.settings = shared_settings.https_settings(options)
-    launch.unmanaged_proxy_options = {name: options[name] for name in _ACME_OPTIONS}
+    launch.unmanaged_proxy_options = {name: options[name] for name in https.ACME_OPTIONS}
     if options["no_proxy"]:
         if extra_flags or any(options[name] for name in _PROXY_OPTIONS):
             raise click.UsageError("--no-proxy cannot be combined with the flags of the proxy")

@@ -1,6 +1,6 @@
 """Turns the flags of `kvctl up` and `kvctl host` into the settings that up/managed/settings.py describes.
 
-The functions raise CommandFailed.
+The functions raise CommandFailed or click.BadParameter.
 """
 
 from __future__ import annotations
@@ -13,8 +13,9 @@ from pathlib import Path
 from typing import Any
 
 from kvstore.certs.names import CertsError, parse_members
+from kvstore.cli.commands.route.https import read_eab_key
 from kvstore.cli.failures import bad_arguments
-from kvstore.up.managed.settings import NONE
+from kvstore.up.managed.settings import EAB_KEY, NONE
 
 RETENTION = "KVSTORE_ARCHIVE_RETENTION"
 _S3_VARIABLES = (
@@ -38,7 +39,11 @@ def checked_address(name: str, address: str) -> str:
 
 
 def https_settings(options: Mapping[str, Any]) -> dict[str, str]:
-    settings = {name: options[name] for name in ("acme_email", "acme_directory")}
+    """Returns the HTTPS settings. "acme_eab_key_file" stands for the key until with_key() reads it."""
+    settings = {name: options[name] for name in ("acme_email", "acme_directory", "acme_eab_kid")}
+    settings["acme_eab_key_file"] = options["acme_eab_key_file"] and os.path.abspath(
+        options["acme_eab_key_file"]
+    )
     settings["acme_cacert"] = options["acme_cacert"] and read_certificates(options["acme_cacert"])
     settings["https"] = "true" if any(options["tls_cert"]) else ""
     return {name: value for name, value in settings.items() if value}
@@ -82,11 +87,14 @@ def archive_settings(url: str) -> dict[str, str]:
 
 
 def with_key(flags: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the flags of a running `kvctl up`, with the content of the archive's key file instead of its path."""
+    """Returns the flags of a running `kvctl up`, with the content of each key file instead of its path."""
     archive = dict(flags["archive"])
     if path := archive.pop("key_file", ""):
         archive["key"] = read_keys(path)
-    return {**flags, "archive": archive}
+    settings = dict(flags["settings"])
+    if path := settings.pop("acme_eab_key_file", ""):
+        settings[EAB_KEY] = read_eab_key(path)
+    return {**flags, "archive": archive, "settings": settings}
 
 
 def read_keys(path: str) -> str:
