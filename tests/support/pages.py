@@ -29,6 +29,7 @@ ROOT = Path(__file__).parents[2]
 MANUAL_PAGES = sorted(page for page in ROOT.glob("docs/*/*.md") if page.parent.name != "measurements")
 NOT_RUN = {
     "docker": "needs a Docker engine; tests/system/containers runs it",
+    "dns": "needs a DNS provider; tests/integration/routing/https/test_lego.py runs it",
     "machines": "needs hosts with those addresses",
     "etcd": "needs etcd's own tools; tests/compat/conformance/migration/test_snapshots.py runs the same commands",
     "grpcurl": "needs grpcurl; tests/compat/conformance/test_reflection.py sends the same requests",
