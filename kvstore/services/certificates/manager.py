@@ -64,7 +64,8 @@ class CertificateManager:
     def hosts_changed(self) -> None:
         """Takes the hosts that need certificates from `plain_hosts`."""
         before, self._hosts = self._hosts, self.plain_hosts.other_hosts()
-        self._pass_hosts(self._hosts - before, before - self._hosts)
+        if self._issuer is not None:
+            self._issuer.update_hosts(self._hosts - before, before - self._hosts)
 
     async def run(self, client: Client) -> None:
         async with asyncio.TaskGroup() as group:
@@ -100,10 +101,6 @@ class CertificateManager:
         self.served.set_files(self._supplied.by_name)
         self._on_change()
         self._reconsider(None)
-
-    def _pass_hosts(self, added: Set[str], removed: Set[str]) -> None:
-        if self._issuer is not None:
-            self._issuer.update_hosts(added, removed)
 
     def _reconsider(self, names: Set[str] | None) -> None:
         """Tells the issuer that order_not_before_ms() may have changed for these hosts, or for all hosts."""

@@ -1,5 +1,6 @@
 """Runs the hosts of a `kvctl up` installation in network namespaces. The caller must have called isolate()."""
 
+import base64
 import json
 import subprocess
 import sys
@@ -49,12 +50,14 @@ class UpHost(hosts.Host):
         return result.stdout
 
     def keys(self):
-        """Returns the application's keys and the certificate records, as kvctl prints them."""
+        """Returns the application's keys and the certificate records, as kvctl prints them. The key with the
+        configured CA is omitted, because a proxy adds it at its start."""
         prefixes = ("app/", "/kvstore/certificates/")
         return [
             kv
             for prefix in prefixes
             for kv in json.loads(self.kvctl("get", prefix, "--prefix", "-wjson"))["kvs"]
+            if base64.b64decode(kv["key"]) != b"/kvstore/certificates/authority"
         ]
 
     def voters(self):
