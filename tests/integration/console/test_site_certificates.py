@@ -19,7 +19,7 @@ from kvstore.services.certificates.records import (
     is_certifiable,
 )
 from kvstore.services.certificates.status import status_of
-from kvstore.shared.instance import prefix
+from kvstore.shared import instance
 from kvstore.shared.routes import CLAIM_VALUE, claim_key, parse_route
 from tests.integration.console.browser import chromium
 from tests.support.programs import run_kvctl
@@ -157,9 +157,10 @@ def test_expiries_and_errors_are_shown_to_users_who_may_read_them(tmp_path):
         browser.until("!document.body.innerText.includes('Cannot obtain')")
         client.put(f"{ROOT}authority", encode(Preference("ca")))
         browser.see("typo.example has no valid certificate. Next step: the name is queued")
-        client.put(prefix("web") + b"1", '{"address":"127.0.0.1:1","plain_http":true}')
+        plain = instance.Instance("web", "1", "127.0.0.1:1", routes=("typo.example",), plain_http=True)
+        client.put(plain.key, instance.encode(plain))
         browser.until("!document.body.innerText.includes('ertificate')")
-        client.delete(prefix("web") + b"1")
+        client.delete(plain.key)
         browser.see("typo.example has no valid certificate")
         assert browser.complaints() == []
 

@@ -148,7 +148,7 @@ export class Certificates {
 
 /** Returns the set of hosts that are served over plain HTTP, by the rule in plain_hosts.py. */
 export function plainHosts(claims, instances) {
-  const services = grouped([...instances].filter((one) => one.address), (one) => one.service);
+  const services = grouped([...instances].filter((one) => one.address && one.state !== "gone"), (one) => one.service);
   const isPlain = ({ owner }) => {
     const all = services.get(owner) ?? [];
     const ready = all.filter((one) => one.state === "ready");

@@ -167,7 +167,7 @@ function read(name, kv) {
     zone: String(value.zone ?? ""),
     tags: Array.isArray(value.tags) ? value.tags.map(String) : [],
     routes: Array.isArray(value.routes) ? value.routes.map(String) : [],
-    isPlain: value.plain_http === true,
+    isPlain: value.route_options?.plain_http === true,
     host: String(value.host ?? ""),
     name: String(value.name ?? ""),
     check: String(value.check ?? ""),

@@ -9,7 +9,7 @@ import pytest
 from kvstore.cli.commands.services import renew
 from kvstore.client.sync import Client
 from kvstore.services.certificates.records import ROOT, Account, Certificate, Order, encode
-from kvstore.shared.instance import prefix
+from kvstore.shared import instance
 from kvstore.shared.routes import CLAIM_VALUE, claim_key, parse_route
 from tests.support.programs import run_kvctl
 from tests.support.routing.sites import site
@@ -83,7 +83,8 @@ def test_every_obstacle_is_explained(monkeypatch):
         for route in ("shop.example", "own.example", "typo.example", "*.apps.example", "localhost"):
             client.put(claim_key("web", parse_route(route)), CLAIM_VALUE)
         client.put(claim_key("nas", parse_route("nas.lan")), CLAIM_VALUE)
-        client.put(prefix("nas") + b"1", '{"address":"127.0.0.1:1","routes":["nas.lan"],"plain_http":true}')
+        nas = instance.Instance("nas", "1", "127.0.0.1:1", routes=("nas.lan",), plain_http=True)
+        client.put(nas.key, instance.encode(nas))
         assert "no proxy orders" in failure("shop.example")
         for key, record in {
             "accounts/ca": Account(),
