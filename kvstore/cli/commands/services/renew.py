@@ -30,9 +30,9 @@ from kvstore.services.certificates.records import (
     supplied_key,
 )
 from kvstore.services.certificates.status import Status, account_of, is_supplied, site_of, status_of
-from kvstore.services.readiness.stored import load
+from kvstore.services.readiness.stored import load, load_routes
 from kvstore.shared import instance
-from kvstore.shared.routes import ROUTES_ROOT, Route, parse_route, read_table
+from kvstore.shared.routes import Route, parse_route
 
 POLL_S = 0.25
 UNATTENDED_MS = 15_000
@@ -110,8 +110,7 @@ def renew(
 
 async def _route_obstacle(client: Client, host: str) -> str:
     """Returns why the routes call for no order for a host, or "" if they call for one."""
-    claims = await client.get(ROUTES_ROOT, prefix=True, keys_only=True)
-    routes, _ = read_table((kv.key, kv.create_revision) for kv in claims.kvs)
+    routes = await load_routes(client)
     if not routes.for_host(host):
         return f"no route has the host {host}; `kvctl services routes` lists the routes"
     instances, _ = await load(client, instance.ROOT.encode())
