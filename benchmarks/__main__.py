@@ -20,7 +20,7 @@ import uvloop
 from rich.console import Console
 
 from benchmarks.cases import archive, common_requests, fairness, large_store, leases, smoke
-from benchmarks.cases.routed import container, ready, request_rate
+from benchmarks.cases.routed import container, new_sites, ready, request_rate
 from benchmarks.cases.workloads import client, compaction, defrag, kubernetes, large_values, restore
 from benchmarks.harness import place
 from benchmarks.harness.bench import Bench
@@ -61,6 +61,7 @@ CASES = {
     "restore": Case("from a backup of 1 GiB to a serving member", restore.measure, COMPILED_ONLY),
     "client": Case("concurrent gets of the Python client and two other libraries", client.measure, BOTH),
     "fairness": Case("how each kind of large request delays other clients", fairness.measure, UNPUBLISHED),
+    "new-sites": Case("certificates for 1,000 new sites; needs root", new_sites.measure, UNPUBLISHED),
     "archive": Case("puts with and without an archive", archive.measure, UNPUBLISHED),
 }
 
