@@ -210,6 +210,7 @@ verify: $(VERIFY:%=verify-%) ## run all long checks; SCALE=1 runs them at full l
 verify-simulation: $(STAMP) ## simulate raft/ under faults, 20,000 schedules
 	$(call search,simulation long_life)
 	$(PYTEST) tests/simulation/raft
+	DEPTH=10 $(PYTEST) tests/simulation/certificates
 
 verify-members: $(STAMP) ## simulate complete members, 1,000 schedules and a day of each fault
 	$(call search,whole_member soak)

@@ -62,12 +62,12 @@ class SharedAccount:
 
     async def record(self, used: Account, error: AuthorityError | None) -> None:
         """Starts or ends the pause after an attempt with the account `used`."""
-        self.has_failed = error is not None and error.cause in schedule.SHARED_CAUSES
+        self.has_failed = is_shared = error is not None and error.cause in schedule.SHARED_CAUSES
         while True:
             account, revision = await self._read()
             if account.key != used.key:
                 return
-            if error is not None and self.has_failed:
+            if error is not None and is_shared:
                 changed = schedule.paused(
                     account, str(error), self._clock_ms(), error.retry_after_ms, error.cause
                 )

@@ -101,13 +101,16 @@ class Attempt:
     async def _start(self, account: Account, current: Certificate) -> None:
         """Creates and stores an order. Raises AuthorityError."""
         key, replaces = await self._worker.call("new_key"), schedule.replaced_id(current, self._order)
-        if not current.chain:
-            self._order = replace(
-                self._order, placeholder=await self._worker.call("placeholder", self._site.name, key)
-            )
+        placeholder = "" if current.chain else await self._worker.call("placeholder", self._site.name, key)
         url = await self._worker.call("new_order", (account.key, account.url), self._site.name, replaces)
         self._order = replace(
-            self._order, url=url, key=key, secret_id=account.secret_id, account=account.url, stage=""
+            self._order,
+            url=url,
+            key=key,
+            secret_id=account.secret_id,
+            account=account.url,
+            stage="",
+            placeholder=placeholder,
         )
         await self._enter("pending")
 

@@ -31,7 +31,7 @@ from kvstore.services.certificates.worker_process import Worker
 MAX_ATTEMPTS = 8
 """The most sites that one proxy works on concurrently."""
 LOCK_CHECK_MS = 60_000
-"""A locked site is tried after this many milliseconds, because a lock that was imported without a lease never expires."""
+"""A locked site is tried after this many milliseconds, because an imported lock without a lease never expires."""
 LOCK_TTL_S = 5
 """A proxy that dies during an order delays it by about this many seconds."""
 PAUSE_S = 1.0
@@ -116,8 +116,9 @@ class Issuer:
                     self.reconsider(None)
                 planned_ms = now_ms
                 self._wake.clear()
-                while self._changed_names:
-                    self._plan(self._changed_names.pop(), group, now_ms)
+                for name in sorted(self._changed_names):
+                    self._plan(name, group, now_ms)
+                self._changed_names.clear()
                 sleep_s = self._start_due_steps(client, account, group, now_ms)
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(min(sleep_s, MAX_SLEEP_S)):

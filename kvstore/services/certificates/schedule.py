@@ -112,7 +112,9 @@ def next_step(certificate: Certificate, order: Order, now_ms: int, sign: Sign | 
         failures = _failures(order, now_ms)
         if sign and not order.outages and (last_ms := max(failures, default=0)) < sign.at_ms + SECOND_TRY:
             early_ms = sign.at_ms if last_ms < sign.at_ms else last_ms + SECOND_TRY
-            retry_ms = min(retry_ms, max(early_ms, _within(sign.budget, failures)))
+            # Orders that the CA has lost must not use up the name's weekly budget.
+            counted = failures[-max(order.rejections, sign.budget.per_hour) :]
+            retry_ms = min(retry_ms, max(early_ms, _within(sign.budget, counted)))
         retry_ms = max(retry_ms, _within(Budget(ON_REACHED.per_hour), failures))
     return Step(Action.ORDER, max(due_ms, retry_ms))
 
@@ -190,7 +192,9 @@ def rejected(order: Order, error: str, now_ms: int, retry_after_ms: int = 0, exp
 
 def abandoned(order: Order, error: str, now_ms: int) -> Order:
     """Returns the state after an order was lost through no fault of its name. The next attempt starts a new order."""
-    return replace(_dropped(order, error, now_ms, REJECTION_DELAYS[0]), cause=Cause.ORDER.value)
+    recent_failures = sum(now_ms - DAY < at for at in _failures(order, now_ms))
+    delay = min(_delay(REJECTION_DELAYS, recent_failures), HOUR)
+    return replace(_dropped(order, error, now_ms, delay), cause=Cause.ORDER.value)
 
 
 def postponed(

@@ -88,3 +88,19 @@ def test_an_unrouted_site_keeps_its_backoff_and_its_valid_certificate():
     failed_order = schedule.rejected(Order(), "dns", NOW)
     assert schedule.deletion_time(Certificate(), failed_order, NOW) == failed_order.retry_ms + DAY
     assert schedule.deletion_time(certificate(), failed_order, NOW) == NOW + 90 * DAY
+
+
+def test_renewal_information_is_retried_soon_and_then_at_the_normal_interval():
+    order, minutes = Order(), []
+    for _ in range(6):
+        order = schedule.check_failed(order, NOW)
+        minutes.append((order.check_ms - NOW) // MINUTE)
+    assert minutes == [1, 2, 4, 8, 360, 360]
+    assert schedule.checked(order, certificate(), None, NOW).failed_checks == 0
+
+
+def test_a_rejected_renewal_is_retried_before_the_expiry():
+    assert (
+        schedule.rejected(Order(rejections=9), "dns", NOW, expiry_ms=NOW + 4 * HOUR).retry_ms
+        == NOW + 2 * HOUR
+    )

@@ -11,8 +11,9 @@ from kvstore.client.threads.cancellation import stop
 from kvstore.services.certificates import attempt, issuer
 from kvstore.services.certificates.feed import CertificateFeed, Mirror
 from kvstore.services.certificates.records import ROOT, Certificate, Order, Site, decode, encode
-from kvstore.services.certificates.schedule import DAY, HOUR, Observation
+from kvstore.services.certificates.schedule import DAY, HOUR
 from kvstore.services.certificates.worker_process import AuthorityError, Progress
+from tests.integration.routing.https.world import unresolved
 from tools.launcher.waiting import until
 
 STORES = ("kvstore",)
@@ -24,10 +25,6 @@ def certificate(chain, age_days=0, key=""):
     """Returns a certificate with a lifetime of 90 days."""
     start_ms = NOW_MS - age_days * DAY
     return Certificate(chain, key, "secret", start_ms, start_ms + 90 * DAY, start_ms)
-
-
-async def unresolved(name, challenge):
-    return Observation()
 
 
 class FakeAuthority:
@@ -165,6 +162,20 @@ async def test_a_failed_renewal_keeps_the_certificate_and_backs_off(client, auth
         order = await until_stored(client, Order, lambda stored: stored.error)
     assert (order.url, order.error, order.retry_ms) == (url, "the reason", NOW_MS + HOUR)
     assert await client.value(SHOP.key("issued")) == old
+
+
+async def test_a_challenge_that_stays_pending_with_an_error_is_a_rejection(client, authority):
+    authority.progress = lambda account, url: Progress("challenged", url, "token.thumbprint", 0, "the reason")
+    async with issuing(client, authority):
+        order = await until_stored(client, Order, lambda stored: stored.error)
+    assert (order.error, order.cause, order.rejections) == ("the reason", "name", 1)
+
+
+async def test_a_lock_without_a_lease_is_taken_over(client, authority, monkeypatch):
+    monkeypatch.setattr(issuer, "LOCK_CHECK_MS", 0)
+    await client.put(SHOP.key("locks"), b"")
+    async with issuing(client, authority):
+        await until_stored(client, Certificate)
 
 
 async def test_the_certificate_of_an_unrouted_site_is_deleted_only_after_its_expiry(client, authority):

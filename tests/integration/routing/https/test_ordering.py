@@ -22,8 +22,7 @@ from kvstore.services.certificates.schedule import DAY, HOUR
 from kvstore.services.certificates.secret import read_secret
 from kvstore.services.certificates.worker_process import AuthoritySettings, WorkerProcess
 from kvstore.shared.instance import format_time
-from tests.integration.routing.https.test_issuer import unresolved
-from tests.integration.routing.https.world import running_world
+from tests.integration.routing.https.world import running_world, unresolved
 from tests.support.routing.sites import site
 from tools.launcher.waiting import until
 

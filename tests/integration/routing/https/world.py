@@ -12,6 +12,7 @@ from aiohttp import web
 
 from kvstore.client import Client
 from kvstore.services.certificates.records import ROOT, Records
+from kvstore.services.certificates.schedule import Observation
 from kvstore.services.certificates.secret import create_secret
 from tools.launcher.cluster import Cluster, running_cluster
 from tools.launcher.pebble import Pebble, running_pebble
@@ -19,6 +20,11 @@ from tools.launcher.ports import free_ports
 from tools.launcher.process import Program
 from tools.launcher.routing import Environment, environment
 from tools.launcher.waiting import until
+
+
+async def unresolved(name, challenge):
+    """Replaces the probe of an issuer in the test's process, so that it sends nothing."""
+    return Observation()
 
 
 @dataclass

@@ -1,0 +1,1 @@
+"""Runs real issuers in virtual time, with a simulated store, DNS and CA."""
