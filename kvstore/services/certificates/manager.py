@@ -67,6 +67,11 @@ class CertificateManager:
         if self._issuer is not None:
             self._issuer.update_hosts(self._hosts - before, before - self._hosts)
 
+    @property
+    def file_problem(self) -> str:
+        """Why changed certificate files are not in use, or ""."""
+        return self._supplied.problem
+
     async def run(self, client: Client) -> None:
         async with asyncio.TaskGroup() as group:
             group.create_task(CertificateFeed(client, self.mirror).run(), name="certificates")

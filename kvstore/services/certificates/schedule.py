@@ -226,6 +226,8 @@ def paused(account: Account, error: str, now_ms: int, retry_after_ms: int, cause
     """Returns the account after an error that affects every name. Concurrent failures count once."""
     end_ms = plausible(account.retry_ms, now_ms)
     failures = max(account.failures + (end_ms <= now_ms), 1)
+    if (account.cause, cause) == (Cause.CA, Cause.ACCOUNT):  # The CA is back, so its backoff has ended.
+        failures = 1
     retry_ms = now_ms + _delay(ACCOUNT_DELAYS, failures - 1, retry_after_ms)
     if retry_ms < end_ms and account.cause != Cause.CONFIGURATION:
         return account
@@ -276,6 +278,9 @@ def _dropped(order: Order, error: str, now_ms: int, delay: int) -> Order:
     failures = (*_failures(order, now_ms), now_ms)[-ON_REACHED.per_week :]
     return Order(
         challenge=order.challenge if order.rejections else "",
+        # Behind a CDN that redirects to HTTPS, the probe needs the placeholder just as the CA does.
+        placeholder=order.placeholder,
+        key=order.key if order.placeholder else "",
         rejections=order.rejections,
         rejected_ms=failures,
         retry_ms=max(now_ms + delay, _within(ON_TIMER, failures)),

@@ -129,8 +129,8 @@ class ServedCertificates:
         return None
 
     def listening_context(self) -> ssl.SSLContext:
-        """Returns the context for a server socket. A handshake for a name without a certificate fails, unless the CA
-        is validating the name."""
+        """Returns the context for a server socket. A handshake for a name without a certificate fails, unless the name
+        has a placeholder."""
 
         def select(connection: ssl.SSLSocket | ssl.SSLObject, name: str | None, _: object) -> int | None:
             host = (name or "").lower().removesuffix(".")

@@ -20,7 +20,7 @@ _AFTER_ERROR = {
     "account": "all orders of the ACME account are paused, and resume automatically",
     "ca": _CA_FAILS,
     "order": _CA_FAILS,
-    "configuration": "correct the proxy's --acme flags, or on managed hosts, run `kvctl host settings`",
+    "configuration": "correct the proxy's --acme flags and restart it, or on managed hosts, run `kvctl host settings`",
 }
 _LAN = f"no public CA certifies a LAN name: {_PLAIN}; with a private CA, check the DNS record and port 80"
 _LIMITED = "the CA limits orders for this name; follow its instructions, or wait for the next attempt"

@@ -79,6 +79,15 @@ class SuppliedCertificates:
         self.by_name = self._current()
         self._offers: dict[str, Offer] = {}
 
+    @property
+    def problem(self) -> str:
+        """Why changed files are not in use, or ""."""
+        problems = (file.problem for file in self._files if file.problem)
+        return next(
+            (f"{problem}; the old certificate is served until you correct the files" for problem in problems),
+            "",
+        )
+
     async def run(self, client: Client, mirror: Mirror, on_change: Callable[[], None]) -> None:
         """Reloads changed files and writes their certificates to the store, until it is canceled."""
         last_error = ""

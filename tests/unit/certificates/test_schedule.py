@@ -104,3 +104,14 @@ def test_a_rejected_renewal_is_retried_before_the_expiry():
         schedule.rejected(Order(rejections=9), "dns", NOW, expiry_ms=NOW + 4 * HOUR).retry_ms
         == NOW + 2 * HOUR
     )
+
+
+def test_a_rejected_name_keeps_what_a_probe_through_a_redirecting_cdn_needs():
+    order = schedule.rejected(Order(url="u", key="k", placeholder="p", challenge="t.p"), "refused", 1000)
+    assert (order.url, order.key, order.placeholder, order.challenge) == ("", "k", "p", "t.p")
+
+
+def test_an_outage_does_not_lengthen_the_pause_after_a_lost_account():
+    after_outage = schedule.Account(failures=9, cause="ca")
+    account = schedule.paused(after_outage, "accountDoesNotExist", 1000, 0, schedule.Cause.ACCOUNT)
+    assert account.retry_ms == 1000 + schedule.ACCOUNT_DELAYS[0]

@@ -20,7 +20,7 @@ const AFTER_ERROR = {
   account: "all orders of the ACME account are paused, and resume automatically",
   ca: CA_FAILS,
   order: CA_FAILS,
-  configuration: "correct the proxy's --acme flags, or on managed hosts, run `kvctl host settings`",
+  configuration: "correct the proxy's --acme flags and restart it, or on managed hosts, run `kvctl host settings`",
 };
 const LAN = `no public CA certifies a LAN name: ${PLAIN}; with a private CA, check the DNS record and port 80`;
 const LIMITED = "the CA limits orders for this name; follow its instructions, or wait for the next attempt";

@@ -130,7 +130,8 @@ class ProxyServer:
             return "cannot decrypt the private keys in the store: pass the --secret-file of the other proxies"
         files = (self._saved_certificates, self._saved_directory.file if self._saved_directory else None)
         disk_problem = next((file.problem for file in files if file and file.problem), "")
-        return resource_problem(self.proxy) or self._store_check.problem or disk_problem
+        file_problem = self._certificates.file_problem if self._certificates else ""
+        return resource_problem(self.proxy) or self._store_check.problem or disk_problem or file_problem
 
     async def _follow_store(self) -> None:
         """Starts following the directory, and waits for the store's first responses."""
