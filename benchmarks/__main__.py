@@ -20,7 +20,7 @@ import uvloop
 from rich.console import Console
 
 from benchmarks.cases import archive, common_requests, fairness, large_store, leases, smoke
-from benchmarks.cases.routed import container, new_sites, ready, request_rate
+from benchmarks.cases.routed import container, new_sites, page_load, ready, request_rate
 from benchmarks.cases.workloads import client, compaction, defrag, kubernetes, large_values, restore
 from benchmarks.harness import place
 from benchmarks.harness.bench import Bench
@@ -47,6 +47,7 @@ CASES = {
         "kvctl up compared with Traefik's Docker provider; needs root", container.measure, BOTH
     ),
     "proxy": Case("the request rate of the built-in proxy, compared with Caddy", request_rate.measure, BOTH),
+    "page": Case("a page with 100 images in Chromium, compared with Caddy", page_load.measure, BOTH),
     "kubernetes": Case("CPU time for the requests of a Kubernetes control plane", kubernetes.measure, BOTH),
     "requests": Case("puts, gets, transactions and watches on one host", common_requests.one_host, BOTH),
     "leases": Case("first and later renewals of many leases", leases.measure, BOTH),

@@ -1,4 +1,4 @@
-"""Compares the request rate of the built-in proxy with Caddy's, over HTTP and HTTPS, with 32 connections.
+"""Compares the request rate of the built-in proxy with Caddy's, over HTTP, HTTPS and HTTP/2, 32 at a time.
 
 The proxy under test has one core. wrk and the instance, an nginx, share another core. Both proxies route by host name
 and select the same ECDSA certificate by SNI. wrk uses TLS 1.3, and resumes its session when it reconnects. If
@@ -13,6 +13,7 @@ import re
 import shutil
 import tempfile
 from pathlib import Path
+from urllib.parse import urlsplit
 
 from benchmarks.cases.cpu import cpu_s
 from benchmarks.harness.bench import Bench
@@ -22,24 +23,26 @@ from tools.launcher.certificates import Authority
 from tools.launcher.cluster import new_cluster
 from tools.launcher.ports import free_ports
 from tools.launcher.process import ProgramFailed, Programs
-from tools.launcher.programs import KVCTL
+from tools.launcher.programs import KVCTL, require_program
 
 CADDY, HOST = "Caddy", "web.example"
-ROWS = (  # label, scheme, path, Connection header, target ratio
+HTTP2 = "h2"
+ROWS = (  # label, scheme, path, Connection header or HTTP2, target ratio
     ("HTTP, small responses", "http", "", "keep-alive", 1.5),
     ("HTTPS, small responses", "https", "", "keep-alive", 1.5),
+    ("HTTP/2, small responses", "https", "", HTTP2, 1.5),
     ("HTTPS, 1 MB responses", "https", "large", "keep-alive", 1.0),
     ("HTTPS, a new connection per request (resumed TLS session)", "https", "", "close", 1.0),
 )
 NGINX = """daemon off; master_process off; pid nginx.pid; error_log stderr notice;
 events {}
 http {
-    access_log off; keepalive_requests 100000000; sendfile on;
+    access_log off; keepalive_requests 100000000; sendfile on; types { text/html html; image/svg+xml svg; }
     client_body_temp_path .; proxy_temp_path .; fastcgi_temp_path .; uwsgi_temp_path .; scgi_temp_path .;
     server { listen 127.0.0.1:%d; root .; location = / { return 200 "hello\\n"; } }
 }
 """
-CADDYFILE = "{\nadmin off\nauto_https off\nservers {\nprotocols h1\n}\n}\n"
+CADDYFILE = "{\nadmin off\nauto_https off\nservers {\nprotocols h1 h2\n}\n}\n"
 SITE = "%s://%s:%d {\nbind 127.0.0.1\nreverse_proxy 127.0.0.1:%d\n%s\n}\n"
 RESOLVE = 'function wrk.resolve(host, port) wrk.addrs = wrk.lookup("127.0.0.1", port) end'
 
@@ -50,6 +53,8 @@ def on_core(index: int, *command: str) -> list[str]:
 
 async def rate(folder: Path, url: str, connection: str, seconds: int) -> float:
     """Returns requests per second. Raises ProgramFailed if any request fails."""
+    if connection == HTTP2:
+        return await http2_rate(url, seconds)
     flags = ["-t1", "-c32", f"-d{seconds}s", f"-s{folder}/resolve.lua", f"-HConnection: {connection}"]
     # With OpenSSL's defaults, wrk offers X25519, as browsers do. If the host's configuration prefers another group,
     # the proxies negotiate different groups, and wrk becomes the bottleneck.
@@ -59,6 +64,20 @@ async def rate(folder: Path, url: str, connection: str, seconds: int) -> float:
     match = re.search(r"Requests/sec:\s+([\d.]+)", output)
     if not match or not float(match[1]) or "Non-2xx" in output or "Socket errors" in output:
         raise ProgramFailed(f"requests to {url} failed:\n{output}")
+    return float(match[1])
+
+
+async def http2_rate(url: str, seconds: int) -> float:
+    """Returns requests per second with 32 concurrent streams on 4 connections. Raises ProgramFailed."""
+    flags = ["-c4", "-m8", f"-D{seconds}", f"--connect-to=127.0.0.1:{urlsplit(url).port}"]
+    command = on_core(0, require_program("h2load"), *flags, url)
+    h2load = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)
+    output = (await h2load.communicate())[0].decode()
+    match = re.search(
+        r"(?s)protocol: h2\n.* ([\d.]+) req/s.* 0 failed, 0 errored.* 0 3xx, 0 4xx, 0 5xx", output
+    )
+    if not match or not float(match[1]):
+        raise ProgramFailed(f"requests to {url} over HTTP/2 failed:\n{output}")
     return float(match[1])
 
 
