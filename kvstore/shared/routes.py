@@ -20,9 +20,11 @@ from __future__ import annotations
 
 import re
 import unicodedata
-from collections.abc import Iterable, Mapping
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import NamedTuple
+from functools import cached_property
+from typing import Any, Generic, NamedTuple, TypeVar
 
 ROUTES_ROOT = "/kvstore/routes/"
 CLAIM_VALUE = b'{"version":1}'
@@ -174,39 +176,160 @@ def parse_claim(key: bytes, create_revision: int) -> Claim:
     return Claim(service, route, create_revision)
 
 
+K = TypeVar("K")
+V = TypeVar("V")
+
+_WIDTH = 64
+_EMPTY: list[list[dict[Any, Any]]] = [[{}] * _WIDTH] * _WIDTH
+
+
+class _PersistentMap(Generic[K, V]):
+    """Maps keys to values other than None, in no particular order. The map is immutable, and its versions share their
+    unchanged parts, so that deriving and comparing versions is cheap.
+
+    It is a hash trie with two levels and 4,096 leaves. Changing a key copies two nodes and one leaf, which holds about
+    25 keys in a map of 100,000.
+    """
+
+    def __init__(self) -> None:
+        self._root: list[list[dict[K, V]]] = _EMPTY
+
+    def get(self, key: K) -> V | None:
+        code = hash(key)
+        return self._root[code % _WIDTH][code // _WIDTH % _WIDTH].get(key)
+
+    def items(self) -> Iterator[tuple[K, V]]:
+        return (
+            item for node in self._root if node is not _EMPTY[0] for leaf in node for item in leaf.items()
+        )
+
+    def updated(self, changes: Mapping[K, V | None]) -> _PersistentMap[K, V]:
+        """Returns a version with these values. None removes a key."""
+        result: _PersistentMap[K, V] = _PersistentMap()
+        root = result._root = self._root.copy()
+        for key, value in changes.items():
+            code = hash(key)
+            node, leaf = code % _WIDTH, code // _WIDTH % _WIDTH
+            if root[node] is self._root[node]:
+                root[node] = root[node].copy()
+            if root[node][leaf] is self._root[node][leaf]:
+                root[node][leaf] = root[node][leaf].copy()
+            if value is None:
+                root[node][leaf].pop(key, None)
+            else:
+                root[node][leaf][key] = value
+        return result
+
+    def differing_keys(self, other: _PersistentMap[K, V]) -> Iterator[K]:
+        """Yields the keys whose values differ between two maps, without visiting the parts that the maps share."""
+        for node, other_node in zip(self._root, other._root, strict=True):
+            if node is not other_node:
+                for leaf, other_leaf in zip(node, other_node, strict=True):
+                    if leaf is not other_leaf:
+                        yield from (key for key in leaf | other_leaf if leaf.get(key) != other_leaf.get(key))
+
+
+class RouteChange(NamedTuple):
+    """A route with its previous and its new owner. "" stands for no owner."""
+
+    route: Route
+    before: str
+    after: str
+
+
 class RouteTable:
-    """The owner of every claimed route. A table is immutable, and does not depend on the order of its claims."""
+    """The owner of every claimed route. A table is immutable, and does not depend on the order of its claims.
+
+    `owners`, `hosts` and items() visit all routes. Code that runs for each change uses the other methods.
+    """
 
     def __init__(self, claims: Iterable[Claim] = ()) -> None:
         claimants: dict[Route, list[str]] = {}
         for claim in sorted(claims, key=lambda claim: (claim.revision, claim.service)):
             claimants.setdefault(claim.route, []).append(claim.service)
-        ordered = sorted(claimants, key=lambda route: route.precedence)
-        self.owners: Mapping[Route, str] = {route: claimants[route][0] for route in ordered}
-        """The service that receives each route's requests, in order of precedence."""
         self.conflicts: Mapping[Route, list[str]] = {
-            route: claimants[route][1:] for route in ordered if len(claimants[route]) > 1
+            route: services[1:] for route, services in claimants.items() if len(services) > 1
         }
         """The services that claim a route but do not own it, in the order in which they would take it over."""
-        self._by_host: dict[str, list[tuple[Route, str]]] = {}
-        for route, service in self.owners.items():
-            self._by_host.setdefault(route.host, []).append((route, service))
+        self._owners: _PersistentMap[Route, str] = _PersistentMap()
+        self._by_host: _PersistentMap[str, list[tuple[Route, str]]] = (
+            _PersistentMap()
+        )  # in order of precedence
+        self._route_counts: _PersistentMap[str, int] = _PersistentMap()  # by owner
+        if claimants:
+            self._derive_from(self, {route: services[0] for route, services in claimants.items()})
+
+    def with_owners(self, owners: Mapping[Route, str]) -> RouteTable:
+        """Returns a table in which these routes have new owners. "" removes a route. The table has no `conflicts`."""
+        table = RouteTable()
+        table._derive_from(self, owners)
+        return table
+
+    def _derive_from(self, base: RouteTable, owners: Mapping[Route, str]) -> None:
+        by_host: dict[str, list[tuple[Route, str]]] = {}
+        counts: dict[str, int] = {}
+        for route, owner in owners.items():
+            if route.host not in by_host:
+                by_host[route.host] = list(base._by_host.get(route.host) or ())
+            entries = by_host[route.host]
+            index = bisect_left(entries, route.precedence, key=lambda entry: entry[0].precedence)
+            if previous := base.owner(route):
+                del entries[index]
+                counts[previous] = counts.get(previous, base.route_count(previous)) - 1
+            if owner:
+                entries.insert(index, (route, owner))
+                counts[owner] = counts.get(owner, base.route_count(owner)) + 1
+        self._owners = base._owners.updated({route: owner or None for route, owner in owners.items()})
+        self._by_host = base._by_host.updated({host: entries or None for host, entries in by_host.items()})
+        self._route_counts = base._route_counts.updated(
+            {name: count or None for name, count in counts.items()}
+        )
+
+    def changes_since(self, old: RouteTable) -> list[RouteChange]:
+        """Returns the routes whose owners differ, in no particular order. The cost is proportional to their number if
+        this table descends from `old` through with_owners()."""
+        routes = () if old is self else self._owners.differing_keys(old._owners)
+        return [RouteChange(route, old.owner(route), self.owner(route)) for route in routes]
+
+    def owner(self, route: Route) -> str:
+        """Returns the service that receives a route's requests, or ""."""
+        return self._owners.get(route) or ""
+
+    def route_count(self, service: str) -> int:
+        """Returns the number of routes that a service owns."""
+        return self._route_counts.get(service) or 0
+
+    def has_host(self, host: str) -> bool:
+        """Returns whether `hosts` contains a host."""
+        return self._by_host.get(host) is not None
+
+    def items(self) -> Iterator[tuple[Route, str]]:
+        """Yields each route with its owner, in no particular order."""
+        return self._owners.items()
+
+    @cached_property
+    def owners(self) -> Mapping[Route, str]:
+        """The service that receives each route's requests, in order of precedence."""
+        return dict(sorted(self.items(), key=lambda entry: entry[0].precedence))
 
     @property
     def hosts(self) -> list[str]:
         """The hosts of all routes, including wildcards, sorted."""
-        return sorted(self._by_host)
+        return sorted(host for host, _ in self._by_host.items())
 
     def for_host(self, host: str) -> list[tuple[Route, str]]:
         """Returns the routes that apply to a normalized host, with their owners, in order of precedence. The routes of
         a matching wildcard are included."""
         label, _, parent = host.partition(".")
-        wildcard = self._by_host.get(f"*.{parent}", []) if label not in ("", "*") else []
-        return self._by_host.get(host, []) + wildcard
+        wildcard = self._by_host.get(f"*.{parent}") if label not in ("", "*") else None
+        return (self._by_host.get(host) or []) + (wildcard or [])
 
     def match(self, authority: str, path: str) -> str | None:
         """Returns the service for a request's Host header and path (without the query), or None if no route matches."""
-        for route, service in self.for_host(request_host(authority)):
+        host = request_host(authority)
+        exact = self._by_host.get(host)
+        # A route without a path matches every request, so most requests need no lookup of a wildcard.
+        for route, service in exact if exact and not exact[-1][0].path else self.for_host(host):
             if route.matches_path(path):
                 return service
         return None

@@ -55,7 +55,6 @@ class CertificateManager:
         self._secret = secret
         self._supplied = SuppliedCertificates(pairs, secret)
         self.served.set_files(self._supplied.by_name)
-        self._hosts: set[str] = set()  # the hosts that the issuer knows
         self._worker = None if authority is None else WorkerProcess(authority, secret)
         self._issuer = None
         if authority is not None and self._worker is not None:
@@ -63,9 +62,9 @@ class CertificateManager:
 
     def hosts_changed(self) -> None:
         """Takes the hosts that need certificates from `plain_hosts`."""
-        before, self._hosts = self._hosts, self.plain_hosts.other_hosts()
+        added, removed = self.plain_hosts.take_changes()
         if self._issuer is not None:
-            self._issuer.update_hosts(self._hosts - before, before - self._hosts)
+            self._issuer.update_hosts(added, removed)
 
     @property
     def file_problem(self) -> str:

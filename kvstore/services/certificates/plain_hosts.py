@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence, Set
 
 from kvstore.shared.instance import Instance
-from kvstore.shared.routes import RouteTable
+from kvstore.shared.routes import Route, RouteTable
 
 
 def is_plain_host(host: str, routes: RouteTable, services: Mapping[str, Sequence[Instance]]) -> bool:
@@ -26,6 +26,10 @@ class PlainHosts:
         self._only_service = only_service
         self._routes = RouteTable()
         self._services: set[str] = set()
+        self._routes_by_owner: dict[str, set[Route]] = {}
+        # The routes with a path, by parent domain. The other paths of their hosts may belong to a wildcard.
+        self._path_routes: dict[str, set[Route]] = {}
+        self._changed_hosts: set[str] = set()
 
     def __contains__(self, host: str) -> bool:
         if self._only_service:
@@ -35,23 +39,44 @@ class PlainHosts:
     def update(
         self, routes: RouteTable, services: Mapping[str, Sequence[Instance]], changed: Set[str]
     ) -> bool:
-        """Applies new routes and the instances of the `changed` services. Returns whether other_hosts() may differ."""
-        has_changed = routes is not self._routes
-        if has_changed and self._services:
-            self._services &= {*services, *routes.owners.values()}
-        self._routes = routes
-        for service in changed:
-            instances = services.get(service)
-            if instances and _is_plain_service(instances) != (service in self._services):
-                self._services ^= {service}
-                has_changed = True
-        return has_changed
+        """Applies new routes and the instances of the `changed` services. Returns whether a host may be affected."""
+        has_new_table = routes is not self._routes
+        changes, self._routes = routes.changes_since(self._routes), routes
+        affected = [change.route for change in changes]
+        for route, before, after in changes:
+            if before:
+                _toggle(self._routes_by_owner, before, route)
+            if after:
+                _toggle(self._routes_by_owner, after, route)
+            if route.path and not (before and after):
+                _toggle(self._path_routes, route.host.partition(".")[2], route)
+        for service in changed | {change.before for change in changes}:
+            if instances := services.get(service):
+                if _is_plain_service(instances) != (service in self._services):
+                    self._services ^= {service}
+                    affected += self._routes_by_owner.get(service, ())
+            elif service != self._only_service and not routes.route_count(service):
+                self._services.discard(service)
+        for route in affected:
+            self._changed_hosts.add(route.host)
+            if route.is_wildcard:
+                covered = self._path_routes.get(route.host.removeprefix("*."), ())
+                self._changed_hosts.update(other.host for other in covered)
+        return has_new_table or bool(affected)
 
-    def other_hosts(self) -> set[str]:
-        """Returns the routed hosts that are not plain."""
-        owners = self._routes.owners.items() if self._services else ()
-        plain = {route.host for route, owner in owners if owner in self._services and route.host in self}
-        return set(self._routes.hosts) - plain
+    def take_changes(self) -> tuple[set[str], set[str]]:
+        """Returns the hosts that updates have affected since the last call: those that are now served over HTTPS, and
+        those that are plain or have no route."""
+        hosts, self._changed_hosts = self._changed_hosts, set()
+        secure = {host for host in hosts if self._routes.has_host(host) and host not in self}
+        return secure, hosts - secure
+
+
+def _toggle(index: dict[str, set[Route]], key: str, route: Route) -> None:
+    """Adds a route to an index, or removes the route if it is there."""
+    index.setdefault(key, set()).symmetric_difference_update({route})
+    if not index[key]:
+        del index[key]
 
 
 def _is_plain_service(instances: Sequence[Instance]) -> bool:

@@ -4,7 +4,7 @@
     /kvstore/routes/   ─► RouteFeed ────────────────────────────────────────────────────┴─► Directory ─► proxy
 
 A directory that is restricted to some services (--service) reads only their prefixes, and has no routes. A change to an
-instance costs the same however many other services exist.
+instance or a route costs the same however many other services exist.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ class Directory:
     services: dict[str, Sequence[Instance]] = field(default_factory=dict)
     """The ready and draining instances of each service that has any, as described for service_feed.Update."""
     routes: RouteTable = field(default_factory=RouteTable)
-    """The routes. The table is replaced only when an owner changes, so `is` detects changes. Its `conflicts` may be
-    outdated. A route's owner need not be in `services`."""
+    """The routes. The table is replaced only when an owner changes, so `is` detects changes. It has no
+    `conflicts`. A route's owner need not be in `services`."""
     is_restricted: bool = False
     """Whether the directory holds only the services that were named on the command line."""
 
@@ -130,7 +130,7 @@ class DirectoryWatcher:
                 directory.routes = routes
                 self._pass_on(directory, {*directory.services, *self._only})
                 self.listed.set()
-        elif routes is not directory.routes and self._delayed_services.isdisjoint(routes.owners.values()):
+        elif routes is not directory.routes and not any(map(routes.route_count, self._delayed_services)):
             directory.routes = routes
             self._pass_on(directory, changed)
         elif changed:

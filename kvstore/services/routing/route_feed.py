@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 from kvstore.client import Client
 from kvstore.client.results import Event, KeyValue
@@ -39,68 +39,101 @@ class RouteFeed(PrefixFollower):
         self._is_listed_by = is_listed_by
         self._pass_on = pass_on
         self._claims: dict[bytes, Claim] = {}
-        # Lost claims, with the timers that drop them.
-        self._kept_claims: dict[Claim, asyncio.TimerHandle] = {}
-        self._table: RouteTable | None = None
+        self._claimants: dict[Route, list[Claim]] = {}
+        self._losers: dict[Route, list[str]] = {}  # the conflicts that were logged
+        # Lost claims by service and route, with the timers that drop them.
+        self._kept_claims: dict[str, dict[Route, asyncio.TimerHandle]] = {}
+        self._table = RouteTable()
+        self._has_passed_on = False
 
     def load(self, kvs: Sequence[KeyValue], revision: int) -> None:
-        self._claims.clear()
-        self.apply([Event("PUT", kv) for kv in kvs], revision)
+        revisions: dict[bytes, int | None] = dict.fromkeys(self._claims)
+        revisions.update((kv.key, kv.create_revision) for kv in kvs)
+        self._update(self._store(revisions.items()))
 
     def apply(self, events: Sequence[Event], revision: int) -> None:
-        for event in events:
-            key = event.kv.key
-            if event.type == "DELETE":
-                self._claims.pop(key, None)
-                continue
-            try:
-                self._claims[key] = parse_claim(key, event.kv.create_revision)
-            except ValueError as error:
-                log.warning("ignoring the key %r: %s", key.decode(errors="replace"), error)
-        self._rebuild()
+        self._update(
+            self._store(
+                (event.kv.key, None if event.type == "DELETE" else event.kv.create_revision)
+                for event in events
+            )
+        )
 
     def service_changed(self, service: str) -> None:
         """Drops the service's lost claims to routes that it no longer lists."""
-        if any(claim.service == service for claim in self._kept_claims):
-            self._rebuild()
+        if service in self._kept_claims:
+            self._update(list(self._kept_claims[service]))
 
     def close(self) -> None:
-        for timer in self._kept_claims.values():
-            timer.cancel()
+        for timers in self._kept_claims.values():
+            for timer in timers.values():
+                timer.cancel()
 
-    def _rebuild(self, expired: Claim | None = None) -> None:
-        old_table = self._table or RouteTable()
-        claimed_routes = {claim.route for claim in self._claims.values()}
-        lost_claims = {
-            Claim(owner, route, 0) for route, owner in old_table.owners.items() if route not in claimed_routes
-        }
-        claims_to_keep = {
-            claim
-            for claim in lost_claims - {expired}
-            if self._keep_s and self._is_listed_by(claim.route, claim.service)
-        }
-        for claim in self._kept_claims.keys() - claims_to_keep:
-            self._kept_claims.pop(claim).cancel()
-        for claim in claims_to_keep - self._kept_claims.keys():
-            self._kept_claims[claim] = asyncio.get_running_loop().call_later(
-                self._keep_s, self._rebuild, claim
+    def _store(self, revisions: Iterable[tuple[bytes, int | None]]) -> list[Route]:
+        """Takes keys with their create revisions, or with None if they are gone. Returns the affected routes."""
+        routes = []
+        for key, revision in revisions:
+            if (old := self._claims.get(key)) is not None:
+                if old.revision == revision:
+                    continue
+                del self._claims[key]
+                self._claimants[old.route].remove(old)
+                if not self._claimants[old.route]:
+                    del self._claimants[old.route]
+                routes.append(old.route)
+            if revision is not None:
+                try:
+                    claim = self._claims[key] = parse_claim(key, revision)
+                except ValueError as error:
+                    log.warning("ignoring the key %r: %s", key.decode(errors="replace"), error)
+                    continue
+                self._claimants.setdefault(claim.route, []).append(claim)
+                routes.append(claim.route)
+        return routes
+
+    def _update(self, routes: Iterable[Route], may_keep: bool = True) -> None:
+        """Determines the owners of these routes, and passes the table on if one has changed."""
+        changes = {}
+        for route in routes:
+            previous, owner = self._table.owner(route), self._oldest_claimant(route)
+            if previous and not owner and may_keep and self._keep_s and self._is_listed_by(route, previous):
+                self._keep(route, previous)
+                continue
+            self._stop_keeping(route, previous)
+            if owner != previous:
+                changes[route] = owner
+        if self._has_passed_on and not changes:
+            return
+        self._table = self._table.with_owners(changes)
+        # If passing the table on raises an exception, the next list repeats it.
+        should_log, self._has_passed_on = self._has_passed_on, False
+        self._pass_on(self._table)
+        self._has_passed_on = True
+        if should_log:
+            for route, owner in changes.items():
+                log.info("route %s %s", route, f"-> {owner}" if owner else "removed")
+
+    def _oldest_claimant(self, route: Route) -> str:
+        """Returns the service with the oldest claim to a route, or "". Logs a new conflict."""
+        claims = sorted(self._claimants.get(route, ()), key=lambda claim: (claim.revision, claim.service))
+        owner, *losers = [claim.service for claim in claims] or [""]
+        if not losers:
+            self._losers.pop(route, None)
+        elif losers != self._losers.get(route):
+            self._losers[route] = losers
+            log.warning("the route %s stays with %s; also claimed by %s", route, owner, ", ".join(losers))
+        return owner
+
+    def _keep(self, route: Route, service: str) -> None:
+        timers = self._kept_claims.setdefault(service, {})
+        if route not in timers:
+            timers[route] = asyncio.get_running_loop().call_later(
+                self._keep_s, lambda: self._update([route], may_keep=False)
             )
-            log.warning("the claim to %s disappeared; keeping the route for %g s", claim.route, self._keep_s)
-        table = RouteTable([*self._claims.values(), *claims_to_keep])
-        if self._table is None or table.owners != old_table.owners:
-            self._pass_on(table)
-            if self._table is not None:
-                _log_changes(old_table, table)
-        self._table = table
-        for route, losers in table.conflicts.items():
-            if losers != old_table.conflicts.get(route):
-                owner = table.owners[route]
-                log.warning("the route %s stays with %s; also claimed by %s", route, owner, ", ".join(losers))
+            log.warning("the claim to %s disappeared; keeping the route for %g s", route, self._keep_s)
 
-
-def _log_changes(before: RouteTable, after: RouteTable) -> None:
-    for route, service in after.owners.items():
-        if before.owners.get(route) != service:
-            log.info("route %s -> %s", route, service)
-    for route in before.owners.keys() - after.owners.keys():
-        log.info("route %s removed", route)
+    def _stop_keeping(self, route: Route, service: str) -> None:
+        if route in (timers := self._kept_claims.get(service, {})):
+            timers.pop(route).cancel()
+            if not timers:
+                del self._kept_claims[service]

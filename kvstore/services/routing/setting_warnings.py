@@ -43,17 +43,19 @@ class SettingWarnings:
     def __init__(self, limitations: Mapping[Setting, str] | None = None) -> None:
         self.limitations = limitations or {}
         """The settings that the proxy ignores, each with the reason."""
-        self._checked: tuple[RouteTable, Mapping[Setting, str]] | None = None
-        self._owners: Set[str] = frozenset()
+        self._routes = RouteTable()
+        self._checked_limitations: Mapping[Setting, str] | None = None
         self._warned: set[tuple[str, Setting]] = set()
 
     def update(self, directory: Directory, changed: Set[str] = frozenset()) -> None:
-        """Checks the services that have changed, or all of them if the routes or limitations have changed."""
-        if self._checked != (directory.routes, self.limitations):
-            self._checked = directory.routes, self.limitations
-            self._owners, changed = set(directory.routes.owners.values()), directory.services.keys()
+        """Checks the services that have changed or gained a route, or all of them if the limitations have changed."""
+        if self._checked_limitations != self.limitations:
+            self._checked_limitations, changed = self.limitations, directory.services.keys()
+        else:
+            changed = changed | {change.after for change in directory.routes.changes_since(self._routes)}
+        self._routes = directory.routes
         for service in changed:
-            if self.limitations and (directory.is_restricted or service in self._owners):
+            if self.limitations and (directory.is_restricted or self._routes.route_count(service)):
                 for setting in _settings(directory.services.get(service, ())):
                     if setting in self.limitations and (service, setting) not in self._warned:
                         self._warned.add((service, setting))

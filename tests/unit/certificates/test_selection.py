@@ -142,5 +142,5 @@ def test_a_host_is_plain_only_if_all_its_services_and_instances_agree():
     hosts = PlainHosts()
     assert hosts.update(routes, services, services.keys())
     assert not hosts.update(routes, {}, {"plain"}), "a restart of the service keeps the option"
-    assert hosts.other_hosts() == {"*.lan", "path.lan", "mixed.lan"}
+    assert hosts.take_changes() == ({"*.lan", "path.lan", "mixed.lan"}, {"nas.lan"})
     assert hosts.update(routes, {"plain": [secure]}, {"plain"}) and "nas.lan" not in hosts

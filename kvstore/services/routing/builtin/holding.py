@@ -7,13 +7,14 @@ connection buffers anyway. Times are values of time.monotonic().
 from __future__ import annotations
 
 import asyncio
+import heapq
 import math
 from collections.abc import Callable, Iterable
 from typing import Final
 
 from kvstore.services.routing.builtin.connection import STALLED_BYTES
 from kvstore.services.routing.builtin.messages import Request
-from kvstore.shared.routes import Claim, Route, RouteTable
+from kvstore.shared.routes import Route, RouteTable
 
 MAX_REQUESTS: Final = 2048
 MAX_BYTES: Final = 128 << 20
@@ -39,25 +40,31 @@ class MovedRoutes:
     def __init__(self, hold_s: float) -> None:
         self.since: dict[Route, float] = {}
         self._hold_s = hold_s
-        self._table = RouteTable()
-        self._expires_at = -math.inf
+        self._table = RouteTable()  # the routes in `since`, with their previous owners
+        self._expiries: list[
+            tuple[float, str, str]
+        ] = []  # a heap of times, each with a route's host and path
 
     def update(
         self, old: RouteTable, new: RouteTable, empty_since: Callable[[str], float], now: float
     ) -> None:
         """`empty_since` returns when a service lost its last ready instance, or math.inf if it has one."""
-        for route, owner in old.owners.items():
-            if new.owners.get(route) != owner:
-                since = max(empty_since(owner), self.since.pop(route, -math.inf))
+        moved: dict[Route, str] = {}
+        for route, before, after in new.changes_since(old):
+            if before:
+                since = max(empty_since(before), self.since.pop(route, -math.inf))
                 # A route that a working service gives up, and that no other takes, was removed on purpose.
-                if since != math.inf or route in new.owners:
+                if since != math.inf or after:
                     self.since[route] = min(since, now)
+                    heapq.heappush(self._expiries, (self.since[route] + self._hold_s, route.host, route.path))
+                moved[route] = before if route in self.since else ""
+        if moved:
+            self._table = self._table.with_owners(moved)
         self._expire(now)
 
     def match(self, routes: RouteTable, host: str, path: str, now: float) -> Route | None:
         """Returns a request's moved route, unless a more specific one in `routes` matches. `host` is normalized."""
-        if now >= self._expires_at:
-            self._expire(now)
+        self._expire(now)
         moved = _best_route(self._table, host, path)
         if moved is None:
             return None
@@ -65,9 +72,12 @@ class MovedRoutes:
         return moved if current is None or moved.precedence <= current.precedence else None
 
     def _expire(self, now: float) -> None:
-        self.since = {route: since for route, since in self.since.items() if now < since + self._hold_s}
-        self._table = RouteTable([Claim("", route, 0) for route in self.since])
-        self._expires_at = min(self.since.values(), default=math.inf) + self._hold_s
+        while self._expiries and self._expiries[0][0] <= now:
+            _, host, path = heapq.heappop(self._expiries)
+            route = Route(host, path)
+            if self.since.get(route, math.inf) + self._hold_s <= now:  # The route may have moved again.
+                del self.since[route]
+                self._table = self._table.with_owners({route: ""})
 
 
 def _best_route(table: RouteTable, host: str, path: str) -> Route | None:

@@ -76,7 +76,6 @@ class BuiltinProxy:
         self._started_at = time.monotonic()
         self._intercept_plain = intercept_plain
         self._access_log = access_log
-        self._owners: set[str] = set()  # services that have a route
         # Services that are kept only for their requests in progress.
         self._retiring_services: set[str] = set()
         if only_service:
@@ -90,12 +89,18 @@ class BuiltinProxy:
         if directory.routes is not self.routes:
             if self.routes is not None:
                 self._moved_routes.update(self.routes, directory.routes, self._empty_since, time.monotonic())
+                removal_candidates |= {
+                    change.before for change in directory.routes.changes_since(self.routes)
+                }
             self.held.release_all()
-            removal_candidates |= self._owners
-            self.routes, self._owners = directory.routes, set(directory.routes.owners.values())
+            self.routes = directory.routes
         self._retiring_services = set()
-        for name in removal_candidates - self._owners - {self.only_service}:
-            if name in self.services and name not in directory.services:
+        for name in removal_candidates - {self.only_service}:
+            if (
+                name in self.services
+                and name not in directory.services
+                and not directory.routes.route_count(name)
+            ):
                 if self.services[name].is_closed:
                     del self.services[name]
                 else:
@@ -234,7 +239,7 @@ class BuiltinProxy:
         if self._moved_routes.since and self.routes is not None:
             moved = self._moved_route(request)
             if moved is not None:  # During its gap, a route's requests must not go to a less specific route.
-                return self.routes.owners.get(moved, "")
+                return self.routes.owner(moved)
         path = text(request.target).partition("?")[0]
         return (self.routes and self.routes.match(text(request.authority), path)) or ""
 
