@@ -61,6 +61,8 @@ class ServedCertificates:
         self._withdrawn_ms = 0  # when a certificate was last withdrawn
         self._contexts: dict[Certificate, ssl.SSLContext | None] = {}  # None if it cannot be loaded
         self._placeholders: dict[str, ssl.SSLContext | None] = {}
+        # The keys of dump() that have changed, with None for a removed key. Tracking begins with snapshot().
+        self._unsaved: dict[str, Certificate | None] | None = None
 
     def update(self, stored: Records, names: Iterable[str] | None = None) -> bool:
         """Takes the records of these names, or of all names, from the store. Returns whether a certificate or the
@@ -79,6 +81,8 @@ class ServedCertificates:
             if _by_key(held, name) != before:
                 has_changed = True
                 self._unload(before.values())
+                if self._unsaved is not None:
+                    self._unsaved |= dict.fromkeys(before) | _by_key(held, name)
         return has_changed
 
     def set_files(self, files: Mapping[str, Certificate]) -> None:
@@ -86,6 +90,8 @@ class ServedCertificates:
         before, self.records.files = self.records.files, dict(files)
         for name, certificate in before.items():
             self._withdraw(name, certificate, files.get(name))
+            if self._unsaved is not None:
+                self._unsaved |= _by_key(self.records, name)
         self._unload(before.values())
 
     def order_not_before_ms(self, host: str) -> int:
@@ -104,10 +110,16 @@ class ServedCertificates:
 
     def snapshot(self) -> Records:
         """Returns a shallow copy of the records, which another thread may pass to dump()."""
-        held = self.records
+        held, self._unsaved = self.records, {}
         return replace(
             held, supplied=held.supplied.copy(), issued=held.issued.copy(), withdrawn=held.withdrawn.copy()
         )
+
+    def take_patch(self) -> dict[str, str | None]:
+        """Returns the changes to the result of dump() since the last snapshot or patch. None removes a key."""
+        unsaved, self._unsaved = self._unsaved or {}, {}
+        patch = {key: None if found is None else encode(found).decode() for key, found in unsaved.items()}
+        return patch | dump(Records(authority=self.records.authority))
 
     def restore(self, dumped: Mapping[str, str]) -> None:
         """Loads the result of dump(). Raises ValueError."""

@@ -2,6 +2,10 @@
 
 The files are a cache. A file that is missing, corrupt or of another version is ignored, and a failure to write one only
 causes a warning.
+
+The first line of a file is a JSON snapshot. Each further line is a JSON merge patch (RFC 7386) to the snapshot's
+content. A file is replaced once its patches are larger than its snapshot, so the amortized cost of saving a change is
+proportional to the size of the change. A last line that a crash has truncated is ignored.
 """
 
 from __future__ import annotations
@@ -10,13 +14,16 @@ import asyncio
 import contextlib
 import json
 import logging
+import os
 import socket
-from collections.abc import Callable, Set
+import threading
+from collections.abc import Callable, Mapping, Sequence, Set
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from kvstore.services.routing.directory import Directory, DirectoryUpdate
-from kvstore.shared import instance
+from kvstore.shared import disk_sync, instance
 from kvstore.shared.routes import Claim, RouteTable, parse_route
 from kvstore.shared.system.durable import write_file
 
@@ -24,16 +31,29 @@ VERSION = 1
 DELAY_S = 0.25
 """Changes are written this many seconds later, so that writing does not delay routing to a new instance."""
 RETRY_S = 10.0
+MIN_PATCHED_BYTES = 16 << 10
+"""A smaller snapshot is always replaced, which costs about as much as appending to it."""
 
 log = logging.getLogger(__name__)
 
 
 class SavedFile:
-    """A JSON file that is replaced in the background after changed() is called."""
+    """A file that is updated in the background after changed() is called."""
 
-    def __init__(self, path: Path, content: Callable[[], Any], dump: Callable[[Any], object]) -> None:
-        """`content` returns a snapshot in the event loop. `dump` converts it to JSON values in another thread."""
+    def __init__(
+        self,
+        path: Path,
+        content: Callable[[], Any],
+        dump: Callable[[Any], object],
+        take_patch: Callable[[], Mapping[str, Any]] | None = None,
+    ) -> None:
+        """`content` returns a snapshot in the event loop. `dump` converts it to JSON values in another thread.
+        `take_patch` returns the changes to those values since the last snapshot or patch."""
         self._dump = dump
+        self._take_patch = take_patch
+        self._room_bytes = 0  # for patches; 0 during a write and after a failed one
+        self._identity = (0, 0)  # the file's inode and size after the last write
+        self._lock = threading.Lock()  # The last write may begin while a thread is still writing.
         self.problem = ""  # the cause and the remedy while the file cannot be written
         self._path = path
         self._content = content
@@ -45,8 +65,12 @@ class SavedFile:
     def restore(self, load: Callable[[Any], None]) -> None:
         """Passes the saved content to `load`, which may raise any exception that malformed JSON values cause."""
         try:
-            saved = json.loads(self._path.read_bytes())
+            snapshot, *patches = self._path.read_bytes().split(b"\n")
+            saved = json.loads(snapshot)
             if saved["version"] == VERSION:
+                with contextlib.suppress(ValueError):
+                    for patch in patches:
+                        _merge(saved["content"], json.loads(patch))
                 load(saved["content"])
         except FileNotFoundError:
             pass
@@ -62,7 +86,7 @@ class SavedFile:
                 self._changed.clear()
                 started_at = loop.time()
                 try:
-                    await asyncio.to_thread(self._write, self._content())
+                    self._room_bytes = await asyncio.to_thread(self._next_write())
                     self.problem = ""
                 except (
                     OSError,
@@ -83,10 +107,55 @@ class SavedFile:
         finally:
             if self._changed.is_set():
                 with contextlib.suppress(OSError):
-                    self._write(self._content())
+                    self._next_write()()
 
-    def _write(self, content: object) -> None:
-        write_file(self._path, json.dumps({"version": VERSION, "content": self._dump(content)}).encode())
+    def _next_write(self) -> Callable[[], int]:
+        """Returns a function that saves the present state, and that returns how many bytes of patches may follow."""
+        room_bytes, self._room_bytes = self._room_bytes, 0
+        if room_bytes > 0 and self._take_patch is not None and self._is_unchanged():
+            return partial(self._append, self._take_patch(), room_bytes)
+        return partial(self._write, self._content())
+
+    def _is_unchanged(self) -> bool:
+        """Returns False if the file was deleted or replaced, for example by another proxy during a takeover."""
+        try:
+            return _identity(self._path) == self._identity
+        except OSError:
+            return False
+
+    def _write(self, content: object) -> int:
+        with self._lock:
+            # json.dumps() would hold the GIL, and so stall all requests, until it has encoded everything.
+            chunks = json.JSONEncoder().iterencode({"version": VERSION, "content": self._dump(content)})
+            data = b"".join(chunk.encode() for chunk in chunks)
+            write_file(self._path, data)
+            self._identity = _identity(self._path)
+        return len(data) if len(data) >= MIN_PATCHED_BYTES else 0
+
+    def _append(self, patch: Mapping[str, Any], room_bytes: int) -> int:
+        line = b"\n" + json.dumps(patch).encode()
+        with self._lock, open(os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_NOFOLLOW), "ab") as file:
+            file.write(line)
+            file.flush()
+            disk_sync.fsync(file.fileno())
+            inode, size = self._identity
+            self._identity = inode, size + len(line)
+        return room_bytes - len(line)
+
+
+def _identity(path: Path) -> tuple[int, int]:
+    status = path.lstat()
+    return status.st_ino, status.st_size
+
+
+def _merge(content: dict[str, Any], patch: Mapping[str, Any]) -> None:
+    for key, value in patch.items():
+        if value is None:
+            content.pop(key, None)
+        elif isinstance(value, dict):
+            _merge(content[key], value)
+        else:
+            content[key] = value
 
 
 class SavedDirectory:
@@ -95,14 +164,19 @@ class SavedDirectory:
     """
 
     def __init__(self, path: Path, pass_on: DirectoryUpdate) -> None:
-        self.file = SavedFile(path, self._snapshot, self._dump)
+        self.file = SavedFile(path, self._snapshot, self._dump, self._take_patch)
+        self._saved = Directory()  # as of the last snapshot or patch
+        self._unsaved_services: set[str] = set()
         self._pass_on = pass_on
         self._current: Directory | None = None
         self._restored_services: Set[str] = frozenset()  # the services that came from the file
 
     def update(self, directory: Directory, changed: Set[str]) -> None:
+        if directory is not self._current:  # A new watcher does not name the services that are gone.
+            self._unsaved_services.update(self._saved.services)
         self._pass_on(directory, changed | self._restored_services if self._restored_services else changed)
         self._current, self._restored_services = directory, frozenset()
+        self._unsaved_services.update(changed)
         self.file.changed()
 
     def restore(self) -> None:
@@ -112,14 +186,29 @@ class SavedDirectory:
 
     def _snapshot(self) -> tuple[RouteTable, list[instance.Instance]]:
         assert self._current is not None
+        self._saved = Directory(self._current.services.copy(), self._current.routes)
+        self._unsaved_services.clear()
         return self._current.routes, self._current.instances
+
+    def _take_patch(self) -> dict[str, Any]:
+        assert self._current is not None
+        current, saved = self._current, self._saved
+        routes = {str(route): owner or None for route, _, owner in current.routes.changes_since(saved.routes)}
+        saved.routes = current.routes
+        instances: dict[str, str | None] = {}
+        for service in self._unsaved_services:
+            instances |= _instance_patch(saved.services.pop(service, ()), current.services.get(service, ()))
+            if service in current.services:
+                saved.services[service] = current.services[service]
+        self._unsaved_services.clear()
+        return {"routes": routes, "instances": instances}
 
     @staticmethod
     def _dump(snapshot: tuple[RouteTable, list[instance.Instance]]) -> dict[str, Any]:
         routes, instances = snapshot
         return {
             "boot": _boot_id(),
-            "routes": {str(route): owner for route, owner in routes.owners.items()},
+            "routes": {str(route): owner for route, owner in routes.items()},
             "instances": {current.key.decode(): instance.encode(current).decode() for current in instances},
         }
 
@@ -130,12 +219,24 @@ class SavedDirectory:
         for key, value in saved["instances"].items():
             if (decoded := instance.decode(key.encode(), value.encode())).host != stale_host:
                 services.setdefault(decoded.service, []).append(decoded)
+        for instances in services.values():
+            instances.sort(key=lambda restored: restored.id)  # Patches add instances at the end.
         routes = RouteTable(Claim(owner, parse_route(route), 0) for route, owner in saved["routes"].items())
         self._restored_services = frozenset(services)
         self._pass_on(Directory({**services}, routes), self._restored_services)
         log.warning(
-            "the store has not responded; using the %d saved routes until it does", len(routes.owners)
+            "the store has not responded; using the %d saved routes until it does", len(saved["routes"])
         )
+
+
+def _instance_patch(
+    before: Sequence[instance.Instance], after: Sequence[instance.Instance]
+) -> dict[str, str | None]:
+    old = {previous.key: previous for previous in before}
+    changed = [current for current in after if old.pop(current.key, None) != current]
+    return {key.decode(): None for key in old} | {
+        current.key.decode(): instance.encode(current).decode() for current in changed
+    }
 
 
 def _boot_id() -> str:
