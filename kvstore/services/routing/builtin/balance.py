@@ -142,12 +142,12 @@ class LoadBalancer(Generic[AnyCandidate]):
         )
 
     def usable(self, instance_id: str, now: float) -> AnyCandidate | None:
-        """Returns an instance if it passes filters 1 and 2. The zone is ignored, because a sticky session may have
-        begun at a proxy in another zone."""
+        """Returns the instance of a session if it passes filter 1, or is a standby in use. Ejection is ignored, because
+        other clients' requests cause it. So is the zone, because the session may have begun in another zone."""
         if now >= self._cached_until:
             self._filter(now)
         candidate = self._candidates.get(instance_id)
-        return candidate if candidate in self._healthy else None
+        return candidate if candidate in self._ready or candidate in self._healthy else None
 
     def record_failure(self, instance_id: str, now: float, *, is_connected: bool) -> float | None:
         """Counts a failed request. Returns the ejection time in seconds if it ejects the instance, else None."""

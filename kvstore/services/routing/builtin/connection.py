@@ -6,12 +6,20 @@ restarted.
 
 Small writes wait for the next iteration of the event loop. Under load, the system calls of all connections then run
 back to back, which costs much less CPU time than alternating between them and the processing of requests.
+
+Progress in sending is what the peer has acknowledged. The kernel buffers megabytes, so a slow peer can receive data for
+minutes before the socket becomes writable again. The kernel is asked only after a wait, or while the proxy stops.
 """
 
 from __future__ import annotations
 
 import asyncio
+import fcntl
 import math
+import os
+import socket
+import sys
+import termios
 from collections.abc import Callable
 from typing import Final, cast
 
@@ -19,6 +27,15 @@ READ_AHEAD_BYTES: Final = 64 * 1024  # reading from the socket pauses when more 
 BATCH_BYTES: Final = 16 * 1024  # larger batches are written immediately, so that flow control applies
 CONNECTION_BYTES: Final = 16 * 1024  # estimated memory of a client's connection with a small request
 STALLED_BYTES: Final = READ_AHEAD_BYTES + 256 * 1024  # the most that a paused connection has buffered
+DELIVERY_POLL_S: Final = 0.02  # the time between two checks of a connection that awaits delivery
+ACKNOWLEDGMENT_S: Final = 2.0  # after this time without progress, delivery is left to the kernel
+_IS_MACOS: Final = os.uname().sysname == "Darwin"
+_SO_NWRITE: Final = 0x1024  # macOS's equivalent of TIOCOUTQ
+
+
+def progress_check_s(timeout_s: float) -> float:
+    """Returns the seconds between two checks for progress, which is also how late a timeout may be noticed."""
+    return min(timeout_s / 4, 1.0)
 
 
 class Connection(asyncio.Protocol):
@@ -42,6 +59,14 @@ class Connection(asyncio.Protocol):
         self.has_responded = False  # whether a client's first request has been answered
         # Ends a client's event stream or WebSocket cleanly. It is None during any other response.
         self.end_stream: Callable[[], None] | None = None
+        # Makes close() wait for the kernel's buffer too. That buffer is lost if the peer sends anything to the closed
+        # socket, or if the proxy's container exits.
+        self.awaits_delivery = False
+        # The idle connection to an instance on which this client has logged in, and the ID of that instance.
+        self.private_connection: Connection | None = None
+        self.private_instance_id = ""
+        self._delivered_bytes = 0  # at the last call of stalled_s()
+        self._stalled_since = math.inf
         self._loop = asyncio.get_running_loop()
         self._error: Exception | None = None
         self._readable: asyncio.Future[None] | None = None
@@ -83,6 +108,8 @@ class Connection(asyncio.Protocol):
             self._timer.cancel()
         if self._close_timer is not None:
             self._close_timer.cancel()
+        if self.private_connection is not None:
+            self.private_connection.abort()
 
     def pause_writing(self) -> None:
         self._writable.clear()
@@ -154,6 +181,28 @@ class Connection(asyncio.Protocol):
         """Returns how many written bytes the kernel has not accepted yet."""
         return self._batch_bytes + self.transport.get_write_buffer_size()
 
+    def delivered_bytes(self) -> int:
+        """Returns how many bytes the peer has acknowledged. This costs a system call."""
+        if self._is_lost:
+            return self.sent_bytes
+        return self.sent_bytes - self.transport.get_write_buffer_size() - _queued_bytes(self.transport)
+
+    def stalled_s(self) -> float:
+        """Returns the seconds since a call of this method last saw progress, or -inf if the peer has everything."""
+        now = self._loop.time()
+        if self._delivered_bytes != self.sent_bytes:
+            delivered = self.delivered_bytes()
+            if delivered == self.sent_bytes:
+                self._stalled_since = math.inf
+            elif delivered != self._delivered_bytes or self._stalled_since == math.inf:
+                self._stalled_since = now
+            self._delivered_bytes = delivered
+        return now - self._stalled_since
+
+    def is_delivering(self) -> bool:
+        """Returns whether written data is still in this process, or is making progress from the kernel to the peer."""
+        return self.unsent_bytes() > 0 or 0 <= self.stalled_s() < ACKNOWLEDGMENT_S
+
     def is_writable(self) -> bool:
         """Returns whether drain() would return without waiting."""
         return self._writable.is_set()
@@ -165,21 +214,35 @@ class Connection(asyncio.Protocol):
             self.transport.write_eof()
 
     async def drain(self, timeout_s: float | None = None) -> None:
-        """Waits until the peer accepts more data. Raises OSError, such as TimeoutError."""
-        if not self._writable.is_set():
-            async with asyncio.timeout(timeout_s):
-                await self._writable.wait()
+        """Waits until the peer accepts more data. Raises OSError, which is a TimeoutError if the peer has received
+        nothing for `timeout_s`."""
+        while not self._writable.is_set():
+            try:
+                async with asyncio.timeout(None if timeout_s is None else progress_check_s(timeout_s)):
+                    await self._writable.wait()
+            except TimeoutError:
+                if timeout_s is not None and self.stalled_s() >= timeout_s:
+                    raise
         if self.transport.is_closing():
             raise ConnectionResetError("the connection is closed")
 
     def close(self, timeout_s: float) -> None:
-        """Closes the connection when the peer has read the remaining data, or after `timeout_s`."""
-        if self._is_lost:
-            return
-        self._flush()
-        if self.transport.get_write_buffer_size() and self._close_timer is None:
-            self._close_timer = self._loop.call_later(timeout_s, self.abort)
-        if not self.transport.is_closing():
+        """Closes the connection when the peer has the remaining data, or has received nothing for `timeout_s`."""
+        if not self._is_lost:
+            self._flush()
+            self._continue_closing(timeout_s)
+
+    def _continue_closing(self, timeout_s: float) -> None:
+        if self._close_timer is not None:
+            self._close_timer.cancel()
+        is_deferred = self.awaits_delivery and self.is_delivering()
+        if is_deferred or self.transport.get_write_buffer_size():
+            if self.stalled_s() >= timeout_s:
+                self._close_timer = self._loop.call_later(0, self.abort)
+            else:
+                delay_s = DELIVERY_POLL_S if is_deferred else progress_check_s(timeout_s)
+                self._close_timer = self._loop.call_later(delay_s, self._continue_closing, timeout_s)
+        if not is_deferred and not self.transport.is_closing():
             self.transport.close()
 
     def abort(self) -> None:
@@ -223,3 +286,16 @@ class Connection(asyncio.Protocol):
             self.abort()
         else:
             self._wake()
+
+
+def _queued_bytes(transport: asyncio.Transport) -> int:
+    """Returns how many bytes in the kernel's buffer are unsent or unacknowledged, or 0 if that is unknown."""
+    sock = transport.get_extra_info("socket")
+    if sock is None:
+        return 0
+    try:
+        if _IS_MACOS:
+            return int(sock.getsockopt(socket.SOL_SOCKET, _SO_NWRITE))
+        return int.from_bytes(fcntl.ioctl(sock.fileno(), termios.TIOCOUTQ, bytes(4)), sys.byteorder)
+    except (OSError, ValueError):
+        return 0

@@ -22,27 +22,31 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from kvstore.services.routing.builtin.connection import Connection
+from kvstore.services.routing.builtin.connection import Connection, progress_check_s
 from kvstore.services.routing.builtin.headers import (
     CHUNKED,
     WEBSOCKET,
     Peer,
+    accepted_upgrade,
     connection_header,
     error_response,
-    is_websocket,
+    is_for_shared_caches,
+    names_connection_login,
+    offered_upgrade,
     own_response,
     request_head,
     response_head,
+    upgrade_headers,
 )
 from kvstore.services.routing.builtin.messages import LAST_CHUNK, InvalidMessage, Request, Response, chunk
 from kvstore.services.routing.builtin.pool import InstanceConnection
-from kvstore.services.routing.builtin.retry import Fault, may_retry
+from kvstore.services.routing.builtin.retry import IDEMPOTENT_METHODS, Fault, may_retry
 from kvstore.services.routing.builtin.tunnel import Tunnel
 from kvstore.services.routing.builtin.upstreams import Upstream
 
 BUFFER_BYTES: Final = 64 * 1024
 MIN_UPLOAD_BYTES: Final = 1024
-"""How much of a streamed body must arrive within each timeout. A chunked body is exempt: it may be a live stream."""
+"""How much of a body must arrive within each timeout. A chunked body is exempt: it may be a live stream."""
 CLIENT_CLOSED: Final = 499
 """The status that is logged when the client disconnects before the response is complete, as in nginx."""
 
@@ -91,8 +95,9 @@ class Exchange:
         self._timeout_s = timeout_s
         self._instance_timeout_s = timeout_s  # for waiting on the current instance, never on the client
         self._may_idle = may_idle
-        self._is_websocket = is_websocket(request)
         self._is_streamed = request.length is None or request.length > BUFFER_BYTES
+        self._upgrade = b"" if self._is_streamed else offered_upgrade(request)
+        self._upload_timer: asyncio.TimerHandle | None = None
         self._body: bytes | bytearray = b""  # the request's body, unless it is streamed
         self._is_sent = False  # whether the current instance was sent the entire request
         self._has_sent_continue = False
@@ -116,23 +121,31 @@ class Exchange:
 
     async def buffer_body(self) -> None:
         """Reads the request's body unless it is streamed. Raises RequestFailed."""
-        if not self._is_streamed and not self.request.is_complete:
+        while not self._is_streamed and not self.request.is_complete:
+            due_bytes = len(self._client.buffer) + MIN_UPLOAD_BYTES
             self._send_continue()
             self._client.set_timeout(self._timeout_s)
             try:
                 self._body = await self.request.read_all()
             except TimeoutError:
-                raise RequestFailed(408, "the body did not come in time") from None
+                if len(self._client.buffer) < due_bytes:
+                    raise RequestFailed(408, "the body did not come in time") from None
             except InvalidMessage as error:
                 raise RequestFailed(400, f"the body cannot be read: {error}") from None
 
-    async def forward(self, upstream: Upstream, on_status: Callable[[int], None]) -> None:
-        """Sends the request to an instance, and calls `on_status` with the status of its response.
+    async def forward(
+        self, upstream: Upstream, on_status: Callable[[int], None], may_wait: Callable[[float], bool]
+    ) -> None:
+        """Sends the request to an instance, and calls `on_status` with the status of its response. `may_wait` is
+        passed to Pool.connect().
 
         Raises UpstreamFailed and RequestFailed.
         """
         self.instance_id = upstream.instance.id
-        if (connection := upstream.pool.take()) is not None:
+        connection = upstream.pool.take_private(self._client) or upstream.pool.take(
+            self.request.method in IDEMPOTENT_METHODS and not self._is_streamed
+        )
+        if connection is not None:
             try:
                 return await self._forward(upstream, connection, on_status)
             except UpstreamFailed as error:
@@ -144,7 +157,7 @@ class Exchange:
                 ):
                     raise
         try:
-            connection = await upstream.connect()
+            connection = await upstream.connect(may_wait)
         except (OSError, UnicodeError) as cause:  # an invalid host name causes UnicodeError
             _check_descriptors()
             text = f"cannot connect to {upstream.instance.address}: {_error_text(cause)}"
@@ -161,7 +174,7 @@ class Exchange:
         timeout_ms = announced_instance.response_timeout_ms
         self._instance_timeout_s = timeout_ms / 1000 if timeout_ms else self._timeout_s
         head = request_head(
-            request, self.peer, announced_instance.address, is_upgrade=self._is_websocket, strip=strip
+            request, self.peer, announced_instance.address, upgrade=self._upgrade, strip=strip
         )
         instance.write(head + self._body)
         instance.set_timeout(self._instance_timeout_s)
@@ -174,11 +187,12 @@ class Exchange:
                 response = Response(instance)
                 await response.read_head(request.method)
             if response.status == 101:
-                if not self._is_websocket:
-                    raise InvalidMessage("status 101 without an upgrade request")
+                protocol = accepted_upgrade(self._upgrade, response)
                 on_status(101)
-                await self._tunnel(upstream, response)
+                await self._tunnel(upstream, response, protocol)
                 return
+            if self.cookie_header and is_for_shared_caches(request, response):
+                self.cookie_header = b""  # A cached cookie would move other clients' sessions.
             if response.length is not None and response.length <= BUFFER_BYTES:
                 body = bytearray()
                 while not response.is_complete:
@@ -204,16 +218,45 @@ class Exchange:
             if upload is not None:
                 upload.cancel()
                 self._is_waiting_for_client = False
-            if is_reusable and not self._is_websocket:
-                upstream.pool.give_back(instance)
+                if self._upload_timer is not None:
+                    self._upload_timer.cancel()
+            if is_reusable and not self._upgrade:
+                self._give_back(upstream, instance)
             else:
                 instance.close(self._timeout_s if self.status == 101 else 0.0)
+
+    def _give_back(self, upstream: Upstream, instance: InstanceConnection) -> None:
+        """Keeps a connection for reuse. If the client has logged in on the connection, no other client gets it."""
+        if not instance.is_private and not names_connection_login(
+            self.request.headers.get(b"authorization", b"")
+        ):
+            upstream.pool.give_back(instance)
+        elif self.peer.is_trusted or self._client.is_ended:  # A proxy's connection carries many clients.
+            instance.abort()
+        else:
+            upstream.pool.give_back(instance, self._client)
+            self._client.private_instance_id = self.instance_id
+
+    def _watch_upload(self, instance: Connection, delivered_before: int) -> None:
+        """Schedules the next check of how much of the body the instance has received."""
+        self._upload_timer = asyncio.get_running_loop().call_later(
+            progress_check_s(self._instance_timeout_s), self._check_upload, instance, delivered_before
+        )
+
+    def _check_upload(self, instance: Connection, delivered_before: int) -> None:
+        """Extends the instance's deadline while it receives the body, megabytes of which may wait in the kernel."""
+        delivered = instance.delivered_bytes()
+        if delivered != delivered_before and not self._is_waiting_for_client:
+            instance.set_timeout(self._instance_timeout_s)
+        if not self._is_sent or delivered < instance.sent_bytes:
+            self._watch_upload(instance, delivered)
 
     async def _upload(self, instance: Connection) -> None:
         """Streams the request's body. The task that reads the response reports all errors and timeouts."""
         request = self.request
         self._send_continue()
         self._client.set_timeout(math.inf)
+        self._watch_upload(instance, 0)
         # The client must send `due_bytes` more bytes by `due_at`.
         due_bytes, due_at = MIN_UPLOAD_BYTES, time.monotonic() + self._timeout_s
         try:
@@ -285,11 +328,13 @@ class Exchange:
         self._client.write(chunk(data) if is_chunked else data)
         return True
 
-    async def _tunnel(self, upstream: Upstream, response: Response) -> None:
+    async def _tunnel(self, upstream: Upstream, response: Response, protocol: bytes) -> None:
         self.status = 101
-        self._client.write(response_head(self.request, response, self.cookie_header + WEBSOCKET))
+        self._client.write(
+            response_head(self.request, response, self.cookie_header + upgrade_headers(protocol))
+        )
         self._client.streaming_since = -math.inf  # so that any EOF counts as a disconnect
-        tunnel = Tunnel(self._client, response.connection)
+        tunnel = Tunnel(self._client, response.connection, is_websocket=protocol == WEBSOCKET)
         self._client.end_stream = tunnel.request_close
         upstream.add_websocket(tunnel)
         try:
@@ -301,7 +346,7 @@ class Exchange:
         """A connection is not reused after an upgrade request, or if the response starts before the end of the
         request: the bytes that follow may not be a request."""
         request = self.request
-        is_upgrade = self._is_websocket or request.method == "CONNECT"
+        is_upgrade = bool(self._upgrade) or request.method == "CONNECT"
         return request.keeps_alive and request.is_complete and not is_upgrade and self._may_idle()
 
     def _send_continue(self) -> None:

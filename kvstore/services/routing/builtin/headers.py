@@ -20,7 +20,7 @@ from email.utils import formatdate
 from http import HTTPStatus
 from typing import Final
 
-from kvstore.services.routing.builtin.messages import Message, Request, Response
+from kvstore.services.routing.builtin.messages import InvalidMessage, Message, Request, Response
 
 _HOP_BY_HOP: Final = frozenset(
     b"connection keep-alive proxy-authenticate proxy-authorization proxy-connection te trailer transfer-encoding "
@@ -31,7 +31,13 @@ _REMOVED_FOR_PROXIES: Final = _HOP_BY_HOP | {b"host", b"expect", b"x-forwarded-f
 _REMOVED_FOR_CLIENTS: Final = _REMOVED_FOR_PROXIES | {b"forwarded"}
 # WSGI and CGI servers do not distinguish underscores from hyphens.
 _FORWARDING: Final = re.compile(rb"x[-_](?:forwarded[-_]|real[-_]ip$)")
-WEBSOCKET: Final = b"Connection: Upgrade\r\nUpgrade: websocket\r\n"
+_PROTOCOL: Final = re.compile(rb"[\w.+-]+(?:/[\w.+-]+)?")
+# These protocols carry further requests, which would bypass the routes and could forge X-Forwarded-For.
+_CARRIES_HTTP: Final = re.compile(rb"(?:h2c?|http2?|tls)\b")
+_CONNECTION_LOGIN: Final = re.compile(rb"(?i)(?:^|,)[ \t]*(?:ntlm|nego|kerberos)")
+_CACHEABLE: Final = re.compile(rb"(?i)\b(?:public|(?:s-maxage|max-age)=\"?0*[1-9])")
+_PRIVATE: Final = re.compile(rb"(?i)\b(?:private|no-store)(?!=)")
+WEBSOCKET: Final = b"websocket"
 CHUNKED: Final = b"Transfer-Encoding: chunked\r\n"
 _SERVER: Final = b"Server: kvstore\r\n"
 
@@ -67,11 +73,9 @@ class Peer:
     is_trusted: bool
 
 
-def request_head(
-    request: Request, peer: Peer, address: str, *, is_upgrade: bool, strip: bytes = b""
-) -> bytes:
+def request_head(request: Request, peer: Peer, address: str, *, upgrade: bytes, strip: bytes = b"") -> bytes:
     """Returns the request line and the headers to send to the instance at `address`. `strip` is a prefix of the
-    request's path, which moves to X-Forwarded-Prefix."""
+    request's path, which moves to X-Forwarded-Prefix. `upgrade` is the result of offered_upgrade()."""
     host, target = request.authority or address.encode(), request.target
     if strip:
         target = b"/" + target[len(strip) :].removeprefix(b"/")
@@ -94,9 +98,9 @@ def request_head(
         lines.append(b"X-Forwarded-Proto: %b\r\n" % peer.scheme)
     if b"x-forwarded-host" not in trusted_names:
         lines.append(b"X-Forwarded-Host: %b\r\n" % request.authority)
-    if is_upgrade:
-        lines.append(WEBSOCKET)
-    elif request.is_chunked:
+    if upgrade:
+        lines.append(upgrade_headers(upgrade))
+    if request.is_chunked:
         lines.append(CHUNKED)
     elif request.method in ("POST", "PUT", "PATCH") and b"content-length" not in request.headers:
         lines.append(b"Content-Length: 0\r\n")  # some servers respond with 411 otherwise
@@ -147,14 +151,47 @@ def connection_header(request: Request, keeps_alive: bool) -> bytes:
     return b"Connection: keep-alive\r\n" if request.version == "1.0" else b""
 
 
-def is_websocket(request: Request) -> bool:
-    """Returns whether the client asks to upgrade the connection to a websocket."""
-    return (
-        b"upgrade" in request.options
-        and request.headers.get(b"upgrade", b"").lower() == b"websocket"
-        and request.method == "GET"
-        and request.length == 0
+def offered_upgrade(request: Request) -> bytes:
+    """Returns the value of the Upgrade header to send to the instance, or b"" for an ordinary request."""
+    if b"upgrade" not in request.options:
+        return b""
+    offer = request.headers.get(b"upgrade", b"")
+    if offer.lower() == WEBSOCKET:
+        return WEBSOCKET if request.method == "GET" and request.length == 0 else b""
+    is_allowed = all(
+        _PROTOCOL.fullmatch(name) and not _CARRIES_HTTP.match(name) for name in _protocols(offer)
     )
+    return offer if is_allowed and request.version == "1.1" else b""
+
+
+def accepted_upgrade(offer: bytes, response: Response) -> bytes:
+    """Returns the protocol that a 101 response switches to. Raises InvalidMessage unless it was offered."""
+    protocol = response.headers.get(b"upgrade", offer)
+    if not offer or not set(_protocols(protocol)).issubset(_protocols(offer)):
+        raise InvalidMessage("status 101 without an upgrade request for that protocol")
+    return WEBSOCKET if set(_protocols(protocol)) == {WEBSOCKET} else protocol
+
+
+def upgrade_headers(protocol: bytes) -> bytes:
+    """Returns the header lines that offer or accept an upgrade."""
+    return b"Connection: Upgrade\r\nUpgrade: %b\r\n" % protocol
+
+
+def names_connection_login(value: bytes) -> bool:
+    """Returns whether an Authorization or WWW-Authenticate header names a scheme that logs in the whole connection."""
+    return bool(value) and _CONNECTION_LOGIN.search(value) is not None
+
+
+def is_for_shared_caches(request: Request, response: Response) -> bool:
+    """Returns whether a response invites a cache, such as a CDN, to serve it to other clients."""
+    if request.method not in ("GET", "HEAD") or b"set-cookie" in response.headers:
+        return False
+    control = response.headers.get(b"cache-control", b"")
+    return _CACHEABLE.search(control) is not None and _PRIVATE.search(control) is None
+
+
+def _protocols(value: bytes) -> list[bytes]:
+    return [name.strip() for name in value.lower().split(b",")]
 
 
 def _kept_lines(message: Message, removed: frozenset[bytes]) -> list[bytes]:

@@ -10,6 +10,8 @@ With a supervisor's sockets, no process accepts until this one has exited, so th
 
 stop() ─► earlier requests finish ─► a moment without requests, if there is one soon ─► no new connections
        ─► event streams and websockets are ended, and the latest requests finish
+
+In both cases, a request has finished when the client has received the response.
 """
 
 from __future__ import annotations
@@ -89,8 +91,11 @@ class Listener:
     async def _accept_on(self, sock: socket.socket, tls: ssl.SSLContext | None) -> None:
         def accept() -> ClientConnection:
             if tls is None:
-                return ClientConnection(self.proxy, self.max_header_bytes)
-            return TlsConnection(self.proxy, self.max_header_bytes, tls)
+                connection = ClientConnection(self.proxy, self.max_header_bytes)
+            else:
+                connection = TlsConnection(self.proxy, self.max_header_bytes, tls)
+            connection.awaits_delivery = self.proxy.is_stopping
+            return connection
 
         self._servers.append(
             await asyncio.get_running_loop().create_server(accept, sock=sock, backlog=BACKLOG)
@@ -101,6 +106,8 @@ class Listener:
         servers, self._servers = self._servers, []
         if servers:
             self.proxy.is_stopping = True
+            for connection in self.proxy.connections:
+                connection.awaits_delivery = True
             await (self._drain_accepting(servers) if self.is_supervised else self._drain(servers))
             for connection in list(self.proxy.connections):
                 connection.abort()
@@ -110,7 +117,11 @@ class Listener:
 
     def _close_idle(self) -> None:
         for connection in self.proxy.connections - self.proxy.busy_connections:
-            connection.close(self.stop_timeout_s + FLUSH_S)
+            if not (connection.awaits_delivery and connection.is_delivering()):
+                connection.awaits_delivery = (
+                    False  # A client that has vanished never acknowledges close_notify.
+                )
+                connection.close(self.stop_timeout_s + FLUSH_S)
 
     async def _drain_accepting(self, servers: Sequence[asyncio.Server]) -> None:
         proxy, now = self.proxy, asyncio.get_running_loop().time
@@ -132,6 +143,7 @@ class Listener:
         def is_finished() -> bool:
             for connection in proxy.connections:
                 if connection.end_stream is not None:
+                    connection.awaits_delivery = False  # A vanished client must not lengthen the outage.
                     connection.end_stream()
             # Browsers open spare connections that may never carry a request.
             return not any(map(self._has_request, proxy.connections)) and (
@@ -148,6 +160,7 @@ class Listener:
         return connection.end_stream is None and (
             connection in self.proxy.busy_connections
             or bool(connection.buffer or connection.message_bytes or connection.unsent_bytes())
+            or (connection.awaits_delivery and connection.is_delivering())
         )
 
     def _is_awaited(self, connection: Connection) -> bool:
@@ -164,7 +177,13 @@ class Listener:
         await _wait_until(lambda: not self.proxy.connections, min(self.idle_grace_s, self.stop_timeout_s))
         self._close_idle()
         left_s = deadline - asyncio.get_running_loop().time()
-        if not await _wait_until(lambda: not proxy.busy_connections, left_s):
+
+        def is_finished() -> bool:
+            return not proxy.busy_connections and not any(
+                connection.is_delivering() for connection in proxy.connections
+            )
+
+        if not await _wait_until(is_finished, left_s):
             proxy.held.close()
             for upstream in proxy.upstreams:
                 upstream.close_websockets()

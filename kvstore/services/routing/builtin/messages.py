@@ -10,12 +10,14 @@ from __future__ import annotations
 import asyncio
 import re
 from typing import Final
+from urllib.parse import quote_from_bytes
 
 import httptools
 
 from kvstore.services.routing.builtin.connection import Connection
 
 MAX_HEADERS: Final = 128
+MAX_RESPONSE_HEADERS: Final = 1024
 MAX_HEAD_BYTES: Final = 64 * 1024  # limit for the start line and all headers together
 LONG_LINES_PER_HEAD: Final = 4  # a head may always hold this many lines of the maximum length
 CHUNKS_PER_ITERATION: Final = 64  # a body of tiny chunks yields to other connections after this many
@@ -25,6 +27,10 @@ LAST_CHUNK: Final = b"0\r\n\r\n"
 _COPIES_OF_HEAD: Final = 3  # a head is in memory as `lines`, as `headers`, and in its forwarded form
 _END_OF_HEAD: Final = re.compile(rb"\n\r?\n")
 _FOLD: Final = re.compile(rb"\r?\n[ \t]+")
+_BLANKS_AFTER_NAME: Final = re.compile(rb"(\n[^\s:]+)[ \t]+:")
+_LENGTH_LINE: Final = re.compile(rb"(?im)^content-length:(.*)\n")
+_QUERY: Final = re.compile(rb"[^?\n]*\?(\S*)")
+_ASCII: Final = bytes(range(128))
 _COMMON_METHODS: Final = frozenset(("GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS", "CONNECT"))
 # Lowercase is rejected, as in nginx: a server that treats "head" as HEAD would disagree about the response's end.
 _METHOD: Final = re.compile(r"[A-Z][A-Z0-9_-]*")
@@ -66,7 +72,7 @@ class Message:
         self.lines.append((key, b"%b: %b\r\n" % (name, value)))
         self.headers[key] = self.headers[key] + b", " + value if key in self.headers else value
 
-    async def _take_head(self, max_line_bytes: int) -> bytearray:
+    async def _take_head(self, max_line_bytes: int, max_headers: int) -> bytearray:
         """Waits for the start line and the headers, and removes them from the buffer."""
         connection, buffer = self.connection, self.connection.buffer
         connection.message_bytes = 0
@@ -74,13 +80,13 @@ class Message:
             end = _END_OF_HEAD.search(buffer, 0, max_line_bytes)
             # The usual case: a small, complete head that does not begin with white space or a control character (up
             # to 0x20). Besides the headers, it has the start line and the empty line.
-            if end and buffer[0] > 0x20 and buffer.count(b"\n", 0, end.end()) <= MAX_HEADERS + 2:
+            if end and buffer[0] > 0x20 and buffer.count(b"\n", 0, end.end()) <= max_headers + 2:
                 connection.message_bytes = _COPIES_OF_HEAD * end.end()
                 return connection.take(end.end())
         max_bytes = max(MAX_HEAD_BYTES, LONG_LINES_PER_HEAD * max_line_bytes)
         # The head is large, arrives in several parts, or follows empty lines. Read it line by line.
         head = bytearray()
-        for _ in range(MAX_HEADERS + 2):
+        for _ in range(max_headers + 2):
             if not buffer and not await connection.receive():
                 raise ConnectionResetError("the connection was closed")
             if not head and buffer[0] < 0x20 and buffer[0] not in b"\r\n":
@@ -95,7 +101,7 @@ class Message:
                     raise InvalidMessage(f"the headers are larger than {max_bytes} bytes in total")
             elif head:
                 return head + line
-        raise InvalidMessage(f"there are more than {MAX_HEADERS} headers")
+        raise InvalidMessage(f"there are more than {max_headers} headers")
 
     def _parse_head(
         self, parser: httptools.HttpRequestParser | httptools.HttpResponseParser, head: bytearray
@@ -217,7 +223,10 @@ class Request(Message):
         self.target += part
 
     async def read_head(self, max_line_bytes: int) -> None:
-        head = await self._take_head(max_line_bytes)
+        head = await self._take_head(max_line_bytes, MAX_HEADERS)
+        if not head.isascii() and (query := _QUERY.match(bytes(head))):
+            # curl sends UTF-8 in a query unencoded, which httptools and many servers reject.
+            head[query.start(1) : query.end(1)] = quote_from_bytes(query[1], _ASCII).encode()
         self.method = head[: head.find(b" ")].decode("latin-1")
         if self.method not in _COMMON_METHODS:
             if not _METHOD.fullmatch(self.method):
@@ -252,12 +261,13 @@ class Response(Message):
 
     async def read_head(self, method: str) -> None:
         """Reads the status line and the headers. `method` is the method of the request."""
-        head = await self._take_head(MAX_RESPONSE_LINE_BYTES)
+        head = await self._take_head(MAX_RESPONSE_LINE_BYTES, MAX_RESPONSE_HEADERS)
         try:
             status = self._parse_status(head)
-        except InvalidMessage:  # httptools rejects folded headers, which a proxy unfolds (RFC 9112 5.2)
+        except InvalidMessage:
             self.lines, self.headers, self.reason = [], {}, b""
-            status = self._parse_status(bytearray(_FOLD.sub(b" ", head)))
+            status = self._parse_status(bytearray(_normalized(bytes(head))))
+            self.keeps_alive = False  # If the instance meant another length, no other client gets the rest.
         self.status = status
         if status < 100:
             raise InvalidMessage(f"status {status} is invalid")
@@ -277,6 +287,16 @@ class Response(Message):
         parser.set_dangerous_leniencies(lenient_optional_cr_before_lf=True)
         self._parse_head(parser, head)
         return parser.get_status_code()
+
+
+def _normalized(head: bytes) -> bytes:
+    """Returns a response's head without the unambiguous deviations that httptools rejects: folded lines, blanks before
+    a colon (RFC 9112 5), and repetitions of the same Content-Length (RFC 9110 8.6)."""
+    head = _BLANKS_AFTER_NAME.sub(rb"\1:", _FOLD.sub(b" ", head))
+    lengths = [value.strip(b" \t\r") for value in b",".join(_LENGTH_LINE.findall(head)).split(b",")]
+    if len(lengths) > 1 and len(set(lengths)) == 1:
+        return _LENGTH_LINE.sub(b"", head).replace(b"\n", b"\nContent-Length: %b\r\n" % lengths[0], 1)
+    return head
 
 
 def chunk(data: bytes | bytearray) -> bytes:

@@ -14,6 +14,7 @@ import os
 import socket
 import struct
 import termios
+from collections.abc import Callable
 from typing import Final
 
 from kvstore.client.transport.liveness import unanswered_count
@@ -23,6 +24,10 @@ from kvstore.shared.instance import split_address
 # Common servers close idle connections after 5 s. The pool closes them earlier, so that no request is sent on a
 # connection that the server is about to close.
 KEEPALIVE_S: Final = 4.0
+FRESH_S: Final = 0.75
+"""The longest idle time of a connection that carries a request that cannot be repeated. Some servers close idle
+connections after only 1 or 2 s, and gunicorn does so without announcing it in a Keep-Alive header."""
+PRIVATE_KEEPALIVE_S: Final = 60.0  # longer, because the client must log in again on a new connection
 PROBE_S: Final = 1  # the interval of checks and probes; TCP counts it in whole seconds
 UNLISTED_PROBES: Final = 3
 """The unanswered probes or retransmissions after which the host of an instance that has left the store counts as
@@ -58,6 +63,7 @@ class InstanceConnection(Connection):
         self._sent_before = 0  # the bytes of earlier exchanges
         self._received_before = 0
         self.is_host_dead = False
+        self.is_private = False  # whether a client has logged in on this connection
         self._received_at_check = -1
         self._is_probed = False
 
@@ -83,6 +89,10 @@ class InstanceConnection(Connection):
 
     def finish_exchange(self) -> None:
         self._sent_before, self._received_before = self.sent_bytes, self.received_bytes
+
+    def is_fresh(self) -> bool:
+        """Returns whether a shared connection entered the pool within the last FRESH_S."""
+        return self._loop.time() < self._deadline - KEEPALIVE_S + FRESH_S
 
     def has_response(self) -> bool:
         """Returns whether any byte of the current response has arrived."""
@@ -128,6 +138,27 @@ class InstanceConnection(Connection):
         super().connection_lost(None if isinstance(exc, BrokenPipeError) else exc)
 
 
+class _ConnectTimer:
+    """Expires a timeout after the first interval at whose end `may_wait` does not allow another."""
+
+    def __init__(
+        self, timeout: asyncio.Timeout, interval_s: float, may_wait: Callable[[float], bool] | None
+    ) -> None:
+        self._timeout = timeout
+        self._interval_s = interval_s
+        self._may_wait = may_wait
+        self._loop = asyncio.get_running_loop()
+        self._started_at = self._loop.time()
+        self.handle = self._loop.call_later(interval_s, self._check)
+
+    def _check(self) -> None:
+        now = self._loop.time()
+        if self._may_wait is not None and self._may_wait(now - self._started_at):
+            self.handle = self._loop.call_later(self._interval_s, self._check)
+        else:
+            self._timeout.reschedule(now)
+
+
 class Pool:
     """Holds idle connections. A connection leaves the pool when it expires, is closed or receives any data."""
 
@@ -135,24 +166,46 @@ class Pool:
         self._address = address
         self._connect_s = connect_s
         self._idle: dict[InstanceConnection, None] = {}  # in the order of their last use
+        self._private: set[Connection] = set()  # idle, and each reserved for one client
         self._open: set[InstanceConnection] = set()  # idle or in use
         self._is_check_scheduled = False
         self.is_listed = True  # False once the instance has left the store
 
-    def take(self) -> InstanceConnection | None:
-        """Returns the most recently used connection, or None if none is idle."""
+    def take(self, is_repeatable: bool = True) -> InstanceConnection | None:
+        """Returns the most recently used connection, or None if none suits the request."""
         if not self._idle:
             return None
         connection, _ = self._idle.popitem()
+        if not is_repeatable and not connection.is_fresh():
+            connection.abort()  # A new connection replaces this one.
+            return None
         connection.is_pooled = False
         idle_connections.discard(connection)
         return connection
 
-    async def connect(self) -> InstanceConnection:
-        """Opens a new connection. Raises OSError, such as TimeoutError."""
-        async with asyncio.timeout(self._connect_s):
-            loop = asyncio.get_running_loop()
-            _, connection = await loop.create_connection(InstanceConnection, *split_address(self._address))
+    def take_private(self, client: Connection) -> InstanceConnection | None:
+        """Returns the connection on which a client has logged in, or None if this pool has none."""
+        connection = client.private_connection
+        if not isinstance(connection, InstanceConnection) or connection not in self._private:
+            return None
+        client.private_connection = None
+        self._private.remove(connection)
+        connection.is_pooled = False
+        idle_connections.discard(connection)
+        return connection
+
+    async def connect(self, may_wait: Callable[[float], bool] | None = None) -> InstanceConnection:
+        """Opens a new connection. Raises OSError, such as TimeoutError. Whenever the connect timeout passes,
+        `may_wait` gets the seconds waited so far, and returns whether the attempt continues."""
+        loop = asyncio.get_running_loop()
+        async with asyncio.timeout(None) as timeout:
+            timer = _ConnectTimer(timeout, self._connect_s, may_wait)
+            try:
+                _, connection = await loop.create_connection(
+                    InstanceConnection, *split_address(self._address)
+                )
+            finally:
+                timer.handle.cancel()
         connection.on_end = lambda: self._remove(connection)
         if _IS_LINUX and not connection.is_ended:
             self._open.add(connection)
@@ -176,21 +229,30 @@ class Pool:
     def _remove(self, connection: InstanceConnection) -> None:
         self._open.discard(connection)
         self._idle.pop(connection, None)
+        self._private.discard(connection)
         idle_connections.discard(connection)
 
-    def give_back(self, connection: InstanceConnection) -> None:
-        """Keeps a connection after a complete exchange, unless it has bytes left in either direction."""
+    def give_back(self, connection: InstanceConnection, owner: Connection | None = None) -> None:
+        """Keeps a connection after a complete exchange, unless it has bytes left in either direction. A connection
+        with an `owner` is reserved for that client, and replaces the one that the client had."""
         if connection.is_ended or connection.buffer or connection.unsent_bytes():
             connection.abort()
         else:
             connection.finish_exchange()
             connection.is_pooled = True
             connection.resume_reading()  # so that surplus bytes are noticed
-            connection.set_timeout(KEEPALIVE_S)
-            self._idle[connection] = None
+            if owner is None:
+                connection.set_timeout(KEEPALIVE_S)
+                self._idle[connection] = None
+            else:
+                if owner.private_connection is not None:
+                    owner.private_connection.abort()
+                owner.private_connection, connection.is_private = connection, True
+                connection.set_timeout(PRIVATE_KEEPALIVE_S)
+                self._private.add(connection)
             idle_connections.add(connection)
 
     def close(self) -> None:
         """Closes the idle connections."""
-        for connection in list(self._idle):
+        for connection in self._private.union(self._idle):
             connection.abort()

@@ -58,16 +58,20 @@ class RetryBudget:
 
     def try_withdraw(self, now: float) -> bool:
         """Counts a retry and returns True, or returns False when the budget is used up."""
-        current = self._current(now)
+        if not self.has_retry(now):
+            self.refused_count += 1
+            return False
+        self._current(now).retries += 1
+        self.retry_count += 1
+        return True
+
+    def has_retry(self, now: float) -> bool:
+        """Returns whether try_withdraw() would succeed."""
+        self._current(now)  # drops the expired buckets
         max_retries = (
             self.share * sum(bucket.requests for bucket in self._buckets) + self.min_per_s * WINDOW_S
         )
-        if sum(bucket.retries for bucket in self._buckets) + 1 > max_retries:
-            self.refused_count += 1
-            return False
-        current.retries += 1
-        self.retry_count += 1
-        return True
+        return sum(bucket.retries for bucket in self._buckets) + 1 <= max_retries
 
     def _current(self, now: float) -> _Bucket:
         second = int(now)

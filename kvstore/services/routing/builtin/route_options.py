@@ -89,6 +89,19 @@ class RouteOptions:
         return b"Set-Cookie: %b=%b; Path=/; HttpOnly; %b\r\n" % (self._cookie_name, cookie, attributes)
 
 
+def slash_location(request: Request, prefix: bytes) -> bytes:
+    """Returns where to redirect a browser that opens a stripped prefix without a final slash, or b"".
+
+    The page's relative links need the slash, and the instance cannot see that it is missing. API clients may not follow
+    redirects, so they get none. The location is relative, because an outer proxy may have stripped another prefix."""
+    path, mark, query = request.target.partition(b"?")
+    if path != prefix or path.endswith(b"/") or request.method not in ("GET", "HEAD"):
+        return b""
+    if not request.headers.get(b"accept", b"").startswith(b"text/html"):
+        return b""
+    return b"./%b/%b%b" % (path.rpartition(b"/")[2], mark, query)
+
+
 def _listed_routes(service: str, instances: Sequence[Instance]) -> RouteTable:
     claims = []
     for route_text in {route for instance in instances for route in instance.routes}:

@@ -5,7 +5,10 @@ What happens to a request:
 - No connection to an instance: the next one is tried, whatever the method, because nothing was sent.
 - Connection reset before the response began: another instance is tried, at most MAX_RESETS times, if the method is
   idempotent and the body can be sent again.
-- Both kinds of retries need budget (retry.py), and no instance is tried twice.
+- Both kinds of retries need budget (retry.py), and no instance gets the request twice.
+- The connect timeout only serves to fail over. The last candidate, which may be an instance that was passed over for
+  being slow to accept, has as long to accept as to respond.
+- A session leaves a ready instance only if one of its own requests fails there.
 - If no instance is left, the proxy may hold the request (holding.py), which then starts over.
 - 503: no instance is ready, or none accepts connections. 502: connection reset or invalid response. 504: timeout. Only
   the log names the instance, because its ID and its errors may contain an internal address.
@@ -29,7 +32,7 @@ from kvstore.services.routing.builtin.exchange import Exchange, RequestFailed, U
 from kvstore.services.routing.builtin.headers import NO_PROXIES, TrustedProxies
 from kvstore.services.routing.builtin.holding import Gap
 from kvstore.services.routing.builtin.retry import Fault, RetryBudget, may_retry
-from kvstore.services.routing.builtin.route_options import RouteOptions
+from kvstore.services.routing.builtin.route_options import RouteOptions, slash_location
 from kvstore.services.routing.builtin.upstreams import Timeouts, Upstream
 from kvstore.shared.instance import Instance
 from kvstore.shared.routes import RouteTable
@@ -38,6 +41,8 @@ MAX_RESETS: Final = 2
 RECONNECT_S: Final = 1.0
 """The seconds after which a held request tries an instance again that refuses connections but is still listed as ready.
 An application can restart between two health checks, in which case no readiness signal follows."""
+SESSION_CONNECT_S: Final = 3.5
+"""The seconds for which a session waits for its instance to accept. TCP repeats a dropped SYN after 1 s and 3 s."""
 GATEWAY_ERRORS: Final = frozenset((502, 503, 504))  # statuses that count as failures of the instance
 FAILURES: Final = {
     Fault.CONNECT_FAILED: (503, "does not accept connections"),
@@ -67,6 +72,7 @@ class ServiceProxy:
         self.empty_since = empty_since  # when the last ready instance left; math.inf while there is one
         self._refusing_since = math.inf  # since when no ready instance has accepted a connection
         self._update_count = 0
+        self._timeout_s = options.timeouts.read_s
         self._holds_requests = options.hold_s > 0
         self._retired_upstreams: set[Upstream] = set()  # removed instances with requests in progress
         self.balancer = LoadBalancer(
@@ -155,10 +161,18 @@ class ServiceProxy:
         update_count, may_hold = self._update_count, False
         reset_upstreams: list[Upstream] = []
         fault, detail = Fault.CONNECT_FAILED, ""
-        while (upstream := self._pick(exchange, tried)) is not None:
+        session_id = self._session_id(exchange)
+        slow_id = ""  # an instance that did not accept in time while there were others to try
+        while (upstream := self._pick(exchange, tried, session_id)) is not None:
+            if upstream.instance.strip_prefix and (
+                location := slash_location(exchange.request, exchange.route_path)
+            ):
+                exchange.respond(307, b"", b"Location: %b\r\n" % location)
+                return None
             tried.append(upstream.instance.id)
+            is_session = upstream.instance.id == session_id
             try:
-                await self._try(exchange, upstream)
+                await self._try(exchange, upstream, tried, is_session)
                 return None
             except UpstreamFailed as error:
                 detail = f"{upstream.instance.id}: {error.fault}: {error}"
@@ -173,9 +187,18 @@ class ServiceProxy:
                     or exchange.reset_count > MAX_RESETS
                 ):
                     break
-                if self._holds_requests and not self.balancer.has_other(time.monotonic(), tried):
+                has_other = self.balancer.has_other(time.monotonic(), tried)
+                if error.fault is Fault.CONNECT_FAILED and isinstance(error.__cause__, TimeoutError):
+                    slow_id = upstream.instance.id if has_other else ""
+                elif not has_other and self.balancer.usable(slow_id, time.monotonic()) is not None:
+                    tried.remove(slow_id)
+                    slow_id = ""
+                    continue
+                if self._holds_requests and not has_other:
                     may_hold = True
                     break
+                if is_session and error.fault is Fault.CONNECT_FAILED:
+                    continue  # Sessions ignore ejection, so those of a crashed instance would use up the budget.
                 if not self.retry_budget.try_withdraw(time.monotonic()):
                     detail += "; the retry budget is used up"
                     may_hold = self._holds_requests and (
@@ -199,23 +222,30 @@ class ServiceProxy:
         self._refusing_since = min(self._refusing_since, time.monotonic())
         return Gap(status, text, self._refusing_since, RECONNECT_S, detail)
 
-    def _pick(self, exchange: Exchange, tried: list[str]) -> Upstream | None:
+    def _session_id(self, exchange: Exchange) -> str:
+        """Returns the ID of the instance that holds the client's sticky session or logged-in connection, or ""."""
+        options, client = self._route_options, exchange.request.connection
+        sticky_id = "" if options is None else options.sticky_id(exchange.request)
+        return sticky_id or ("" if client.private_connection is None else client.private_instance_id)
+
+    def _pick(self, exchange: Exchange, tried: list[str], session_id: str) -> Upstream | None:
         """Returns the next instance to try. If it starts a sticky session, the exchange gets the cookie."""
         options, now = self._route_options, time.monotonic()
         exchange.cookie_header = b""
-        if options is None:
-            return self.balancer.pick(now, tried)
-        sticky_id = options.sticky_id(exchange.request)
-        upstream = self.balancer.usable(sticky_id, now) if sticky_id and sticky_id not in tried else None
-        if upstream is None:
-            upstream = self.balancer.pick(now, tried)
-        if upstream is not None and upstream.instance.id != sticky_id:
+        if (
+            session_id
+            and session_id not in tried
+            and (own := self.balancer.usable(session_id, now)) is not None
+        ):
+            return own
+        upstream = self.balancer.pick(now, tried)
+        if upstream is not None and options is not None:
             exchange.cookie_header = options.cookie_header(
                 upstream.instance.id, exchange.request, exchange.peer
             )
         return upstream
 
-    async def _try(self, exchange: Exchange, upstream: Upstream) -> None:
+    async def _try(self, exchange: Exchange, upstream: Upstream, tried: list[str], is_session: bool) -> None:
         """Sends the request to one instance, and records the result. Raises UpstreamFailed and RequestFailed."""
         sent_at, instance = time.monotonic(), upstream.instance
 
@@ -227,9 +257,19 @@ class ServiceProxy:
             else:
                 self.balancer.record_success(upstream.instance.id, sent_at, time.monotonic())
 
+        def may_wait(waited_s: float) -> bool:
+            timeout_s = instance.response_timeout_ms / 1000 or self._timeout_s
+            if waited_s >= timeout_s or not upstream.is_listed_as_ready():
+                return False
+            now = time.monotonic()
+            can_fail_over = self.balancer.has_other(now, tried) and (
+                is_session or self.retry_budget.has_retry(now)
+            )
+            return not can_fail_over or (is_session and waited_s < SESSION_CONNECT_S)
+
         upstream.in_flight_count += 1
         try:
-            await exchange.forward(upstream, on_status)
+            await exchange.forward(upstream, on_status, may_wait)
         except UpstreamFailed as error:
             upstream.faults[error.fault] += 1
             is_connected = error.fault is not Fault.CONNECT_FAILED

@@ -8,6 +8,7 @@ Timeouts.drain_s, and are then closed.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from kvstore.services.routing.builtin.balance import Candidate
@@ -20,7 +21,7 @@ from kvstore.shared.system import address_guard
 
 @dataclass(frozen=True, slots=True)
 class Timeouts:
-    connect_s: float = 1.0
+    connect_s: float = 1.0  # until another instance is tried, if there is one
     read_s: float = 60.0  # until a response begins, and between two chunks of a body in either direction
     drain_s: float = 60.0  # how long websockets stay open once their instance drains or has left
 
@@ -44,10 +45,10 @@ class Upstream(Candidate):
     def is_listed_as_ready(self) -> bool:
         return not self._is_retired and self.instance.is_ready
 
-    async def connect(self) -> InstanceConnection:
+    async def connect(self, may_wait: Callable[[float], bool] | None = None) -> InstanceConnection:
         """Opens a new connection. Raises OSError, which includes an address that another container may have taken."""
         if not address_guard.is_stale(self.instance):
-            connection = await self.pool.connect()
+            connection = await self.pool.connect(may_wait)
             if not address_guard.is_stale(self.instance):  # The address may have changed hands meanwhile.
                 return connection
             connection.abort()
