@@ -19,6 +19,7 @@ import asyncio
 import contextlib
 import logging
 import random
+from collections.abc import Callable, Iterator
 
 from kvstore.client import Client
 from kvstore.client.compare import Compare, Op
@@ -27,7 +28,7 @@ from kvstore.client.recipes.own_keys import wait_event
 from kvstore.client.results import KeyValue
 from kvstore.client.threads.cancellation import race
 from kvstore.services.readiness.retry_backoff import RetryBackoff
-from kvstore.services.readiness.stored import load, load_routes
+from kvstore.services.readiness.stored import load, load_owners
 from kvstore.shared.instance import Instance, prefix
 from kvstore.shared.routes import CLAIM_VALUE, MAX_ROUTES, Route, claim_key, claims_prefix, parse_route
 
@@ -43,8 +44,23 @@ YIELD_S = 5.0
 claims, the pause lets the previous owner claim the route first."""
 CONFLICT_S = 2.0
 """Seconds for which a conflict is not logged, because a handover to a successor begins as a conflict."""
+SETTLE_S = 0.1
+"""Seconds between claiming routes and looking for conflicts. The search may read all claims, which must not compete
+with the site's first requests. The pause also lets a watch of the claims catch up."""
 
 log = logging.getLogger(__name__)
+
+_owner_lookups: dict[Client, Callable[[str], str]] = {}
+
+
+@contextlib.contextmanager
+def known_owners(client: Client, owner_of: Callable[[str], str]) -> Iterator[None]:
+    """Makes the announcers that use a client look up a route's owner with `owner_of`, instead of reading all claims."""
+    _owner_lookups[client] = owner_of
+    try:
+        yield
+    finally:
+        del _owner_lookups[client]
 
 
 class RouteClaims:
@@ -117,7 +133,8 @@ class RouteClaims:
         with contextlib.suppress(PermissionDenied):
             # A conflict that is found before the first claim would delay that claim by YIELD_S.
             is_due = missing_routes or self._foreign_routes or self._routes != self._checked_routes
-            if is_due and self._is_ready:
+            # A lookup costs nothing, and its last result may have come from a watch that was behind.
+            if (is_due or self._client in _owner_lookups) and self._is_ready:
                 await self._find_conflicts()
         await race(
             wait_event(self._client, "ANY", own_prefix, result.revision + 1, prefix=True),
@@ -179,10 +196,19 @@ class RouteClaims:
                     await race(*(wait_event(self._client, "ANY", key, revision + 1) for key in watched_keys))
         await self._changed.wait()
 
+    async def _foreign_owners(self) -> dict[Route, str]:
+        """Returns the instance's routes that another service owns, each with that service."""
+        if (owner_of := _owner_lookups.get(self._client)) is not None:
+            owners = {route: owner_of(str(route)) for route in self._routes}
+        else:
+            owners = await load_owners(self._client, self._routes)
+        return {route: owner for route, owner in owners.items() if owner not in ("", self._service)}
+
     async def _find_conflicts(self) -> None:
-        service, owners = self._service, (await load_routes(self._client)).owners
-        self._checked_routes = self._routes
-        self._foreign_routes = {route for route in self._routes if owners.get(route, service) != service}
+        routes, self._checked_routes = self._routes, []  # A search that is canceled is repeated.
+        await asyncio.sleep(SETTLE_S)
+        self._foreign_routes = set(await self._foreign_owners())
+        self._checked_routes = routes
         if not self._foreign_routes:
             self._report_at = None
         elif self._report_at is None:
@@ -193,13 +219,12 @@ class RouteClaims:
         if self._report_at is not None:
             await asyncio.sleep(self._report_at - asyncio.get_running_loop().time())
             with contextlib.suppress(PermissionDenied):
-                service, owners = self._service, (await load_routes(self._client)).owners
-                for route in self._routes:
-                    if owners.get(route, service) != service:
-                        self._warn(
-                            f"the route {route} belongs to the service {owners[route]}, so {service} does not receive "
-                            f"its requests; to hand it over, run `kvctl services release '{route}' --to {service}`"
-                        )
+                service = self._service
+                for route, owner in (await self._foreign_owners()).items():
+                    self._warn(
+                        f"the route {route} belongs to the service {owner}, so {service} does not receive "
+                        f"its requests; to hand it over, run `kvctl services release '{route}' --to {service}`"
+                    )
         await self._changed.wait()
 
     def _remedy(self) -> str:

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 from kvstore.shared.instance_table import InstanceTable, Item
-from kvstore.shared.routes import ROUTES_ROOT, RouteTable, read_table
+from kvstore.shared.routes import ROUTES_ROOT, Route, RouteTable, read_table
 
 if TYPE_CHECKING:
     from kvstore.client import Client, View
@@ -23,6 +23,16 @@ async def load_routes(client: Client) -> RouteTable:
     """Returns the routes of all services, ignoring invalid claims. Raises ClientError."""
     result = await client.get(ROUTES_ROOT, prefix=True, keys_only=True)
     return read_table((kv.key, kv.create_revision) for kv in result.kvs)[0]
+
+
+async def load_owners(client: Client, routes: Sequence[Route]) -> dict[Route, str]:
+    """Returns the owner of each of these routes, or "" for an unclaimed route. Raises ClientError.
+
+    The key of a claim begins with its service, so this reads the keys of all claims."""
+    result = await client.get(ROUTES_ROOT, prefix=True, keys_only=True)
+    endings = tuple(f"/{route}/".encode() for route in routes)
+    table, _ = read_table((kv.key, kv.create_revision) for kv in result.kvs if kv.key.endswith(endings))
+    return {route: table.owner(route) for route in routes}
 
 
 async def follow(client: Client, root: bytes, on_change: Callable[[InstanceTable], None]) -> None:

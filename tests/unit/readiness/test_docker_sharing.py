@@ -18,7 +18,11 @@ class Host:
     """The decisions of the announcer of `kvctl up`. Each container is a Compose project with a one-letter name."""
 
     def __init__(self, claims=()):
-        self.containers = Containers(Site(name="host", guard=Guard(run="run")), claims=list(claims))
+        self.containers = Containers(Site(name="host", guard=Guard(run="run")))
+        self.claims = list(claims)
+        self.containers.claims_of = lambda service: [
+            claim for claim in self.claims if claim.service == service
+        ]
         self.plans = ContainerPlans(self.containers, lambda instance, check: Plan(instance, check=check))
         self.documents, self.year = {}, 2000
 
@@ -47,9 +51,9 @@ class Host:
 
     def settle_claims(self):
         self.plans()
-        claims = list({claim[:2]: claim for claim in self.containers.claims + self.plans.listed}.values())
+        claims = list({claim[:2]: claim for claim in self.claims + self.plans.listed}.values())
         released = superseded(claims, self.plans.listed)
-        self.containers.claims = [claim for claim in claims if claim not in released]
+        self.claims = [claim for claim in claims if claim not in released]
 
 
 @pytest.mark.parametrize("seed", range(scaled(20)))
@@ -62,7 +66,7 @@ def test_projects_share_requests_only_by_their_present_labels_and_with_a_warning
         if action != "remove":
             routes[name] = {f"{letter}.example" for letter in rng.sample("vwxyz", rng.randint(1, 2))}
         if action == "restart kvstore":
-            host = Host(host.containers.claims)
+            host = Host(host.claims)
         for each in routes:
             host.run(each, {"service": "app", "route": ",".join(sorted(routes[each]))})
         services = host.services()
@@ -71,7 +75,7 @@ def test_projects_share_requests_only_by_their_present_labels_and_with_a_warning
         report = host.report()
         for each, own in routes.items():
             peers = [routes[other] for other in routes if other != each and services[other] == services[each]]
-            received = {claim.route for claim in host.containers.claims if claim.service == services[each]}
+            received = {claim.route for claim in host.claims if claim.service == services[each]}
             assert not peers or any(own & peer for peer in peers)
             assert received == own.union(*peers)
             assert (each in report) == bool(peers)

@@ -74,9 +74,8 @@ async def _follow(
             pool.announce(plans())
             succession.set_listed(plans.listed)
 
-    def set_claims(claims: list[Listing]) -> None:
+    def claims_changed(changed: list[Listing]) -> None:
         services = {listing.service for listing in plans.listed}
-        changed, containers.claims = set(claims) ^ set(containers.claims), claims
         # Only the claims of other hosts can cause a new warning.
         if any(
             claim.service in services and claim.origin.host not in ("", containers.site.name)
@@ -84,7 +83,8 @@ async def _follow(
         ):
             announce()
 
-    succession = Succession(pool.client, set_claims)
+    succession = Succession(pool.client, claims_changed)
+    containers.claims_of = succession.claims.of_service
     engine = Engine(url, containers, announce)
     contact = StoreContact(pool, needs_all_services=containers.site.is_supervised)
     heartbeat = Heartbeat(

@@ -84,7 +84,8 @@ class Containers:
     # The services of the running containers that have routes, by the name in their labels and by Compose project.
     _services: dict[str, dict[str, str]] = field(default_factory=dict)
     _healthy_services: set[str] = field(default_factory=set)  # the services that have a healthy container
-    claims: list[Listing] = field(default_factory=list)  # the route claims in the store, oldest first
+    # Returns the route claims of a service in the store, oldest first.
+    claims_of: Callable[[str], list[Listing]] = field(default=lambda service: [])
     outages: Outages = field(default_factory=Outages)
 
     def running(self) -> list[Container]:
@@ -355,7 +356,9 @@ class Containers:
                     identity.routes
                 )
         self._services = {
-            name: services_by_project(name, routes, self._services.get(name, {}), self.claims, self.site.name)
+            name: services_by_project(
+                name, routes, self._services.get(name, {}), self.claims_of, self.site.name
+            )
             for name, routes in listed.items()
         }
 

@@ -135,7 +135,13 @@ class ContainerPlans:
         """Warns about each container that gets requests for a route that it does not list, or that shares requests with
         another Compose project."""
         own_host = self._containers.site.name
-        remote = [claim for claim in self._containers.claims if claim.origin.host not in ("", own_host)]
+        services = {labels.instance.service for labels in self._desired.values()}
+        remote = [
+            claim
+            for service in services
+            for claim in self._containers.claims_of(service)
+            if claim.origin.host not in ("", own_host)
+        ]
         routes: dict[str, set[str]] = defaultdict(set)
         projects: dict[str, set[str]] = defaultdict(set)
         for listing in (*self.listed, *remote):

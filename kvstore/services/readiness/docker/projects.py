@@ -5,7 +5,7 @@ Invariant: the projects of a host share a service only while the routes in their
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from kvstore.services.readiness.docker.lineage import Listing
 
@@ -14,20 +14,20 @@ def services_by_project(
     name: str,
     routes: Mapping[str, set[str]],
     previous: Mapping[str, str],
-    claims: Sequence[Listing],
+    claims_of: Callable[[str], Sequence[Listing]],
     host: str,
 ) -> dict[str, str]:
     """Returns the service of each project in `routes`, which has the routes that the running containers of `host` list
     for the service name. The project "" stands for containers outside Compose, which always keep the name.
 
-    `previous` is the last result. `routes` and `claims` are ordered oldest first.
+    `previous` is the last result. `routes` and each service's claims are ordered oldest first.
     """
     services = {project: f"{name}.{project}" if project else name for project in routes}
-    claims_to_name = [claim for claim in claims if claim.service == name]
+    claims_to_name = claims_of(name)
 
     def is_separate(project: str) -> bool:
         return previous.get(project) == services[project] or any(
-            claim.service == services[project] and claim.route in routes[project] for claim in claims
+            claim.route in routes[project] for claim in claims_of(services[project])
         )
 
     def seniority(project: str) -> tuple[bool, list[bool]]:

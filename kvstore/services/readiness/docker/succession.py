@@ -5,16 +5,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from kvstore.client import Client, ClientError, Compare, Op, View
 from kvstore.client.errors import PermissionDenied
 from kvstore.client.recipes.own_keys import wait_event
 from kvstore.client.results import KeyValue
 from kvstore.client.threads.cancellation import race
-from kvstore.services.readiness.docker.lineage import Listing, claim_value, inherits, read_claim, superseded
+from kvstore.services.readiness.docker.claim_index import ClaimIndex, Term, terms_of
+from kvstore.services.readiness.docker.lineage import Listing, claim_value, inherits, superseded
 from kvstore.services.readiness.retry_backoff import RetryBackoff
-from kvstore.services.readiness.route_claims import RENEW_S
+from kvstore.services.readiness.route_claims import RENEW_S, known_owners
 from kvstore.services.readiness.stored import load
 from kvstore.shared.instance import prefix
 from kvstore.shared.routes import ROUTES_ROOT
@@ -23,12 +24,14 @@ log = logging.getLogger(__name__)
 
 
 class Succession:
-    """Follows the claims while run() runs, and passes them to `on_claims`. Claims without a lease are never changed."""
+    """Follows the claims while run() runs, and passes the added and removed claims that are related to the running
+    containers to `on_claims`. Claims without a lease are never changed."""
 
     def __init__(self, client: Client, on_claims: Callable[[list[Listing]], None]) -> None:
         self._client = client
         self._on_claims = on_claims
-        self._claims: dict[Listing, KeyValue] = {}
+        self.claims = ClaimIndex()
+        self._terms: set[Term] = set()  # those of _listed
         self._listed: list[Listing] = []
         # The create revision of the claim in which each listing's origin was recorded. Recording an origin only once
         # keeps the replicas of several hosts from overwriting each other forever.
@@ -41,7 +44,7 @@ class Succession:
         if listed != self._listed:
             # A shared claim may name the container that has left, whose successor would then inherit the claim.
             left = {(listing.service, listing.route) for listing in set(self._listed) - set(listed)}
-            self._listed = listed
+            self._listed, self._terms = listed, terms_of(listed)
             self._recorded = {
                 listing: self._recorded.get(listing, 0)
                 for listing in listed
@@ -62,32 +65,30 @@ class Succession:
                 await backoff.failed(error)
 
     async def _follow(self, view: View) -> None:
-        self._read(view)
-        async for _ in view.changes():
-            self._read(view)
-
-    def _read(self, view: View) -> None:
-        parsed = {(kv.key, kv.value): claim for claim, kv in self._claims.items()}
-        self._claims = {}
-        for kv in sorted(filter(None, map(view.entry, view)), key=lambda kv: kv.create_revision):
-            with contextlib.suppress(ValueError):
-                self._claims[parsed.get((kv.key, kv.value)) or read_claim(kv.key, kv.value)] = kv
-        self._on_claims(list(self._claims))
+        self._read(view, {*view, *self.claims.by_key})
         self.loaded.set()
-        self._changed.set()
+        with known_owners(self._client, self.claims.owner):
+            async for changes in view.changes():
+                self._read(view, {change.key for change in changes})
+
+    def _read(self, view: View, keys: Iterable[str]) -> None:
+        changed = [claim for key in keys for claim in self.claims.store(key, view.entry(key))]
+        if related := [claim for claim in changed if not self._terms.isdisjoint(terms_of([claim]))]:
+            self._on_claims(related)
+            self._changed.set()
 
     async def _maintain(self, backoff: RetryBackoff) -> None:
         while True:
             self._changed.clear()
             await self._record_origins()
             backoff.succeeded()
-            obsolete = superseded(list(self._claims), self._listed)
-            await race(
-                self._changed.wait(), *(self._delete(claim, self._claims[claim]) for claim in obsolete)
-            )
+            claims = self.claims.find(self._terms)
+            obsolete = superseded(list(claims), self._listed)
+            await race(self._changed.wait(), *(self._delete(claim, claims[claim]) for claim in obsolete))
 
     async def _record_origins(self) -> None:
-        stored = {(claim.service, claim.route): kv for claim, kv in self._claims.items() if kv.lease}
+        claims = self.claims.find(self._terms)
+        stored = {(claim.service, claim.route): kv for claim, kv in claims.items() if kv.lease}
         for listing in self._listed:
             kv = stored.get((listing.service, listing.route))
             if kv is None or self._recorded.get(listing) == kv.create_revision:
@@ -126,7 +127,7 @@ class Succession:
     def _competitors(self, claim: Listing) -> list[bytes]:
         """Returns the keys of the waiting claims that would get the route instead of the successor. Their announcers
         create them again, behind the successor's claim."""
-        queue = {other.service: kv for other, kv in self._claims.items() if other.route == claim.route}
+        queue = {other.service: kv for other, kv in self.claims.find([("route", claim.route)]).items()}
         heirs = [
             queue[listing.service].create_revision
             for listing in self._listed
