@@ -58,6 +58,18 @@ def test_interval_grows_while_starting():
 
 
 @pytest.mark.parametrize(
+    ("now", "sharing_count", "pause_s"),
+    [(3, 1, 0.01), (20, 1, 0.04), (600, 1, 0.1), (3, 4, 0.04), (3, 500, 0.1)],
+)
+def test_refused_connections_are_repeated_sooner_at_a_limited_total_rate(now, sharing_count, pause_s):
+    health = Health(CheckPolicy(), now=0.0)
+    for _ in range(20):
+        health.record(False, now)
+    health.hasten(now, sharing_count)
+    assert health.next_probe_at == pytest.approx(now + pause_s)
+
+
+@pytest.mark.parametrize(
     "wrong",
     [{"rise": 0}, {"fall": 0}, {"interval_s": 0.0}, {"jitter": 1.0}, {"hold_s": 0.0}],
 )

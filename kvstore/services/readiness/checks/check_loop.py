@@ -21,6 +21,8 @@ OnChange = Callable[[State, str, float], None]
 
 log = logging.getLogger(__name__)
 
+_awaiting_listener: set[Health] = set()  # the starting instances whose last connection was refused
+
 
 async def keep_checking(
     probe: Probe,
@@ -66,12 +68,20 @@ async def keep_checking(
         last_logged, last_recorded = comparable_reason, answer
 
     probe.on_answer = record
-    while True:
-        await asyncio.sleep(max(0.0, health.next_probe_at - time.monotonic()))
-        probed_at = time.monotonic()
-        answer = await probe.ask()
-        if answer.is_timeout and on_timeout is not None and was_alive:
-            answer = await on_timeout(answer)
-        if answer is not last_recorded:  # an event-driven probe has already passed it to record()
-            record(answer)
-        was_alive = health.state is State.READY or (was_alive and answer.is_timeout)
+    try:
+        while True:
+            await asyncio.sleep(max(0.0, health.next_probe_at - time.monotonic()))
+            probed_at = time.monotonic()
+            answer = await probe.ask()
+            if answer.is_timeout and on_timeout is not None and was_alive:
+                answer = await on_timeout(answer)
+            if answer is not last_recorded:  # an event-driven probe has already passed it to record()
+                record(answer)
+            was_alive = health.state is State.READY or (was_alive and answer.is_timeout)
+            if probe.was_refused and health.state is State.STARTING:
+                _awaiting_listener.add(health)
+                health.hasten(time.monotonic(), len(_awaiting_listener))
+            else:
+                _awaiting_listener.discard(health)
+    finally:
+        _awaiting_listener.discard(health)

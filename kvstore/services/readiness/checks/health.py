@@ -8,6 +8,9 @@ While an instance is starting, the pause between checks grows from 5 ms to 100 m
 soon after it is ready. Afterwards the pause is interval_s, varied by the jitter, so that announcers that were started
 together do not check at the same moments.
 
+A refused connection costs the application nothing, so the pause grows more slowly while nothing listens: it is 10 ms
+for the first 5 s, and reaches 100 ms after 50 s. The starting instances of one announcer share that rate.
+
 Flap damping: a flip is a change from READY to FAILED. After more than max_flips flips within flip_window_s, the
 instance stays FAILED for hold_s and is not checked. Each further flip doubles that time, until the instance has been
 continuously ready for flip_window_s.
@@ -24,6 +27,8 @@ from kvstore.shared.instance import State
 
 # Pauses while an instance is starting: the first, the longest, and the factor from one to the next.
 FIRST_PAUSE_S, LONGEST_PAUSE_S, GROWTH = 0.005, 0.1, 1.25
+# The pause after a refused connection: in seconds, or as a fraction of the time since the start if that is longer.
+REFUSED_PAUSE_S, REFUSED_FRACTION = 0.01, 0.002
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,6 +97,12 @@ class Health:
             self.state, self.took_s, self._state_since = State.READY, now - self._state_since, now
         self.next_probe_at = now + (self.flap_damping_s or self._pause_s(ok))
         return self.state is not previous_state
+
+    def hasten(self, now: float, sharing_count: int) -> None:
+        """Advances the next check of a starting instance that has refused a connection. `sharing_count` is the number
+        of such instances."""
+        pause_s = max(REFUSED_PAUSE_S * sharing_count, REFUSED_FRACTION * (now - self._state_since))
+        self.next_probe_at = min(self.next_probe_at, now + pause_s)
 
     def _record_flip(self, now: float) -> float:
         """Records a flip. Returns the seconds to hold the instance in FAILED, or 0 if it is not flapping."""

@@ -34,13 +34,14 @@ class NetworkProbe(Probe):
 
     async def _connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         """Opens a connection to the instance. Raises NotReady."""
-        self._is_connected = False
+        self._is_connected = self.was_refused = False
         try:
             name = self._host.removesuffix(".") if self._tls is not None else None
             connection = await asyncio.open_connection(
                 self._host, self._port, ssl=self._tls, server_hostname=name
             )
         except OSError as error:
+            self.was_refused = isinstance(error, ConnectionRefusedError)
             raise NotReady(self._connection_reason(error)) from None
         self._is_connected = True
         return connection
