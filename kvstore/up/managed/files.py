@@ -117,8 +117,6 @@ class HostFiles:
 
     def write_context(self, endpoints: str) -> None:
         """Saves the kvctl context `up`, with the host's most privileged identity. Other contexts are kept."""
-        import yaml
-
         # The paths are relative, so that they are valid both inside and outside of a container.
         choices = ("identity/admin", "identity/host", "certs/clients/root")
         certs = next((path for path in choices if (self.path / path).exists()), "certs/clients/announcer")
@@ -127,6 +125,8 @@ class HostFiles:
         except ValueError as error:
             raise CertsError(f"{error}; correct or delete the file") from None
         if file.contexts.get("up") != (context := {"endpoints": endpoints, "certs-dir": certs}):
+            import yaml
+
             content = {"current-context": file.current or "up", "contexts": file.contexts | {"up": context}}
             self.write(layout.CONTEXT, yaml.safe_dump(content, sort_keys=False))
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import importlib
 import math
 import os
 import socket
@@ -84,6 +85,7 @@ def docker(settings: Settings, /, **options: Any) -> int:
     """
     console.configure(settings.debug)
     try:
+        _import_aiohttp_without_roots()
         from kvstore.services.readiness.docker.announcer import run
     except ImportError:
         raise CommandFailed(MISSING) from None
@@ -117,3 +119,17 @@ def docker(settings: Settings, /, **options: Any) -> int:
         shared_process.describe_host(Path(directory), site)
         return asyncio.run(shared_process.run_with_agent(Path(directory), announce))
     return asyncio.run(announce())
+
+
+def _import_aiohttp_without_roots() -> None:
+    """Keeps aiohttp from loading the system's CA certificates (1.6 MB) into its default TLS contexts. This process
+    never uses those contexts, because a connection to an engine gets its own."""
+    configured = os.environ.get("SSL_CERT_FILE")
+    os.environ["SSL_CERT_FILE"] = os.devnull
+    try:
+        importlib.import_module("aiohttp")
+    finally:
+        if configured is None:
+            del os.environ["SSL_CERT_FILE"]
+        else:
+            os.environ["SSL_CERT_FILE"] = configured

@@ -7,7 +7,7 @@ import difflib
 import re
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -18,8 +18,10 @@ from kvstore.cli.options import Command, Settings, switch
 from kvstore.services.readiness import console
 from kvstore.services.readiness.announcer import Plan, validate
 from kvstore.services.readiness.checks.probe import InvalidCheck
-from kvstore.services.readiness.files.service_file import InvalidServiceFile, ServiceDefinition, read_services
 from kvstore.shared.text_files import SETTINGS_BYTES_MAX, read_limited
+
+if TYPE_CHECKING:  # The module imports PyYAML, which the other announcers do not need.
+    from kvstore.services.readiness.files.service_file import InvalidServiceFile, ServiceDefinition
 
 EXAMPLES = """\b
 Examples:
@@ -58,6 +60,7 @@ def folder(settings: Settings, /, path: Path, only_validate: bool, **defaults: A
     is reported and changes nothing. All services share one connection to the store. Consul agent service definitions
     (*.json, *.hcl) are also accepted; a field that has no equivalent in kvstore is reported.
     """
+    from kvstore.services.readiness.files.service_file import read_services
     from kvstore.services.readiness.files.service_folder import ServiceFolder, run
 
     if not path.is_dir():
@@ -84,6 +87,8 @@ def folder(settings: Settings, /, path: Path, only_validate: bool, **defaults: A
 def plan_of(service: ServiceDefinition, settings: Settings, defaults: Mapping[str, Any]) -> Plan:
     """Builds a plan by treating the definition's fields as flags of `kvctl announce`. `defaults` maps parameter names
     to default values. Raises InvalidServiceFile."""
+    from kvstore.services.readiness.files.service_file import InvalidServiceFile
+
     flags = {
         option.opts[0].removeprefix("--"): option
         for option in announce.params
@@ -123,6 +128,8 @@ def plan_of(service: ServiceDefinition, settings: Settings, defaults: Mapping[st
 def _field_error(service: ServiceDefinition, flag_name: str, text: str) -> InvalidServiceFile:
     """Returns an error that points to the line of the offending field. The field is named by `flag_name` or,
     if that is empty, by the first word of `text`."""
+    from kvstore.services.readiness.files.service_file import InvalidServiceFile
+
     if switch_value := re.match(r'(".*") for "--([\w-]+)": strconv.ParseBool', text):
         text = f"{switch_value[2]}: {switch_value[1]} is neither true nor false"
     first_word = re.match(r"(?:--)?([\w-]+)", flag_name or text)
