@@ -144,3 +144,15 @@ def test_a_host_is_plain_only_if_all_its_services_and_instances_agree():
     assert not hosts.update(routes, {}, {"plain"}), "a restart of the service keeps the option"
     assert hosts.take_changes() == ({"*.lan", "path.lan", "mixed.lan"}, {"nas.lan"})
     assert hosts.update(routes, {"plain": [secure]}, {"plain"}) and "nas.lan" not in hosts
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_patches_keep_a_saved_snapshot_up_to_date(seed):
+    history, saved = History(seed), {}
+    for step in range(100):
+        history.now_ms += history.random.choice([1000, DAY, 20 * DAY])
+        history.change(f"chain {step}")
+        for proxy in history.proxies:
+            patched = saved[proxy] | proxy.take_patch() if proxy in saved else dump(proxy.snapshot())
+            saved[proxy] = {key: value for key, value in patched.items() if value is not None}
+            assert saved[proxy] == dump(proxy.records)
