@@ -20,7 +20,7 @@ import uvloop
 from rich.console import Console
 
 from benchmarks.cases import archive, common_requests, fairness, large_store, leases, smoke
-from benchmarks.cases.routed import container, new_sites, page_load, ready, request_rate
+from benchmarks.cases.routed import container, many_sites, new_sites, page_load, ready, request_rate
 from benchmarks.cases.workloads import client, compaction, defrag, kubernetes, large_values, restore
 from benchmarks.harness import place
 from benchmarks.harness.bench import Bench
@@ -46,6 +46,7 @@ CASES = {
     "container": Case(
         "kvctl up compared with Traefik's Docker provider; needs root", container.measure, BOTH
     ),
+    "many-sites": Case("a new site among 10,000 sites, compared with 100", many_sites.measure, BOTH),
     "proxy": Case("the request rate of the built-in proxy, compared with Caddy", request_rate.measure, BOTH),
     "page": Case("a page with 100 images in Chromium, compared with Caddy", page_load.measure, BOTH),
     "kubernetes": Case("CPU time for the requests of a Kubernetes control plane", kubernetes.measure, BOTH),

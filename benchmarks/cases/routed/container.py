@@ -206,7 +206,7 @@ async def measure(bench: Bench) -> list[Figure]:
     )
     return [
         Figure(
-            GROUP, "container listening to first response, with a health check", "ms", latency, at_least=0.2
+            GROUP, "container listening to first response, with a health check", "ms", latency, at_least=0.02
         ),
         Figure(GROUP, "docker run to first HTTPS response of a new site", "s", https),
         Figure(GROUP, "idle memory of kvctl up", "MiB", memory),
