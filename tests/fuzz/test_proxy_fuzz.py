@@ -17,6 +17,7 @@ import re
 import ssl
 from random import Random
 from types import SimpleNamespace
+from urllib.parse import quote
 
 import pytest
 import uvloop
@@ -235,7 +236,7 @@ def check_requests(harness, data, output):
             request = received.pop(0)
             assert request.start == (sent.start[0], exchange.request.target)
             assert request.start[1].startswith(b"/") or request.start[1] == b"*"
-            assert request.start[1].removeprefix(b"/") in sent.start[1]
+            assert request.start[1].removeprefix(b"/") in quote(sent.start[1], bytes(range(128))).encode()
             assert request.body == sent.body
             assert request.values(b"host") == [exchange.request.authority]
             assert request.values(b"x-forwarded-for") == [b"127.0.0.1"]

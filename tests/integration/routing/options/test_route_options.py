@@ -190,7 +190,7 @@ async def test_the_cookie_depends_on_the_salt_and_is_secure_over_https():
     assert secure_cookie[1:] == ["Path=/", "HttpOnly", "Secure", "SameSite=None"]
 
 
-@pytest.mark.parametrize("event", ["drained", "withdrawn", "weight 0", "dead", "ejected"])
+@pytest.mark.parametrize("event", ["drained", "withdrawn", "weight 0", "dead"])
 async def test_a_session_moves_when_its_instance_is_unavailable(event):
     async with sticky_proxy(reporter("a"), reporter("b")) as local:
         cookies = dict([await visit(local) for _ in range(2)])
@@ -203,10 +203,17 @@ async def test_a_session_moves_when_its_instance_is_unavailable(event):
                 configure(local, "a", weight=0)
             case "dead":
                 configure(local, "a", address=f"127.0.0.1:{free_ports(1)[0]}")
-            case "ejected":
-                balancer, now = local.proxy.services["web"].balancer, asyncio.get_running_loop().time()
-                assert any(balancer.record_failure("a", now, is_connected=True) for _ in range(20))
         assert await visit(local, cookies["a"]) == ("b", cookies["b"])
+
+
+@pytest.mark.parametrize("is_connected", [True, False])
+async def test_failures_of_other_visitors_divert_only_new_sessions(is_connected):
+    async with sticky_proxy(reporter("a"), reporter("b")) as local:
+        cookies = dict([await visit(local) for _ in range(2)])
+        balancer, later = local.proxy.services["web"].balancer, asyncio.get_running_loop().time() + 60
+        assert any(balancer.record_failure("a", later, is_connected=is_connected) for _ in range(20))
+        assert await visit(local) == await visit(local) == ("b", cookies["b"])
+        assert await visit(local, cookies["a"]) == ("a", "")
 
 
 async def test_an_instance_that_is_not_sticky_sets_no_cookie():
