@@ -34,6 +34,7 @@ PATTERNS = {
         for name in (
             *("balance", "client", "clients", "connection", "ejection", "exchange", "headers", "messages"),
             *("holding", "pool", "proxy", "retry", "route_options", "service", "tls", "upstreams"),
+            "http2/*",
         )
     ],
     "kvstore": [

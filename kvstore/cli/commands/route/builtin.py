@@ -56,6 +56,9 @@ ALL_IPV4_ADDRESSES = "0.0.0.0"
 )
 @https.certificate_options
 @https.state_options
+@switch(
+    "--http2", "Offer HTTP/2 to HTTPS clients. =false: offer only HTTP/1.1.  [default: true]", default=True
+)
 @setting(
     "--balance",
     click.Choice(["round-robin", "least-requests"]),
@@ -138,7 +141,7 @@ ALL_IPV4_ADDRESSES = "0.0.0.0"
     "Append one line of JSON per request to this file; - is standard output. A rotated file is reopened.",
 )
 async def builtin(settings: Settings, /, **options: Any) -> int:
-    """Run the built-in reverse proxy for HTTP/1.1 and WebSockets. It needs no configuration file.
+    """Run the built-in reverse proxy for HTTP/1.1, HTTP/2 and WebSockets. It needs no configuration file.
 
     Requests are routed by host and path, according to the routes that services announce (`kvctl announce --route`).
     """
@@ -231,6 +234,7 @@ def _config(options: Mapping[str, Any]) -> ProxyConfig:
         max_header_bytes=options["max_header"],
         max_memory_bytes=available_bytes() // 2,
         takes_over=options["take_over"],
+        offers_http2=options["http2"],
     )
 
 

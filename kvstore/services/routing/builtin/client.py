@@ -95,6 +95,11 @@ class ClientConnection(Connection):
 
     async def _serve(self, client: Client, peer: Peer) -> bool:
         """Serves requests until the connection must be closed. Returns whether the last one was read completely."""
+        self.set_timeout(self.head_timeout_s)
+        return await self._serve_http1(client, peer)
+
+    async def _serve_http1(self, client: Client, peer: Peer) -> bool:
+        """The caller sets the deadline of the first request."""
         may_idle = functools.partial(self._proxy.may_idle, client)
         while True:
             request = Request(self)
@@ -108,13 +113,13 @@ class ClientConnection(Connection):
             # Yield, because pipelined requests that the proxy answers itself would block the event loop.
             if self.buffer:
                 await asyncio.sleep(0)
+            self.set_timeout(self.head_timeout_s)
 
     async def _respond(
         self, request: Request, client: Client, peer: Peer, may_idle: Callable[[], bool]
     ) -> bool:
         """Reads and answers one request, and returns whether the connection can carry another. The bodies are freed
         on return, so an idle connection does not hold them."""
-        self.set_timeout(self.head_timeout_s)
         try:
             await request.read_head(self._max_header_bytes)
         except InvalidMessage as error:

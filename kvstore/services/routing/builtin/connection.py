@@ -119,7 +119,7 @@ class Connection(asyncio.Protocol):
 
     def end(self, error: Exception | None) -> None:
         """Ends the input. Once the buffer is consumed, receive() raises `error`, or reports the end if it is None."""
-        self._flush()  # the transport may be closed next
+        self.flush()  # the transport may be closed next
         if not self.is_ended:
             self.is_ended, self._error = True, error
             self._wake()
@@ -173,9 +173,9 @@ class Connection(asyncio.Protocol):
             self._batch.append(part)
             self._batch_bytes += len(part)
         if self._batch_bytes > BATCH_BYTES:
-            self._flush()
+            self.flush()
         elif not is_scheduled:
-            self._loop.call_soon(self._flush)
+            self._loop.call_soon(self.flush)
 
     def unsent_bytes(self) -> int:
         """Returns how many written bytes the kernel has not accepted yet."""
@@ -209,7 +209,7 @@ class Connection(asyncio.Protocol):
 
     def write_eof(self) -> None:
         """Closes the sending side."""
-        self._flush()
+        self.flush()
         if not self.transport.is_closing():
             self.transport.write_eof()
 
@@ -229,7 +229,7 @@ class Connection(asyncio.Protocol):
     def close(self, timeout_s: float) -> None:
         """Closes the connection when the peer has the remaining data, or has received nothing for `timeout_s`."""
         if not self._is_lost:
-            self._flush()
+            self.flush()
             self._continue_closing(timeout_s)
 
     def _continue_closing(self, timeout_s: float) -> None:
@@ -250,6 +250,13 @@ class Connection(asyncio.Protocol):
         if not self._is_lost:
             self.transport.abort()
 
+    def streams(self) -> list[Connection]:
+        """Returns the open streams of a client's HTTP/2 connection."""
+        return []
+
+    def retire(self) -> None:
+        """Asks an HTTP/2 client to send no more requests on this connection."""
+
     def memory_bytes(self) -> int:
         """Estimates the memory that a client's connection holds. If either direction is stalled, that includes the
         buffer of the connection to its instance."""
@@ -257,7 +264,8 @@ class Connection(asyncio.Protocol):
         is_stalled = self._is_paused or not self._writable.is_set()
         return CONNECTION_BYTES + buffered + (STALLED_BYTES if is_stalled else 0)
 
-    def _flush(self) -> None:
+    def flush(self) -> None:
+        """Passes the batched writes to the transport now."""
         batch = self._batch
         if batch:
             size_bytes = self._batch_bytes

@@ -200,8 +200,7 @@ class Exchange:
                     body += await response.read()
                 on_status(response.status)  # called after the body, because reading it may fail
                 self.status, self.keeps_alive = response.status, self._may_keep_alive()
-                framing = self.cookie_header + connection_header(request, self.keeps_alive)
-                self.buffered_response = response_head(request, response, framing) + body
+                self._set_response(response, body)
             else:
                 on_status(response.status)
                 await self._stream(response)
@@ -290,7 +289,7 @@ class Exchange:
         is_chunked = response.length is None and request.version == "1.1"
         keeps_alive = self._may_keep_alive() and (is_chunked or response.length is not None)
         framing = connection_header(request, keeps_alive) + (CHUNKED if is_chunked else b"")
-        client.write(response_head(request, response, self.cookie_header + framing))
+        self._write_head(response, framing)
         client.streaming_since = asyncio.get_running_loop().time()
         response.connection.relay = functools.partial(self._relay, response, is_chunked)
         if response.length is None and response.headers.get(b"content-type", b"").lower().startswith(
@@ -351,9 +350,21 @@ class Exchange:
 
     def _send_continue(self) -> None:
         expects_continue = self.request.headers.get(b"expect", b"").lower() == b"100-continue"
-        if expects_continue and self.request.version == "1.1" and not self._has_sent_continue:
+        if expects_continue and self.request.version != "1.0" and not self._has_sent_continue:
             self._has_sent_continue = True
-            self._client.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+            self._write_continue()
+
+    # HTTP/2 overrides the following methods.
+
+    def _write_continue(self) -> None:
+        self._client.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+
+    def _set_response(self, response: Response, body: bytearray) -> None:
+        framing = self.cookie_header + connection_header(self.request, self.keeps_alive)
+        self.buffered_response = response_head(self.request, response, framing) + body
+
+    def _write_head(self, response: Response, framing: bytes) -> None:
+        self._client.write(response_head(self.request, response, self.cookie_header + framing))
 
 
 def _check_descriptors() -> None:

@@ -117,7 +117,9 @@ class Listener:
 
     def _close_idle(self) -> None:
         for connection in self.proxy.connections - self.proxy.busy_connections:
-            if not (connection.awaits_delivery and connection.is_delivering()):
+            if connection.streams() or (connection.awaits_delivery and connection.is_delivering()):
+                connection.retire()
+            else:
                 connection.awaits_delivery = (
                     False  # A client that has vanished never acknowledges close_notify.
                 )
@@ -142,9 +144,12 @@ class Listener:
 
         def is_finished() -> bool:
             for connection in proxy.connections:
-                if connection.end_stream is not None:
-                    connection.awaits_delivery = False  # A vanished client must not lengthen the outage.
-                    connection.end_stream()
+                if connection.has_responded:
+                    connection.retire()
+                for stream in connection.streams() or [connection]:
+                    if stream.end_stream is not None:
+                        stream.awaits_delivery = False  # A vanished client must not lengthen the outage.
+                        stream.end_stream()
             # Browsers open spare connections that may never carry a request.
             return not any(map(self._has_request, proxy.connections)) and (
                 now() >= silent_until or not any(map(self._is_awaited, proxy.connections - earlier))

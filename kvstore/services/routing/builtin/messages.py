@@ -24,7 +24,7 @@ CHUNKS_PER_ITERATION: Final = 64  # a body of tiny chunks yields to other connec
 MAX_RESPONSE_LINE_BYTES: Final = 64 * 1024  # limit for the status line and for each response header
 MAX_CHUNK_LINE_BYTES: Final = 16 * 1024  # limit for a chunk's size with its extensions, and for each trailer
 LAST_CHUNK: Final = b"0\r\n\r\n"
-_COPIES_OF_HEAD: Final = 3  # a head is in memory as `lines`, as `headers`, and in its forwarded form
+COPIES_OF_HEAD: Final = 3  # a head is in memory as `lines`, as `headers`, and in its forwarded form
 _END_OF_HEAD: Final = re.compile(rb"\n\r?\n")
 _FOLD: Final = re.compile(rb"\r?\n[ \t]+")
 _BLANKS_AFTER_NAME: Final = re.compile(rb"(\n[^\s:]+)[ \t]+:")
@@ -81,9 +81,9 @@ class Message:
             # The usual case: a small, complete head that does not begin with white space or a control character (up
             # to 0x20). Besides the headers, it has the start line and the empty line.
             if end and buffer[0] > 0x20 and buffer.count(b"\n", 0, end.end()) <= max_headers + 2:
-                connection.message_bytes = _COPIES_OF_HEAD * end.end()
+                connection.message_bytes = COPIES_OF_HEAD * end.end()
                 return connection.take(end.end())
-        max_bytes = max(MAX_HEAD_BYTES, LONG_LINES_PER_HEAD * max_line_bytes)
+        max_bytes = max_head_bytes(max_line_bytes)
         # The head is large, arrives in several parts, or follows empty lines. Read it line by line.
         head = bytearray()
         for _ in range(max_headers + 2):
@@ -96,7 +96,7 @@ class Message:
                 if not head and b"HTTP/" not in line:
                     raise InvalidMessage("the message is not HTTP")
                 head += line
-                connection.message_bytes = _COPIES_OF_HEAD * len(head)
+                connection.message_bytes = COPIES_OF_HEAD * len(head)
                 if len(head) > max_bytes:
                     raise InvalidMessage(f"the headers are larger than {max_bytes} bytes in total")
             elif head:
@@ -130,9 +130,13 @@ class Message:
             self.is_chunked = True
             self.keeps_alive &= version == "1.1"
         elif b"content-length" in headers:
-            if not headers[b"content-length"].isdigit() or len(headers[b"content-length"]) > 20:
-                raise InvalidMessage("Content-Length is not a number")
-            self._set_length(int(headers[b"content-length"]))
+            self._parse_length()
+
+    def _parse_length(self) -> None:
+        value = self.headers[b"content-length"]
+        if not value.isdigit() or len(value) > 20:
+            raise InvalidMessage("Content-Length is not a number")
+        self._set_length(int(value))
 
     def _set_length(self, length: int) -> None:
         self.length = self._unread_bytes = length
@@ -225,12 +229,10 @@ class Request(Message):
     async def read_head(self, max_line_bytes: int) -> None:
         head = await self._take_head(max_line_bytes, MAX_HEADERS)
         if not head.isascii() and (query := _QUERY.match(bytes(head))):
-            # curl sends UTF-8 in a query unencoded, which httptools and many servers reject.
-            head[query.start(1) : query.end(1)] = quote_from_bytes(query[1], _ASCII).encode()
+            head[query.start(1) : query.end(1)] = ascii_query(query[1])
         self.method = head[: head.find(b" ")].decode("latin-1")
         if self.method not in _COMMON_METHODS:
-            if not _METHOD.fullmatch(self.method):
-                raise InvalidMessage("the method must consist of uppercase letters, digits, - and _")
+            check_method(self.method)
             head[: len(self.method)] = b"POST"  # httptools accepts only a fixed list of methods
         self._parse_head(httptools.HttpRequestParser(self), head)
         self.authority = self.headers.get(b"host", b"")
@@ -243,6 +245,9 @@ class Request(Message):
         self.target = self.target.partition(b"#")[0]
         if not self.target.startswith(b"/") and (url := _ABSOLUTE_URL.fullmatch(self.target)):
             self.authority, self.target = url[1], b"/" + url[2]  # the URL overrides Host (RFC 9112 3.2.2)
+        self._check_target()
+
+    def _check_target(self) -> None:
         if not self.target.startswith(b"/") and self.target != b"*" and self.method != "CONNECT":
             raise InvalidMessage("the target must be a path, a URL or *")
         if _NOT_IN_AUTHORITY.search(self.authority):  # the host is matched to wildcards and copied into URLs
@@ -297,6 +302,22 @@ def _normalized(head: bytes) -> bytes:
     if len(lengths) > 1 and len(set(lengths)) == 1:
         return _LENGTH_LINE.sub(b"", head).replace(b"\n", b"\nContent-Length: %b\r\n" % lengths[0], 1)
     return head
+
+
+def max_head_bytes(max_line_bytes: int) -> int:
+    """Returns the limit for the start line and all headers together."""
+    return max(MAX_HEAD_BYTES, LONG_LINES_PER_HEAD * max_line_bytes)
+
+
+def check_method(method: str) -> None:
+    """Raises InvalidMessage if a request's method is malformed."""
+    if method not in _COMMON_METHODS and not _METHOD.fullmatch(method):
+        raise InvalidMessage("the method must consist of uppercase letters, digits, - and _")
+
+
+def ascii_query(query: bytes) -> bytes:
+    """Percent-encodes the non-ASCII bytes of a query, which curl sends, but httptools and many servers reject."""
+    return quote_from_bytes(query, _ASCII).encode()
 
 
 def chunk(data: bytes | bytearray) -> bytes:

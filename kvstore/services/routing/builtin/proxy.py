@@ -1,9 +1,8 @@
-"""The built-in reverse proxy for HTTP/1.1 and WebSockets.
+"""The built-in reverse proxy for HTTP/1.1, HTTP/2 and WebSockets.
 
     client.py ─► BuiltinProxy: selects the service ─► ServiceProxy (service.py): selects an instance
 
-A request that matches no route gets 404. HTTP/2, TLS to instances, trailers and upgrades other than WebSockets are not
-supported.
+A request that matches no route gets 404. Instances get plain HTTP/1.1, and trailers are dropped.
 
 All services and clients share the process's file descriptors. Each service or client may hold at most a fixed multiple
 of the number of free descriptors, so it can use most descriptors, but never all (the dynamic thresholds of Choudhury
@@ -67,7 +66,8 @@ class BuiltinProxy:
         self.clients = Clients(options.trusted)
         self.max_descriptors = 0  # for connections to clients and instances; set by the listener
         self.out_of_descriptors_at = -math.inf  # when that limit last rejected a connection
-        self.busy_connections: set[Connection] = set()  # connections with a request in progress
+        self.busy_connections: set[Connection] = set()  # connections and HTTP/2 streams with a request
+        self.multiplexed_count = 0  # the busy streams, except for one of each connection
         self.is_stopping = False  # set by the listener; connections then close after each response
         self.options = options
         self.held = HeldRequests()
@@ -215,7 +215,7 @@ class BuiltinProxy:
 
     def may_idle(self, client: Client) -> bool:
         """Returns whether a client's connection may stay open without a request in progress."""
-        idle_count = len(self.connections) - len(self.busy_connections)
+        idle_count = len(self.connections) - (len(self.busy_connections) - self.multiplexed_count)
         return not self.is_stopping and idle_count <= self._descriptor_limit(client)
 
     def _is_over_limit(self, client: Client) -> bool:

@@ -9,10 +9,18 @@ from __future__ import annotations
 
 import contextlib
 import ssl
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-from kvstore.services.routing.builtin.client import KEEPALIVE_S, ClientConnection
+from kvstore.services.certificates.context import continue_handshake
+from kvstore.services.routing.builtin.client import KEEPALIVE_S, LINGERING_S, ClientConnection
+from kvstore.services.routing.builtin.clients import Client
+from kvstore.services.routing.builtin.connection import Connection
+from kvstore.services.routing.builtin.headers import Peer, error_response
+from kvstore.services.routing.builtin.messages import Request
 from kvstore.services.routing.builtin.proxy import BuiltinProxy
+
+if TYPE_CHECKING:
+    from kvstore.services.routing.builtin.http2.session import Http2Session
 
 HANDSHAKE_S: Final = 60.0  # counted from accept(), as in nginx; a burst of clients must not time out
 MAX_HANDSHAKE_BYTES: Final = 64 * 1024  # limit for the client's side; a browser sends about 2 KiB
@@ -42,12 +50,18 @@ class TlsConnection(ClientConnection):
         self._session: Session | None = None  # None before the first bytes and after the last write
         self._is_established = False
         self._handshake_bytes = 0
+        self._is_plain_http = False
+        self._http2: Http2Session | None = None
 
     def data_received(self, data: bytes) -> None:
         session = self._session
         if session is None:
             if self._is_established:  # the TLS session has ended, and _linger() discards further input
                 super().data_received(data)
+                return
+            # A method begins with a letter, and a TLS record with a control character.
+            if self._is_plain_http or data[:1].isupper():
+                self._reject_plain_http()
                 return
             session = self._session = Session(self._context)
         parts: list[bytes] = []
@@ -67,6 +81,7 @@ class TlsConnection(ClientConnection):
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
         self._session = None
+        self._close_http2()
 
     def write(self, data: bytes | bytearray) -> None:
         session = self._session
@@ -84,11 +99,56 @@ class TlsConnection(ClientConnection):
         super().write_eof()
 
     def close(self, timeout_s: float) -> None:
+        self._close_http2()
         self._end_session()
         super().close(timeout_s)
 
     def memory_bytes(self) -> int:
-        return super().memory_bytes() + (0 if self._session is None else SESSION_BYTES)
+        http2_bytes = 0 if self._http2 is None else self._http2.memory_bytes()
+        return super().memory_bytes() + (0 if self._session is None else SESSION_BYTES) + http2_bytes
+
+    def is_delivering(self) -> bool:
+        return super().is_delivering() or (self._http2 is not None and self._http2.is_delivering())
+
+    def streams(self) -> list[Connection]:
+        return [] if self._http2 is None else list(self._http2.streams.values())
+
+    def retire(self) -> None:
+        if self._http2 is not None:
+            self._http2.retire()
+
+    async def _serve(self, client: Client, peer: Peer) -> bool:
+        self.set_timeout(self.head_timeout_s)
+        if not self.buffer:
+            await self.receive()  # The first plaintext follows the handshake.
+        if self._session is None:
+            return True
+        if self._session.tls.selected_alpn_protocol() != "h2":
+            return await self._serve_http1(client, peer)
+        await self._start_http2(client, peer).run()
+        return True
+
+    def _start_http2(self, client: Client, peer: Peer) -> Http2Session:
+        # The library takes memory, and may be missing if HTTP/2 is not offered.
+        from kvstore.services.routing.builtin.http2.session import Http2Session
+
+        self._http2 = Http2Session(self, self._proxy, client, peer, self._max_header_bytes)
+        return self._http2
+
+    def _close_http2(self) -> None:
+        http2, self._http2 = self._http2, None
+        if http2 is not None:
+            http2.close()
+
+    def _reject_plain_http(self) -> None:
+        """Responds once, without encryption. All input is discarded."""
+        if not self._is_plain_http:
+            self._is_plain_http = True
+            text = "this port expects HTTPS, but the request is plain HTTP; use an https:// URL"
+            self.send([error_response(Request(self), 400, text, keeps_alive=False)])
+            self.write_eof()
+            self.head_timeout_s = LINGERING_S
+            self.set_timeout(LINGERING_S)
 
     def _decrypt(self, session: Session, data: bytes, parts: list[bytes]) -> bool:
         """Appends the plaintext to `parts`, and returns whether the connection stays open. Raises ssl.SSLError."""
@@ -96,7 +156,7 @@ class TlsConnection(ClientConnection):
         try:
             if not self._is_established:
                 self._handshake_bytes += len(data)
-                session.tls.do_handshake()
+                continue_handshake(session.tls)
                 self._is_established = True
                 self.head_timeout_s = KEEPALIVE_S
                 self.set_timeout(KEEPALIVE_S)

@@ -50,3 +50,4 @@ class ProxyConfig:
     max_header_bytes: int = 16 * 1024
     max_memory_bytes: int = 1 << 30  # for all connections together
     takes_over: bool = False  # whether to share the ports with a running proxy, in order to replace it
+    offers_http2: bool = True  # on the ports that serve TLS

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import logging
 import socket
 from collections.abc import Awaitable, Callable, Set
@@ -12,6 +13,8 @@ from typing import TYPE_CHECKING
 
 from kvstore.client import Client
 from kvstore.services.certificates import records
+from kvstore.services.certificates.context import offer_http2
+from kvstore.services.routing.builtin import http2
 from kvstore.services.routing.builtin.access_log import AccessLog
 from kvstore.services.routing.builtin.certificates import Certificates
 from kvstore.services.routing.builtin.listener import Listener
@@ -70,11 +73,16 @@ class ProxyServer:
             served = self._certificates.served
             if config.state_dir is not None:
                 self._saved_certificates = SavedFile(
-                    config.state_dir / "certificates.json", served.snapshot, selection.dump
+                    config.state_dir / "certificates.json", served.snapshot, selection.dump, served.take_patch
                 )
                 self._saved_certificates.restore(served.restore)
             tls = served.listening_context()
             intercept_plain = PlainHttp(self._certificates, self._https_port).intercept
+        if tls is not None and config.offers_http2:
+            if package := http2.missing_package():
+                log.warning("offering only HTTP/1.1, because the package %s is not installed", package)
+            else:
+                offer_http2(tls)
         self.proxy = BuiltinProxy(config.only_service, config.options, access_log, intercept_plain)
         self._listener = Listener(
             self.proxy,
@@ -88,7 +96,7 @@ class ProxyServer:
             SavedDirectory(config.state_dir / "directory.json", self._route) if config.state_dir else None
         )
         self._reporter = RoutedReporter()
-        reason = "the built-in proxy uses only plain HTTP/1.1"
+        reason = "the built-in proxy uses only plain HTTP/1.1 toward instances"
         self._warnings = SettingWarnings({Setting.TLS: reason, Setting.HTTP2: reason})
         self._store_check = StoreCheck(client, _followed_prefixes(config))
         self._cleanup = contextlib.AsyncExitStack()
@@ -111,6 +119,8 @@ class ProxyServer:
         if self._saved_directory is not None:
             self._saved_directory.restore()
             self._spawn("saved routes", self._saved_directory.file.run)
+        # A full collection would pause all requests to visit every site. No connection exists yet, so none is frozen.
+        gc.freeze()
         await self._serve_status()
         await self._serve()
         heartbeat.set_ready()

@@ -1,0 +1,1 @@
+"""Tests of HTTP/2 and TLS between clients and the built-in proxy."""
