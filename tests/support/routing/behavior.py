@@ -44,7 +44,7 @@ GRPC = Behavior(
     Visitor.grpc_stream,
     [b"one", b"two", "127.0.0.1"],
     {
-        "builtin": Difference("fails", "no", "The built-in proxy has no HTTP/2."),
+        "builtin": Difference("fails", "no", "The built-in proxy sends only HTTP/1.1 to instances."),
         "nginx": Difference(
             "fails",
             "with TLS",
