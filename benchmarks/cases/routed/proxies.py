@@ -6,6 +6,7 @@ Each function takes an Environment and an empty directory, and returns the proxy
 import os
 from pathlib import Path
 
+from tools.launcher.certificates import Authority
 from tools.launcher.ports import free_ports
 from tools.launcher.programs import KVCTL, program_path, require_program
 from tools.launcher.proxies import ROOT, Envoy, Haproxy
@@ -68,10 +69,19 @@ async def nginx(env, folder):
     return port, router
 
 
-async def traefik(env, folder):
+async def traefik(env, folder, *extra_flags):
     (port,) = free_ports(1)
     await (await env.kvctl("put", "put", "traefik", "")).wait_exit()
     flags = [f"--entrypoints.web.address=127.0.0.1:{port}", f"--providers.etcd.endpoints={env.endpoint}"]
     flags += ["--providers.providersthrottleduration=0s", "--global.checknewversion=false"]
-    await env.programs.start("traefik", [require_program("traefik"), *flags])
+    await env.programs.start("traefik", [require_program("traefik"), *flags, *extra_flags])
     return port, await env.kvctl("router", "route", "traefik", "--entrypoint=web")
+
+
+async def traefik_with_certificate(env, folder):
+    """Starts Traefik with a default certificate. Otherwise it generates one for each change, in a random time."""
+    pair, path = Authority(folder).issue("default"), folder / "tls.toml"
+    path.write_text(
+        f'[tls.stores.default.defaultCertificate]\ncertFile = "{pair.cert}"\nkeyFile = "{pair.key}"\n'
+    )
+    return await traefik(env, folder, f"--providers.file.filename={path}")

@@ -35,7 +35,8 @@ PROXIES = {
     "HAProxy": (proxies.haproxy, 35, 0.005, 0.5),
     "Envoy": (proxies.envoy, 35, 0.005, 0.5),
     "nginx": (proxies.nginx, 3, 0.15, None),
-    "Traefik": (proxies.traefik, 15, 0.15, 1.0),
+    "Traefik": (proxies.traefik, 5, 0.15, 1.0),
+    "Traefik with a default certificate": (proxies.traefik_with_certificate, 25, 0.03, 1.0),
 }
 
 
