@@ -12,7 +12,6 @@ The same seed gives the same bytes. `make verify-generated` runs more cases, and
 import asyncio
 import contextlib
 import logging
-import os
 import re
 import ssl
 from random import Random
@@ -33,13 +32,12 @@ from kvstore.services.routing.directory import Directory
 from kvstore.shared.routes import Claim, RouteTable, parse_route
 from kvstore.shared.system.listening import listen
 from tests.fuzz.http_reference import Incomplete, Malformed, Reader
+from tests.fuzz.proxy_input import CASE_S, SEED, SMUGGLED, WORDS, fragments, send
 from tests.support.depth import scaled
 from tests.support.routing.instances import instance
 from tests.support.tcp_server import tcp_server
 from tools.launcher.certificates import Authority, client_context
 
-SEED = os.environ.get("FUZZ_SEED", "0")
-CASE_S = 20  # shorter than every timeout of the proxy, so that waiting for a timeout counts as a hang
 TOKEN = b"t" * 22
 HOSTS = (b"shop.example", b"SHOP.example:80", b"a.apps.example", b"a.apps.example:8080", b"localhost")
 TARGETS = (
@@ -49,15 +47,9 @@ TARGETS = (
     b"http://b.apps.example/a",
     b"/.well-known/acme-challenge/" + TOKEN,
 )
-SMUGGLED = b"GET /smuggled HTTP/1.1\r\nHost: shop.example\r\n\r\n"
 HEADERS = (
     *(b"Accept: */*", b"Empty:", b"X-Forwarded-For: 10.0.0.1", b"Expect: 100-continue", b"TE: trailers"),
     *(b"Connection: keep-alive, Content-Length", b"Connection: Transfer-Encoding, Host", b"Upgrade: h2c"),
-)
-WORDS = (
-    *(bytes([byte]) for byte in b"\r\n\t \0\x0b\x7f\xff:;,/\\?#@*+-0"),
-    *(b"\r\n", b"\r\n\r\n", b"\r\n ", b"0\r\n\r\n", b"0x", b"f" * 16, b"9" * 30, b"HTTP/1.0", b"HTTP/2.0"),
-    *(b"HEAD", b"CONNECT", b"PRI", b"101", b"204", b"304", b"http://", b"chunked", SMUGGLED),
 )
 LINES = (
     *(b"Content-Length: 0", b"Content-Length: 5", b"Content-Length : 5", b"Content-Length: 5, 5", b""),
@@ -70,15 +62,6 @@ LINES = (
 def random_body(random):
     size = random.choice((0, 1, 5, 100, 3000)) if random.random() < 0.97 else random.choice((65536, 70000))
     return random.choice((random.randbytes(size), SMUGGLED, b"0\r\n\r\n" + SMUGGLED))
-
-
-def fragments(data, random):
-    offsets = sorted(random.randrange(len(data) + 1) for _ in range(random.choice((0, 1, 3, 12))))
-    return [
-        data[start:end]
-        for start, end in zip([0, *offsets], [*offsets, len(data)], strict=True)
-        if start < end
-    ]
 
 
 def framed(body, random):
@@ -116,14 +99,6 @@ def mutated(data, random):
                 at = data.find(b"\n", at) + 1
                 data[at:at] = random.choice(LINES) + b"\r\n"
     return bytes(data)
-
-
-async def send(writer, data, random):
-    for part in fragments(data, random):
-        if not writer.is_closing():
-            writer.write(part)
-        for _ in range(random.randrange(4)):
-            await asyncio.sleep(0)
 
 
 class Harness:

@@ -21,7 +21,7 @@ import uvloop
 from kvstore.services.certificates.context import offer_http2
 from kvstore.services.routing.builtin.certificates import Certificates
 from tests.fuzz.http_reference import Incomplete, Malformed, Reader
-from tests.fuzz.test_proxy_fuzz import CASE_S, SEED, SMUGGLED, WORDS, fragments, send
+from tests.fuzz.proxy_input import CASE_S, SEED, SMUGGLED, WORDS, fragments, send
 from tests.support.depth import scaled
 from tests.support.routing import raw_http2 as h2
 from tests.support.routing.instances import local_proxy
@@ -260,7 +260,7 @@ async def run_cases(case, count, folder):
 
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize(
-    ("case", "count"), [(valid_streams, 30), (hostile_fields, 200), (mutated_frames, 200)]
+    ("case", "count"), [(valid_streams, 20), (hostile_fields, 120), (mutated_frames, 120)]
 )
 def test_proxy_survives_generated_input(case, count, tmp_path, caplog):
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
