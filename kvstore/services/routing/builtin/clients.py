@@ -2,6 +2,7 @@
 
 Counting every buffered byte would slow each request. Instead, a timer adds up the estimates of all connections. If the
 sum exceeds the limit, the client that holds the most loses its largest connections, so other clients are not affected.
+In HTTP/2, a few bytes of input can allocate far more before the timer fires, so new streams also trigger a check.
 """
 
 from __future__ import annotations
@@ -14,11 +15,12 @@ import socket
 import time
 from typing import Final
 
-from kvstore.services.routing.builtin.connection import Connection
+from kvstore.services.routing.builtin.connection import CONNECTION_BYTES, STALLED_BYTES, Connection
 from kvstore.services.routing.builtin.headers import TrustedProxies
 
 CHECK_S: Final = 0.1  # the time between two checks of the memory; a gigabit link delivers 12 MB in this time
 CHECK_S_PER_CONNECTION: Final = 20e-6  # lengthens that interval, so that checks take little of the CPU time
+MIN_GROWTH_DIVISOR: Final = 16  # near the limit, memory may grow by 1/16 of it between two early checks
 WARNING_S: Final = 10.0  # the minimum time between two warnings, because any client can cause them
 
 log = logging.getLogger(__name__)
@@ -43,6 +45,8 @@ class Client:
         self.is_trusted = is_trusted
         self.connections: set[Connection] = set()
         self.request_count = 0  # requests in progress
+        # Whether the latest check aborted one of the connections, whose memory may not be free yet.
+        self.is_over_memory = False
 
     def descriptors(self) -> int:
         """Returns how many file descriptors the client holds, including one upstream connection for each request."""
@@ -58,6 +62,8 @@ class Clients:
         self.out_of_memory_at = -math.inf  # when that limit was last exceeded
         self._trusted = trusted
         self._is_check_scheduled = False
+        self._checked_bytes = 0  # the total at the latest check
+        self._growth_bytes = 0  # reported since that check
         self._warned_at = -math.inf
 
     def add(self, connection: Connection, ip: str) -> Client:
@@ -77,6 +83,22 @@ class Clients:
         if not client.connections:
             del self.by_name[client.name]
 
+    def report_growth(self, size_bytes: int) -> None:
+        """Checks the memory immediately if this allocation may have exceeded the limit. May abort any connection."""
+        self._growth_bytes += size_bytes
+        if (
+            self._checked_bytes + self._growth_bytes > self.max_memory_bytes
+            and self._growth_bytes > self.max_memory_bytes // MIN_GROWTH_DIVISOR
+        ):
+            self._enforce_limit()
+
+    def could_exhaust_memory(self, client: Client) -> bool:
+        """Returns whether the responses to a client's requests would exceed the limit if they all stalled."""
+        return (
+            not client.is_trusted
+            and client.request_count * (CONNECTION_BYTES + STALLED_BYTES) > self.max_memory_bytes
+        )
+
     def warn(self, message: str) -> None:
         """Logs that a limit was reached, unless that was logged recently."""
         now = time.monotonic()
@@ -91,16 +113,22 @@ class Clients:
 
     def _check_memory(self) -> None:
         self._is_check_scheduled = False
+        if count := self._enforce_limit():
+            self._schedule_check(count)
+
+    def _enforce_limit(self) -> int:
+        """Aborts connections if they hold too much memory. Returns the number of connections before that."""
         total_bytes, count = 0, 0
         for client in self.by_name.values():
+            client.is_over_memory = False
             count += len(client.connections)
             for connection in client.connections:
                 total_bytes += connection.memory_bytes()
-        if count:
-            self._schedule_check(count)
+        self._checked_bytes, self._growth_bytes = total_bytes, 0
         if total_bytes > self.max_memory_bytes:
             self.out_of_memory_at = time.monotonic()
             self._shed(total_bytes - self.max_memory_bytes)
+        return count
 
     def _shed(self, excess_bytes: int) -> None:
         """Repeatedly aborts the largest connection of the client that holds the most, until enough memory is free."""
@@ -118,6 +146,7 @@ class Clients:
             negated_bytes, name = heapq.heappop(largest)
             connection = remaining[name].pop()
             freed_bytes = connection.memory_bytes()
+            self.by_name[name].is_over_memory = True
             connection.abort()
             excess_bytes -= freed_bytes
             if remaining[name]:

@@ -80,6 +80,7 @@ class Codec:
                 self._library.receive_data(data)
             except (ngh2.NGH2Error, ValueError):
                 self.is_open, self.has_failed = False, True
+                self._library.events()  # frees the headers that were decoded before the error
             else:
                 self._dispatch(receiver)
 

@@ -17,9 +17,16 @@ from typing import Final
 
 from kvstore.services.routing.builtin.client import KEEPALIVE_S, LINGERING_S
 from kvstore.services.routing.builtin.clients import Client
-from kvstore.services.routing.builtin.connection import Connection, progress_check_s
+from kvstore.services.routing.builtin.connection import CONNECTION_BYTES, Connection, progress_check_s
 from kvstore.services.routing.builtin.headers import Peer
-from kvstore.services.routing.builtin.http2.codec import NO_ERROR, REFUSED_STREAM, Codec, Field, Receiver
+from kvstore.services.routing.builtin.http2.codec import (
+    MAX_STREAMS,
+    NO_ERROR,
+    REFUSED_STREAM,
+    Codec,
+    Field,
+    Receiver,
+)
 from kvstore.services.routing.builtin.http2.exchange import StreamExchange
 from kvstore.services.routing.builtin.http2.request import StreamRequest
 from kvstore.services.routing.builtin.http2.stream import Stream
@@ -77,6 +84,8 @@ class Http2Session(Receiver):
                 await connection.drain(self._timeout_s)
             yield_at = time.monotonic() + DECODE_S
             while connection.buffer:
+                if connection.is_ended:
+                    return
                 self._codec.decode(connection.take(DECODE_BYTES), self)
                 if time.monotonic() > yield_at:
                     break
@@ -117,7 +126,11 @@ class Http2Session(Receiver):
         head_bytes = 0
         for name, value in fields:
             head_bytes += len(name) + len(value) + _FIELD_OVERHEAD_BYTES
-        if self._head_bytes + head_bytes > LARGE_HEADS * self._max_head_bytes or not self._codec.is_open:
+        if (
+            self._head_bytes + head_bytes > LARGE_HEADS * self._max_head_bytes
+            or self._client.is_over_memory
+            or not self._codec.is_open
+        ):
             self._codec.reset(stream_id, REFUSED_STREAM)
             return
         if not self.streams:
@@ -129,6 +142,7 @@ class Http2Session(Receiver):
         self._head_bytes += head_bytes
         stream.fields = fields
         stream.task = self._loop.create_task(self._serve(stream, not is_last))
+        self._proxy.clients.report_growth(CONNECTION_BYTES + stream.message_bytes)
 
     def on_data(self, stream_id: int, data: bytes, is_last: bool) -> None:
         stream = self.streams.get(stream_id)
@@ -161,12 +175,15 @@ class Http2Session(Receiver):
                 return await connection.receive()
             except TimeoutError:
                 delivered_offset = min(connection.delivered_bytes(), self._last_frame_offset)
-                if not self._is_client_reading() or delivered_offset == self._delivered_offset:
+                is_arriving = self._is_client_reading() or delivered_offset < self._last_frame_offset
+                if not is_arriving or delivered_offset == self._delivered_offset:
                     raise
                 self._delivered_offset = delivered_offset
                 connection.set_timeout(self._timeout_s)
 
     async def _serve(self, stream: Stream, has_body: bool) -> None:
+        if self._connection.is_ended:  # It may have been aborted for its memory.
+            return
         request, problem = StreamRequest(stream), ""
         self._count_busy(1)
         try:
@@ -174,9 +191,16 @@ class Http2Session(Receiver):
                 request.set_head(stream.fields, has_body, self._max_line_bytes)
             except InvalidMessage as error:
                 problem = f"invalid request: {error}"
+            stream.fields = ()
             exchange = StreamExchange(stream, request, self._peer, self._timeout_s, self._may_idle)
             if problem:
                 exchange.reject(400, problem)
+            elif self._client.request_count >= MAX_STREAMS and self._proxy.clients.could_exhaust_memory(
+                self._client
+            ):
+                # All responses may arrive within one iteration of the event loop, before any check of the memory.
+                self._proxy.clients.warn(f"503: {self._client.name} has too many requests in progress")
+                exchange.reject(503, "this client has too many requests in progress")
             else:
                 await self._proxy.handle(exchange, self._client)
             exchange.finish()
@@ -185,6 +209,9 @@ class Http2Session(Receiver):
             stream.abort()
         finally:
             stream.task = None
+            # The traceback of a stream's error refers to the request until the garbage collector runs.
+            request.lines.clear()
+            request.headers.clear()
             self._count_busy(-1)
         if (self._proxy.is_stopping or not self._busy_count) and not self._proxy.may_idle(self._client):
             self.retire()
