@@ -1,4 +1,4 @@
-"""The training load for profile-guided optimization (`make compiled`): three members, and all frequent operations.
+"""The training load for profile-guided optimization (`make compiled`): three members, a proxy, and frequent operations.
 
 gcc records how often each branch is taken (-fprofile-generate), and then places the code of frequent operations
 together (-fprofile-use). That helps single puts most, because members handle them with cold CPU caches.
@@ -12,6 +12,7 @@ import sys
 import tempfile
 from pathlib import Path
 
+from benchmarks.proxy_training import train_proxy
 from kvstore import log
 from kvstore.client import Client, Compare, Op
 from kvstore.member.settings import config
@@ -50,6 +51,7 @@ async def train():
             async with Client(cluster.endpoints, timeout_s=TIMEOUT_S) as client:
                 await client.prefer_leader()
                 await load(client)
+            await train_proxy(folder, programs, cluster.endpoints, TIMEOUT_S)
 
 
 async def load(client):
