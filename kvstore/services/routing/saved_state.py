@@ -1,6 +1,6 @@
 """Saves what a proxy has read from the store, so that it can restart while the store is unavailable.
 
-The files are a cache. A file that is missing, corrupt or of another version is ignored, and a failure to write one only
+The files are a cache. A file that is missing, corrupt or of a later version is ignored, and a failure to write one only
 causes a warning.
 
 The first line of a file is a JSON snapshot. Each further line is a JSON merge patch (RFC 7386) to the snapshot's
@@ -27,7 +27,8 @@ from kvstore.shared import disk_sync, instance
 from kvstore.shared.routes import Claim, RouteTable, parse_route
 from kvstore.shared.system.durable import write_file
 
-VERSION = 1
+VERSION = 2
+"""Version 1 has no patches, and is read in the same way."""
 DELAY_S = 0.25
 """Changes are written this many seconds later, so that writing does not delay routing to a new instance."""
 RETRY_S = 10.0
@@ -67,7 +68,7 @@ class SavedFile:
         try:
             snapshot, *patches = self._path.read_bytes().split(b"\n")
             saved = json.loads(snapshot)
-            if saved["version"] == VERSION:
+            if saved["version"] in (1, VERSION):
                 with contextlib.suppress(ValueError):
                     for patch in patches:
                         _merge(saved["content"], json.loads(patch))
