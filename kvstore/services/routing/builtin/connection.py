@@ -56,6 +56,9 @@ class Connection(asyncio.Protocol):
         # disconnection. The next write() skips this many bytes.
         self.sent_ahead = 0
         self.streaming_since = math.inf  # the event loop's time when a client's streamed response began
+        # When the uploads of an HTTP/2 stream's connection last progressed, as time.monotonic(). A client may send
+        # its bodies one after another.
+        self.uploads_progressed_at = -math.inf
         self.has_responded = False  # whether a client's first request has been answered
         # Ends a client's event stream or WebSocket cleanly. It is None during any other response.
         self.end_stream: Callable[[], None] | None = None

@@ -128,7 +128,7 @@ class Exchange:
             try:
                 self._body = await self.request.read_all()
             except TimeoutError:
-                if len(self._client.buffer) < due_bytes:
+                if len(self._client.buffer) < due_bytes and not self._awaits_its_turn():
                     raise RequestFailed(408, "the body did not come in time") from None
             except InvalidMessage as error:
                 raise RequestFailed(400, f"the body cannot be read: {error}") from None
@@ -242,11 +242,16 @@ class Exchange:
             progress_check_s(self._instance_timeout_s), self._check_upload, instance, delivered_before
         )
 
+    def _awaits_its_turn(self) -> bool:
+        return time.monotonic() < self._client.uploads_progressed_at + self._timeout_s
+
     def _check_upload(self, instance: Connection, delivered_before: int) -> None:
         """Extends the instance's deadline while it receives the body, megabytes of which may wait in the kernel."""
         delivered = instance.delivered_bytes()
         if delivered != delivered_before and not self._is_waiting_for_client:
             instance.set_timeout(self._instance_timeout_s)
+        elif self._is_waiting_for_client and self._awaits_its_turn():
+            instance.set_timeout(self._timeout_s)
         if not self._is_sent or delivered < instance.sent_bytes:
             self._watch_upload(instance, delivered)
 
@@ -268,7 +273,7 @@ class Exchange:
                 data = await request.read()
                 self._is_waiting_for_client = False
                 due_bytes -= len(data)
-                if due_bytes <= 0 or request.is_chunked:
+                if due_bytes <= 0 or request.is_chunked or self._awaits_its_turn():
                     due_bytes, due_at = MIN_UPLOAD_BYTES, time.monotonic() + self._timeout_s
                 instance.set_timeout(self._instance_timeout_s)
                 if data:

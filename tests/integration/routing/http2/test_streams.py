@@ -111,3 +111,18 @@ async def test_a_graceful_stop_waits_for_a_client_that_reads_its_socket_slowly(s
     await until(lambda: site.local.proxy.services["web"].request_count)
     await asyncio.wait_for(site.local.listener.stop(), 30)
     assert await download == (0, DATA)
+
+
+@pytest.mark.parametrize("headers", [[("content-length", "5")], []], ids=["buffered", "streamed"])
+async def test_an_upload_may_wait_while_the_client_sends_another(start, headers):
+    client = await (await start(timeouts=Timeouts(read_s=1.0))).connect()
+    active, waiting = client.request("/", has_body=True), client.request("/", headers, has_body=True)
+    for _ in range(50):
+        client.codec.send_data(active.id, bytes(4096))
+        client.flush()
+        await asyncio.sleep(0.05)
+    assert not waiting.status
+    for reply in (active, waiting):
+        client.codec.send_data(reply.id, b"hello", end_stream=True)
+        client.flush()
+        assert (await reply.closed()).status == 200

@@ -18,6 +18,7 @@ from typing import Final
 from kvstore.services.routing.builtin.client import KEEPALIVE_S, LINGERING_S
 from kvstore.services.routing.builtin.clients import Client
 from kvstore.services.routing.builtin.connection import CONNECTION_BYTES, Connection, progress_check_s
+from kvstore.services.routing.builtin.exchange import MIN_UPLOAD_BYTES
 from kvstore.services.routing.builtin.headers import Peer
 from kvstore.services.routing.builtin.http2.codec import (
     MAX_STREAMS,
@@ -65,6 +66,7 @@ class Http2Session(Receiver):
         self._loop = asyncio.get_running_loop()
         self._sending: dict[int, Stream] = {}  # the streams that have output, or wait to be closed
         self._head_bytes = 0  # of all open streams
+        self._uploaded_bytes = 0  # since the streams were last told of the progress
         self._busy_count = 0  # requests that the proxy is handling
         self._has_sent_data = False  # whether a response has advanced in the current flush
         self._last_frame_offset = 0  # the position in the output after the latest data of any stream
@@ -150,6 +152,14 @@ class Http2Session(Receiver):
             self._codec.consume(stream_id, len(data))
             return
         stream.data_received(data)
+        self._uploaded_bytes += len(data)
+        if self._uploaded_bytes >= MIN_UPLOAD_BYTES * len(
+            self.streams
+        ):  # as much as separate connections need
+            self._uploaded_bytes, now = 0, time.monotonic()
+            for other in self.streams.values():
+                if other is not stream:
+                    other.uploads_progressed_at = now
         if is_last:
             stream.end(None)
 
