@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.compat.released.secure_cluster import ROOT, Installation
-from tests.compat.stored.up_hosts import UpHost
+from tests.compat.stored.up_hosts import UpHost, without_checks
 from tools.launcher.hosts import OWN_NAMESPACES, make_bridge, require_namespaces
 from tools.launcher.waiting import wait_for
 
@@ -39,7 +39,8 @@ def check(directory):
         host.wait_ready()
         wait_for(lambda host=host: host.serves_site(directory / "root.pem"), host.up.log_tail)
         assert "shop.example" in host.kvctl("services", "routes")
-    assert (first.voters(), first.keys()) == (expected["voters"], expected["keys"])
+    assert first.voters() == expected["voters"]
+    assert without_checks(first.keys()) == without_checks(expected["keys"])
     assert "Status: true" in first.kvctl("auth", "status")
     first.kvctl("put", "app/new", "accepted")
     first.kvctl("certs", "create-client", "late")

@@ -13,7 +13,7 @@ import pytest
 from kvstore.client import ClientError
 from kvstore.client.sync import Client
 from tests.compat.released.secure_cluster import ROOT, Installation
-from tests.compat.stored.up_hosts import UpHost, adopt, join, start_stored
+from tests.compat.stored.up_hosts import UpHost, adopt, join, start_stored, without_checks
 from tests.integration.kvctl.up_host import pids
 from tools.launcher.hosts import OWN_NAMESPACES, make_bridge, require_namespaces
 from tools.launcher.waiting import wait_for
@@ -67,7 +67,9 @@ def check(directory):
     first.kvctl("host", "settings", "--acme-email=admin@shop.example", f"--acme-directory={expected['acme']}")
     wait_for(lambda: plain.serves_site(root), plain.up.log_tail)
     assert [pids(host.up)["member"] for host in hosts] == members
-    assert first.keys() == expected["keys"], "even a failed order would have left a record"
+    assert without_checks(first.keys()) == without_checks(expected["keys"]), (
+        "even a failed order would have left a record"
+    )
 
 
 if __name__ == "__main__":

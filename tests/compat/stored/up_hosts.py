@@ -96,3 +96,17 @@ def adopt(first, *others):
     for host in others:
         assert host.up.stop() == 0
         join(host, token)
+
+
+def without_checks(kvs):
+    """Returns keys without what a request for renewal information changes, which is due once a fixture is hours old."""
+
+    def settled(kv):
+        if not base64.b64decode(kv["key"]).startswith(b"/kvstore/certificates/orders/"):
+            return kv
+        order = json.loads(base64.b64decode(kv["value"]))
+        for name in ("check", "failed_checks", "updated"):
+            order.pop(name, None)
+        return kv["key"], kv["create_revision"], order
+
+    return list(map(settled, kvs))
