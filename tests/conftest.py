@@ -2,6 +2,7 @@
 
 import os
 import signal
+import tracemalloc  # noqa: F401 - pytest imports it inside a finalizer, where a second finalizer can interrupt that
 from pathlib import Path
 
 import hypothesis
