@@ -16,6 +16,7 @@ import threading
 from urllib.parse import SplitResult, urljoin, urlsplit
 
 from kvstore.services.certificates.schedule import Observation
+from kvstore.transport.tls.verification import new_context
 from kvstore.version import VERSION
 
 PORTS = {"http": 80, "https": 443}
@@ -108,7 +109,7 @@ async def _get(url: SplitResult, addresses: list[str], challenge: str) -> str:
     try:
         if url.scheme == "https":
             # A CA does not verify the certificate either, because the site may not have a valid one yet.
-            context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+            context = new_context(ssl.PROTOCOL_TLS_CLIENT)
             context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
             await writer.start_tls(context, server_hostname=url.hostname)
         path = (url.path or "/") + (f"?{url.query}" if url.query else "")
