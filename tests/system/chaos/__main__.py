@@ -54,7 +54,7 @@ def main():
                 print(f"found in {count} of {totals.counts['runs']} runs: {kind}")
             if options.record and totals.counts["runs"]:
                 _record(options, totals)
-    return bool(totals.violation_kinds)
+    return totals.failure()
 
 
 class Totals:
@@ -64,6 +64,7 @@ class Totals:
         self.options = options
         self.counts, self.violation_kinds = Counter[str](), Counter[str]()
         self.next_unused_seed = 0
+        self._aborted_seeds = []
         self._started_at = time.monotonic()
 
     @property
@@ -72,6 +73,14 @@ class Totals:
 
     def are_complete(self):
         return not self.options.runs and self.seconds >= self.options.hours * 3600
+
+    def failure(self):
+        """Returns why the campaign has failed, or None if it has passed."""
+        if self.violation_kinds:
+            return "the campaign found violations"
+        if self._aborted_seeds:
+            return f"the runs with these seeds were aborted: {', '.join(map(str, self._aborted_seeds))}"
+        return None if self.counts["runs"] else "no run had enough operations and faults to count"
 
     def add(self, plan, result):
         """Adds and prints the result of a run. Returns whether the campaign should continue."""
@@ -95,6 +104,7 @@ class Totals:
             flush=True,
         )
         if result.failed:
+            self._aborted_seeds.append(plan.seed)
             print(f"seed {plan.seed} was aborted:\n{result.failed}")
         if options.verbose or (result.violations and not options.keep_going):
             print("\n".join(result.timeline))
