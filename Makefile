@@ -26,8 +26,21 @@ VERIFY := simulation members bugs crash archive differential generated cluster c
 .PHONY: chaos help venv compiled wheel wheels deb release simulator site versions proto demo quick test check fix docs sim test-install test-wheel test-unprivileged coverage verify $(VERIFY:%=verify-%) programs bench \
 	ready-to-routed clean verify-ci mutants test-compiled test-routing containers bench-smoke
 
-help:            ## list the targets
-	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 21
+# $(call describe,TITLE,TARGETS) prints the comments that follow ## in the targets' rules.
+describe = @echo '$1:'; for target in $2; do sed -n "s/^$$target:.*\#\# /  $$target\t/p" Makefile; done | expand -t 23
+
+help:
+	$(call describe,Start here,demo quick test check)
+	@echo
+	$(call describe,Develop,venv fix docs proto site simulator sim clean)
+	@echo
+	$(call describe,Other tests,test-install test-wheel test-unprivileged coverage)
+	@echo
+	$(call describe,Long checks,verify $(VERIFY:%=verify-%) chaos programs versions)
+	@echo
+	$(call describe,Benchmarks,bench ready-to-routed)
+	@echo
+	$(call describe,Build and release,compiled wheel wheels deb release)
 
 # The target is a copy of the pyproject.toml that was installed: a checkout that only makes the file newer runs no pip, and
 # leaves the target's time, so that nothing is compiled again either. editable_mode=compat: the tree is a plain entry of
@@ -186,12 +199,15 @@ fix: $(STAMP)    ## apply formatting and safe lint fixes
 	$(BIN)/ruff format .
 	$(BIN)/ruff check --fix .
 
+# A generator that fails leaves its page unchanged.
+generate = mkdir -p build && $(BIN)/python -m $1 > build/page.md && mv build/page.md docs/generated/$2.md
+
 docs: $(STAMP)   ## regenerate the reference pages in docs/generated/
-	$(BIN)/python -m tools.kvctl_page > docs/generated/kvctl.md
-	$(BIN)/python -m tools.kvstore_page > docs/generated/kvstore.md
-	$(BIN)/python -m tools.metrics_page > docs/generated/metrics.md
-	$(BIN)/python -m tools.python_page > docs/generated/python-reference.md
-	$(BIN)/python -m tests.support.routing.behavior_page > docs/generated/proxies.md
+	$(call generate,tools.kvctl_page,kvctl)
+	$(call generate,tools.kvstore_page,kvstore)
+	$(call generate,tools.metrics_page,metrics)
+	$(call generate,tools.python_page,python-reference)
+	$(call generate,tests.support.routing.behavior_page,proxies)
 
 sim: $(STAMP)    ## print one simulated schedule, event by event: make sim SEED=n
 	$(RUN) -m tests.verification simulation --first-seed $(or $(SEED),1) --trace

@@ -104,3 +104,11 @@ def test_kvctl_in_the_test_process_leaves_no_log_handler(tmp_path):
     handlers = logging.getLogger().handlers[:]
     run_kvctl(["route", "dns", "--zone=test", "--listen=127.0.0.1:0", f"--certs-dir={tmp_path}"])
     assert logging.getLogger().handlers == handlers
+
+
+def test_the_help_lists_every_described_target_once_and_a_newcomers_first():
+    printed = subprocess.check_output(["make", "help"], cwd=ROOT, text=True)
+    listed = re.findall(r"^  (\S+)", printed, re.MULTILINE)
+    described = re.findall(r"^([a-z-]+):.*## ", (ROOT / "Makefile").read_text(), re.MULTILINE)
+    assert listed[:4] == ["demo", "quick", "test", "check"]
+    assert sorted(listed) == sorted(described)
