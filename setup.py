@@ -91,7 +91,7 @@ SELDOM_RUN = [  # compiling these would cost memory and save no measurable time
 ]
 SMALL = ["-s", "-Wl,-z,noseparate-code,-z,norelro"]
 """Linker flags that shrink each loader module from five pages of memory to two."""
-LEFT_AS_THEY_ARE = {
+NOT_COMPILED = {
     "raft/invariants.py": "inherits from a built-in exception that mypyc does not support",
     "kvstore/member/state/storage/process.py": "a separate process that must stay small",
     "kvstore/member/state/encoding/checksums.py": "used by the storage process",
@@ -101,10 +101,10 @@ LEFT_AS_THEY_ARE = {
 }
 
 
-def wanted(library: str) -> list[str]:
+def library_sources(library: str) -> list[str]:
     """Returns the files to compile into a library."""
     found = [path for pattern in PATTERNS[library] for path in sorted(glob(pattern, recursive=True))]
-    left = {*LEFT_AS_THEY_ARE, *SELDOM_RUN, *(PATTERNS["kvstorage"] if library != "kvstorage" else ())}
+    left = {*NOT_COMPILED, *SELDOM_RUN, *(PATTERNS["kvstorage"] if library != "kvstorage" else ())}
     return [path for path in found if path not in left and "__init__" not in path]
 
 
@@ -122,7 +122,7 @@ def extensions(level: str) -> list[Extension]:
         extension
         for library in PATTERNS
         for extension in mypycify(
-            [*alone, *wanted(library)],
+            [*alone, *library_sources(library)],
             opt_level=level,
             debug_level="0",
             group_name=library,
@@ -136,7 +136,7 @@ def extensions(level: str) -> list[Extension]:
     return found
 
 
-def tell(text: str, end: str = "") -> None:
+def show_progress(text: str, end: str = "") -> None:
     """Writes to the terminal itself: pip and uv do not show what a build prints."""
     with contextlib.suppress(OSError), open("/dev/tty", "w") as terminal:
         terminal.write(f"\r\x1b[Kkvctl: {text} {end}")
@@ -153,7 +153,7 @@ class Parallel(build_ext):
             nonlocal left
             [made] = compile_one([source], **options)
             left -= 1
-            tell(f"compiling, {left} files left; set KVSTORE_COMPILE=0 to skip this")
+            show_progress(f"compiling, {left} files left; set KVSTORE_COMPILE=0 to skip this")
             return made
 
         with ThreadPoolExecutor(os.cpu_count()) as pool:
@@ -211,9 +211,9 @@ def build_wheel(wheel_directory: str, config_settings: Any = None, metadata_dire
         try:
             return build_compiled_wheel(wheel_directory)
         except CannotCompile as problem:
-            said = f"installed without compiled code, which is slower: {problem}"
-            print(said)
-            tell(said, "\n\n")  # uv clears the line that it is at
+            message = f"installed without compiled code, which is slower: {problem}"
+            print(message)
+            show_progress(message, "\n\n")  # uv clears the line that it is at
     return build_meta.build_wheel(wheel_directory, config_settings, metadata_directory)
 
 
@@ -226,7 +226,7 @@ def build_compiled_wheel(wheel_directory: str) -> str:
     leftovers of earlier builds, and in a child process, because compiling may run out of memory."""
     if problem := missing():
         raise CannotCompile(problem)
-    tell("compiling; set KVSTORE_COMPILE=0 to skip this")
+    show_progress("compiling; set KVSTORE_COMPILE=0 to skip this")
     with tempfile.TemporaryDirectory() as folder:
         copy = Path(folder)
         for name in ("kvstore", "raft"):
@@ -252,7 +252,7 @@ def build_compiled_wheel(wheel_directory: str) -> str:
             )
         if child.returncode:
             raise CannotCompile(problem)
-        tell("compiled", "\n")
+        show_progress("compiled", "\n")
         [made] = copy.glob("dist/*.whl")
         return Path(shutil.move(made, wheel_directory)).name
 

@@ -21,7 +21,7 @@ def compiled(tmp_path_factory):
     """The files setup.py gives to mypyc."""
     with pytest.MonkeyPatch.context() as patched:
         patched.chdir(ROOT)
-        return [ROOT / path for library in setup.PATTERNS for path in setup.wanted(library)]
+        return [ROOT / path for library in setup.PATTERNS for path in setup.library_sources(library)]
 
 
 def test_modules_on_the_path_of_a_put_are_compiled(compiled):
@@ -38,7 +38,9 @@ def test_modules_on_the_path_of_a_put_are_compiled(compiled):
 def test_the_proxy_has_a_library_that_members_do_not_load(monkeypatch):
     monkeypatch.chdir(ROOT)
     for library in setup.PATTERNS:
-        is_proxy = {path.startswith("kvstore/services/routing/builtin/") for path in setup.wanted(library)}
+        is_proxy = {
+            path.startswith("kvstore/services/routing/builtin/") for path in setup.library_sources(library)
+        }
         assert is_proxy == {library == "kvproxy"}
 
 
