@@ -118,27 +118,14 @@ def _mutants(runs):
 
 
 def _chaos(runs):
-    """Summarizes the chaos runs of each kvstore version."""
+    """Summarizes the chaos runs of the most recently tested kvstore version."""
     names = {"runs": "runs", "operations": "operations", "watch_events": "watch events", "faults": "faults"}
     names |= {"requests": "requests through HAProxy and Envoy"}
-    lines = []
-    for version in sorted({run["counts"]["version"] for run in runs}):
-        version_runs = [run for run in runs if run["counts"]["version"] == version]
-        upgrades = f"{_total(version_runs)['upgrades']:,} of the runs with upgrades"
-        lines.append(f"kvstore {version}: {_counted(version_runs, names)}; {upgrades}")
-    return "<br>".join(lines)
-
-
-def _known_bugs(runs):
-    """Summarizes how often each known bug was found, by server."""
-    lines = []
-    for server in sorted({run["counts"]["server"] for run in runs}):
-        server_counts = [run["counts"] for run in runs if run["counts"]["server"] == server]
-        found = sum((Counter(counts["found"]) for counts in server_counts), Counter())
-        # Omit the numbers of etcd's issues, which are listed in tests/system/chaos/known_bugs.py.
-        kinds = "; ".join(f"{kind.split(': ')[-1]} ({count})" for kind, count in found.most_common())
-        lines.append(f"{server}, {sum(counts['runs'] for counts in server_counts)} runs: {kinds or 'none'}")
-    return "<br>".join(lines)
+    version = runs[-1]["counts"]["version"]
+    runs = [run for run in runs if run["counts"]["version"] == version]
+    return (
+        f"kvstore {version}: {_counted(runs, names)}; {_total(runs)['upgrades']:,} of the runs with upgrades"
+    )
 
 
 ROWS = {
@@ -152,7 +139,6 @@ ROWS = {
     "mutants": ("seeded bugs", _mutants),
     "crash": ("power failures", lambda runs: _counted(runs, {"states": "crash states"})),
     "chaos": ("chaos tests", _chaos),
-    "known_bugs": ("known bugs that the chaos tests find in etcd", _known_bugs),
 }
 
 

@@ -36,9 +36,7 @@ EFFECTIVE_FAULTS_MIN = 3
 def main():
     options = _options()
     isolate("tests.system.chaos")
-    if options.record and options.seed < (
-        first_new_seed := next_seed(_check_name(options))
-    ):  # no run is counted twice
+    if options.record and options.seed < (first_new_seed := next_seed("chaos")):  # no run is counted twice
         sys.exit(f"earlier seeds were counted: use --seed {first_new_seed}")
     with tempfile.TemporaryDirectory(prefix="chaos-shared-") as shared_dir:
         make_certificates(Path(shared_dir))
@@ -80,7 +78,10 @@ class Totals:
             return "the campaign found violations"
         if self._aborted_seeds:
             return f"the runs with these seeds were aborted: {', '.join(map(str, self._aborted_seeds))}"
-        return None if self.counts["runs"] else "no run had enough operations and faults to count"
+        # --runs repeats particular seeds, often with less load, so those runs need not count.
+        if not self.counts["runs"] and not self.options.runs:
+            return "no run had enough operations and faults to count"
+        return None
 
     def add(self, plan, result):
         """Adds and prints the result of a run. Returns whether the campaign should continue."""
@@ -156,28 +157,13 @@ def _older_command(commit, shared_dir):
     return ["env", "-C", str(folder), f"PYTHONPATH={folder}", sys.executable, "-m", "kvstore"]
 
 
-def _check_name(options):
-    """Returns the name under which the results are recorded."""
-    return "chaos" if options.server == "kvstore" else "known_bugs"
-
-
 def _record(options, totals):
     """Adds the counts to docs/measurements/verification.json and docs/explanation/verification.md."""
-    check = _check_name(options)
-    counts = dict(totals.counts)
-    if check == "chaos":
-        counts.update(violations=totals.violation_kinds.total(), version=VERSION)
-        if options.upgrade_from:
-            counts["upgrades"] = totals.counts["runs"]
-    else:
-        version_output = subprocess.run(
-            [options.server, "--version"], check=True, capture_output=True, text=True
-        )
-        counts.update(
-            found=totals.violation_kinds, server=version_output.stdout.split("\n")[0].replace(" Version:", "")
-        )
-    failed = check == "chaos" and bool(totals.violation_kinds)
-    record(check, options.seed, totals.next_unused_seed - options.seed, totals.seconds, counts, failed=failed)
+    counts = {**totals.counts, "violations": totals.violation_kinds.total(), "version": VERSION}
+    if options.upgrade_from:
+        counts["upgrades"] = totals.counts["runs"]
+    seeds = totals.next_unused_seed - options.seed
+    record("chaos", options.seed, seeds, totals.seconds, counts, failed=bool(totals.failure()))
 
 
 def _options():
@@ -213,6 +199,8 @@ def _options():
     add("--record", action="store_true", help="add the counts to docs/explanation/verification.md")
     add("--verbose", action="store_true", help="print the timeline of every run")
     options = parser.parse_args()
+    if options.record and options.server != "kvstore":
+        parser.error("--record publishes only the results of kvstore")
     if options.folder:
         Path(options.folder).mkdir(parents=True, exist_ok=True)
     return options

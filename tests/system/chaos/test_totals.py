@@ -22,7 +22,7 @@ IDLE = Findings()
     ],
 )
 def test_the_result_of_a_campaign(tmp_path_factory, results, failure):
-    totals = Totals(SimpleNamespace(verbose=False, keep_going=False))
+    totals = Totals(SimpleNamespace(runs=0, verbose=False, keep_going=False))
     for seed, result in enumerate(results):
         totals.add(SimpleNamespace(seed=seed, folder=tmp_path_factory.mktemp("run")), result)
     assert totals.failure() == failure
