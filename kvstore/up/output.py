@@ -49,6 +49,11 @@ class Log:
             self.say(f"warning: dropped {count} lines, because the log was not read")
 
 
+def without_info(text: bytes) -> bytes:
+    """Removes the lines of level info from a member's log in the console format, and keeps all other lines."""
+    return b"".join(line for line in text.splitlines(keepends=True) if line.split(b"\t", 2)[1:2] != [b"info"])
+
+
 class LineReader:
     """Reads whole lines from a pipe without blocking."""
 

@@ -24,6 +24,8 @@ class Launch:
         self.lock = -1  # the descriptor of the lock file, which also gets a summary of the state
         self.is_new = False  # whether the run fails if the member cannot start
         self.warnings: list[str] = []
+        self.starts_quietly = False  # whether the member's info lines are omitted until the host has started
+        self.greeting = ""  # logged when all parts are ready for the first time
         self.engine = ""
         self.awaited_path = ""  # The announcer is added only once this path exists.
         self.follows_members = False  # whether an agent runs

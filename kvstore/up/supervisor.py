@@ -21,8 +21,8 @@ if __name__ == "__main__":  # The script runs without site-packages, which saves
 from kvstore.shared.system import sd_notify
 from kvstore.shared.system.memory_files import memory_file
 from kvstore.up import status
-from kvstore.up.decisions import HEARTBEAT_S, KILL, START, Supervision
-from kvstore.up.output import LineReader, Log
+from kvstore.up.decisions import HEARTBEAT_S, KILL, MEMBER, START, Supervision
+from kvstore.up.output import LineReader, Log, without_info
 from kvstore.up.plan import STOP_SIGNALS, Launch, Program
 from kvstore.up.planner import Planner
 
@@ -162,7 +162,8 @@ class Supervisor:
 
     def _forward(self, child: Child, *, is_final: bool = False) -> None:
         if text := child.program.with_real_paths(child.output.read(is_final=is_final), child.pid):
-            self._log.add(child.program.name, text)
+            is_quiet = self._launch.starts_quietly and child.program.name == MEMBER
+            self._log.add(child.program.name, without_info(text) if is_quiet else text)
             child.last_line = text.splitlines()[-1][-500:].decode(errors="replace")
         for reader, path in child.appended.items():
             if lines := reader.read(is_final=is_final):
@@ -206,7 +207,8 @@ class Supervisor:
     def _check_surroundings(self) -> None:
         """Follows the changes that cause no event."""
         for name, child in self._children.items():
-            self._warn(name, child.program.refresh_copies())
+            if child.pid:  # The setup may delete the files of a program that is replaced before it ever runs.
+                self._warn(name, child.program.refresh_copies())
         try:
             if self._decisions.exit_status is None:
                 self._follow_plan()
@@ -254,6 +256,7 @@ class Supervisor:
     def _report(self) -> None:
         """Publishes a changed summary to systemd and in the lock file."""
         if self._decisions.has_started and not self._has_reported_ready:
+            self._launch.starts_quietly = False
             self._has_reported_ready = self._notify("READY=1")
         if (summary := self._decisions.summary(self._now)) == self._summary:
             return
@@ -261,6 +264,8 @@ class Supervisor:
             self._notify("STOPPING=1")
         elif summary == "ready":
             self._log.say("all parts are ready")
+            self._log.add("up", os.fsencode(self._launch.greeting))
+            self._launch.greeting = ""
         elif self._summary == "ready":
             self._log.say(f"warning: {summary}; `kvctl status` shows the reason")
         self._summary = summary

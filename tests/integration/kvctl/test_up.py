@@ -83,6 +83,27 @@ def test_the_first_start_creates_a_secure_store_and_stops_in_order(host):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("flags", [[], ["--address=127.0.0.1"]])
+def test_the_first_start_prints_what_it_serves_and_hides_no_warning_or_later_event(host, flags):
+    up = host.up(*flags, KVSTORE_MISSPELLED="1")
+    up.wait_output(f"kvctl status --dir {host.directory}", 60)
+    text = "\n".join(up.lines)
+    assert len(up.lines) < 25 and "raft" not in text and "cannot read" not in text, text
+    assert re.search(r"\twarn\t.*KVSTORE_MISSPELLED", text)
+    assert re.search(
+        rf"HTTP: +127.0.0.1:{host.http_port}\n.*Store: +https://127.0.0.1:{host.client_port}\n", text
+    )
+    assert "auth: applied a change" not in text
+    assert host.kvctl("role", "add", "reader")[0] == 0
+    up.wait_output("auth: applied a change")
+
+
+@pytest.mark.slow
+def test_a_log_level_shows_the_full_log_of_the_first_start(host):
+    host.up(KVSTORE_LOG_LEVEL="info").wait_output("raft: role changed", 60)
+
+
+@pytest.mark.slow
 def test_no_restart_repeats_force_new_cluster(host):
     def start(**variables):
         up = host.up(**variables)

@@ -17,20 +17,18 @@ import click
 from kvstore.certs.names import CertsError
 from kvstore.cli.commands.route import https
 from kvstore.cli.commands.route.shared import listen_address
-from kvstore.cli.commands.up import docker, membership, shared_settings
+from kvstore.cli.commands.up import docker, introduction, membership, shared_settings
 from kvstore.cli.failures import CommandFailed, bad_arguments
 from kvstore.cli.options import CONNECTION, DURATIONS, Command, Settings, flag, switch
 from kvstore.cli.text import format_duration
 from kvstore.hosts.records import HostsError, Refused
-from kvstore.shared.context_file import location
 from kvstore.shared.system.address_guard import RUN_VARIABLE
-from kvstore.up import confinement, layout, ports, supervisor
-from kvstore.up.directory import DEFAULT_PATH, GUIDE, USERS, HostDirectory
-from kvstore.up.output import Log
+from kvstore.up import confinement, ports, supervisor
+from kvstore.up.directory import DEFAULT_PATH, USERS, HostDirectory
 from kvstore.up.parts import Parts
 from kvstore.up.plan import Launch
 
-EXAMPLES = f"""\b
+EXAMPLES = """\b
 Examples:
   kvctl up --acme-email admin@shop.example
   docker run -d -l kvstore.route=shop.example nginx
@@ -48,7 +46,8 @@ Examples:
   # Plain HTTP, without root:
   kvctl up --dir ./up --listen 127.0.0.1:8080
 
-Guide: {GUIDE}."""
+The member reads its settings from KVSTORE_* variables; `kvstore --help` lists them. During the first start, only its
+warnings and errors are logged, unless KVSTORE_LOG_LEVEL or --debug is set."""
 REFUSED = 78
 """The exit status after a failure to join that a restart would repeat (EX_CONFIG). The systemd unit then gives up."""
 _PROXY_OPTIONS = ("listen", "listen_https", "tls_cert", "tls_key")
@@ -156,7 +155,7 @@ def _prepare(
             launch.warnings.append(warning)
         else:
             launch.confined_state = proxy_state
-    _introduce(directory, launch)
+    introduction.introduce(directory, launch, proxy_options)
     if not (launch.engine or options["engine"] or os.environ.get("DOCKER_HOST")):
         launch.engine, launch.awaited_path = f"unix://{docker.SOCKET}", docker.SOCKET
     return launch
@@ -171,16 +170,6 @@ def _request(options: Mapping[str, Any], *, is_enrolled: bool) -> membership.Req
     address = shared_settings.checked_address(options["name"], options["address"])
     token = membership.take_token(options["join_file"], is_enrolled)
     return membership.Request(token, options["name"], address, client_port, peer_port)
-
-
-def _introduce(directory: HostDirectory, launch: Launch) -> None:
-    log = Log()
-    if not (launch.member or layout.read_object(directory.path, layout.STATE).get("member")):
-        log.say("running without a member; connecting to an existing cluster")
-    if not launch.engine:
-        log.say("running without Docker; announce services with `kvctl announce`")
-    if directory.context_file.exists() and location(os.environ) != str(directory.context_file):
-        log.say(f"to use kvctl with this cluster: export KVCTL_CONFIG={directory.context_file}")
 
 
 def _configure_proxy(

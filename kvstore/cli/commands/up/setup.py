@@ -7,6 +7,8 @@ With an address, the cluster is then adopted. Every step can be repeated.
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import io
 import os
 import shutil
 import sys
@@ -41,9 +43,11 @@ def _enable_authentication() -> int:
     """Returns an exit status. Raises CommandFailed."""
     with_client(from_environment(os.environ), _add_root)
     additions = [["user", "add", user, "--no-password", "--preset", user] for user in USERS]
-    for words in (*additions, ["auth", "enable"]):
-        if status := kvctl(words):
-            return status
+    with contextlib.redirect_stdout(io.TextIOWrapper(io.BytesIO(), "utf-8")):  # Errors go to stderr.
+        for words in (*additions, ["auth", "enable"]):
+            if status := kvctl(words):
+                return status
+    print(f"enabled authentication, with the users root, {', '.join(USERS)}", flush=True)
     return 0
 
 
