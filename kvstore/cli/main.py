@@ -99,6 +99,17 @@ ROOT_COMMANDS = {  # defined in this module
     "options": "Print the flags that all commands have in common",
     "help": "Print the help of a command",
 }
+GROUPS = {
+    "Keys": "get put del watch txn lease lock elect export import",
+    "Sites and services": "up status announce services drain route",
+    "Key history": "history log diff undo compaction",
+    "Monitoring": "top console endpoint alarm check",
+    "Cluster": "host member move-leader quota defrag downgrade",
+    "Backup and migration": "snapshot archive migrate make-mirror discard-history",
+    "Security": "auth user role certs",
+    "Settings and help": "context completion version options help",
+}
+"""The headings in `kvctl --help`, and the commands under each."""
 # Attribute names for the commands whose names are not valid Python identifiers.
 ATTRIBUTES = {
     "del": "delete",
@@ -152,10 +163,14 @@ class Root(CommandGroup):
         assert isinstance(command, click.Command), f"{module} has no command {cmd_name}"
         return command
 
-    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        rows = [(name, COMMANDS[name][1]) for name in self.list_commands(ctx) if name in COMMANDS]
-        with formatter.section("Commands"):
-            formatter.write_dl([*rows, *ROOT_COMMANDS.items()])
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Lists only the commands, because `kvctl options` lists the flags."""
+        summaries = {name: summary for name, (_, summary) in COMMANDS.items()} | ROOT_COMMANDS
+        installed, width = self.list_commands(ctx), max(map(len, summaries))
+        for heading, names in GROUPS.items():
+            if rows := [(name.ljust(width), summaries[name]) for name in names.split() if name in installed]:
+                with formatter.section(heading):
+                    formatter.write_dl(rows)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         ctx.obj = from_environment(os.environ)
@@ -167,15 +182,13 @@ class Root(CommandGroup):
 @click.group(
     cls=Root,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110},
-    epilog="\b\nExamples:\n  kvctl put greeting hello\n  kvctl get greeting\n  kvctl watch services/ --prefix",
+    epilog="\b\nExamples:\n  kvctl put greeting hello\n  kvctl get greeting\n  kvctl watch services/ --prefix\n\n"
+    "The commands that etcdctl also has take the same flags and print the same output. "
+    "`kvctl COMMAND --help` describes a command.",
     subcommand_metavar="COMMAND [ARGUMENTS]...",
 )
 def root() -> None:
-    """Read, write and watch kvstore, etcd or any other store with etcd's v3 API.
-
-    Commands, flags and output are the same as etcdctl's. The flags below can be given before or after the
-    command, or as environment variables, for example KVCTL_ENDPOINTS or ETCDCTL_ENDPOINTS.
-    """
+    """Read, write and watch kvstore, etcd or any other store with etcd's v3 API."""
 
 
 @root.command("version", example="version")
@@ -192,8 +205,13 @@ def options(context: click.Context) -> None:
     """Print the flags that all commands have in common."""
     parent = context.find_root()
     formatter = parent.make_formatter()
-    root.format_options(parent, formatter)
-    click.echo(formatter.getvalue().partition("\nCommands:")[0].rstrip())
+    click.Command.format_options(root, parent, formatter)
+    formatter.write_paragraph()
+    formatter.write_text(
+        "These flags can be given before or after the command, or as environment variables, for example "
+        "KVCTL_ENDPOINTS or ETCDCTL_ENDPOINTS."
+    )
+    click.echo(formatter.getvalue().rstrip())
 
 
 @root.command("help", example="help lease grant")

@@ -565,8 +565,7 @@ class CommandGroup(_CommonFlags, click.Group):
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         super().format_epilog(ctx, formatter)
-        if not self.shows_flags:
-            _write_common_flags_hint(formatter)
+        _write_common_flags_hint(formatter)
 
 
 def takes(metavar: str, count_error: str = "") -> Callable[[Callable[..., Result]], Callable[..., Result]]:
@@ -592,7 +591,7 @@ def takes(metavar: str, count_error: str = "") -> Callable[[Callable[..., Result
 
 def _write_common_flags_hint(formatter: click.HelpFormatter) -> None:
     formatter.write_paragraph()
-    formatter.write_text("For --endpoints, --write-out and the other flags of all commands, see kvctl --help")
+    formatter.write_text("`kvctl options` lists the flags of all commands, such as --endpoints.")
 
 
 def split_endpoints(text: str) -> tuple[str, ...]:

@@ -10,7 +10,7 @@ import pytest
 
 from kvstore.cli.failures import CommandFailed
 from kvstore.cli.fastpath import commands as quick
-from kvstore.cli.main import main, root
+from kvstore.cli.main import GROUPS, main, root
 from kvstore.cli.options import DURATIONS, NAMES, SWITCHES, Settings, from_environment
 from kvstore.cli.run import variables
 from kvstore.client import Tls
@@ -171,7 +171,17 @@ def test_options_prints_the_common_flags(capsys):
     assert main(["options"]) == 0
     output = capsys.readouterr().out
     assert all(f"--{name.replace('_', '-')}" in output for name in NAMES)
-    assert "Commands:" not in output
+    assert "Read keys" not in output
+
+
+def test_help_lists_every_command_in_exactly_one_group_and_no_flags(capsys):
+    commands = sorted({*root.list_commands(click.Context(root)), *root.commands})
+    assert sorted(" ".join(GROUPS.values()).split()) == commands
+    assert main(["--help"]) == 0
+    output = capsys.readouterr().out
+    assert sorted(re.findall(r"(?m)^  ([a-z-]+)  ", output)) == commands
+    assert output.splitlines().index("Keys:") < 6
+    assert "--cacert" not in output and "`kvctl options`" in output
 
 
 @pytest.mark.parametrize(
