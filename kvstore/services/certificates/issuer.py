@@ -82,11 +82,6 @@ class Issuer:
         self._wake = asyncio.Event()
         mirror.name_listeners.append(self.reconsider)
 
-    def set_hosts(self, hosts: Iterable[str]) -> None:
-        """Sets the hosts of all routes."""
-        names = set(hosts)
-        self.update_hosts(names - self._hosts, self._hosts - names)
-
     def update_hosts(self, added: Iterable[str], removed: Iterable[str]) -> None:
         """Applies a change of the routes. A wildcard would need a DNS challenge, and is ignored."""
         new, old = {host for host in added if is_certifiable(host) and not host.startswith("*")}, set(removed)

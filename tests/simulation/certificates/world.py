@@ -71,7 +71,7 @@ class World:
         issuer = Issuer(
             mirror, worker, self.configured, "secret", self._not_before_ms, self.now_ms, self._probe
         )
-        issuer.set_hosts(self.dns)
+        issuer.update_hosts(self.dns, ())
         self._tasks.append(self._loop.create_task(issuer.run(self.store)))
         self.proxies[number] = SimpleNamespace(mirror=mirror, feed=feed, issuer=issuer, task=self._tasks[-1])
 

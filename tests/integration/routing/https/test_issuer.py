@@ -98,7 +98,7 @@ async def issuing(client, authority):
     running = issuer.Issuer(
         mirror, authority, SHOP.authority, "secret", lambda host: 0, lambda: NOW_MS, unresolved
     )
-    running.set_hosts([SHOP.name])
+    running.update_hosts([SHOP.name], ())
     async with contextlib.AsyncExitStack() as stack:
         for work in (CertificateFeed(client, mirror).run(), running.run(client)):
             stack.push_async_callback(stop, asyncio.create_task(work))

@@ -174,7 +174,7 @@ async def test_an_invalid_name_stays_within_the_rate_limit_for_a_week_and_delays
         new_issuer = issuer.Issuer(
             mirror, worker, "pebble", secret.id, lambda host: 0, lambda: now_ms, unresolved
         )
-        new_issuer.set_hosts(hosts)
+        new_issuer.update_hosts(hosts, ())
         return new_issuer, asyncio.gather(
             CertificateFeed(world.client, mirror).run(), new_issuer.run(world.client)
         )
@@ -197,7 +197,7 @@ async def test_an_invalid_name_stays_within_the_rate_limit_for_a_week_and_delays
             issuers.pop(0)[1].cancel()
             issuers.append(start())
             for running_issuer, _ in issuers:
-                running_issuer.set_hosts(hosts)
+                running_issuer.update_hosts(hosts[-1:], ())
     finally:
         tasks = [worker_task, *(task for _, task in issuers)]
         for task in tasks:
