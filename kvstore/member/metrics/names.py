@@ -140,7 +140,7 @@ histogram etcd_server_request_duration_seconds{type,success} Time from the first
 counter etcd_server_slow_apply_total =meter.slow_applies Log entries that took longer to apply than
   --warning-apply-duration.
 counter etcd_server_slow_read_indexes_total =driver.reads.retries Read index requests that had to be repeated.
-gauge etcd_server_snapshot_apply_in_progress_total 1 while a snapshot is being installed.
+gauge etcd_server_snapshot_apply_in_progress_total Always 0; exported for compatibility with etcd.
 gauge etcd_server_version{server_version} Version of etcd's API.
 histogram etcd_snap_db_fsync_duration_seconds Always empty: the time is included in
   etcd_snap_db_save_total_duration_seconds.

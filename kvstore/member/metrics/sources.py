@@ -175,7 +175,7 @@ class Sources:
             "etcd_server_has_leader": bool(driver.leader_id),
             "etcd_server_is_learner": is_learner(driver.node.conf, context.member_id),
             "etcd_server_quota_backend_bytes": max(0, context.config.quota_backend_bytes),
-            "etcd_server_snapshot_apply_in_progress_total": 0,  # no scrape can observe an installation
+            "etcd_server_snapshot_apply_in_progress_total": 0,
             **({} if behind_s is None else {"kvstore_archive_behind_seconds": behind_s()}),
         }
 
