@@ -340,7 +340,7 @@ class EtcdFollower:
         if is_caught_up and not self._has_caught_up and self._lock < 0:
             self._has_caught_up = True
             log.info(
-                "level with etcd, which still runs: stop it, and this member takes its place",
+                "caught up with etcd, which is still running: stop etcd, and this member takes its place",
                 revision=driver.machine.revision,
                 entry=driver.node.last_index,
             )

@@ -9,7 +9,7 @@ from tools.launcher.programs import program_path
 from tools.launcher.waiting import wait_for
 
 # The message that a member logs when it has caught up with etcd.
-CAUGHT_UP = "level with etcd, which still runs: stop it, and this member takes its place"
+CAUGHT_UP = "caught up with etcd, which is still running: stop etcd, and this member takes its place"
 CATCH_UP_TIMEOUT_S = 600.0  # enough for a gigabyte on a few cores
 
 

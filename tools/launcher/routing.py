@@ -50,7 +50,7 @@ class Environment:
     async def drain(self, name: str, *options: str) -> None:
         """Drains an instance, or ends its drain if the option is --undo."""
         drain = await self.kvctl("drain", "drain", f"{self.service}/{name}", *options)
-        await drain.wait_line("gets new requests again" if options else "drains, until")
+        await drain.wait_line("gets new requests again" if options else "draining; to undo")
 
     def kill_web(self, name: str) -> None:
         os.kill(self.web_pids[name], signal.SIGKILL)

@@ -16,7 +16,7 @@ from kvstore.pb import etcdserverpb_pb2 as pb
 from tests.system.chaos.faults import CannotInject
 
 RESTART_LIMIT_S, TAKEOVER_LIMIT_S = 60.0, 120.0
-CAUGHT_UP_MESSAGE = "level with etcd"
+CAUGHT_UP_MESSAGE = "caught up with etcd"
 MIXED_VERSIONS_S = 1.0
 """The pause after an upgrade step, during which members of both versions serve clients together."""
 

@@ -6,11 +6,12 @@ from dataclasses import replace
 
 from rich.console import Console
 
+from kvstore.cli.commands.services.records import line_of, records
 from kvstore.cli.commands.services.table import print_table, table_of
 from kvstore.cli.commands.top_page import Member, Page, Sample, page_for
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.overview_pb2 import ClientUsage
-from kvstore.shared.instance import Instance, State, encode
+from kvstore.shared.instance import Instance, State, drain_key, drain_value, encode
 from kvstore.shared.instance_table import InstanceTable, Item
 
 
@@ -27,6 +28,15 @@ def test_long_cells_are_not_cut_without_a_terminal(capsys):
     (line,) = [line for line in capsys.readouterr().out.splitlines() if "canary" in line]
     assert address in line
     assert "release-" * 20 in line
+
+
+def test_an_absent_drained_instance_keeps_its_released_state_only_in_json(capsys):
+    table = InstanceTable()
+    table.replace([Item(drain_key(Instance("web", "a", "127.0.0.1:1").key), drain_value(1, ()))])
+    (record,) = records(table)
+    assert record["state"] == "to drain, not there"
+    print_table(table_of(table))
+    assert "drained (absent)" in capsys.readouterr().out and "drained (absent)" in line_of(record)
 
 
 def test_each_instance_fits_on_one_line_of_80_columns():

@@ -68,9 +68,9 @@ def drain(settings: Settings, instance: str, undo: bool, for_s: float | None) ->
             ],
         )
         return "\n".join(
-            f"{name}: drains for {for_s:g}s"
+            f"{name}: draining for {for_s:g}s"
             if for_s is not None
-            else f"{name}: drains, until: kvctl drain {name} --undo"
+            else f"{name}: draining; to undo, run: kvctl drain {name} --undo"
             for name in names
         )
 

@@ -26,8 +26,11 @@ PASTED = "=== pasted ==="  # printed after each code block, with the exit status
 READY = "ready to serve client requests"
 SYSTEMCTL = """\
 #!/bin/sh
-# A fake systemctl that supports only the command that kills etcd.
-case "$*" in "kill -s KILL etcd") kill -KILL "$(cat ~/pid)" ;; esac
+# A fake systemctl that supports only the command that stops etcd. Like systemd, it waits until etcd has exited.
+[ "$*" = "disable --now etcd" ] || exit 1
+pid=$(cat ~/pid)
+kill "$pid"
+while [ -e "/proc/$pid/exe" ]; do sleep 0.05; done
 """
 USERS = """\
 etcdctl user add root:secret && etcdctl user grant-role root root &&
@@ -129,7 +132,7 @@ def migrate_there_and_back(folder):
             machine.paste(replace(settings, text="export ETCDCTL_USER=root:secret"))
             machine.paste(follow)
         for machine in machines:
-            machine.wait_for_stderr("level with etcd")
+            machine.wait_for_stderr("caught up with etcd")
         load = CounterLoad(
             [machine.url for machine in machines], stack, tls=tls, user="program", password="word"
         )
@@ -137,6 +140,7 @@ def migrate_there_and_back(folder):
         load.wait_for_writes()
         load.take_longest_pause()
         follower.paste(stop_etcd)
+        follower.wait_for_stderr("took over")
         load.wait_for_writes()
         run_concurrently(
             [

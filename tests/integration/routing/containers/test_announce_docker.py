@@ -136,7 +136,7 @@ async def test_every_service_of_a_container_survives_a_restart_and_is_drained(do
     second = await announcer()
     assert (await docker.client.get(admin_key)).kvs[0].create_revision == before.create_revision
 
-    await (await docker.env.kvctl("drain", "drain", "a")).wait_line(f"{service}/alpha:a: drains")
+    await (await docker.env.kvctl("drain", "drain", "a")).wait_line(f"{service}/alpha:a: draining")
     assert "alpha:a/drain" in await docker.stored()
     assert (await docker.client.get(drain_key(admin_key))).kvs
 
