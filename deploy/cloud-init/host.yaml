@@ -1,5 +1,5 @@
 #cloud-config
-# Starts any host after the first; see docs/how-to/production.md. Replace TOKEN with the output of `kvctl host token`,
+# Starts any host after the first. Replace TOKEN with the output of `kvctl host token`,
 # and http://packages.example/kvstore.deb with the URL of the package that `make deb` builds.
 package_update: true
 packages: [curl]

@@ -37,7 +37,6 @@ USERS = ("announcer", "proxy")
 VALIDITY = timedelta(days=3650)
 """Certificates last as long as their CA, because `kvctl up` is meant to run without an operator who would renew them.
 """
-GUIDE = "docs/how-to/up.md"
 
 
 class HostDirectory:
@@ -135,7 +134,7 @@ class HostDirectory:
             raise CertsError(
                 f"{'more than one' if here else 'none'} of the members in {self.certs.path}/members ({names}) has an "
                 f"address of this host: a host that joins a cluster must start from an empty {self.path}, "
-                f"and needs only its own member directory; see {GUIDE}"
+                "and needs only its own member directory; or join with `kvctl up --join-file FILE`"
             )
         return here[0]
 
@@ -144,8 +143,8 @@ class HostDirectory:
         holder = self.certs.holder("client", user)
         if not holder.certificate_path.exists():
             raise CertsError(
-                f"{holder.certificate_path} does not exist: copy clients/{user} from the directory of the CA; "
-                f"see {GUIDE}"
+                f"{holder.certificate_path} does not exist: copy clients/{user} from the directory of the CA, "
+                f"where `kvctl certs create-client {user}` creates it"
             )
         if not (endpoints := endpoints or settings.read(holder).get("KVCTL_ENDPOINTS", "")):
             raise CertsError(f"{holder.path} names no endpoints: pass --endpoints")

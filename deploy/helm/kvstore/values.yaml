@@ -1,4 +1,4 @@
-# The number of members: 1, 3 or 5. To change it later, see docs/how-to/kubernetes.md.
+# The number of members: 1, 3 or 5. Change it later by one at a time, after `kvctl member add` or `remove`.
 replicas: 3
 
 image:
@@ -15,7 +15,8 @@ settings:
   KVSTORE_AUTO_COMPACTION_RETENTION: 1h
 
 # A secret with tls.crt, tls.key and ca.crt, as cert-manager makes them. With it, clients and members need a
-# certificate of that CA. docs/how-to/kubernetes.md lists the names that the certificate must have.
+# certificate of that CA. For the release kvstore, the certificate must have the names
+# *.kvstore-members.NAMESPACE.svc, kvstore, kvstore.NAMESPACE, kvstore.NAMESPACE.svc and localhost.
 tls:
   secretName: ""
 

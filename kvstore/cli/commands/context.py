@@ -25,7 +25,7 @@ HEADER = ("CURRENT", "NAME", "ENDPOINTS", "USER", "CERTIFICATES")
     "context",
     cls=CommandGroup,
     epilog="\b\nExamples:\n  kvctl context set prod --endpoints 10.0.0.1:2379 --certs-dir certs/clients/root\n"
-    "  kvctl context use prod\n  kvctl --context staging get greeting\n\nGuide: docs/how-to/contexts.md.",
+    "  kvctl context use prod\n  kvctl --context staging get greeting",
 )
 def context() -> None:
     """Manage contexts, which are named sets of endpoints and credentials.

@@ -32,8 +32,7 @@ if TYPE_CHECKING:
     epilog="\b\nExamples:\n"
     "  kvctl archive recover file:///backup/kv app/ --prefix --at 3h --dry-run\n"
     "  kvctl archive recover file:///backup/kv app/db --before-revision 1234\n"
-    "  kvctl archive recover s3://backups/kv app/ --prefix --at 2026-12-20T14:00:00Z --delete-extra --yes\n\n"
-    "Guide: docs/how-to/recover-keys.md.",
+    "  kvctl archive recover s3://backups/kv app/ --prefix --at 2026-12-20T14:00:00Z --delete-extra --yes",
 )
 @takes("URL KEY", "archive recover requires the URL of an archive and a key as its arguments")
 @switch("--prefix", "Recover all keys that start with KEY.")
@@ -228,7 +227,10 @@ def _write(
 
 def _error_message(error: aio.ClientError, settings: Settings) -> str:
     if isinstance(error, aio.NoSpace):
-        return f"{error.message}: free space first, as docs/how-to/recovery.md describes"
+        return (
+            f"{error.message}: free space first with `kvctl compaction REVISION --physical`, "
+            "and then run `kvctl alarm disarm`"
+        )
     if isinstance(error, aio.QuotaExceeded):
         return f"{error.message}: raise the limit with `kvctl quota set`, or delete keys"
     return error.message if isinstance(error, aio.OutcomeUnknown) else explain(error, settings)

@@ -32,8 +32,7 @@ LOG_HEADER = ("REVISION", "TIME", "WHO", "CALL", "KEY")
     "history",
     cls=Command,
     epilog="\b\nExamples:\n  kvctl history app/db\n"
-    "  kvctl get app/db --rev 12            # the full value at a revision\n\n"
-    "Guide: docs/how-to/history.md.",
+    "  kvctl get app/db --rev 12            # the full value at a revision",
 )
 @takes("KEY", "history command needs one key as its argument")
 def history(settings: Settings, name: str) -> None:
@@ -87,8 +86,7 @@ class LogCommand(Command):
     epilog="\b\nExamples:\n  kvctl log --since 10m --prefix app/\n"
     "  kvctl log --user deploy --since 2026-12-20T14:00:00Z\n"
     "  kvctl log -f --prefix app/ -w json\n"
-    "  KVCTL_USER=root:PASSWORD kvctl log --user deploy  # log in, and show what deploy did\n\n"
-    "Guide: docs/how-to/history.md.",
+    "  KVCTL_USER=root:PASSWORD kvctl log --user deploy  # log in, and show what deploy did",
 )
 @flag("--prefix", "Only keys that start with this.  [default: all keys that the user may read]")
 @flag("--since", "Only changes at or after this time, or within an age such as 10m or 7d.", type=MOMENT)

@@ -31,8 +31,7 @@ prefix_option = flag(
     cls=Command,
     epilog="\b\nExamples:\n  kvctl diff --revision 1200 --prefix app/\n  kvctl diff --revision 1200 --revision 1250\n"
     "  kvctl diff --at 10m --prefix app/              # since ten minutes ago\n"
-    "  kvctl diff --at 2026-12-20T14:00:00Z --at 2026-12-20T15:00:00Z\n\n"
-    "Guide: docs/how-to/history.md.",
+    "  kvctl diff --at 2026-12-20T14:00:00Z --at 2026-12-20T15:00:00Z",
 )
 @flag(
     "--revision",
@@ -69,8 +68,7 @@ def diff(settings: Settings, revisions: tuple[int, ...], times: tuple[int, ...],
     cls=Command,
     epilog="\b\nExamples:\n  kvctl undo --revision 1234\n  kvctl undo --revision 1234 --prefix app/ --yes\n"
     "  kvctl undo --revision 1200-1250 --prefix app/   # all changes from 1200 to 1250\n"
-    "  kvctl undo --revision 1234,1240 --skip-changed\n\n"
-    "Guide: docs/how-to/history.md.",
+    "  kvctl undo --revision 1234,1240 --skip-changed",
 )
 @flag(
     "--revision",

@@ -11,11 +11,10 @@ from kvstore.cli.commands.host.settings import settings
 from kvstore.cli.commands.host.unmanaged import Change, Peer, add, move, replace
 from kvstore.cli.options import CommandGroup
 
-__all__ = ["GUIDE", "Change", "Peer", "add", "host", "move", "replace"]
-GUIDE = "Guide: docs/how-to/members.md."
+__all__ = ["Change", "Peer", "add", "host", "move", "replace"]
 
 
-@click.group("host", cls=CommandGroup, epilog=GUIDE)
+@click.group("host", cls=CommandGroup)
 def host() -> None:
     """Manage the hosts of a cluster.
 

@@ -37,8 +37,7 @@ ALL_IPV4_ADDRESSES = "0.0.0.0"
     "  kvctl route builtin --service web --listen 0.0.0.0:8000\n"
     "  kvctl route builtin --service web --listen :443 --tls-cert web.pem --tls-key web.key\n"
     "  kvctl route builtin --service web --listen :8000 --balance least-requests --zone eu-1\n"
-    "  kvctl route builtin --service web --listen :8000 --status-listen 127.0.0.1:8001\n\n"
-    "Guide: docs/how-to/route-builtin.md.",
+    "  kvctl route builtin --service web --listen :8000 --status-listen 127.0.0.1:8001",
 )
 @keep_empty_option
 @optional_service_option

@@ -15,7 +15,7 @@ from kvstore.cli.options import Settings, duration, flag, setting
     "  kvctl route caddy --service web --admin unix:///run/caddy/admin.sock --id web-upstreams\n\n"
     'Caddy\'s configuration needs `"@id": "web-upstreams"` in the reverse_proxy handler that kvctl updates. '
     "Only JSON configurations can have it; `caddy adapt` converts a Caddyfile.\n\n"
-    "To serve all services over HTTPS, see docs/how-to/caddy-https.md.",
+    "To serve all services, generate a Caddyfile with `kvctl route template`.",
 )
 @proxy_options
 @setting(

@@ -6,6 +6,7 @@ from typing import Any
 
 import click
 
+from kvstore.cli.commands.route.haproxy_sites import CONFIGURATION
 from kvstore.cli.commands.route.shared import (
     keep_empty_option,
     optional_service_option,
@@ -23,10 +24,12 @@ from kvstore.cli.options import DURATION, Settings, duration, flag, setting
     "  kvctl route haproxy --service web --socket /run/haproxy/admin.sock --backend web\n"
     "  kvctl route haproxy --service web --socket /run/haproxy/admin.sock --backend web "
     "--server-options 'check inter 1s'\n\n"
-    "Without --service, HAProxy (2.6 or later) needs the configuration in docs/how-to/route-haproxy.md. With "
-    "--service, it needs `stats socket PATH level admin` and a backend with a dynamic balance algorithm "
+    "With --service, HAProxy needs `stats socket PATH level admin` and a backend with a dynamic balance algorithm "
     "(roundrobin, leastconn, random). The backend may be empty, because kvctl adds servers when they are needed. "
-    "If it has slots, they are used first: `server-template kv 1-20 0.0.0.0:0 check inter 1s disabled`.",
+    "If it has slots, they are used first: `server-template kv 1-20 0.0.0.0:0 check inter 1s disabled`.\n\n"
+    "Without --service, HAProxy (2.6 or later) needs the following configuration. Adjust the address in `frontend "
+    "sites`, and add `backend kv-3` and so on, so that there is a backend for each service with a route.\n\n"
+    f"\b\nhaproxy.cfg:\n{CONFIGURATION}",
 )
 @keep_empty_option
 @optional_service_option

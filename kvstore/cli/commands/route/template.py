@@ -26,8 +26,8 @@ if TYPE_CHECKING:
     from kvstore.client import Client
 
 EPILOG = """\b
-Example, for nginx with all services and their routes:
-  kvctl route template deploy/nginx-routes.conf.j2 --output /etc/nginx/conf.d/routes.conf \\
+Example, for nginx with a template that loops over `services` and `routes`:
+  kvctl route template routes.conf.j2 --output /etc/nginx/conf.d/routes.conf \\
       --check 'nginx -t' --reload 'nginx -s reload'
 
 \b

@@ -11,7 +11,8 @@ from kvstore.cli.options import Settings, flag
     "\b\nExamples:\n"
     "  kvctl route traefik\n"
     "  kvctl route traefik --entrypoint web --entrypoint websecure\n\n"
-    "Guide: docs/how-to/route-traefik.md.",
+    "Run `kvctl put traefik ''`, and then start Traefik with `--providers.etcd.endpoints=HOST:PORT`. With "
+    "`--providers.providersthrottleduration=0s`, it applies each change immediately.",
 )
 @keep_empty_option
 @flag(

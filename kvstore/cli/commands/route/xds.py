@@ -34,9 +34,7 @@ Examples:
 
 \b
   kvctl route xds-bootstrap grpc --server 127.0.0.1:18000 > grpc.json
-  GRPC_XDS_BOOTSTRAP=grpc.json ./client xds:///web
-
-Guides: docs/how-to/route-envoy.md, docs/how-to/route-grpc.md."""
+  GRPC_XDS_BOOTSTRAP=grpc.json ./client xds:///web"""
 
 log = logging.getLogger("kvstore.services.routing.xds")
 

@@ -46,7 +46,7 @@ STAYS = "the request stays queued"
 @click.command(
     "renew",
     cls=Command,
-    epilog="\b\nExamples:\n  kvctl services renew shop.example\n\nGuide: docs/how-to/https.md.",
+    epilog="\b\nExamples:\n  kvctl services renew shop.example",
 )
 @click.argument("name", type=Parsed("name", parse_route), required=False)
 @duration("--timeout", "3m", "How long to wait for the certificate. The proxies continue afterwards.")

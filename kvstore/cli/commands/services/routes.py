@@ -30,15 +30,13 @@ from kvstore.services.readiness.stored import load
 from kvstore.shared.instance import ROOT, prefix
 from kvstore.shared.routes import NAME, ROUTES_ROOT, Route, claim_key, parse_route, read_table
 
-GUIDE = "\n\nGuide: docs/how-to/routes.md."
-
 GRANT_READ = "grant it with `kvctl user add USER --no-password --preset router`"
 
 
 @click.command(
     "routes",
     cls=Command,
-    epilog="\b\nExamples:\n  kvctl services routes\n  kvctl services routes -w json" + GUIDE,
+    epilog="\b\nExamples:\n  kvctl services routes\n  kvctl services routes -w json",
 )
 @click.pass_obj
 def routes(settings: Settings) -> None:
@@ -107,7 +105,7 @@ def routes(settings: Settings) -> None:
     "release",
     cls=Command,
     epilog="\b\nExamples:\n  kvctl services release shop.example/api --to api-v2\n"
-    "  kvctl services release '*.example'" + GUIDE,
+    "  kvctl services release '*.example'",
 )
 @click.argument("route", type=Parsed("route", parse_route))
 @flag(

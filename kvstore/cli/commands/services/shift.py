@@ -23,8 +23,7 @@ from kvstore.shared.shares import TrafficSplit, decode_share, encode_share, shar
     epilog="\b\nExamples:\n"
     "  kvctl services shift web --tag v2 --share 10%\n"
     "  kvctl services shift web --tag v2 --share 0%\n"
-    "  kvctl services shift web --undo\n\n"
-    "Guide: docs/tutorials/deploy.md.",
+    "  kvctl services shift web --undo",
 )
 @click.argument("root", metavar="SERVICE", callback=service_root)
 @flag("--tag", "Tag that identifies the instances of the version.")

@@ -26,8 +26,7 @@ from kvstore.shared.instance_table import InstanceTable
     epilog="\b\nExamples:\n"
     "  kvctl services wait web\n"
     "  kvctl services wait web --ready 3 --tag v2 --timeout 60s\n"
-    "  kvctl services wait web --ready 3 --tag v2 --stable 30s --timeout 5m\n\n"
-    "Guide: docs/tutorials/deploy.md.",
+    "  kvctl services wait web --ready 3 --tag v2 --stable 30s --timeout 5m",
 )
 @click.argument("root", metavar="SERVICE", callback=service_root)
 @flag(

@@ -21,15 +21,11 @@ STATUS_EXAMPLES = """\b
 Examples:
   kvctl status
   kvctl status --dir ./up -w json
-  docker exec kvstore kvctl status
-
-Guide: docs/how-to/troubleshooting.md."""
+  docker exec kvstore kvctl status"""
 CONSOLE_EXAMPLES = """\b
 Examples:
   kvctl console
-  ssh -t -L 2390:127.0.0.1:2390 root@shop.example kvctl console
-
-Guide: docs/how-to/console.md."""
+  ssh -t -L 2390:127.0.0.1:2390 root@shop.example kvctl console"""
 
 directory_option = flag(
     "--dir DIR",

@@ -40,7 +40,7 @@ async def check_move(old_url: str, new: Member, engine: str | None = None) -> No
         raise CertsError(
             f"other hosts cannot reach these containers, so they would stop getting traffic: {', '.join(names)}. "
             f"Replace them with containers that publish their port (`docker run -p {address}::PORT`), and run this "
-            "command again; see docs/how-to/production.md"
+            "command again"
         )
 
 

@@ -116,7 +116,7 @@ export function problems({ members, leader, alarms, hostProblems = [] }) {
     found.push({
       level: "bad",
       title: "There is no leader",
-      text: "Writes are blocked until a quorum of members can reach one another. Start the members that are down; if the quorum is lost permanently, restore from a snapshot or force a new cluster (docs/how-to/recovery.md).",
+      text: "Writes are blocked until a quorum of members can reach one another. Start the members that are down; if the quorum is lost permanently, see kvctl host recover --help, or kvctl snapshot restore --help.",
     });
   }
   for (const alarm of alarms) {
@@ -124,7 +124,7 @@ export function problems({ members, leader, alarms, hostProblems = [] }) {
       found.push({
         level: "bad",
         title: `The data of ${alarm.memberID ? name(alarm.memberID) : "some member"} differs from that of the other members`,
-        text: "All members reject writes. Stop this member, move its data directory away, replace it (docs/how-to/recovery.md), then clear the alarm:",
+        text: "All members reject writes. Stop this member, move its data directory away, replace it (see kvctl member replace --help), then clear the alarm:",
         command: "kvctl alarm disarm",
       });
     } else if (alarm.alarm === "NOSPACE") {
@@ -142,7 +142,7 @@ export function problems({ members, leader, alarms, hostProblems = [] }) {
       found.push({
         level: "warn",
         title: `${member.name} cannot be reached`,
-        text: `Is it running, and can the other members connect to it? Its address: ${member.urls.join(", ") || "unknown"}. If it is lost permanently, replace it (docs/how-to/members.md).`,
+        text: `Is it running, and can the other members connect to it? Its address: ${member.urls.join(", ") || "unknown"}. If it is lost permanently, replace it (see kvctl host --help, or kvctl member replace --help).`,
       });
       continue;
     }
@@ -172,7 +172,7 @@ export function problems({ members, leader, alarms, hostProblems = [] }) {
       found.push({
         level: "warn",
         title: `${member.name} has replaced a corrupt database`,
-        text: "The member has been repaired. If this happens more than once, replace its disk or its memory (docs/how-to/recovery.md).",
+        text: "The member has been repaired. If this happens more than once, replace its disk or its memory.",
       });
     }
     if (most - member.applied > BEHIND) {
@@ -189,7 +189,7 @@ export function problems({ members, leader, alarms, hostProblems = [] }) {
     found.push({
       level: "warn",
       title: `The members have different versions: ${[...versions].sort().join(", ")}`,
-      text: "This is expected only during an upgrade. Upgrade the remaining members (docs/how-to/upgrade.md).",
+      text: "This is expected only during an upgrade. Upgrade the remaining members, one at a time.",
     });
   }
   return found;
@@ -235,7 +235,7 @@ function expiring(members) {
       return {
         level: ends < now ? "bad" : "warn",
         title: `A ${kind === "ca" ? "CA" : "TLS"} certificate of ${[...users].join(", ")} ${ends < now ? "has expired" : `expires in ${left}`}`,
-        text: `New connections that depend on ${name ? `"${name}"` : "the certificate"} in ${[...files].join(", ")} fail after ${date}. ${remedy} (docs/how-to/tls.md).`,
+        text: `New connections that depend on ${name ? `"${name}"` : "the certificate"} in ${[...files].join(", ")} fail after ${date}. ${remedy} (see kvctl certs --help).`,
       };
     });
 }

@@ -48,7 +48,7 @@ NO_SLOTS = "/"  # a slot prefix that no server's name can have
 LOCK_POLL_S = 0.002
 EARLY_TIMEOUT_S = 0.003
 """Seconds for which update() may block while it waits for HAProxy, which usually responds in a tenth of that time."""
-CONFIGURATION_HINT = "without --service, HAProxy needs the configuration in docs/how-to/route-haproxy.md"
+CONFIGURATION_HINT = "without --service, HAProxy needs the configuration in `kvctl route haproxy --help`"
 
 log = logging.getLogger(__name__)
 
