@@ -28,9 +28,7 @@ def test_paused_leader_returns_no_stale_read():
             try:
                 wait_for(lambda: try_put(others, b"new %d" % number), "a new leader")  # noqa: B023
                 reads = [pool.submit(old_leader.calls.range, b"k", 20.0) for _ in range(READS)]
-                wait_for(
-                    lambda p=old_leader: unread_bytes(port_of(p.endpoint)) >= READS * READ_BYTES, "the reads"
-                )
+                wait_until_received(reads, port_of(old_leader.endpoint))
             finally:
                 old_leader.resume()
             values = {read.result().kvs[0].value for read in reads if read.exception() is None}
@@ -47,6 +45,16 @@ def try_put(others, value):
     except grpc.RpcError:
         return False
     return True
+
+
+def wait_until_received(reads, port):
+    """Waits for less than the reads' deadline, so that a failure shows their state before they expire."""
+
+    def describe():
+        outcomes = {repr(read.exception()) for read in reads if read.done()}
+        return f"the reads; {unread_bytes(port)} bytes have arrived, and finished reads raised {outcomes}"
+
+    wait_for(lambda: unread_bytes(port) >= READS * READ_BYTES, describe, 15)
 
 
 def unread_bytes(port):
