@@ -1,4 +1,4 @@
-# Serves every container on this host that has the label kvstore.route over HTTPS. Guide: docs/how-to/caddy-https.md.
+# Serves every container on this host that has the label kvstore.route over HTTPS. Guide: docs/how-to/route-caddy.md.
 #
 #   docker build -t kvstore .
 #   docker compose -f deploy/https/compose.yaml up --detach

@@ -96,9 +96,22 @@ def run(page, folder, *, replaced=None, varying=(), more="", only="", endpoints=
 
 
 def run_readme(folder, variables=None):
-    """Runs the README's example, without the installation. Fails if it does not print what a reader expects."""
-    output, *_ = run("README.md", folder, replaced={INSTALL: ""}, variables=variables)
-    assert output.splitlines() == ["OK", "greeting", "hello", "hello-from-web"], output
+    """Runs the README's examples, without the installation. Fails if they do not print what a reader expects.
+
+    The example that needs Docker is run by tests/system/containers/test_up.py.
+    """
+    # The watch prints in the background, so its output goes to a file, which must be complete before the watch stops.
+    replaced = {
+        INSTALL: "",
+        "--rev 1 &": "--rev 1 >events.txt &",
+        "kill %1": "until grep -q hello-from-python events.txt; do sleep 0.1; done; kill %1",
+    }
+    _, keys, python, routed, _ = run("README.md", folder, replaced=replaced, variables=variables)
+    assert keys.splitlines() == ["OK", "greeting", "hello", "OK"], keys
+    assert python.splitlines() == ["b'hello-from-python'"], python
+    assert routed.splitlines() == ["hello-from-web"], routed
+    events, values = (folder / "events.txt").read_text(), ("hello", "goodbye", "hello-from-python")
+    assert events == "".join(f"PUT\ngreeting\n{value}\n" for value in values), events
 
 
 def starts_kvstore(page):

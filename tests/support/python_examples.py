@@ -15,7 +15,6 @@ from kvstore.testing import running_member
 
 NOT_RUN = (
     "import requests",  # these examples need libraries that kvstore does not depend on
-    "import aiohttp",
     "from opentelemetry import",
     "srv_endpoints(",  # needs a domain with such records
 )

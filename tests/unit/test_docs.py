@@ -19,12 +19,14 @@ PAGES = sorted(
     for pattern in ("*.md", "docs/**/*.md", "kvstore/**/*.md", "raft/*.md", "tests/**/*.md")
     for path in ROOT.glob(pattern)
 )
-MANUAL = [*ROOT.glob("*.md"), *MANUAL_PAGES]
+INDEX = ROOT / "docs/README.md"
+MANUAL = [*ROOT.glob("*.md"), INDEX, *MANUAL_PAGES]
 FLAGS_OF_OTHER_PROGRAMS = {
     "--enable-optimizations": "CPython's",
     "--network": "Docker's",
     "--no-build-isolation": "pip's",
     "--preload": "gunicorn's",
+    "--providers": "Traefik's",
     "--set": "Helm's",
     "--time": "Docker's",
 }
@@ -91,15 +93,10 @@ def test_the_site_has_every_page(tmp_path):
     )
 
 
-def test_the_readme_leads_to_every_page():
-    """Every page can be reached by links from the README."""
-    visited, pending = set[Path](), {ROOT / "README.md"}
-    while pending:
-        page = pending.pop()
-        visited.add(page)
-        links = re.findall(r"\]\(([^)\s#]+\.md)", page.read_text())
-        pending |= {(page.parent / link).resolve() for link in links if "://" not in link} - visited
-    assert set(MANUAL_PAGES) - visited == set()
+def test_the_readme_leads_to_an_index_of_every_page():
+    assert "](docs/README.md)" in (ROOT / "README.md").read_text()
+    listed = {INDEX.parent / link for link in re.findall(r"\]\(([^)\s#]+\.md)", INDEX.read_text())}
+    assert set(MANUAL_PAGES) - listed == set()
 
 
 def test_every_flag_exists():

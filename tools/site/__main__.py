@@ -19,6 +19,8 @@ HERE = Path(__file__).parent
 LINK = re.compile(r"\]\(([^)\s#]+)(#[^)\s]*)?\)")
 LANGUAGES = {".py": "python", ".yml": "yaml", ".cfg": "haproxy", ".proto": "protobuf"}
 ICON = ROOT / "kvstore/member/console/files/icon.svg"
+INDEX = PurePosixPath("docs/README.md")
+EXCLUDE_FROM_SEARCH = "---\nsearch:\n  exclude: true\n---\n"
 
 
 def main(folder: Path) -> None:
@@ -59,6 +61,8 @@ def place(path: PurePosixPath) -> PurePosixPath:
     """Returns the path in the site for a path in the repository."""
     if str(path) == "README.md":
         return PurePosixPath("index.md")
+    if path == INDEX:
+        return PurePosixPath("contents.md")  # zensical would treat a README.md as a second home page
     if path.parts[0] == "docs":
         inside = path.relative_to("docs")
         return inside / "index.md" if (ROOT / path).is_dir() else inside
@@ -80,9 +84,11 @@ def page(path: PurePosixPath, on_link: Callable[[PurePosixPath], None]) -> str:
         folder = path
     elif path.suffix == ".md":
         text, folder = file.read_text(), path.parent
+        if path == INDEX:
+            text = EXCLUDE_FROM_SEARCH + text  # a search should find the page, not its title in the index
     else:
         language = LANGUAGES.get(path.suffix, path.suffix.lstrip("."))
-        return f"---\nsearch:\n  exclude: true\n---\n# {path}\n\n`````{language}\n{file.read_text()}`````\n"
+        return f"{EXCLUDE_FROM_SEARCH}# {path}\n\n`````{language}\n{file.read_text()}`````\n"
 
     def rewrite_link(match: re.Match[str]) -> str:
         target, anchor = match[1], match[2] or ""

@@ -25,7 +25,6 @@ BIN = Path(sys.executable).parent
         ("route-caddy", ["caddy"]),
         ("route-envoy", [str(BIN / "envoy")]),
         ("route-grpc", []),
-        ("route-haproxy", ["haproxy"]),
         ("route-traefik", [str(BIN / "traefik")]),
     ],
 )
@@ -33,7 +32,15 @@ def test_commands_print_what_the_page_shows(page, programs, tmp_path):
     for program in programs:
         require_program(program)
     (tmp_path / "Caddyfile").write_text(":8081\nreverse_proxy 127.0.0.1:1\n")
-    run(path_of(page), tmp_path, replaced={"/run/haproxy": str(tmp_path)} if "haproxy" in page else None)
+    run(path_of(page), tmp_path)
+
+
+@pytest.mark.deep
+def test_haproxy(tmp_path):
+    shipped_config = (ROOT / "deploy/haproxy-sites.cfg").read_text()
+    (tmp_path / "deploy").mkdir()
+    (tmp_path / "deploy/haproxy-sites.cfg").write_text(shipped_config.replace("/run/haproxy", str(tmp_path)))
+    run("docs/how-to/route-haproxy.md", tmp_path, replaced={"/run/haproxy": str(tmp_path)})
 
 
 UNBOUND_STEPS = """
@@ -173,13 +180,11 @@ def nginx(folder):
 
 @pytest.mark.parametrize(
     ("page", "example"),
-    [("route-haproxy", "haproxy.cfg"), ("route-haproxy", "haproxy-sites.cfg"), ("route-caddy", "caddy.json")],
+    [("route-haproxy", "haproxy.cfg"), ("route-caddy", "caddy.json")],
 )
 def test_the_configuration_on_the_page_is_that_of_deploy(page, example):
     (page_config,) = (
         block.text for block in blocks((ROOT / path_of(page)).read_text()) if block.label == example
     )
-    # The page runs two HAProxy processes, so the second has another socket and port.
-    page_config = page_config.replace("sites.sock", "admin.sock").replace(":8090", ":8080")
     shipped_config = (ROOT / "deploy" / example).read_text().replace("# server-template", "server-template")
-    assert page_config.strip() == re.sub(r"(?m)^( *#.*|backend kv-\d+)\n", "", shipped_config).strip()
+    assert page_config.strip() == re.sub(r"(?m)^ *#.*\n", "", shipped_config).strip()

@@ -168,8 +168,8 @@ async def test_caddy_keeps_sessions_and_its_configuration_while_instances_change
 @pytest.mark.deep
 async def test_caddy_serves_a_wildcard_with_the_site_block_of_the_tutorial(env, client, tmp_path):
     Authority(tmp_path).issue("apps", hosts=["*.apps.example"])
-    page = (ROOT / "docs/how-to/caddy-https.md").read_text()
-    (block,) = (candidate.text for candidate in blocks(page) if candidate.language == "caddyfile")
+    page = (ROOT / "docs/how-to/route-caddy.md").read_text()
+    (block,) = (candidate.text for candidate in blocks(page) if "*.apps.example" in candidate.text)
     async with (
         running_caddy(env, tmp_path, block.replace("/data", str(tmp_path)), "a.apps.example") as url,
         sites.site(client, "tenants", ["*.apps.example"]),

@@ -7,7 +7,7 @@ PROXIES = {  # the title, the recommended integration, and when to choose the pr
     "builtin": (
         "Built-in",
         "`kvctl route builtin`",
-        "You want no other program or configuration file, and one core is enough.",
+        "You want automatic certificates without another program or configuration file, and one core is enough.",
     ),
     "haproxy": (
         "HAProxy",
@@ -22,7 +22,7 @@ PROXIES = {  # the title, the recommended integration, and when to choose the pr
     "caddy": (
         "Caddy",
         "`kvctl route dns` and `kvctl route template` with [the Caddyfile template](../../deploy/https/Caddyfile.j2)",
-        "You want automatic certificates. Every change of a route reloads Caddy.",
+        "You need HTTP/3 or DNS challenges. Every change of a route reloads Caddy.",
     ),
     "traefik": ("Traefik", "`kvctl route traefik`", "You already run Traefik."),
     "envoy": ("Envoy", "`kvctl route xds`", "You serve gRPC as well as HTTP, and want no reloads."),

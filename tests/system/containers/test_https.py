@@ -1,4 +1,4 @@
-"""Runs docs/how-to/caddy-https.md with a real Docker engine and Caddy, and with Pebble in place of Let's Encrypt.
+"""Runs docs/how-to/route-caddy.md with a real Docker engine and Caddy, and with Pebble in place of Let's Encrypt.
 
 Everything runs in a network namespace that has no route to any other host.
 """
@@ -157,7 +157,7 @@ def host(tmp_path):
 
 
 def test_a_labeled_container_is_served_over_https_and_replaced_without_a_failure(host, tmp_path):
-    page = blocks((ROOT / "docs/how-to/caddy-https.md").read_text())
+    page = blocks((ROOT / "docs/how-to/route-caddy.md").read_text())
     (tmp_path / "shop.yaml").write_text(next(block.text for block in page if block.label == "shop.yaml"))
     start, add_site, sticky, access_log, replace = (block.text for block in page if block.label == "docker")
     host.shell(start)
