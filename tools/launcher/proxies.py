@@ -22,6 +22,7 @@ from kvstore.services.routing.haproxy.runtime_api import ask
 from kvstore.services.routing.proxy_updater import ProxyError
 from kvstore.shared.instance import Instance
 from tools.code_blocks import blocks
+from tools.launcher.certificates import Authority
 from tools.launcher.ports import free_ports
 from tools.launcher.process import Program
 from tools.launcher.programs import require_program
@@ -36,6 +37,16 @@ def caddyfile_template() -> str:
     text = (ROOT / "deploy/https/Caddyfile.j2").read_text()
     is_old = subprocess.check_output([require_program("caddy"), "version"], text=True).startswith("2.6.2")
     return text.replace("request_buffers 64KiB", "buffer_requests\nmax_buffer_size 64KiB") if is_old else text
+
+
+def traefik_certificate_flag(folder: Path) -> str:
+    """Writes a default certificate for Traefik, and returns the flag that loads it. Without it, Traefik generates a
+    certificate for each change, which can take longer than a second on a busy host."""
+    pair, path = Authority(folder).issue("default"), folder / "tls.toml"
+    path.write_text(
+        f'[tls.stores.default.defaultCertificate]\ncertFile = "{pair.cert}"\nkeyFile = "{pair.key}"\n'
+    )
+    return f"--providers.file.filename={path}"
 
 
 class Proxy:
@@ -344,6 +355,7 @@ class Traefik(Proxy):
     def __init__(self, env: Environment, folder: Path) -> None:
         super().__init__(env, folder)
         self._program = require_program("traefik")
+        self._certificate_flag = traefik_certificate_flag(folder)
         (self._other_port,) = free_ports(1)
         self.other_url = f"http://127.0.0.1:{self._other_port}/"
 
@@ -362,6 +374,7 @@ class Traefik(Proxy):
             "--providers.etcd=true",
             f"--providers.etcd.endpoints={self.env.endpoint}",
             "--providers.providersthrottleduration=0s",
+            self._certificate_flag,
             "--global.checknewversion=false",
             "--global.sendanonymoususage=false",
         ]

@@ -6,10 +6,9 @@ Each function takes an Environment and an empty directory, and returns the proxy
 import os
 from pathlib import Path
 
-from tools.launcher.certificates import Authority
 from tools.launcher.ports import free_ports
 from tools.launcher.programs import KVCTL, program_path, require_program
-from tools.launcher.proxies import ROOT, Envoy, Haproxy
+from tools.launcher.proxies import ROOT, Envoy, Haproxy, traefik_certificate_flag
 from tools.launcher.routing import Environment
 
 
@@ -79,9 +78,4 @@ async def traefik(env, folder, *extra_flags):
 
 
 async def traefik_with_certificate(env, folder):
-    """Starts Traefik with a default certificate. Otherwise it generates one for each change, in a random time."""
-    pair, path = Authority(folder).issue("default"), folder / "tls.toml"
-    path.write_text(
-        f'[tls.stores.default.defaultCertificate]\ncertFile = "{pair.cert}"\nkeyFile = "{pair.key}"\n'
-    )
-    return await traefik(env, folder, f"--providers.file.filename={path}")
+    return await traefik(env, folder, traefik_certificate_flag(folder))
