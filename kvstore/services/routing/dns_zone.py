@@ -1,4 +1,4 @@
-"""A DNS zone with the ready instances. Pure: it is given its source of randomness.
+"""A DNS zone with the ready instances. Pure: it is given its clock and its source of randomness.
 
     SERVICE.zone             A, AAAA    addresses of the ready instances, in random order
     _SERVICE._tcp.zone       SRV        weight and port of each, with its address in the additional section
@@ -16,8 +16,9 @@ CNAME record cannot be used, because it cannot coexist with the records of other
 from __future__ import annotations
 
 import ipaddress
+import time
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from random import Random
 from typing import NamedTuple
@@ -42,6 +43,9 @@ NO_EDNS_BYTES = 512  # maximum size of a UDP reply to a client without EDNS
 UDP_MAX_BYTES = 65_507
 TCP_MAX_BYTES = 65_535
 REFRESH_S, RETRY_S, EXPIRE_S = 60, 10, 3600  # the timers in the SOA record
+FORMER_TARGET_S = 30
+"""Seconds beyond the TTL for which the SRV target of a removed instance still resolves. A client resolves the target in
+a second query, which would otherwise fail although the instance is still finishing its requests."""
 
 RRset = dns.rrset.RRset  # always with one record here, so that a reply can be filled up to its size limit
 Answer = tuple[Sequence[RRset], Sequence[RRset]]  # answer section, additional section
@@ -74,6 +78,7 @@ class ServiceRecords:
         self._srv_name = srv_name
         self._records: dict[tuple[str, int, str], Records] = {}  # by announced address, weight and IP:PORT
         self._addresses: dict[bytes, AddressRecords] = {}  # by label
+        self._former_targets: dict[bytes, tuple[float, RRset]] = {}  # the expiry and the record, by label
 
     def update(self, instances: Sequence[Instance], resolved: Mapping[str, str] | None = None) -> None:
         """Replaces the instances. `resolved` maps announced HOST:PORT addresses to IP:PORT."""
@@ -83,9 +88,15 @@ class ServiceRecords:
             for instance in ready
         ]
         self._records = {key: self._records.get(key) or self._make(*key) for key in keys}
-        self._addresses = {
+        addresses = {
             records.label: records.addresses for records in self._records.values() if records.addresses
         }
+        now = self._zone.clock()
+        expiry = now + self._zone.ttl_s + FORMER_TARGET_S
+        self._former_targets = {label: kept for label, kept in self._former_targets.items() if kept[0] > now}
+        for label in self._addresses.keys() - addresses.keys():
+            self._former_targets[label] = expiry, self._addresses[label].of_target
+        self._addresses = addresses
         self._zone.serial += 1
         self._zone.is_known = True
 
@@ -109,10 +120,13 @@ class ServiceRecords:
         return self._zone.shuffled([records.srv for records in chosen_records]), addresses
 
     def target_answer(self, label: bytes, kind: dns.rdatatype.RdataType) -> Answer | None:
-        """Returns the answer for ADDRESS.SERVICE.zone, an SRV target, or None if there is no such instance."""
-        if label.lower() not in self._addresses:
+        """Returns the answer for ADDRESS.SERVICE.zone, an SRV target, or None if that name does not exist."""
+        if current := self._addresses.get(label.lower()):
+            address = current.of_target
+        elif (former := self._former_targets.get(label.lower())) and former[0] > self._zone.clock():
+            _, address = former
+        else:
             return None
-        _, address = self._addresses[label.lower()]
         return ([address], ()) if kind in (address.rdtype, ANY) else NO_DATA
 
     def _make(self, address: str, weight: int, resolved: str) -> Records:
@@ -140,6 +154,7 @@ class Zone:
         ttl_s: int,
         random: Random,
         for_client_without_weights: bool = False,
+        clock: Callable[[], float] = time.monotonic,
     ) -> None:
         """If `for_client_without_weights` is true and the weights differ, each SRV answer contains one instance, chosen
         by weight. Raises ValueError if the zone's name or a service's name is not valid in DNS."""
@@ -150,7 +165,8 @@ class Zone:
             raise ValueError(f"{origin!r} is not a valid zone name: {error}") from None
         self.serial = 1
         self.is_known = False  # whether instances have been received
-        self._ttl_s = ttl_s
+        self.ttl_s = ttl_s
+        self.clock = clock
         self._random = random
         self.services: dict[str, ServiceRecords] = {}
         self._by_name: dict[dns.name.Name, ServiceRecords] = {}
@@ -203,7 +219,7 @@ class Zone:
         return _encoded(reply, query, is_tcp=is_tcp)
 
     def record(self, name: dns.name.Name, kind: dns.rdatatype.RdataType, text: str) -> RRset:
-        return dns.rrset.from_text(name, self._ttl_s, IN, kind, text)
+        return dns.rrset.from_text(name, self.ttl_s, IN, kind, text)
 
     def address(self, name: dns.name.Name, ip: str) -> RRset:
         return self.record(name, AAAA if ":" in ip else A, ip)
@@ -273,7 +289,7 @@ class Zone:
         """Returns the SOA record. Its last field, the negative caching TTL (RFC 2308), equals the TTL of other
         records."""
         names = f"{self._name_server.to_text()} {self._name('hostmaster').to_text()}"
-        times = f"{REFRESH_S} {RETRY_S} {EXPIRE_S} {self._ttl_s}"
+        times = f"{REFRESH_S} {RETRY_S} {EXPIRE_S} {self.ttl_s}"
         return self.record(self.origin, SOA, f"{names} {self.serial & 0xFFFFFFFF} {times}")
 
     def _name(self, text: str) -> dns.name.Name:

@@ -14,7 +14,7 @@ import dns.rdatatype
 import pytest
 
 from kvstore.services.routing.dns_server import DnsServer
-from kvstore.services.routing.dns_zone import Zone
+from kvstore.services.routing.dns_zone import FORMER_TARGET_S, Zone
 from kvstore.services.routing.host_names import with_resolved
 from kvstore.shared.instance import Instance, State
 from tools.launcher.waiting import until
@@ -273,3 +273,21 @@ async def test_dns_answer_has_the_address_of_the_query(host, queried_ips):
         for ip in queried_ips:
             assert await ask_udp(ip, port) == f"hello {ip} UDP"
             assert await ask_tcp(ip, port) == f"hello {ip} TCP"
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_an_srv_target_resolves_until_clients_can_no_longer_know_it(seed):
+    """Caddy resolves a target after it has chosen the instance, and fails the request if the name is gone."""
+    rng, now, ttl_s = random.Random(seed), 0, 5
+    zone = Zone("kv.internal", ["web"], ttl_s=ttl_s, random=rng, clock=lambda: now)
+    ips, last_listed = [f"10.0.0.{number}" for number in range(1, 6)], {}
+    for _ in range(20):
+        ready = rng.sample(ips, rng.randrange(3))
+        zone.services["web"].update([instance(f"{ip}:80") for ip in ready])
+        now += rng.choice((0, 1, 17, 40))
+        last_listed |= dict.fromkeys(ready, now)
+        assert texts(ask(zone, "web.kv.internal", "A")) == sorted(ready)
+        assert len(texts(ask(zone, "web.kv.internal", "SRV"))) == len(ready)
+        for ip in ips:
+            is_known = ip in last_listed and now - last_listed[ip] < ttl_s + FORMER_TARGET_S
+            assert texts(ask(zone, f"{ip.replace('.', '-')}.web.kv.internal", "A")) == [ip] * is_known
