@@ -7,6 +7,7 @@ from functools import partial
 
 import aiohttp
 import pytest
+from aiohttp import web
 
 from kvstore.client import Client
 from kvstore.shared.instance import Instance, encode
@@ -133,6 +134,35 @@ async def test_nginx_uses_tls_for_instances_with_the_protocol_https(env, client,
         await put_instance(client, "shop", address, protocol="https")
         await client.put(claim_key("shop", parse_route("shop.example")), CLAIM_VALUE)
         await sites.check_matching((await start_nginx(env, tmp_path)).url, [("shop.example", "/", "shop")])
+
+
+@pytest.mark.slow
+async def test_caddy_never_mixes_up_request_bodies_while_an_instance_is_down(env, client, tmp_path):
+    """Caddy 2.6.2 does so after it has retried a request whose body it buffered."""
+
+    async def echo(request):
+        return web.Response(body=await request.read())
+
+    async def send(method, body):
+        async with session.request(method, url, headers={"Host": "shop.example"}, data=body) as response:
+            if response.status == 200:
+                assert await response.text() == body
+            return response.status == 200
+
+    async def visit(visitor):
+        assert any([await send("POST", f"{visitor} {number:02}") for number in range(100)])
+        assert all([await send("GET", "") for _ in range(3)])
+
+    await client.put(claim_key("shop", parse_route("shop.example")), CLAIM_VALUE)
+    async with (
+        running_caddy(env, tmp_path) as url,
+        http_server(echo) as address,
+        aiohttp.ClientSession(cookie_jar=aiohttp.DummyCookieJar()) as session,
+    ):
+        for instance_address in (f"127.0.0.1:{free_ports(1)[0]}", address):
+            await put_instance(client, "shop", instance_address)
+        await until(partial(call_or_none, send, "GET", ""), "the site responds")
+        await asyncio.gather(*map(visit, range(10)))
 
 
 @pytest.mark.deep
