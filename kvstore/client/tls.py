@@ -28,6 +28,13 @@ EXPIRY_WARNING_S = 30 * 86_400
 """How long before its expiry a client warns about its certificate. Members use the same period."""
 EXPIRY_CHECK_S = 60.0
 """The seconds between checks. A connection can outlast its certificate, so checking at each dial is not enough."""
+PAIR_RETRIES, PAIR_RETRY_S = 50, 0.02
+"""How often a new client rereads a key that does not match its certificate, and the seconds between attempts. The two
+files cannot be replaced atomically, and a new client has no previous pair to fall back on."""
+
+
+class _MismatchedPair(ValueError):
+    """The key does not belong to the certificate."""
 
 
 @dataclass(frozen=True)
@@ -64,7 +71,8 @@ class Tls:
                     .replace("_", " ")
                     .lower()
                 )
-                raise ValueError(f"cannot use {self.cert_file} with {self.key_file}: {text}") from None
+                kind = _MismatchedPair if error.reason == "KEY_VALUES_MISMATCH" else ValueError
+                raise kind(f"cannot use {self.cert_file} with {self.key_file}: {text}") from None
         if self.insecure_skip_verify:
             context.check_hostname = False
             context.verify_mode = ssl.CERT_NONE
@@ -110,9 +118,14 @@ class TlsContext:
     new files are unusable. It logs a warning once a day while the client's certificate expires soon or has expired."""
 
     def __init__(self, tls: Tls) -> None:
-        """Reads the files. Raises ValueError."""
+        """Reads the files, and blocks for up to a second while the key does not match. Raises ValueError."""
         self._warned: tuple[float, int] | None = None  # the last warning's expiry time and days left
         self._timer: asyncio.TimerHandle | None = None
+        for _ in range(PAIR_RETRIES):
+            with contextlib.suppress(_MismatchedPair):
+                self.use(tls)
+                return
+            time.sleep(PAIR_RETRY_S)
         self.use(tls)
 
     def use(self, tls: Tls) -> None:

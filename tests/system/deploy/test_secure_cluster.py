@@ -161,7 +161,8 @@ def follow_guide(folder):
             assert any(path.read_bytes() != content for path, content in contents.items())
             for writer in writers:
                 writer.wait_for_progress()
-        assert [writer.failures for writer in writers] == [[], []]
+        failures = [writer.failures for writer in writers]
+        assert failures == [[], []], failures
         assert workstation.paste(list_instances) == instances_before
         print("writes during the renewal and the rotation:", [writer.written for writer in writers])
         workstation.paste("cp certs/ca.crt old-root/")

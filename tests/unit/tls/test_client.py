@@ -5,12 +5,14 @@ import os
 import socket
 import threading
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
 from kvstore.client import Client, Tls
 from kvstore.client.errors import ClientError, Unreachable
 from kvstore.client.rpc.methods import STATUS
+from kvstore.client.tls import TlsContext
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.rpc import UnaryMethod
 from kvstore.shared import srv_records
@@ -193,3 +195,17 @@ def test_files_may_be_pipes(authority, alice, tmp_path, monkeypatch, lacks_memfd
         paths.append(str(pipe))
     for _ in range(2):
         assert Tls(*paths).context().cert_store_stats()["x509_ca"] == 1
+
+
+@pytest.mark.parametrize(("first", "second"), [("key", "cert"), ("cert", "key")])
+def test_a_new_client_waits_for_the_second_file_of_a_replaced_pair(tmp_path, monkeypatch, first, second):
+    authority = Authority(tmp_path)
+    old, new = authority.issue("old"), authority.issue("new")
+    tls = Tls(str(authority.cert), str(old.cert), str(old.key))
+    os.replace(getattr(new, first), getattr(old, first))
+    clock = SimpleNamespace(sleep=lambda _: None)
+    monkeypatch.setattr("kvstore.client.tls.time", clock)
+    with pytest.raises(ValueError, match="key values mismatch"):
+        TlsContext(tls)
+    clock.sleep = lambda _: os.replace(getattr(new, second), getattr(old, second))
+    assert TlsContext(tls).settings == tls
