@@ -27,7 +27,8 @@ def traced(member, path):
         try:
             yield
         finally:
-            tracer.terminate()
+            # After SIGTERM, strace can wait forever to detach from a child that is exiting. It buffers no output.
+            tracer.kill()
 
 
 @pytest.mark.deep
