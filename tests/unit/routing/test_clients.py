@@ -2,9 +2,11 @@
 
 import asyncio
 import contextlib
+import errno
 import random
 import ssl
 import time
+import weakref
 
 import pytest
 
@@ -98,3 +100,19 @@ async def test_trickling_bytes_does_not_extend_the_time_limit(is_tls, start, lim
                 assert len(local.proxy.connections) == 1 and not reader.at_eof()
                 skipped_s += limit_s / 2
             assert await asyncio.wait_for(reader.read(), 10) == b""
+
+
+async def test_the_request_of_a_lost_connection_is_freed_without_the_garbage_collector():
+    connection, request = Connection(), set()
+    reference = weakref.ref(request)
+    connection.connection_lost(ConnectionResetError(errno.ECONNRESET, "reset"))
+
+    async def read_body(request):
+        try:
+            await connection.receive()
+        except ConnectionResetError as error:
+            return error.errno
+
+    assert await read_body(request) == errno.ECONNRESET
+    del request
+    assert reference() is None

@@ -14,6 +14,7 @@ minutes before the socket becomes writable again. The kernel is asked only after
 from __future__ import annotations
 
 import asyncio
+import copy
 import fcntl
 import math
 import os
@@ -142,7 +143,9 @@ class Connection(asyncio.Protocol):
         while self.received_bytes == received_before:
             if self.is_ended:
                 if self._error is not None:
-                    raise self._error
+                    # A traceback on the stored error would keep the request of an aborted connection in a reference
+                    # cycle, where it does not count toward the memory limit.
+                    raise copy.copy(self._error) if isinstance(self._error, OSError) else self._error
                 return False
             if self._timer is None and self._deadline != math.inf:
                 raise TimeoutError("timed out")
