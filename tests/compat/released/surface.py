@@ -36,7 +36,7 @@ PACKAGES = ("client", "discovery", "testing", "pb")
 """The packages of kvstore whose modules stay importable, unless their names begin with an underscore."""
 PROTOCOLS = (
     *("etcdserverpb", "mvccpb", "authpb", "v3lockpb", "v3electionpb", "health"),
-    *("readiness", "quota", "changes", "certificates", "overview"),
+    *("readiness", "quota", "changes", "certificates", "overview", "hosts"),
 )
 MADE_BY_CLIENT = {"Watch", "LeaseSession"}
 """The constructors of these classes are not public, because only the client calls them."""
