@@ -418,7 +418,12 @@ class LifeCycle:
             entry.id not in cluster.histories
             and (parent := entry.identity.parent)
             and (parent.id, parent.reason) == (cluster.history, "continuation")
-            and catalog[cluster.history].history.age_ms <= parent.age_ms + HANDOVER_MS
+            and (
+                catalog[cluster.history].history.age_ms <= parent.age_ms + HANDOVER_MS
+                # The continuation may begin some time after the last file that its writer saw.
+                or catalog[cluster.history].history.files[-1].time_ms
+                <= entry.identity.created_ms + HANDOVER_MS
+            )
             for entry in catalog.values()
         )
 
