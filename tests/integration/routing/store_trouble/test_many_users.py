@@ -99,8 +99,6 @@ class Troubles:
     def __init__(self, cluster, root):
         self._cluster = cluster
         self._root = root
-        self.logged_in_at = 0.0
-        """A time after the announcers' last login."""
 
     async def _request(self, request, what):
         """Repeats a request until its result is true, because root must wait in the same login queue as other users."""
@@ -154,7 +152,13 @@ class Troubles:
 
     async def leader_kill_with_expired_tokens(self):
         """Waits for the tokens' TTL, because asking a member about a token would keep that token valid."""
-        await asyncio.sleep(self.logged_in_at + TOKEN_TTL_S + SWEEP_EVERY_S - time.monotonic())
+        # The earlier troubles may have driven all announcers away from the leader, and then none would have to move.
+        busiest = max(self._cluster.members, key=lambda member: len(os.listdir(f"/proc/{member.pid}/fd")))
+        if (leader := await self._leader()) is not busiest:
+            successor_id = (await self._root.status(busiest.endpoint)).member_id
+            async with Client(leader.endpoint, user="root", password="secret", timeout_s=30.0) as client:
+                await client.move_leader(successor_id)
+        await asyncio.sleep(TOKEN_TTL_S + SWEEP_EVERY_S)
         await self.leader_kill()
 
     async def restart_of_all_members(self):
@@ -251,8 +255,6 @@ async def test_trouble_in_the_store_fails_no_request():
                 await visitor.until_all_served()
                 served_count = visitor.response_counts.total() - served_before
                 login_count = count_logins(processes) - logins_before
-                if trouble == troubles.restart_of_all_members:
-                    troubles.logged_in_at = time.monotonic()
                 print(
                     f"{trouble.__name__}: {time.monotonic() - started_at:.0f} s, {login_count} login attempts, "
                     f"{served_count} requests served, {len(visitor.failures)} failed"
