@@ -17,10 +17,10 @@ import pytest
 from aiohttp import web
 
 from kvstore.client import Client, ClientError
-from kvstore.client.rpc.methods import USER_ADD
+from kvstore.client.rpc.methods import MOVE_LEADER, USER_ADD
 from kvstore.member.api.tokens import SWEEP_EVERY_S
 from kvstore.member.settings.config import load
-from kvstore.pb.etcdserverpb_pb2 import AuthUserAddRequest
+from kvstore.pb.etcdserverpb_pb2 import AuthUserAddRequest, MoveLeaderRequest
 from kvstore.services.readiness.route_claims import RENEW_S
 from kvstore.shared.instance import ROOT, prefix
 from kvstore.shared.routes import claims_prefix
@@ -156,8 +156,8 @@ class Troubles:
         busiest = max(self._cluster.members, key=lambda member: len(os.listdir(f"/proc/{member.pid}/fd")))
         if (leader := await self._leader()) is not busiest:
             successor_id = (await self._root.status(busiest.endpoint)).member_id
-            async with Client(leader.endpoint, user="root", password="secret", timeout_s=30.0) as client:
-                await client.move_leader(successor_id)
+            request = MoveLeaderRequest(targetID=successor_id)
+            await self._root.caller.at(leader.endpoint, MOVE_LEADER, request, write=True)
         await asyncio.sleep(TOKEN_TTL_S + SWEEP_EVERY_S)
         await self.leader_kill()
 
