@@ -192,12 +192,13 @@ def assemble(
     report: Callable[[Exception], None],
     fail: Callable[[Exception], None],
     on_different: Callable[[list[int]], None],
+    on_confirmed: Callable[[int], object],
 ) -> Member:
     """Creates the components of a member and connects them.
 
     `start` is the state recovered from the write-ahead log. `background` runs slow work outside the event loop.
     `tokens` is None for simple tokens. See Context for `expiries`, Driver for `report` and `fail`, and StateComparison
-    for `on_different`."""
+    for `on_different` and `on_confirmed`."""
     metadata, timeout_s = start.metadata, options.request_timeout_s
     node = RawNode(
         RaftConfig(
@@ -317,7 +318,9 @@ def assemble(
         member_changes,
         delays,
         slow_leader,
-        StateComparison(driver, machine, peers, now=clock.now, on_different=on_different),
+        StateComparison(
+            driver, machine, peers, now=clock.now, on_different=on_different, on_confirmed=on_confirmed
+        ),
         context,
         watches,
         require_leader,

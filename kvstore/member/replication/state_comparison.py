@@ -92,13 +92,16 @@ class StateComparison:
         *,
         now: Callable[[], float],
         on_different: Callable[[list[int]], None],
+        on_confirmed: Callable[[int], object],
     ) -> None:
-        """`on_different` is called with the IDs of the agreeing voters if this member must replace its database."""
+        """`on_different` is called with the IDs of the agreeing voters if this member must replace its database.
+        `on_confirmed` is called with the index at which this member's copied database matched a quorum."""
         self._driver = driver
         self._machine = machine
         self._peers = peers
         self._now = now
         self._on_different = on_different
+        self._on_confirmed = on_confirmed
         self.every_s = EVERY_S
         self._index = 0  # the index of the last comparison that this member began
         self._reported_index = 0  # the index of the last checksums that this process sent
@@ -153,7 +156,7 @@ class StateComparison:
             self._collect(from_id, index, rest, is_copy=kind == PeerMessage.COPY_STATE)
         elif kind == PeerMessage.CONFIRMED:
             if index == self._reported_index:
-                self._machine.database.confirm_copy(index)
+                self._on_confirmed(index)
         elif len(rest) % _UINT64.size == 0:
             members = [member_id for (member_id,) in _UINT64.iter_unpack(rest)]
             if kind == PeerMessage.REPLACING and members:

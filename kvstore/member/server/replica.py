@@ -163,6 +163,9 @@ class Replica:
             report=log.unexpected,
             fail=fail_with,
             on_different=self._restart_to_copy_database,
+            on_confirmed=lambda index: self._loop.run_in_executor(
+                None, self._machine.database.confirm_copy, index
+            ),
         )
         self.driver = self.member.driver
         self.http = open_peer_pages(self.member.context)

@@ -44,6 +44,12 @@ def test_snapshots_do_not_block_event_loops(tmp_path):
             follower.resume()
             wait_for(lambda: follower.has_logged("installed a snapshot"), "a snapshot")
             wait_for(lambda: "out-1.db" in files[leader].read_text(), "the leader deletes its copy")
+
+            def is_confirmed():
+                leader.calls.put(b"k")  # Members compare their data only after a write.
+                return ".unconfirmed" in files[follower].read_text()
+
+            wait_for(is_confirmed, "a comparison confirms the follower's copy", 60)
             backup = ["snapshot", "save", str(tmp_path / "backup")]
             assert run_kvctl(["--endpoints", leader.endpoint, *backup])[0] == 0
         for member, path in files.items():

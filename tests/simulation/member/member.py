@@ -226,6 +226,7 @@ class SimulatedMember:
             report=self._fail_test,
             fail=raise_,
             on_different=self._on_different,
+            on_confirmed=lambda index: self.driver.machine.database.confirm_copy(index),
         )
         self.parts.comparison.every_s, self.parts.comparison._due = COMPARE_EVERY_S, 0.0
         self.driver = self.parts.driver

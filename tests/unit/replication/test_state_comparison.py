@@ -22,12 +22,17 @@ def test_a_leader_confirms_its_own_copy_only_if_the_other_voters_agree(own_sums,
     )
     machine = SimpleNamespace(
         applied_index=INDEX - 1,
-        database=SimpleNamespace(is_unconfirmed_copy=True, confirm_copy=confirmed.append),
+        database=SimpleNamespace(is_unconfirmed_copy=True),
         flushes=SimpleNamespace(compare_at=lambda index: None, on_compared=[]),
     )
     peers = SimpleNamespace(notify=lambda *message: True, connected=lambda member_id: False)
     comparison = StateComparison(
-        driver, machine, peers, now=lambda: clock[0], on_different=lambda voters: None
+        driver,
+        machine,
+        peers,
+        now=lambda: clock[0],
+        on_different=lambda voters: None,
+        on_confirmed=confirmed.append,
     )
     clock[0] = EVERY_S
     comparison.tick()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import threading
 from collections.abc import Callable
 from typing import Final
 
@@ -52,6 +53,9 @@ class DatabaseFile:
         self._meter = meter
         self._loaded_index = 0
         self._is_being_replaced = False
+        self._confirmation_lock = (
+            threading.Lock()
+        )  # so that a late confirmation never applies to the next copy
 
     def loaded(self, index: int) -> None:
         """Records that the state machine has loaded this file, whose last entry is `index`."""
@@ -75,7 +79,8 @@ class DatabaseFile:
         """Prepares for StateMachine.switch_to(): durably replaces the database file with a snapshot, and opens it.
         Reads may continue, but no entry may be applied until the switch. Blocks, but may be called in a thread. Raises
         BadSnapshot or UnknownState."""
-        self._is_being_replaced = True
+        with self._confirmation_lock:
+            self._is_being_replaced = True
         return self._storage.replace(path)
 
     def open_defragmented(self, path: str, durable_index: int) -> Replacement:
@@ -93,9 +98,11 @@ class DatabaseFile:
 
     def confirm_copy(self, index: int) -> None:
         """Records that the state at `index` matched the state of a quorum. Does nothing if a snapshot has replaced that
-        state since."""
-        if index >= self._loaded_index and not self._is_being_replaced and self.is_unconfirmed_copy:
-            os.unlink(self.path + snapshot.UNCONFIRMED)
+        state since. Blocks, but may be called in a thread."""
+        with self._confirmation_lock:
+            # loaded() sets the index before it clears the flag, so the flag must be read first.
+            if not self._is_being_replaced and index >= self._loaded_index and self.is_unconfirmed_copy:
+                os.unlink(self.path + snapshot.UNCONFIRMED)
 
     @property
     def replaced_at(self) -> float:
