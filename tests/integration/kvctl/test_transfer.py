@@ -32,7 +32,9 @@ def contents(client, prefix):
 
 
 @pytest.mark.parametrize("suffix", ["json", "yaml"])
-@pytest.mark.parametrize("count", [1_100, pytest.param(100_000, marks=pytest.mark.deep)])
+@pytest.mark.parametrize(
+    "count", [1_100, pytest.param(100_000, marks=[pytest.mark.deep, pytest.mark.timeout(600)])]
+)
 def test_a_prefix_round_trips_and_a_second_import_changes_nothing(store, tmp_path, suffix, count):
     client, kvctl = store
     rng, path = random.Random(1), tmp_path / f"keys.{suffix}"
