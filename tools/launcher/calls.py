@@ -91,8 +91,8 @@ class Calls:
     def delete(self, key: bytes, range_end: bytes = b"") -> Any:
         return self("KV/DeleteRange", pb.DeleteRangeRequest(key=key, range_end=range_end))
 
-    def compact(self, revision: int) -> Any:
-        return self("KV/Compact", pb.CompactionRequest(revision=revision, physical=True))
+    def compact(self, revision: int, timeout_s: float = 10.0) -> Any:
+        return self("KV/Compact", pb.CompactionRequest(revision=revision, physical=True), timeout_s=timeout_s)
 
     def status(self, metadata: Metadata = ()) -> Any:
         return self("Maintenance/Status", pb.StatusRequest(), timeout_s=2.0, metadata=metadata)

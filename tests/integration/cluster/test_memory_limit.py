@@ -170,7 +170,7 @@ def test_generated_transactions_over_200_mb():
             outcomes.update(pool.map(outcome, rng.choices(cluster.members, k=50), requests))
             intact = first.calls.range(b"d/", 60, range_end=b"d0", keys_only=True, max_mod_revision=revision)
             revision = refill({kv.key for kv in intact.kvs})
-            first.calls.compact(revision - 2)
+            first.calls.compact(revision - 2, timeout_s=120)  # A member paces a large compaction over 10 s.
         print(outcomes)
         # Most transactions must succeed, and some must ask for more data than the member can return.
         assert outcomes["ok"] > 500 and outcomes["etcdserver: request timed out"] > 10, outcomes
