@@ -150,7 +150,7 @@ def test_python_is_installed_with_the_reason_if_nothing_can_be_compiled(
     monkeypatch.delenv("KVSTORE_COMPILE", raising=False)
     monkeypatch.setattr(sys, "executable", str(python))
     monkeypatch.setattr(setup, "missing", lambda: missing)
-    monkeypatch.setattr(setup, "tell", lambda text, end="": messages.append(text))
+    monkeypatch.setattr(setup, "show_progress", lambda text, end="": messages.append(text))
     monkeypatch.setattr(setup.build_meta, "build_wheel", lambda *_: "kvctl-py3-none-any.whl")
     assert setup.build_wheel(str(tmp_path)) == "kvctl-py3-none-any.whl"
     assert messages[-1] == f"installed without compiled code, which is slower: {reason}"
