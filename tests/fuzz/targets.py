@@ -1,6 +1,7 @@
 """The parsers that are fuzzed, with valid samples."""
 
 import struct
+import time
 from random import Random
 
 import dns.message
@@ -232,7 +233,7 @@ def _json():
 
 
 def _dns():
-    zone = Zone("kv.test", ["web", "api"], ttl_s=1, random=Random(1))
+    zone = Zone("kv.test", ["web", "api"], ttl_s=1, random=Random(1), clock=time.monotonic)
     instances = [
         instance.Instance("web", "10.0.0.1:80", "10.0.0.1:80"),
         instance.Instance("web", "b", "[fd00::1]:81"),

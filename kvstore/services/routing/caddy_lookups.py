@@ -9,6 +9,7 @@ upstreams. The name that Caddy looks up and the address of its resolver are read
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Mapping, Sequence
 from random import SystemRandom
 from typing import Any
@@ -87,6 +88,7 @@ class CaddyLookups:
                 name[len(expected_prefix) :],
                 [self._service],
                 ttl_s=0,
+                clock=time.monotonic,
                 random=SystemRandom(),
                 for_client_without_weights=True,
             )

@@ -11,6 +11,7 @@ so a client needs no other name server.
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Mapping, Sequence, Set
 from dataclasses import replace
 from functools import partial
@@ -34,7 +35,7 @@ class DirectoryZone(Zone):
     def __init__(self, origin: str, only: Sequence[str] = (), *, ttl_s: int, random: Random) -> None:
         """Raises ValueError if a name is invalid, or if the zone's name is too long to hold the names of services."""
         self._only = only
-        super().__init__(origin, only, ttl_s=ttl_s, random=random)
+        super().__init__(origin, only, ttl_s=ttl_s, random=random, clock=time.monotonic)
         try:
             if not only:
                 # Checks that the longest possible identifier fits into this zone.

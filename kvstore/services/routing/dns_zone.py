@@ -16,7 +16,6 @@ CNAME record cannot be used, because it cannot coexist with the records of other
 from __future__ import annotations
 
 import ipaddress
-import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -153,8 +152,8 @@ class Zone:
         *,
         ttl_s: int,
         random: Random,
+        clock: Callable[[], float],
         for_client_without_weights: bool = False,
-        clock: Callable[[], float] = time.monotonic,
     ) -> None:
         """If `for_client_without_weights` is true and the weights differ, each SRV answer contains one instance, chosen
         by weight. Raises ValueError if the zone's name or a service's name is not valid in DNS."""

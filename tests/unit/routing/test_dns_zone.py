@@ -4,6 +4,7 @@ import asyncio
 import random
 import socket
 import struct
+import time
 from contextlib import asynccontextmanager
 
 import dns.flags
@@ -29,7 +30,9 @@ def instance(address, *, state=State.READY, weight=100):
 
 @pytest.fixture
 def zone():
-    zone_with_services = Zone("kv.internal", ["web", "Idle", "a.b"], ttl_s=1, random=random.Random(1))
+    zone_with_services = Zone(
+        "kv.internal", ["web", "Idle", "a.b"], ttl_s=1, random=random.Random(1), clock=time.monotonic
+    )
     zone_with_services.services["web"].update(
         [
             instance("10.0.0.1:8080"),
@@ -112,7 +115,7 @@ def test_answers_contain_ready_instances(zone, name, kind, expected):
 def test_ns_answer_includes_the_address(zone):
     (server,) = ask(zone, "kv.internal", "NS").additional
     assert (server.name.to_text(), server[0].to_text()) == ("ns.kv.internal.", SERVER)
-    zone = Zone("kv.internal", ["ns"], ttl_s=0, random=random.Random(1))
+    zone = Zone("kv.internal", ["ns"], ttl_s=0, random=random.Random(1), clock=time.monotonic)
     zone.services["ns"].update([instance("10.0.0.1:80")])
     assert texts(ask(zone, "kv.internal", "NS")) == ["ns1.kv.internal."]
     assert texts(ask(zone, "ns.kv.internal", "A")) == ["10.0.0.1"]
@@ -143,7 +146,7 @@ def test_answers_for_missing_names(zone, name, kind, code):
 
 
 def test_servfail_until_the_instances_are_known():
-    zone = Zone("kv.internal", ["web"], ttl_s=0, random=random.Random(1))
+    zone = Zone("kv.internal", ["web"], ttl_s=0, random=random.Random(1), clock=time.monotonic)
     assert ask(zone, "web.kv.internal", "A").rcode() == dns.rcode.SERVFAIL
     zone.services["web"].update([])
     assert ask(zone, "web.kv.internal", "A").rcode() == dns.rcode.NOERROR
@@ -185,7 +188,7 @@ def test_udp_answers_respect_the_clients_size(zone):
 def test_tcp_answers_of_large_services():
     """A client cannot retry with anything larger than TCP, so TC is not set. Each response has a different subset."""
     origin = ".".join(["long" * 12] * 4)
-    zone = Zone(origin, ["web"], ttl_s=0, random=random.Random(1))
+    zone = Zone(origin, ["web"], ttl_s=0, random=random.Random(1), clock=time.monotonic)
     zone.services["web"].update([instance(f"10.0.{n // 250}.{n % 250}:80") for n in range(350)])
     first, second = (ask(zone, f"_web._tcp.{origin}", "SRV", is_tcp=True) for _ in range(2))
     assert 250 < counts(first)[0] < 350
@@ -219,7 +222,7 @@ def test_malformed_queries(zone):
 )
 def test_invalid_zone_and_service_names_are_refused(origin, services, message):
     with pytest.raises(ValueError, match=message):
-        Zone(origin, services, ttl_s=0, random=random.Random(1))
+        Zone(origin, services, ttl_s=0, random=random.Random(1), clock=time.monotonic)
 
 
 def echo(packet, queried_ip, is_tcp):
