@@ -53,9 +53,8 @@ class DatabaseFile:
         self._meter = meter
         self._loaded_index = 0
         self._is_being_replaced = False
-        self._confirmation_lock = (
-            threading.Lock()
-        )  # so that a late confirmation never applies to the next copy
+        # A late confirmation must never apply to the next copy.
+        self._confirmation_lock = threading.Lock()
 
     def loaded(self, index: int) -> None:
         """Records that the state machine has loaded this file, whose last entry is `index`."""
