@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import functools
 import itertools
 import time
 from dataclasses import replace
@@ -12,7 +13,7 @@ import pytest
 from kvstore import client as aio
 from kvstore.client.endpoints import parse_endpoints
 from kvstore.client.rpc import methods
-from kvstore.hosts import founding, invitations, joining, removal, store, users
+from kvstore.hosts import channel, founding, invitations, joining, removal, store, users
 from kvstore.hosts.records import (
     CLUSTER_KEY,
     IDENTITIES,
@@ -145,19 +146,13 @@ async def test_a_plain_host_gets_no_higher_rights(site):
     assert allowed == {("host", "put", own_status), *(("host", "get", key) for key in readable)}
 
 
-async def test_concurrent_and_repeated_joins_give_each_host_one_record(site):
+async def test_concurrent_and_repeated_joins_give_each_host_one_record(site, monkeypatch):
+    # The registrar and all 55 clients share this event loop, so a handshake waits for the work of all other joins.
+    monkeypatch.setattr(aio, "Client", functools.partial(aio.Client, dial_timeout_s=channel.TIMEOUT_S))
     token, machines = await site.token(), [site.machine() for _ in range(50)]
-
-    async def join(machine):
-        """All 55 handshakes share one event loop, so some can exceed the dial timeout. A real host retries too."""
-        try:
-            return await joining.join(token, machine.applicant)
-        except Unavailable as error:
-            if not str(error).startswith("no connection to"):
-                raise
-        return await joining.join(token, machine.applicant)
-
-    replies = await asyncio.gather(*map(join, machines[:5] + machines))
+    replies = await asyncio.gather(
+        *(joining.join(token, machine.applicant) for machine in machines[:5] + machines)
+    )
     names = {host.id: host.name for host in (await site.fleet()).hosts.values()}
     assert len(set(names.values())) == len(names) == 51
     assert all(names[reply.host_id] == reply.name for reply in replies)
