@@ -70,7 +70,7 @@ $(COMPILED)/.built: $(LIGHT) $(UV)/.got setup.py $(shell find kvstore raft -name
 	@touch $(COMPILED)/.begun # its time: what is edited meanwhile is newer
 	git ls-files -z | xargs -0 cp --parents -t $(COMPILED)
 	KVSTORE_COMPILE=$(if $(UNTRAINED),1,trained) uv build --wheel --python $(or $(CPYTHON),$(BIN)/python) \
-		--out-dir $(COMPILED)/dist $(COMPILED) >$(COMPILED)/build.log 2>&1 || { tail -n 40 $(COMPILED)/build.log; exit 1; }
+		--out-dir $(COMPILED)/dist $(COMPILED) >$(COMPILED)/build.log 2>&1 || { tail -n 150 $(COMPILED)/build.log; exit 1; }
 	$(BIN)/python -m zipfile -e $(COMPILED)/dist/*.whl $(COMPILED)
 	for name in kvstore kvctl; do printf '#!/bin/sh\nPYTHONPATH=%s exec %s "$$@"\n' $(CURDIR)/$(COMPILED) \
 		$(CURDIR)/$(BIN)/$$name > $(COMPILED)/bin/$$name; done
