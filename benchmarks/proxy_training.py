@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import ssl
 
 import aiohttp
 import ngh2
 from aiohttp import web
 
-from tools.launcher.certificates import Authority
+from tools.launcher.certificates import Authority, client_context
 from tools.launcher.ports import free_ports
 from tools.launcher.programs import KVCTL
 
@@ -79,7 +78,7 @@ async def train_proxy(folder, programs, endpoints, timeout_s):
     proxy = await programs.start("proxy", [*kvctl, "route", "builtin", f"--state-dir={folder}/proxy", *flags])
     await proxy.wait_line("HTTPS on", timeout_s)
     for protocol, send in (("http/1.1", send_http1), ("h2", send_http2)):
-        context = ssl.create_default_context(cafile=authority.cert)
+        context = client_context(authority.cert)
         context.set_alpn_protocols([protocol])
         await asyncio.gather(*(send(port, context) for _ in range(CONNECTIONS)))
     await proxy.stop()

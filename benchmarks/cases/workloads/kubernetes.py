@@ -6,7 +6,6 @@ The member has kubeadm's flags, including mutual TLS. The time to open the conne
 from __future__ import annotations
 
 import contextlib
-import ssl
 import tempfile
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -18,7 +17,7 @@ from benchmarks.cases.workloads.usage import wait_until_idle
 from benchmarks.harness.bench import Bench
 from benchmarks.reports.figures import ETCD, KVSTORE, Figure
 from benchmarks.reports.sections import HEADLINE
-from tools.launcher.certificates import Authority
+from tools.launcher.certificates import Authority, client_context
 from tools.launcher.cluster import READY_MESSAGE
 from tools.launcher.ports import free_ports
 from tools.launcher.process import Programs
@@ -57,7 +56,7 @@ async def control_plane(program: str, parent: Path) -> AsyncIterator[tuple[int, 
         folder = Path(name)
         authority = Authority(folder)
         client = authority.issue("client", cn="kube-apiserver-etcd-client")
-        tls = ssl.create_default_context(cafile=authority.cert)
+        tls = client_context(authority.cert)
         tls.load_cert_chain(client.cert, client.key)
         tls.set_alpn_protocols(["h2"])
         client_port, peer_port = free_ports(2)
