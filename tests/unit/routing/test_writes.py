@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import random
+import select
 import socket
 
 import pytest
@@ -107,3 +108,14 @@ async def test_a_client_that_does_not_read_stalls_its_instance():
             await is_stalled.wait()
             [client] = local.proxy.connections
             assert 0 < client.unsent_bytes() <= 2 * STALLED_BYTES
+
+
+async def test_write_eof_after_an_unnoticed_reset_ends_the_connection():
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        loop, ended = asyncio.get_running_loop(), asyncio.Event()
+        transport, connection = await loop.create_connection(Connection, *listener.getsockname())
+        connection.on_end = ended.set
+    # Closing the listener resets the connection, which it has not accepted.
+    assert select.select([transport.get_extra_info("socket")], [], [], 10)[0]
+    connection.write_eof()
+    await asyncio.wait_for(ended.wait(), 10)

@@ -217,7 +217,10 @@ class Connection(asyncio.Protocol):
         """Closes the sending side."""
         self.flush()
         if not self.transport.is_closing():
-            self.transport.write_eof()
+            try:
+                self.transport.write_eof()
+            except OSError:  # The peer has reset the connection, and the event loop has not noticed yet.
+                self.transport.abort()
 
     async def drain(self, timeout_s: float | None = None) -> None:
         """Waits until the peer accepts more data. Raises OSError, which is a TimeoutError if the peer has received
