@@ -1,10 +1,12 @@
 """A paused leader resumes after another member has been elected (etcd issue 20418)."""
 
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import grpc
 
+from tools.launcher.calls import Calls
 from tools.launcher.cluster import running_cluster
 from tools.launcher.ports import port_of
 from tools.launcher.waiting import wait_for
@@ -16,18 +18,19 @@ READ_BYTES = 26  # minimum size of a read: two frame headers, the message prefix
 def test_paused_leader_returns_no_stale_read():
     """The reads reach the paused leader's socket after the new leader has acknowledged a write. They are the first
     input that the old leader sees when it resumes, before it learns that it has lost its leadership."""
-    with running_cluster(size=3) as cluster, ThreadPoolExecutor(READS) as pool:
+    with running_cluster(size=3) as cluster, ThreadPoolExecutor(READS) as pool, ExitStack() as stack:
         for number in range(3):
             old_leader = cluster.leader()
             others = [member for member in cluster.members if member is not old_leader]
             cluster.members[number].calls.put(b"k", b"old %d" % number)
-            assert (
-                old_leader.calls.range(b"k").kvs[0].value == b"old %d" % number
-            )  # also opens the connection
+            # The member's own channel was refused during startup, and grpcio can report that error again later.
+            calls = Calls(old_leader.endpoint, ("grpc.use_local_subchannel_pool", 1))
+            stack.enter_context(closing(calls))
+            assert calls.range(b"k").kvs[0].value == b"old %d" % number  # also opens the connection
             old_leader.pause()
             try:
                 wait_for(lambda: try_put(others, b"new %d" % number), "a new leader")  # noqa: B023
-                reads = [pool.submit(old_leader.calls.range, b"k", 20.0) for _ in range(READS)]
+                reads = [pool.submit(calls.range, b"k", 20.0) for _ in range(READS)]
                 wait_until_received(reads, port_of(old_leader.endpoint))
             finally:
                 old_leader.resume()
@@ -36,7 +39,7 @@ def test_paused_leader_returns_no_stale_read():
             errors = [read.exception() for read in reads if read.exception() is not None]
             assert all(isinstance(error, grpc.RpcError) for error in errors), errors
             cluster.wait_ready()
-            assert old_leader.calls.range(b"k").kvs[0].value == b"new %d" % number
+            assert calls.range(b"k").kvs[0].value == b"new %d" % number
 
 
 def try_put(others, value):
