@@ -23,7 +23,7 @@ def test_paused_leader_returns_no_stale_read():
             old_leader = cluster.leader()
             others = [member for member in cluster.members if member is not old_leader]
             cluster.members[number].calls.put(b"k", b"old %d" % number)
-            # The member's own channel was refused during startup, and grpcio can report that error again later.
+            # A new channel cannot report a stale "connection refused" from the member's startup.
             calls = Calls(old_leader.endpoint, ("grpc.use_local_subchannel_pool", 1))
             stack.enter_context(closing(calls))
             assert calls.range(b"k").kvs[0].value == b"old %d" % number  # also opens the connection
