@@ -39,7 +39,7 @@ def test_the_first_host_can_be_replaced_and_a_removed_host_loses_its_access(host
     for pid in (plain.process.pid, *started.values()):
         assert b"kvjoin1" not in Path(f"/proc/{pid}/environ").read_bytes()
     assert not plain.files.read("cluster.secret") and b"permission" in plain.kvctl("put", "a", "b")[2]
-    third.wait(lambda: len(plain.files.endpoints()) == 3)
+    third.wait(lambda: len(plain.files.endpoints()) == 3 and second.has_vote() and third.has_vote())
     first.run("put", "kept", "value")
 
     first.process.kill()
@@ -181,6 +181,7 @@ def test_former_members_that_return_together_give_up_their_old_quorum(hosts):
     for host in others:
         host.launch(KVCTL_JOIN=token)
     first.wait(lambda: all(len(host.files.endpoints()) == len(host.voters()) == 3 for host in hosts[:3]))
+    first.wait(lambda: all(host.has_vote() for host in others))
     assert first.process.stop() == 0
     assert not any(host.process.stop() for host in others)
     first.run("host", "recover", f"--dir={first.directory}")

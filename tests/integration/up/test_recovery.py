@@ -27,7 +27,7 @@ def test_former_members_that_return_together_follow_the_recovered_cluster(hosts)
         host.launch(KVCTL_JOIN=token)
     first.wait(lambda: len(first.voters()) == 3)
     for host in (second, third):
-        host.ready().wait(lambda host=host: len(host.files.endpoints()) == 3)
+        host.ready().wait(lambda host=host: len(host.files.endpoints()) == 3 and host.has_vote())
     first.run("put", "greeting", "hello")
     assert "stop it first" in refusal(third)
     assert third.process.stop() == 0
