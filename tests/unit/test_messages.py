@@ -7,6 +7,7 @@ from pathlib import Path
 import click
 import pytest
 
+import kvstore
 from kvstore.cli.main import main, root
 from kvstore.member.settings.help import usage
 from kvstore.relay.command import grpc_proxy
@@ -14,11 +15,12 @@ from kvstore.relay.gateway import gateway
 from tools.kvctl_page import verbs
 
 ROOT = Path(__file__).parents[2]
+INSTALLED = Path(kvstore.__file__).parents[1]  # not ROOT if a wheel is under test
 REPOSITORY_PATH = re.compile(r"(?<![\w/])(?:docs|deploy|tools|tests|benchmarks)/\S*|\w\.md\b|README")
 
 
 def string_literals():
-    for path in (*ROOT.glob("kvstore/**/*.py"), *ROOT.glob("raft/**/*.py")):
+    for path in (*INSTALLED.glob("kvstore/**/*.py"), *INSTALLED.glob("raft/**/*.py")):
         if REPOSITORY_PATH.search(source := path.read_text().replace("\\n", "\\n ")):
             nodes = list(ast.walk(ast.parse(source)))
             docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
@@ -40,7 +42,7 @@ def help_texts():
 
 
 def console_files():
-    for path in ROOT.glob("kvstore/member/console/files/*"):
+    for path in INSTALLED.glob("kvstore/member/console/files/*"):
         yield path, re.sub(r"(?m)^\s*//.*", "", path.read_text())
 
 
