@@ -77,17 +77,18 @@ def prometheus(folder, endpoints, rules=""):
     with (folder / "log").open("wb") as log, subprocess.Popen(command, stdout=log, stderr=log) as process:
         try:
             server = Prometheus(port)
-            wait_for(lambda: has_scraped(server), lambda: (folder / "log").read_text())
+            # A member's first scrape is slow, and would time out under a fault such as slow_disk().
+            wait_for(lambda: scraped_count(server) == len(endpoints), lambda: (folder / "log").read_text())
             yield server
         finally:
             process.terminate()
 
 
-def has_scraped(server):
+def scraped_count(server):
     try:
-        return bool(server.get("query", query="up == 1")["result"])
+        return len(server.get("query", query="up == 1")["result"])
     except AssertionError:  # Prometheus is still starting
-        return False
+        return 0
 
 
 @contextlib.contextmanager
