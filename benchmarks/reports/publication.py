@@ -84,8 +84,9 @@ def chart(figures):
         380 / max(figure.of(name) for figure in figures for name in figure.values),
         48 * len(figures) + 44,
     )
+    left = 24 + 7 * max(len(figure.name.removeprefix(CHARTED)) for figure in figures)  # 7 pixels per letter
     shapes = [
-        f'<svg xmlns="http://www.w3.org/2000/svg" width="640" height="{height}" font-family="sans-serif" '
+        f'<svg xmlns="http://www.w3.org/2000/svg" width="{left + 520}" height="{height}" font-family="sans-serif" '
         'font-size="13"><rect width="100%" height="100%" fill="#fff"/>',
         '<text x="12" y="22" font-weight="bold">From ready to the first response (median; shorter is better)</text>',
     ]
@@ -94,8 +95,8 @@ def chart(figures):
         shapes.append(f'<text x="12" y="{top + 22}">{escape(figure.name.removeprefix(CHARTED))}</text>')
         for y, server, color in ((top, KVSTORE, "#2563eb"), (top + 19, figure.peer, "#9ca3af")):
             width = round(figure.of(server) * scale)
-            shapes.append(f'<rect x="120" y="{y}" width="{width}" height="17" fill="{color}"/>')
-            shapes.append(f'<text x="{126 + width}" y="{y + 13}">{server}: {figure.text(server)}</text>')
+            shapes.append(f'<rect x="{left}" y="{y}" width="{width}" height="17" fill="{color}"/>')
+            shapes.append(f'<text x="{left + 6 + width}" y="{y + 13}">{server}: {figure.text(server)}</text>')
     return "\n".join([*shapes, "</svg>\n"])
 
 
