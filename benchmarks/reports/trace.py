@@ -53,9 +53,9 @@ def read(lines):
         elif kind == "watch":
             member.watches.setdefault(int(words[0]), int(words[1]))
         elif kind == "reply":
-            member.replies.append((int(words[0]), int(words[1])))
+            _confirm(member.replies, int(words[0]), int(words[1]))
         elif kind == "ack":
-            member.acks.setdefault(words[0], []).append((int(words[1]), int(words[2])))
+            _confirm(member.acks.setdefault(words[0], []), int(words[1]), int(words[2]))
         elif kind in ("append", "send", "receive", "sync", "commit"):
             first, last, at = map(int, words)
             stamps = member.at.setdefault(kind, {})
@@ -64,6 +64,13 @@ def read(lines):
         else:
             raise ValueError(f"not a line of a trace: {line!r}")
     return member
+
+
+def _confirm(confirmations, index, at):
+    """Adds a confirmation only if it advances the index, because _first() needs ascending order. A follower may
+    respond with a lower index than before, for example during a change of leader."""
+    if not confirmations or index > confirmations[-1][0]:
+        confirmations.append((index, at))
 
 
 def combine(members, since=0, until=1 << 62):

@@ -45,6 +45,12 @@ async def test_trace_has_every_stage_of_every_put(tmp_path):
     assert sum("watched" in put for put in traced_puts) >= PUTS - 1
 
 
+def test_a_response_with_a_lower_index_hides_no_confirmation():
+    responses = ["24 100\n", "25 200\n", "0 300\n", "25 400\n"]
+    member = trace.read(f"{kind} {response}" for kind in ("reply", "ack a") for response in responses)
+    assert member.replies == member.acks["a"] == [(24, 100), (25, 200)]
+
+
 def test_tracer_is_not_imported_unless_enabled():
     imported = "'kvstore.member.server.tracing' in sys.modules"
     code = f"import sys, kvstore.member.server.member; sys.exit({imported})"
