@@ -13,13 +13,11 @@ from kvstore.member.api.services.lock_queue import (
     KeyObserver,
     Waiter,
     created_at,
-    find_holder,
     grant_session,
     leave,
-    prefix_of,
     put_op,
-    queue_end,
 )
+from kvstore.member.api.services.queue_order import QueueOrder, QueueOrders
 from kvstore.member.commands import Kind
 from kvstore.member.state.storage.space import PUT_COST_BYTES
 from kvstore.member.state.watch.hub import Watcher
@@ -40,6 +38,7 @@ class ElectionService:
     def __init__(self, context: Context, new_lease_id: Callable[[], int]) -> None:
         self._context = context
         self._new_lease_id = new_lease_id
+        self._orders = QueueOrders(context.machine)
 
     def methods(self) -> Methods:
         path, unary = "/v3electionpb.Election/", self._context.unary
@@ -47,7 +46,7 @@ class ElectionService:
             path + "Campaign": unary(pb.CampaignRequest, self.campaign),
             path + "Proclaim": unary(pb.ProclaimRequest, self.proclaim),
             path + "Leader": unary(pb.LeaderRequest, self.leader),
-            path + "Observe": StreamMethod(lambda call: ObserveStream(self._context, call)),
+            path + "Observe": StreamMethod(lambda call: ObserveStream(self._context, call, self._orders)),
             path + "Resign": unary(pb.ResignRequest, self.resign),
         }
 
@@ -65,7 +64,7 @@ class ElectionService:
         Waiter(
             self._context,
             call,
-            request.name,
+            self._orders.of(request.name),
             request.lease,
             request.value,
             new_lease_id=self._new_lease_id,
@@ -121,7 +120,7 @@ class ElectionService:
 
         def answer() -> Job[None]:
             context.guard.check(call, request)
-            revision, holder = yield from find_holder(context.machine, prefix_of(request.name))
+            revision, holder = yield from self._orders.of(request.name).first()
             if holder is not None:
                 context.reply(call, pb.LeaderResponse(kv=holder), revision)
             else:
@@ -149,14 +148,15 @@ class ObserveStream(KeyObserver, ServerStream[pb.LeaderRequest]):
 
     kind = pb.LeaderRequest
 
-    def __init__(self, context: Context, call: StreamCall) -> None:
+    def __init__(self, context: Context, call: StreamCall, orders: QueueOrders) -> None:
         KeyObserver.__init__(self, context, call)
         ServerStream.__init__(self, call)
-        self._prefix = b""
+        self._orders = orders
+        self._order: QueueOrder  # set by begin()
         self._leader_key = b""  # the leader's key; b"" without a leader
 
     def begin(self, request: pb.LeaderRequest) -> None:
-        self._prefix = prefix_of(request.name)
+        self._order = self._orders.of(request.name)
         self._context.driver.read(self._on_read_index)
 
     def _on_read_index(self, problem: errors.StoreError | None) -> None:
@@ -174,8 +174,8 @@ class ObserveStream(KeyObserver, ServerStream[pb.LeaderRequest]):
             self._context.machine.hub.resume(self._watcher)
 
     def _read_and_watch(self) -> Job[None]:
-        machine = self._context.machine
-        revision, holder = yield from find_holder(machine, self._prefix)
+        machine, order = self._context.machine, self._order
+        revision, holder = yield from order.first()
         if self._ended:
             return
         if holder is not None:
@@ -184,8 +184,9 @@ class ObserveStream(KeyObserver, ServerStream[pb.LeaderRequest]):
             self._watcher = machine.hub.watch(self._leader_key, b"", revision + 1, sink=self)
         else:
             self._leader_key = b""
-            end = queue_end(self._prefix)
-            self._watcher = machine.hub.watch(self._prefix, end, revision + 1, no_delete=True, sink=self)
+            self._watcher = machine.hub.watch(
+                order.prefix, order.range_end, revision + 1, no_delete=True, sink=self
+            )
 
     def _send(self, revision: int, kv: KeyValue) -> None:
         self._call.send(self._context.headers.encode(revision) + pb.LeaderResponse(kv=kv).SerializeToString())

@@ -1,8 +1,8 @@
 """The wait queue behind locks and elections. It is built from keys and leases, with the same key layout as in etcd.
 
 Each caller has its own key, NAME/LEASE in hexadecimal, which is attached to its lease. The oldest such key is first in
-the queue; other keys under NAME/ are ignored (shared/lock_keys.py). A waiter watches only the key just before its own,
-so that each deletion wakes one waiter.
+the queue; other keys under NAME/ are ignored (shared/lock_keys.py). A waiter watches only the nearest older key that
+this member knows of (queue_order.py), so that each deletion wakes one waiter.
 
     join ─► put the key if absent ─► find older keys ─┬─ none ─► read index: own key still exists? ─► granted
                                             ▲         └─ watch the newest of them
@@ -21,51 +21,19 @@ from kvstore import errors
 from kvstore.errors import fail
 from kvstore.member.api.context import Context, Then, Undoable
 from kvstore.member.api.guard import Call
+from kvstore.member.api.services.queue_order import QueueOrder, QueueOrders
 from kvstore.member.commands import Kind
 from kvstore.member.state.apply.applier import Outcome
-from kvstore.member.state.machine import StateMachine
-from kvstore.member.state.mvcc.read_view import ReadView
 from kvstore.member.state.storage.space import LEASE_COST_BYTES, PUT_COST_BYTES
 from kvstore.member.state.watch.hub import Watcher
 from kvstore.pb import etcdserverpb_pb2 as pb
-from kvstore.pb.mvccpb_pb2 import KeyValue
 from kvstore.pb.v3lockpb_pb2 import LockRequest, LockResponse, UnlockRequest
 from kvstore.rpc import Methods, Status, UnaryCall
-from kvstore.shared.lock_keys import is_holder, key_of
+from kvstore.shared.lock_keys import key_of
 from kvstore.shared.scheduler import Job
 
 SESSION_TTL_S = 60
 """TTL of the lease granted to a caller without one (as in etcd's concurrency.NewSession)."""
-
-
-def prefix_of(name: bytes) -> bytes:
-    return name + b"/"
-
-
-def queue_end(prefix: bytes) -> bytes:
-    """Returns the range_end that covers all keys with this prefix, which must end in "/"."""
-    return prefix[:-1] + b"0"
-
-
-def find_holder(machine: StateMachine, prefix: bytes, before: int = 0) -> Job[tuple[int, KeyValue | None]]:
-    """Returns the store's revision and the first key in the queue or, with `before`, the last key created before that
-    revision. The search runs in time slices, because a client may specify a prefix with a million keys."""
-    revision, holder = machine.revision, None
-    # The search minimizes sign * create_revision, so a sign of -1 selects the newest key instead of the oldest.
-    sign, best = (-1, 0) if before else (1, revision + 1)
-    with ReadView(machine.keyspace, revision) as view:
-        for page in view.pages(prefix, queue_end(prefix)):
-            for kv in page.pairs():
-                created = kv.create_revision
-                if (
-                    sign * created < best
-                    and not 0 < before <= created
-                    and is_holder(prefix, kv.key, kv.lease)
-                ):
-                    holder, best = kv, sign * created
-            if page.has_more:
-                yield
-    return revision, holder
 
 
 def created_at(key: bytes, revision: int) -> pb.Compare:
@@ -127,7 +95,7 @@ class Waiter(KeyObserver):
         self,
         context: Context,
         call: UnaryCall,
-        name: bytes,
+        order: QueueOrder,
         lease_id: int,
         value: bytes,
         *,
@@ -138,13 +106,13 @@ class Waiter(KeyObserver):
         """If `lease_id` is 0, a lease of SESSION_TTL_S is granted and never renewed. `queue` is the prefix of etcd's
         error messages: "mutex" or "election"."""
         super().__init__(context, call)
-        self.prefix = prefix_of(name)
         self.lease_id = lease_id
         self.key = b""
         self.revision = 0
         self.joined_at = 0
         self.value_before: bytes | None = None  # the key's value, if the key already existed
         self._call = call
+        self._order = order
         self._value = value
         self._new_lease_id = new_lease_id
         self._granted = granted
@@ -162,7 +130,7 @@ class Waiter(KeyObserver):
     def _join(self) -> None:
         if self._ended:
             return
-        self.key = key_of(self.prefix, self.lease_id)
+        self.key = key_of(self._order.prefix, self.lease_id)
         request = pb.TxnRequest(
             compare=[created_at(self.key, 0)],
             success=[put_op(self.key, self._value, self.lease_id)],
@@ -185,16 +153,19 @@ class Waiter(KeyObserver):
         if self._ended:
             self._leave()  # the caller cancelled before the key was put
         else:
+            self._order.add(self.key, self.revision)
             self._observe()
 
     def _read_and_watch(self) -> Job[None]:
         """Watches the preceding key until it is deleted. If there is no such key, this caller is first."""
         machine = self._context.machine
-        revision, predecessor = yield from find_holder(machine, self.prefix, self.revision)
+        predecessor = yield from self._order.predecessor(self.revision)
         if self._ended:
             return
         if predecessor is not None:
-            self._watcher = machine.hub.watch(predecessor.key, b"", revision + 1, no_put=True, sink=self)
+            self._watcher = machine.hub.watch(
+                predecessor.key, b"", machine.revision + 1, no_put=True, sink=self
+            )
         else:
             self._context.driver.read(self._confirm)
 
@@ -267,6 +238,7 @@ class LockService:
     def __init__(self, context: Context, new_lease_id: Callable[[], int]) -> None:
         self._context = context
         self._new_lease_id = new_lease_id
+        self._orders = QueueOrders(context.machine)
 
     def methods(self) -> Methods:
         return {
@@ -281,7 +253,7 @@ class LockService:
         Waiter(
             self._context,
             call,
-            request.name,
+            self._orders.of(request.name),
             request.lease,
             b"",
             new_lease_id=self._new_lease_id,
