@@ -22,7 +22,9 @@ from kvstore.shared.author import expired
 
 
 class LeaseExpiry:
-    """Queues expired leases and removes them in batches. The leases of announced service instances go first."""
+    """Queues expired leases and removes them in batches. The leases of announced service instances go first, but
+    their entries alternate with those of other leases, so that a lock's lease is removed while instances keep
+    expiring."""
 
     def __init__(
         self,
@@ -52,6 +54,10 @@ class LeaseExpiry:
         the announcing stream)."""
         self._expired_leases: OrderedDict[int, int] = OrderedDict()
         """All other expired leases, with session 0."""
+        self._preparing: set[int] = set()
+        """The expired leases with many keys whose deletion the members are preparing."""
+        self._are_others_next = False
+        """Whether the last entry removed instances while other leases were waiting."""
         self._in_flight_until = 0.0
         """The time after which the entry in flight is considered lost, or 0 if no entry is in flight."""
 
@@ -65,10 +71,13 @@ class LeaseExpiry:
             self._expired_leases.clear()
             self._in_flight_until = 0.0
         for lease_id in lease_ids:
+            if lease_id in self._preparing:
+                continue  # the lessor reports a lease repeatedly until it is removed
             lease = self._machine.lessor.get(lease_id)
             session = lease.session if lease is not None else 0
             keys = Selection(lease=lease_id)
             if not session and self._machine.deletions.is_large(keys):
+                self._preparing.add(lease_id)
                 self._prepare_deletions([keys], partial(self._prepared, lease_id))
             else:
                 (self._expired_instances if session else self._expired_leases)[lease_id] = session
@@ -77,6 +86,7 @@ class LeaseExpiry:
     def _prepared(self, lease_id: int) -> None:
         """Called when the members have collected the keys of a large lease for deletion. Queues the lease at the front,
         because members keep those keys only briefly."""
+        self._preparing.discard(lease_id)
         self._expired_leases[lease_id] = 0
         self._expired_leases.move_to_end(lease_id, last=False)
         self._propose_next_if_leader()
@@ -88,7 +98,12 @@ class LeaseExpiry:
         expire = LeaseExpire(leader=self._driver.member_id, term=self._term)
         # Instances go first and in larger entries, because clients are still routed to them.
         budget = self._machine.scheduler.budget
-        if not self._fill_command(self._expired_instances, budget.bulk_items, expire):
+        if self._are_others_next and self._fill_command(self._expired_leases, budget.items, expire):
+            self._are_others_next = False
+        elif self._fill_command(self._expired_instances, budget.bulk_items, expire):
+            self._are_others_next = bool(self._expired_leases)
+        else:
+            self._are_others_next = False
             self._fill_command(self._expired_leases, budget.items, expire)
         count = len(expire.IDs)
         if not count:

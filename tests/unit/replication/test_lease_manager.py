@@ -248,6 +248,41 @@ def test_instances_expire_first_and_in_one_entry(harness):
     assert replica.machine.lessor.leases() == list(range(2_000, 2_000 + STEP_ITEMS))
 
 
+@pytest.mark.parametrize("count", [10, 100])
+def test_a_lease_is_removed_while_instances_keep_expiring(harness, count):
+    """Another instance expires while each entry is in flight, as during a deployment."""
+    lessor = harness.replica.machine.lessor
+    for number in range(count):
+        harness.announce([1_000 + number])
+        if number == 1:
+            harness.grant([1])
+        harness.tick(100.0 + number / 100)
+    entries_with_lease = 0
+    for number in range(count):
+        harness.tick(103.005 + number / 100)
+        if number:
+            harness.apply()
+            entries_with_lease += lessor.exists(1)
+    assert entries_with_lease == 2, (
+        "the lease waits for the entry in flight, and for one more entry of instances"
+    )
+    harness.apply()
+    assert lessor.leases() == []
+
+
+def test_a_large_lease_is_prepared_once_however_long_that_takes(harness):
+    harness.budget.bulk_items = 1
+    harness.grant([1])
+    for key in (b"a", b"b"):
+        harness.replica.put(key, lease=1)
+    harness.tick(100.0, 103.0, 106.0, 109.0)
+    assert len(harness.preparations) == 1
+    harness.preparations[0][1]()
+    harness.proposed.clear()  # the entry is lost
+    harness.tick(112.0)
+    assert len(harness.preparations) == 2
+
+
 @pytest.mark.parametrize("count, alone", [(1, [1_000]), (2, [])])
 def test_end_instance_is_called_for_a_single_instance_only(harness, count, alone):
     harness.replica.grant(1, 3)  # an ordinary lease, for which routers get no hint
