@@ -1,8 +1,8 @@
 """Watches the instances of services in the store, and passes on each new set of instances.
 
-A batch of watch events is passed on in the same iteration of the event loop. If a service has very many instances and
-changes arrive faster than the set can be built, several batches are combined. Hints (hints.py) report changes even
-earlier.
+A batch of watch events is passed on in the same iteration of the event loop. If a service's changes arrive faster than
+its set can be built, as they do in a backlog, several batches are combined, so that other services need not wait. Hints
+(hints.py) report changes even earlier.
 """
 
 from __future__ import annotations
@@ -30,7 +30,11 @@ with a weight above 0; draining ones finish their requests in progress.
 The function receives the full set rather than a delta, so a proxy that missed an update is correct after the next one.
 It must not block: an implementation that has to wait for its proxy stores the set and applies it in a separate task."""
 
-CHEAP_UPDATE_S = 0.001  # updates that take no longer than this are not rate-limited
+CHEAP_UPDATE_S = 0.001
+"""The total seconds that consecutive updates of a service may take before they are rate-limited. A hint and the event
+that confirms it normally fit into this time."""
+ELAPSED_PER_UPDATE_TIME = 5
+"""The seconds that must elapse for each second of a service's updates, which leaves the rest for requests."""
 
 log = logging.getLogger(__name__)
 
@@ -103,7 +107,7 @@ class ServiceFeed:
         self._logged_invalid_keys: dict[bytes, str] = {}  # the view's invalid keys that were logged
         self._expiry_timer: asyncio.TimerHandle | None = None  # calls _expire
         self._update_timer: asyncio.TimerHandle | None = None  # calls _update_now
-        self._update_not_before = 0.0
+        self._rested_at = 0.0  # when enough time will have elapsed for all updates so far
 
     def load(self, kvs: Iterable[KeyValue], revision: int, *, is_replaced: bool) -> None:
         items = [Item(kv.key, kv.value) for kv in kvs]
@@ -132,7 +136,7 @@ class ServiceFeed:
         """Passes changes on as soon as possible, while spending at most a fifth of the time on updates."""
         if self._update_timer is not None:
             return
-        wait_s = self._update_not_before - self._now()
+        wait_s = self._rested_at - self._now() - ELAPSED_PER_UPDATE_TIME * CHEAP_UPDATE_S
         if wait_s > 0:
             self._update_timer = asyncio.get_running_loop().call_later(wait_s, self._update_now)
         else:
@@ -144,9 +148,8 @@ class ServiceFeed:
             self._update_timer = None
         started_at = time.perf_counter()
         self._pass_on_changes()
-        took_s = time.perf_counter() - started_at
-        if took_s > CHEAP_UPDATE_S:  # the event loop's clock does not advance during the update
-            self._update_not_before = self._now() + 5 * took_s
+        took_s = time.perf_counter() - started_at  # the event loop's clock does not advance during the update
+        self._rested_at = max(self._rested_at, self._now()) + ELAPSED_PER_UPDATE_TIME * took_s
 
     def _pass_on_changes(self) -> None:
         """Passes the set on if it has changed, and schedules the view's next expiry."""

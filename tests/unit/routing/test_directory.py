@@ -4,24 +4,27 @@ import asyncio
 import contextlib
 import time
 from dataclasses import replace
+from itertools import count
 from types import SimpleNamespace
 from typing import Any, cast
+
+import pytest
 
 from kvstore.client import Event, Header, KeyValue
 from kvstore.client.errors import Unimplemented
 from kvstore.client.rpc.settings import Settings
 from kvstore.pb.overview_pb2 import RoutedResponse
 from kvstore.services import prefix_follower
-from kvstore.services.routing import routed_reporter
+from kvstore.services.routing import routed_reporter, service_feed
 from kvstore.services.routing.directory import DirectoryWatcher
 from kvstore.services.routing.routed_reporter import RoutedReporter
-from kvstore.shared.instance import Instance, State, encode
+from kvstore.shared.instance import ROOT, Instance, State, encode
 from tests.support.routing.directories import set_instances
 from tools.launcher.waiting import until
 
 
-def instance_kv(number):
-    instance = Instance(service="web", id=f"i{number:03}", address="10.0.0.1:80")
+def instance_kv(number, service="web"):
+    instance = Instance(service=service, id=f"i{number:03}", address="10.0.0.1:80")
     return KeyValue(instance.key, encode(instance), mod_revision=number)
 
 
@@ -116,6 +119,28 @@ async def test_changes_are_batched_when_the_proxy_is_slow():
     await until(lambda: len(updater.updates[-1]) == 100)
     assert len(updater.updates) < 50
     task.cancel()
+
+
+@pytest.mark.parametrize("backlog", [50, 500])
+async def test_another_service_does_not_wait_for_a_backlog(monkeypatch, backlog):
+    """Each update counts as slightly shorter than one that is rate-limited even if it is the only one."""
+    clock = count(0.0, 0.9 * service_feed.CHEAP_UPDATE_S)
+    monkeypatch.setattr(service_feed, "time", SimpleNamespace(perf_counter=clock.__next__))
+    updates = []  # (service, number of instances)
+
+    def update_for(service):
+        return lambda instances: updates.append((service, len(instances)))
+
+    follower = service_feed.ServicesFollower(Store(), ROOT.encode(), 0.0, update_for, lambda: None)
+    with monkeypatch.context() as patch:
+        # A backlog is read in one iteration, during which uvloop's clock stands still.
+        now = asyncio.get_running_loop().time()
+        patch.setattr(service_feed.ServiceFeed, "_now", lambda feed: now)
+        for number in range(1, backlog + 1):
+            follower.apply([Event("PUT", instance_kv(number))], number)
+        follower.apply([Event("PUT", instance_kv(1, "api"))], backlog + 1)
+    await until(lambda: ("web", backlog) in updates)
+    assert updates == [("web", 1), ("web", 2), ("api", 1), ("web", backlog)]
 
 
 async def test_a_failed_update_is_retried():
