@@ -16,6 +16,8 @@ class Figure:
         unit: "/s", for which more is better, or a unit of time or size, for which less is better.
         values: The value of each run, by server.
         at_least: The ratio of kvstore to its peer that is the target, if there is one.
+        limit: A target that does not depend on the peer: the worst acceptable median of kvstore, in `unit`. It
+            replaces `at_least`.
     """
 
     group: str
@@ -23,6 +25,7 @@ class Figure:
     unit: str
     values: Mapping[str, Sequence[float]]
     at_least: float | None = None
+    limit: float | None = None
 
     @property
     def more_is_better(self):
@@ -60,7 +63,9 @@ class Figure:
 
     @property
     def reached(self):
-        """Whether the ratio reaches its target, or None if there is no target."""
+        """Whether kvstore reaches the target, or None if there is no target."""
+        if self.limit is not None and KVSTORE in self.values:
+            return self.of(KVSTORE) >= self.limit if self.more_is_better else self.of(KVSTORE) <= self.limit
         if self.at_least is None or self.ratio is None:
             return None
         return self.ratio >= self.at_least if self.more_is_better else self.ratio <= self.at_least
@@ -81,7 +86,10 @@ class Figure:
         return f"{_times(self.ratio)} x" + (f" ({'–'.join(map(_times, self.spread))})" if self.spread else "")
 
     def target_text(self):
-        return "" if self.at_least is None else f"{'≥' if self.more_is_better else '≤'} {self.at_least:g} x"
+        sign = "≥" if self.more_is_better else "≤"
+        if self.limit is not None:
+            return f"{sign} {self.limit:g}{'' if self.unit == '/s' else ' '}{self.unit}"
+        return "" if self.at_least is None else f"{sign} {self.at_least:g} x"
 
     def to_json(self):
         """Returns the arguments of the constructor, with the values rounded to five digits."""

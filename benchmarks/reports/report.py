@@ -28,7 +28,7 @@ def show(figures, console):
         table.add_row(f"[bold]{group}")
         for figure in members:
             color = {True: "[green]", False: "[red]", None: ""}[figure.reached]
-            table.add_row(
-                f"  {figure.name}", *figure.cells(), color + figure.ratio_text(), figure.target_text()
-            )
+            ratio, target = figure.ratio_text(), figure.target_text()
+            judged = (color + ratio, target) if figure.limit is None else (ratio, color + target)
+            table.add_row(f"  {figure.name}", *figure.cells(), *judged)
     console.print(table)

@@ -37,6 +37,15 @@ def test_a_missed_target_is_recognized_in_both_directions():
     assert replace(THROUGHPUT, at_least=3.5).reached is replace(LATENCY, at_least=0.4).reached is False
 
 
+def test_an_absolute_target_does_not_depend_on_the_peer():
+    figure = Figure("watch", "CPU time", "ms", {"kvstore": [10.0, 20.0, 90.0], "etcd": [0.0] * 3}, limit=25)
+    assert (figure.reached, figure.target_text()) == (True, "≤ 25 ms")
+    assert replace(figure, limit=15).reached is False
+    assert replace(THROUGHPUT, at_least=None, limit=35).reached is False
+    assert Figure(**figure.to_json()) == figure
+    assert publication.table([figure], []).endswith("| CPU time | 20.00 ms | 0.00 ms |  |  |")
+
+
 def test_the_table_shows_both_builds_and_keeps_a_group_together():
     other = Figure("proxy", "rate", "/s", {"Caddy": [1200], "kvstore": [3000]})
     uncompiled = replace(THROUGHPUT, values={"kvstore": [10, 20], "etcd": [10, 10]})
@@ -68,7 +77,9 @@ def test_the_page_shows_the_recorded_run():
         [Figure(**figure) for figure in record[build]] for build in ("compiled", "uncompiled")
     )
     assert publication.table(compiled, uncompiled) in (ROOT / publication.PAGE).read_text()
-    assert all(figure.spread for figure in compiled + uncompiled)
+    for figure in compiled + uncompiled:
+        # A figure with an absolute target has no ratio if the peer's value is 0.
+        assert figure.spread or (figure.limit is not None and len(figure.values["kvstore"]) > 1), figure.name
 
 
 @pytest.mark.parametrize(("fraction", "expected"), [(0.0, 1), (0.5, 50), (0.501, 51), (0.99, 99), (1.0, 100)])
