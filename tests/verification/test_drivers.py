@@ -88,6 +88,12 @@ RUNS = {
         "smoke.ROWS = [row._replace(shape=smoke.Shape(1, 1, 10)) for row in smoke.ROWS]",
         partial(require_program, "h2load"),
     ),
+    # To save time, etcd is left out, and so are the rows that repeat a scenario at another size.
+    "watches": Run(
+        "benchmarks watches watch-scaling --quick --turns 1 --rows ^(?!deployment-20|resume-)",
+        r"(?s)unrelated event.*watches resume.*last proxy.*restarts.*first response.*CPU time per event",
+        "driver.Bench.alternate = lambda bench, servers=('kvstore',): servers",
+    ),
     "chaos": Run(
         "tests.system.chaos --runs 1 --seed 3 --seconds 2 --hold 1 --think-ms 200",
         rf"(?s)seed 3: {SOME} operations(?!.*was aborted)",
