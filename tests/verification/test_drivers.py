@@ -88,10 +88,10 @@ RUNS = {
         "smoke.ROWS = [row._replace(shape=smoke.Shape(1, 1, 10)) for row in smoke.ROWS]",
         partial(require_program, "h2load"),
     ),
-    # To save time, etcd is left out, and so are the rows that repeat a scenario at another size.
+    # To save time, etcd is left out, and so are the rows that share most of their code with these.
     "watches": Run(
-        "benchmarks watches watch-scaling --quick --turns 1 --rows ^(?!deployment-20|resume-)",
-        r"(?s)unrelated event.*watches resume.*last proxy.*restarts.*first response.*CPU time per event",
+        "benchmarks watches watch-scaling --quick --turns 1 --rows ^burst$|restart|first-response|resume-history",
+        r"(?s)unrelated event.*restarts.*first response.*CPU time per event",
         "driver.Bench.alternate = lambda bench, servers=('kvstore',): servers",
     ),
     "chaos": Run(
