@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections import deque
+from bisect import bisect_left
 from collections.abc import Iterator
-from itertools import dropwhile
 from typing import Final
 
+from kvstore.member.state.encoding.key_ranges import KeyRange
 from kvstore.member.state.encoding.records import KV_AT, NO_REVISION, REVISION, TOMBSTONE, main_of
 
 BYTES_MAX: Final = 4 << 20  # size limit of one log
@@ -14,7 +14,7 @@ _RECORD_ID_BYTES: Final = 12  # a record begins with its revision and its positi
 
 
 class EventLog:
-    """The History that a WatchHub reads (kvstore/member/state/watch/hub.py), made of events instead of stored
+    """The History that a WatchHub reads (kvstore/member/state/watch/history.py), made of events instead of stored
     versions. Its records have the format of kvstore/member/state/encoding/records.py; only what the hub reads is filled
     in.
 
@@ -28,7 +28,10 @@ class EventLog:
     def __init__(self, revision: int) -> None:
         self.revision = revision
         self.compact_revision = revision + 1
-        self._records: deque[bytes] = deque()
+        self._records: list[bytes] = []
+        self._first = (
+            0  # the number of dropped records, whose empty places are still at the start of the list
+        )
         self._previous: dict[bytes, bytes] = {}  # encoded previous KeyValue, by record ID
         self._bytes = 0
 
@@ -46,17 +49,30 @@ class EventLog:
 
     def trim(self) -> None:
         """Drops the oldest revisions, each with all of its events, until the log fits into BYTES_MAX."""
-        while self._bytes > BYTES_MAX and self._records:
-            revision = main_of(self._records[0])
-            while self._records and main_of(self._records[0]) == revision:
-                record = self._records.popleft()
+        records = self._records
+        while self._bytes > BYTES_MAX:
+            revision = main_of(records[self._first])
+            while self._first < len(records) and main_of(records[self._first]) == revision:
+                record, records[self._first] = records[self._first], b""
+                self._first += 1
                 self._bytes -= len(record) + len(self._previous.pop(record[:_RECORD_ID_BYTES], b""))
             self.compact_revision = revision + 1
+        if 2 * self._first > len(records):  # rarely, because it moves all other records
+            del records[: self._first]
+            self._first = 0
 
     def history(self, revision: int, sub: int = 0) -> Iterator[bytes]:
-        """Returns the records, starting at position `sub` within `revision`."""
-        start = REVISION.pack(revision, sub)
-        return dropwhile(lambda record: record < start, list(self._records))
+        """Returns the records, starting at position `sub` within `revision`. They are valid until the next trim()."""
+        records = self._records
+        return map(
+            records.__getitem__, range(bisect_left(records, REVISION.pack(revision, sub)), len(records))
+        )
+
+    def newest_links(self, keys: KeyRange, count_max: int) -> None:
+        """Returns None, because these records have no links. All watchers share passes over the log, which is short."""
+
+    def version(self, position: bytes) -> None:
+        """Returns None, because no link leads to a record."""
 
     def before(self, record: bytes) -> bytes | None:
         """Returns the encoded KeyValue that the record replaced, or None."""

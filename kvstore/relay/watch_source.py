@@ -28,14 +28,14 @@ PROGRESS_RETRY_S: Final = 0.2  # a member does not answer the request while the 
 _HEADER_TAG: Final = b"\x0a"  # the protobuf tag of a response's header field
 
 
-class Observer(Protocol):
-    """Receives the notifications that the WatchHub does not deliver."""
+class Subscriber(Protocol):
+    """A client's watch, which receives the notifications that the WatchHub does not deliver."""
 
     def progressed(self, source: WatchSource) -> None:
         """Called when the cluster sends an unrequested progress notification."""
 
-    def failed(self, source: WatchSource, problem: ClientError) -> None:
-        """Called when the watch has failed permanently."""
+    def source_failed(self, problem: ClientError) -> None:
+        """Called when the upstream watch has failed permanently."""
 
 
 class Cache(Protocol):
@@ -45,8 +45,8 @@ class Cache(Protocol):
 
 
 class WatchSource:
-    """An upstream watch with its event log and subscribers. `users` counts the client watches and other users that need
-    the source to stay open. WatchRelay closes an idle source."""
+    """An upstream watch with its event log and subscribers. `users` counts the other users that need the source to stay
+    open. WatchRelay closes an idle source."""
 
     def __init__(
         self,
@@ -56,7 +56,6 @@ class WatchSource:
         range_end: bytes,
         start_revision: int,
         namespace: Namespace,
-        observer: Observer,
     ) -> None:
         """`token` is the token that `client` uses. A `start_revision` of 0 starts at the next revision."""
         self.token = token
@@ -67,6 +66,7 @@ class WatchSource:
         self.cache: Cache | None = None
         self.header = Header()  # from the cluster's latest response
         self.failure: ClientError | None = None  # the error with which the watch failed permanently
+        self.subscribers: dict[Subscriber, None] = {}
         self.users = 0
         self.idle = IdleTimer()
         self._client = client
@@ -74,7 +74,6 @@ class WatchSource:
         self._start_revision = start_revision
         self._watch: Watch | None = None
         self._is_delivery_scheduled = False
-        self._observer = observer
         self._progress_task: asyncio.Task[None] | None = None  # the latest progress request
         self._progress_answered: asyncio.Event | None = None
         self._encoded_header: tuple[int, bytes] = (-1, b"")  # (revision, encoded field)
@@ -202,7 +201,8 @@ class WatchSource:
             self.failure = as_client_error(error)
             if not self._ready.done():
                 self._ready.set_result(None)
-            self._observer.failed(self, self.failure)
+            for subscriber in list(self.subscribers):
+                subscriber.source_failed(self.failure)
 
     async def _follow(self, start_revision: int) -> None:
         key, range_end = self._namespace.range(self.key, self.range_end)
@@ -233,11 +233,13 @@ class WatchSource:
             self._add(event, revision, position)
         self.log.revision = max(self.log.revision, batch.revision)
         self.log.trim()
-        self._deliver()
+        if not self._is_delivery_scheduled:  # otherwise, each batch would add a step to every later iteration
+            self._deliver()
         if batch.is_progress and self._progress_answered is not None:
             self._progress_answered.set()
         elif batch.is_progress:
-            self._observer.progressed(self)
+            for subscriber in self.subscribers:
+                subscriber.progressed(self)
 
     def _add(self, event: Event, revision: int, position: int) -> None:
         """Adds an event to the log, the hub and the cache. `position` is its index within the revision."""

@@ -14,7 +14,8 @@ from google.protobuf.message import DecodeError
 from kvstore import log
 from kvstore.client import ClientError, Compacted, WatchCanceled
 from kvstore.member.state.encoding.protobuf import varint
-from kvstore.member.state.watch.hub import Watcher
+from kvstore.member.state.watch.range_map import RangeMap
+from kvstore.member.state.watch.watcher import Watcher
 from kvstore.pb.etcdserverpb_pb2 import ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse
 from kvstore.relay.namespace import Namespace
 from kvstore.relay.upstream import Upstream, as_client_error, repeat, requires_leader, token_of
@@ -36,7 +37,8 @@ class WatchRelay:
     def __init__(self, upstream: Upstream, namespace: Namespace) -> None:
         self._upstream = upstream
         self.namespace = namespace
-        self._sources: dict[str, list[WatchSource]] = {}  # the shared sources, by token
+        self._sources: dict[str, dict[WatchSource, None]] = {}  # the shared sources, by token
+        self._sources_by_range: dict[str, RangeMap[WatchSource]] = {}  # the same sources, by token
         self.streams: set[RelayedStream] = set()
         self._disconnected_at: dict[WatchSource, float] = {}  # when each source lost its member
         self._is_cluster_unreachable = False  # whether a source has been disconnected for NO_LEADER_AFTER_S
@@ -60,38 +62,29 @@ class WatchRelay:
 
     def find(self, token: str, key: bytes, range_end: bytes) -> WatchSource | None:
         """Returns a shared source whose range includes this range, or None."""
-        matches = [
-            source
-            for source in self._sources.get(token, ())
-            if source.failure is None and source.covers(key, range_end)
-        ]
-        return matches[0] if matches else None
+        if token in self._sources_by_range:
+            for source in self._sources_by_range[token].values_at(key):
+                if source.failure is None and source.covers(key, range_end):
+                    return source
+        return None
 
     def open(self, token: str, key: bytes, range_end: bytes, start_revision: int) -> WatchSource:
         """Returns a shared source for the range. If there is none, opens one at `start_revision`."""
         source = self.find(token, key, range_end)
         if source is None:
             source = self.open_private(token, key, range_end, start_revision)
-            self._sources.setdefault(token, []).append(source)
+            self._sources.setdefault(token, {})[source] = None
+            self._sources_by_range.setdefault(token, RangeMap()).add(key, range_end, source)
         return source
 
     def open_private(self, token: str, key: bytes, range_end: bytes, start_revision: int) -> WatchSource:
         """Opens a source that is not shared. The caller closes it with close_source()."""
         client = self._upstream.acquire(token)
-        return WatchSource(client, token, key, range_end, start_revision, self.namespace, self)
+        return WatchSource(client, token, key, range_end, start_revision, self.namespace)
 
     async def close_source(self, source: WatchSource) -> None:
         await source.close()
         await self._upstream.release(source.token)
-
-    def progressed(self, source: WatchSource) -> None:
-        for stream in self.streams:
-            for watch in stream.watches.values():
-                watch.progressed(source)
-
-    def failed(self, source: WatchSource, problem: ClientError) -> None:
-        for stream in list(self.streams):
-            stream.source_failed(source, problem)
 
     async def run(self) -> None:
         await repeat(CHECK_INTERVAL_S, self._check)
@@ -129,13 +122,18 @@ class WatchRelay:
 
     async def close_idle(self, now: float) -> None:
         """Closes the shared sources that have failed or have been unused for IDLE_S."""
-        for token, sources in list(self._sources.items()):
-            for source in list(sources):
-                if source.idle.has_expired(now, is_used=source.users > 0) or source.failure is not None:
-                    sources.remove(source)
-                    await self.close_source(source)
-            if not sources:
-                del self._sources[token]
+        for source in self.sources:
+            is_used = bool(source.subscribers or source.users)
+            if source.idle.has_expired(now, is_used=is_used) or source.failure is not None:
+                self._stop_sharing(source)
+                await self.close_source(source)
+
+    def _stop_sharing(self, source: WatchSource) -> None:
+        token = source.token
+        del self._sources[token][source]
+        self._sources_by_range[token].remove(source.key, source.range_end, source)
+        if not self._sources[token]:
+            del self._sources[token], self._sources_by_range[token]
 
     async def close(self) -> None:
         for source in self.sources:
@@ -161,7 +159,7 @@ class RelayedWatch:
 
     def attach(self, source: WatchSource, start_revision: int) -> None:
         self.source = source
-        source.users += 1
+        source.subscribers[self] = None
         self.watcher = source.hub.watch(
             self.key,
             self.range_end,
@@ -176,7 +174,7 @@ class RelayedWatch:
         source, watcher = self.source, self.watcher
         self.source = self.watcher = None
         if source is not None:
-            source.users -= 1
+            del source.subscribers[self]
             if watcher is not None:
                 source.hub.cancel(watcher)
 
@@ -187,8 +185,14 @@ class RelayedWatch:
     def progressed(self, source: WatchSource) -> None:
         """Sends a progress notification if the client has asked for notifications and the watch has no pending
         events."""
-        if self.source is source and self.request.progress_notify and self.is_synced:
+        if self.request.progress_notify and self.is_synced:
             self._call.send(source.encoded_header(source.revision) + self._encoded_id)
+
+    def source_failed(self, problem: ClientError) -> None:
+        if isinstance(problem, Compacted) and problem.compact_revision:
+            self._stream.end_watch(self, compact_revision=problem.compact_revision)
+        else:
+            self._stream.end_watch(self, reason=problem.message)
 
     # From the hub
 
@@ -283,7 +287,7 @@ class RelayedStream:
         except Compacted as error:
             watch = self._add(request)
             self._send(watch_id=watch.id, created=True)
-            self._end_watch(watch, compact_revision=error.compact_revision)
+            self.end_watch(watch, compact_revision=error.compact_revision)
             return
         except ClientError as error:
             self._reject_create(error.message)
@@ -314,9 +318,9 @@ class RelayedStream:
         watch = self.watches.get(watch_id)
         if watch is not None:
             revision = watch.source.revision if watch.source is not None else 0
-            self._end_watch(watch, revision=revision)
+            self.end_watch(watch, revision=revision)
 
-    def _end_watch(
+    def end_watch(
         self, watch: RelayedWatch, *, revision: int = 0, compact_revision: int = 0, reason: str = ""
     ) -> None:
         if self.watches.pop(watch.id, None) is None:
@@ -365,21 +369,14 @@ class RelayedStream:
                     break
                 await asyncio.sleep(REJOIN_INTERVAL_S)
         except Compacted as problem:
-            self._end_watch(watch, compact_revision=problem.compact_revision)
+            self.end_watch(watch, compact_revision=problem.compact_revision)
         except Exception as error:
-            self._end_watch(watch, reason=as_client_error(error).message)
+            self.end_watch(watch, reason=as_client_error(error).message)
         finally:
             watch.catching_up = None
             await self._relay.close_source(private_source)
 
     # From the proxy
-
-    def source_failed(self, source: WatchSource, problem: ClientError) -> None:
-        for watch in [candidate for candidate in self.watches.values() if candidate.source is source]:
-            compact_revision = problem.compact_revision if isinstance(problem, Compacted) else 0
-            self._end_watch(
-                watch, compact_revision=compact_revision, reason="" if compact_revision else problem.message
-            )
 
     def end(self, status: Status, text: str) -> None:
         self._close()

@@ -1,6 +1,6 @@
 """Objects that are often inspected in a debugger have an informative repr()."""
 
-from kvstore.member.state.watch.hub import Watcher
+from kvstore.member.state.watch.watcher import Watcher
 from tests.unit.raft.scripted_cluster import ScriptedCluster
 from tests.unit.wire.peer import CHAT, Peer
 

@@ -59,7 +59,8 @@ from kvstore.member.state.storage.flush_policy import FlushPolicy
 from kvstore.member.state.storage.flusher import Replacement, Storage
 from kvstore.member.state.storage.space import Space
 from kvstore.member.state.storage.write_buffer import FLUSH_BYTES, MemTable
-from kvstore.member.state.watch.hub import LargeDeletion, WatchHub
+from kvstore.member.state.watch.hub import WatchHub
+from kvstore.member.state.watch.live import LargeDeletion
 from kvstore.pb.internal_pb2 import MemberRecord
 from kvstore.shared.memory_budget import MemoryBudget
 from kvstore.shared.scheduler import Scheduler, blocking_scheduler, run_to_end
@@ -294,9 +295,9 @@ class StateMachine:
                 listener()
         has_more = False
         # Live events are delivered here instead of in a job, where they would wait for the jobs of all clients.
-        if not (self.hub.is_idle or self.keyspace.changing):
+        if not self.keyspace.changing:
             has_more = self.hub.deliver()
-            if not self.hub.is_idle and self.hub.has_backlog:
+            if self.hub.has_backlog:
                 self._watch_work.start()
         if not self.deletions.is_idle:
             self._deletion_work.start()

@@ -16,6 +16,9 @@ from kvstore.member.state.mvcc.compaction import Compaction
 from kvstore.member.state.mvcc.keyspace import Keyspace
 from kvstore.member.state.storage import tables
 from kvstore.member.state.storage.write_buffer import WriteBuffer
+from kvstore.member.state.watch.catch_up import CatchUp
+from kvstore.member.state.watch.feed import Feed
+from kvstore.member.state.watch.history_pass import HistoryPass
 from kvstore.member.state.watch.hub import WatchHub
 from kvstore.member.wal.writer import WalWriter
 from kvstore.pb.etcdserverpb_pb2 import PutRequest, RangeRequest
@@ -68,39 +71,43 @@ compaction_goes_too_far = edited(
 """37: compaction removes versions after the compacted revision."""
 
 
-@instead_of(WatchHub, "_refuse")
-def compacted_history_read(original, self, watcher, compact_revision):
-    """44: a watch that needs compacted events is not cancelled, and skips them."""
-    watcher.next_revision = compact_revision
+compacted_history_read = edited(
+    CatchUp._assign_arrivals,
+    "self._context.cancel(watcher)",
+    "watcher.next_revision = history.compact_revision",
+    "watcher.sink.compacted(watcher, history.compact_revision)",
+    "self.add(watcher)",
+)
+"""44: a watch that needs compacted events is not cancelled, and skips them."""
 
 
 # Watches
 
 
 watch_goes_back_after_a_snapshot = edited(
-    WatchHub.replaced, "max(watcher.next_revision, missed)", "max(1, missed - 3)"
+    WatchHub.replaced, "self._fall_behind(watcher)", "watcher.next_revision -= 3; self._fall_behind(watcher)"
 )
 """43: after a snapshot was installed, a watch receives old events again."""
-watch_jumps_over_a_snapshot = edited(
-    WatchHub.replaced, "max(watcher.next_revision, missed)", "history.revision + 1"
-)
+watch_jumps_over_a_snapshot = edited(WatchHub.replaced, "watcher.next_revision > history.revision", "True")
 """46: a watch does not receive the events that a snapshot contains."""
-future_watch_hears_the_present = edited(WatchHub._hand_over, " or watcher.next_revision > last", "")
+future_watch_hears_the_present = edited(
+    WatchHub._go_live,
+    "self._live.feed.add(watcher)",
+    "watcher.next_revision = self._history.revision + 1; self._live.feed.add(watcher)",
+)
 """43: a watch with a future start revision receives earlier events."""
-starved_watch_loses_events = edited(WatchHub._hand_over, "max(watcher.next_revision, first)", "last + 1")
+starved_watch_loses_events = edited(
+    Feed._respond,
+    "context.fall_behind(watcher)",
+    "watcher.next_revision = backlog.events[-1][0] + 1; context.fall_behind(watcher)",
+)
 """44: events that do not fit into the buffer of a slow watch are dropped."""
 progress_ahead_of_events = replaced(WatchHub, "synced", lambda self, watcher: watcher.alive)
 """45: a progress notification is sent before the events up to its revision."""
-
-
-@instead_of(WatchHub, "_catch_up")
-def last_revision_handed_over_twice(original, self):
-    """45: the last revision of a slice of history is read again with the next slice."""
-    lead = next(iter(self._behind))
-    before = lead.next_revision
-    yield from original(self)
-    if lead.alive and lead.behind and lead.next_revision > before + 1:
-        lead.next_revision -= 1
+last_revision_handed_over_twice = edited(
+    HistoryPass._hand_over, "go_live(watcher)", "watcher.next_revision -= 1; self.latecomers.append(watcher)"
+)
+"""45: the last revision that a watch has read from the history is read again."""
 
 
 @instead_of(Keyspace, "history")

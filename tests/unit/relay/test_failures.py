@@ -2,6 +2,7 @@
 
 import asyncio
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -35,9 +36,9 @@ async def test_work_is_repeated_after_an_exception():
 
 async def test_clients_are_told_that_their_watch_has_ended():
     problems = []
-    observer = SimpleNamespace(failed=lambda _, problem: problems.append(problem))
     client = SimpleNamespace(watch=fail)
-    source = WatchSource(client, "", b"a", b"", 0, Namespace(b""), observer)
+    source = WatchSource(client, "", b"a", b"", 0, Namespace(b""))
+    source.subscribers[Mock(source_failed=problems.append)] = None
     with pytest.raises(ClientError, match="internal error"):
         await source.ready()
     assert [problem.code for problem in problems] == [Status.INTERNAL]

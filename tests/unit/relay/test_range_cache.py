@@ -106,7 +106,7 @@ class LaggingClient(Client):
 
 async def test_an_answer_does_not_claim_a_revision_whose_events_are_still_to_come():
     """Otherwise a client that watches from the next revision would miss those events."""
-    source = WatchSource(LaggingClient(""), "", b"a", b"", 0, Namespace(b""), SimpleNamespace())
+    source = WatchSource(LaggingClient(""), "", b"a", b"", 0, Namespace(b""))
     cache = source.cache = RangeCache(source)
     cache.load([], 4)
     await until(lambda: source.store_revision == 9)

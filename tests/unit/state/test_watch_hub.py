@@ -199,7 +199,7 @@ def test_slow_watcher_takes_no_memory_for_events(replica):
     for _ in range(3000):
         replica.put(b"k", b"x")
         replica.machine.turn()
-    assert not watcher.group.pending
+    assert watcher.parked and watcher.group is None
     assert len(fast.received) == 3000 and not slow.received
     assert replica.machine.hub.behind_count == 1
     slow.is_ready = True

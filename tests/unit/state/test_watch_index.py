@@ -4,14 +4,15 @@ from random import Random
 
 import pytest
 
-from kvstore.member.state.watch import index as watch_index
-from kvstore.member.state.watch.hub import Watcher
+from kvstore.member.state.watch import range_map
+from kvstore.member.state.watch.index import WatchIndex
+from kvstore.member.state.watch.watcher import Watcher
 
 
 @pytest.mark.parametrize("seed", range(5))
 def test_the_index_agrees_with_a_linear_search(monkeypatch, seed):
-    monkeypatch.setattr(watch_index, "BLOCK", 2)
-    random, index, watchers = Random(seed), watch_index.WatchIndex(), []
+    monkeypatch.setattr(range_map, "BLOCK", 2)
+    random, index, watchers = Random(seed), WatchIndex(), []
     keys = [b"%02d" % number for number in range(20)]
     for step in range(600):
         if watchers and random.random() < (0.3 if step < 300 else 0.8):

@@ -20,7 +20,7 @@ from kvstore.member.api.services.lock_queue import (
 from kvstore.member.api.services.queue_order import QueueOrder, QueueOrders
 from kvstore.member.commands import Kind
 from kvstore.member.state.storage.space import PUT_COST_BYTES
-from kvstore.member.state.watch.hub import Watcher
+from kvstore.member.state.watch.watcher import Watcher
 from kvstore.pb import v3electionpb_pb2 as pb
 from kvstore.pb.etcdserverpb_pb2 import TxnRequest, TxnResponse, WatchResponse
 from kvstore.pb.mvccpb_pb2 import Event, KeyValue

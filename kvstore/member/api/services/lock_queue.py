@@ -25,7 +25,7 @@ from kvstore.member.api.services.queue_order import QueueOrder, QueueOrders
 from kvstore.member.commands import Kind
 from kvstore.member.state.apply.applier import Outcome
 from kvstore.member.state.storage.space import LEASE_COST_BYTES, PUT_COST_BYTES
-from kvstore.member.state.watch.hub import Watcher
+from kvstore.member.state.watch.watcher import Watcher
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.v3lockpb_pb2 import LockRequest, LockResponse, UnlockRequest
 from kvstore.rpc import Methods, Status, UnaryCall

@@ -96,10 +96,8 @@ class QueueOrder:
             budget.charge()
             if budget.is_exhausted:
                 break
-        if gone:
-            del self._entries[
-                min(gone) : max(gone) + 1
-            ]  # as one slice, because each deletion moves the whole list
+        if gone:  # deleted as one slice, because each deletion moves the whole list
+            del self._entries[min(gone) : max(gone) + 1]
         return found
 
     def _look_up(self, created: int, key: bytes) -> KeyValue | None:

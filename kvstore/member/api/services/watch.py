@@ -22,7 +22,7 @@ from kvstore.errors import status_of
 from kvstore.member.api.context import Context
 from kvstore.member.state.auth.store import Access, Identity
 from kvstore.member.state.encoding.protobuf import varint
-from kvstore.member.state.watch.hub import Watcher
+from kvstore.member.state.watch.watcher import Watcher
 from kvstore.pb.etcdserverpb_pb2 import WatchCreateRequest, WatchRequest
 from kvstore.rpc import Methods, Status, StreamCall, StreamMethod
 from kvstore.shared.meters import WatchMeter

@@ -23,6 +23,7 @@ from kvstore.member.state.encoding.key_ranges import Bounds, KeyRange
 from kvstore.member.state.encoding.records import (
     ANCHOR_AT,
     DEPTH_AND_FLAGS,
+    DEPTH_AT,
     FLAGS_AT,
     KV_AT,
     NO_REVISION,
@@ -49,6 +50,7 @@ from kvstore.shared.scheduler import Scheduler, blocking_scheduler
 Listener = Callable[[int, bytes, bytes, bytes | None, bool], None]
 SAMPLED_KEYS: Final = 4
 """The number of keys that estimated_bytes() measures."""
+_LISTED_KEYS_PER_ITEM: Final = 4  # listing this many keys takes about as long as one item of a step's budget
 _pack: Final = REVISION.pack
 _PLACEHOLDER_TOMBSTONE: Final = 3 * NO_REVISION + DEPTH_AND_FLAGS[0][TOMBSTONE]
 """Stands in for the version of a key at a revision at which the key had none."""
@@ -314,6 +316,18 @@ class Keyspace:
             for stored_position, rest in self.store.history(position):
                 yield b"".join((stored_position, rest))
         yield from self.write_buffer.history(position)
+
+    def newest_links(self, keys: KeyRange, count_max: int) -> list[bytes] | None:
+        """Returns the position and the links of each key's newest record, or None if the range has more than
+        `count_max` keys. Deleted keys count until they are compacted."""
+        start, end = keys
+        if end == start + b"\0":
+            latest = self.current(start)
+            return [] if latest is None else [latest.record[:DEPTH_AT]]
+        newest = islice(self.newest_in(start, end, to_count=True), count_max + 1)
+        links = [bytes(record[:DEPTH_AT]) for _, record in newest]
+        self.budget.charge(len(links) // _LISTED_KEYS_PER_ITEM)
+        return links if len(links) <= count_max else None
 
     def changes(self, after: bytes, pinned_revision: int) -> Iterator[tuple[list[bytes], bool]]:
         """Yields the records after position `after`, up to `pinned_revision`. Each item is one step's worth of
