@@ -237,7 +237,7 @@ def assemble(
     )
     lease_clock = LeaseClock(driver, peers, now=clock.now, interval_s=config.heartbeat_interval_ms / 1000)
     large_deletions = LargeDeletions(driver, peers, now=clock.now, call_later=clock.call_later)
-    hints, delayed_proposals = Hints(machine), DelayedProposals(driver, clock.call_later)
+    hints, delayed_proposals = Hints(machine, clock.call_soon), DelayedProposals(driver, clock.call_later)
     expiry = LeaseExpiry(
         driver,
         machine,

@@ -1,7 +1,7 @@
 """kvstore.v1.Readiness/Hints for the gRPC proxy's clients. Requests for the same keys share one upstream stream.
 
 A hint tells routers about a change to an instance before the change is committed. Hints are useful only if they arrive
-immediately (kvstore/member/api/services/hints.py), so none are buffered. Clients miss hints while the proxy is not
+immediately (kvstore/member/api/services/hints.py), so none are stored. Clients miss hints while the proxy is not
 connected to a member.
 """
 
@@ -14,13 +14,17 @@ from google.protobuf.message import DecodeError
 
 from kvstore.client import Client, ClientError
 from kvstore.client.rpc.methods import HINTS
+from kvstore.member.api.hint_delivery import HintDelivery
+from kvstore.member.state.watch.watcher import Watcher
 from kvstore.relay.forwarding import Encoded, method_of
 from kvstore.relay.namespace import Namespace
 from kvstore.relay.upstream import Upstream, as_client_error, token_of
 from kvstore.rpc import Methods, Status, StreamCall, StreamMethod
 
 RETRY_S: Final = 0.5
-UNREAD_MAX_BYTES: Final = 64 * 1024  # unread bytes per client, above which its hints are dropped
+_ANY_KEY: Final = (
+    b"\0"  # the member has already matched each hint to the request, so all listeners use this key
+)
 
 
 class HintRelay:
@@ -40,11 +44,11 @@ class HintRelay:
         if shared is None or shared.has_failed:
             shared = SharedHints(self._upstream.acquire(token), token, request, self.namespace)
             self._shared_hints[token, request] = shared
-        shared.listeners.add(listener)
+        shared.listeners[listener] = shared.delivery.subscribe(listener.call, _ANY_KEY, b"")
         return shared
 
     def leave(self, listener: HintListener, shared: SharedHints) -> None:
-        shared.listeners.discard(listener)
+        shared.delivery.unsubscribe(shared.listeners.pop(listener))
         if shared.listeners or shared.is_closed:
             return
         shared.is_closed = True
@@ -70,7 +74,8 @@ class SharedHints:
         """`token` is the token that `client` uses. `request` is an encoded HintsRequest with the namespace applied."""
         self.token = token
         self.request = request
-        self.listeners: set[HintListener] = set()
+        self.listeners: dict[HintListener, Watcher] = {}  # each with its subscription
+        self.delivery = HintDelivery(asyncio.get_running_loop().call_soon)
         self.has_failed = False  # the cluster has rejected the request
         self.is_closed = False
         self._client = client
@@ -87,8 +92,7 @@ class SharedHints:
                 try:
                     while True:
                         hint = self._namespace.response(HINTS.path, await stream.read(None))
-                        for listener in self.listeners:
-                            listener.hint(hint)
+                        self.delivery.publish(_ANY_KEY, hint)
                 finally:
                     stream.cancel()
             except Exception as error:
@@ -110,7 +114,7 @@ class HintListener:
 
     def __init__(self, relay: HintRelay, call: StreamCall) -> None:
         self._relay = relay
-        self._call = call
+        self.call = call
         self._shared_hints: SharedHints | None = None
 
     def message(self, data: bytes) -> None:
@@ -119,17 +123,13 @@ class HintListener:
         try:
             request = self._relay.namespace.request(HINTS.path, data)
         except DecodeError as error:
-            self._call.finish(Status.INTERNAL, f"grpc: error unmarshalling request: {error}")
+            self.call.finish(Status.INTERNAL, f"grpc: error unmarshalling request: {error}")
         else:
-            self._shared_hints = self._relay.join(self, token_of(self._call.metadata), request)
-
-    def hint(self, encoded: bytes) -> None:
-        if self._call.buffered_bytes < UNREAD_MAX_BYTES:
-            self._call.send(encoded)
+            self._shared_hints = self._relay.join(self, token_of(self.call.metadata), request)
 
     def fail(self, problem: ClientError) -> None:
         self.cancelled()
-        self._call.finish(problem.code, problem.message)
+        self.call.finish(problem.code, problem.message)
 
     def half_closed(self) -> None:
         """Does nothing, because the client continues to receive hints."""

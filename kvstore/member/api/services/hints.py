@@ -11,40 +11,40 @@ traffic even before a quorum has logged its announcement. If the announcement is
 from __future__ import annotations
 
 from collections.abc import Callable
-from itertools import islice
 from typing import Final
 
 from kvstore import log
+from kvstore.member.api.hint_delivery import HintDelivery
 from kvstore.member.api.server_stream import ServerStream
 from kvstore.member.replication.driver import Driver
 from kvstore.member.replication.proposals import Done
-from kvstore.member.state.encoding.key_ranges import KeyRange, key_range
 from kvstore.member.state.machine import StateMachine
+from kvstore.member.state.watch.watcher import Watcher
 from kvstore.pb.readiness_pb2 import Hint, HintsRequest
 from kvstore.rpc import StreamCall
+from kvstore.shared.scheduler import CallSoon
 
-UNREAD_MAX_BYTES: Final = 64 * 1024
 DELAY_S: Final = 0.002
 """The time, in seconds, by which DelayedProposals delays a proposal."""
 NOTIFIED_MAX: Final = 200
-"""The maximum number of routers notified, in order of connection. Notifying more routers would take longer than
-committing the log entry, from which the other routers learn of the change."""
+"""The maximum number of routers of one key range that are notified, in order of connection. Notifying more routers
+would take longer than committing the log entry, from which the other routers learn of the change."""
 
 
 class Hints:
     """Tracks the routers that subscribe to hints, and sends each hint to those whose key range matches."""
 
-    def __init__(self, machine: StateMachine) -> None:
+    def __init__(self, machine: StateMachine, call_soon: CallSoon) -> None:
         self._machine = machine
-        self._listeners: dict[HintStream, KeyRange] = {}
+        self._delivery = HintDelivery(call_soon, NOTIFIED_MAX)
 
     def open(self, call: StreamCall) -> HintStream:
-        return HintStream(call, self._listeners)
+        return HintStream(call, self._delivery)
 
     def announcing(self, key: bytes, value: bytes, lease_id: int) -> bool:
         """Hints that an instance is being announced. Returns False if no router was notified, for example because
         another instance holds the key and the announcement may be rejected."""
-        if not self._listeners:
+        if not self._delivery.has_subscribers:
             return False
         existing = self._machine.keyspace.current(key)
         is_free = existing is None or existing.lease in (0, lease_id)
@@ -60,7 +60,7 @@ class Hints:
         """Hints that an instance whose grace period has ended will be withdrawn. Returns a function to call once the
         expiry has been applied, which retracts the hint if the instance reconnected in time. Returns None if no router
         was notified."""
-        keys = self._machine.lessor.keys(lease_id) if self._listeners else []
+        keys = self._machine.lessor.keys(lease_id) if self._delivery.has_subscribers else []
         notified = [key for key in keys if self._notify(Hint.WITHDRAWING, key)]
         if not notified:
             return None
@@ -78,39 +78,34 @@ class Hints:
         self._notify(Hint.REFUSED, key)
 
     def _notify(self, kind: Hint.Kind, key: bytes, value: bytes = b"") -> bool:
-        if not self._listeners:
+        if not self._delivery.has_subscribers:
             return False
         hint = Hint(kind=kind, key=key, value=value, revision=self._machine.revision).SerializeToString()
-        matching_streams = (
-            stream
-            for stream, (start, end) in self._listeners.items()
-            if start <= key and (end is None or key < end)
-        )
-        recipients = list(islice(matching_streams, NOTIFIED_MAX))
-        for stream in recipients:
-            stream.send(hint)
-        return bool(recipients)
+        return self._delivery.publish(key, hint)
 
 
 class HintStream(ServerStream[HintsRequest]):
-    """Sends hints after the first request. Hints are dropped while the send buffer is full."""
+    """Sends the hints about the range of the last request."""
 
     kind = HintsRequest
 
-    def __init__(self, call: StreamCall, listeners: dict[HintStream, KeyRange]) -> None:
+    def __init__(self, call: StreamCall, delivery: HintDelivery) -> None:
         super().__init__(call)
-        self._listeners = listeners
-
-    def send(self, hint: bytes) -> None:
-        if self._call.buffered_bytes < UNREAD_MAX_BYTES:
-            self._call.send(hint)
+        self._delivery = delivery
+        self._subscriber: Watcher | None = None
 
     def begin(self, request: HintsRequest) -> None:
-        self._listeners[self] = key_range(request.key, request.range_end)
+        self._unsubscribe()
+        self._subscriber = self._delivery.subscribe(self._call, request.key, request.range_end)
 
     def cancelled(self) -> None:
         super().cancelled()
-        self._listeners.pop(self, None)
+        self._unsubscribe()
+
+    def _unsubscribe(self) -> None:
+        if self._subscriber is not None:
+            self._delivery.unsubscribe(self._subscriber)
+            self._subscriber = None
 
 
 class DelayedProposals:

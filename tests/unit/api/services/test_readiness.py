@@ -9,7 +9,8 @@ from types import SimpleNamespace
 import pytest
 
 from kvstore import errors
-from kvstore.member.api.services.hints import DELAY_S, UNREAD_MAX_BYTES
+from kvstore.member.api.hint_delivery import UNREAD_MAX_BYTES
+from kvstore.member.api.services.hints import DELAY_S
 from kvstore.member.api.services.readiness import KILLED_BEFORE_S, RETRY_S, AnnouncementLoad
 from kvstore.member.commands import Kind
 from kvstore.member.state.lessor import load_leases
