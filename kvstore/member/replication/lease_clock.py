@@ -6,10 +6,12 @@ There are two kinds of trouble:
 stall    The leader makes no progress: its process does not run, it hears from no quorum, or it cannot apply committed
          entries, as with a full write buffer. A stalled leader cannot remove leases in any case, so the clock stops for
          the whole stall, however long that takes.
-delay    The cluster works, but some member is slow to serve a renewal, or a login or announcement that must precede a
-renewal. The member reports the delay to the leader, whose clock then stops for about as long. Clients can cause
-         delays, so these stops are limited by a budget. The end of a stall and a slow election count as delays too,
-         because clients need time to reconnect.
+delay    The cluster works, but some member is slow to serve a renewal, or a grant, login or announcement that must
+         precede a renewal. The member reports the delay to the leader, whose clock then stops for about as long.
+         Clients can cause delays, so these stops are limited by a budget. The end of a stall and a slow election count
+         as delays too, because clients need time to reconnect.
+
+A slow follower that serves no such request delays no renewal, and reports nothing.
 
 Only the leader's clock matters. It never runs faster than real time, so no lease expires early.
 """
@@ -67,8 +69,11 @@ class LeaseClock:
         """The real time at which the clock stops unless tick() is called first. The clock therefore also stops while
         the process is paused."""
         self._delayed_until = 0.0
-        self._reported_until = 0.0
-        """The end of the last delay that this member has reported, including the time to recover from it."""
+        self._slow_until = 0.0
+        """The end of this member's last delay, including the time to recover from it."""
+        self._unreported_lag_s = 0.0
+        """The last lag of the event loop, unless it was reported. A request may have waited in a socket meanwhile."""
+        self._has_served_request = False  # note_request() was called since the last tick
         self._ticked_at = math.inf
         self._stopped_at = 0.0
         self._wait_starts: dict[int, float] = {}
@@ -86,11 +91,21 @@ class LeaseClock:
     def is_member_slow(self) -> bool:
         """Whether this member is slow, or was slow recently. Its clients may then switch to another member."""
         now = self._now()
-        return now < self._reported_until or now - self._ticked_at > self._interval_s + self._tolerated_s
+        return now < self._slow_until or now - self._ticked_at > self._interval_s + self._tolerated_s
+
+    def note_request(self) -> None:
+        """Records that this member has received or answered a request on which a renewal depends. If the event loop has
+        just lagged, that lag has delayed the request, and is reported."""
+        self._has_served_request = True
+        if self._unreported_lag_s:
+            lag_s, self._unreported_lag_s = self._unreported_lag_s, 0.0
+            if self._now() < self._slow_until:
+                self.report_delay(lag_s)
 
     def begin_wait(self) -> int:
         """Registers a request on which a renewal depends, and returns the argument for end_wait(). The request counts
         as a delay once it has been pending for longer than the tolerated time."""
+        self.note_request()
         self._last_wait_id += 1
         self._wait_starts[self._last_wait_id] = self._now()
         return self._last_wait_id
@@ -104,7 +119,7 @@ class LeaseClock:
         if delay_s <= self._tolerated_s:
             return
         stop_s = min(delay_s, RECOVERY_S + next_report_s)
-        self._reported_until = max(self._reported_until, self._now() + stop_s)
+        self._slow_until = max(self._slow_until, self._now() + stop_s)
         if self._driver.is_leader:
             self._stop_for(stop_s)
         elif self._driver.leader_id:
@@ -127,7 +142,7 @@ class LeaseClock:
         driver, now = self._driver, self._now()
         self._total_stopped_s += max(0.0, now - self._runs_until)
         self._ticked_at = now
-        self.report_delay(late_s)
+        self._handle_lag(late_s)
         if not driver.unapplied or driver.machine.applied_index != self._applied_index:
             self._applied_index, self._applied_at = driver.machine.applied_index, now
         if self._wait_starts:
@@ -147,6 +162,15 @@ class LeaseClock:
         elif self.is_stopped and not is_stopped and now - self._stopped_at >= LOGGED_FROM_S:
             log.info("extended all leases because renewals were delayed", by=f"{now - self._stopped_at:.1f}s")
         self.is_stopped = is_stopped
+
+    def _handle_lag(self, lag_s: float) -> None:
+        """Reports the event loop's lag if it has delayed a request. All renewals depend on the leader."""
+        has_served_request, self._has_served_request = self._has_served_request, False
+        if has_served_request or self._driver.is_leader:
+            self.report_delay(lag_s)
+        elif lag_s > self._tolerated_s:
+            self._unreported_lag_s = lag_s
+            self._slow_until = max(self._slow_until, self._now() + min(lag_s, RECOVERY_S))
 
     def _without_quorum_s(self, now: float) -> float:
         """Returns the seconds since this member last heard from a quorum, or 0 if it never has."""

@@ -241,6 +241,7 @@ class LeaseManager:
         self.renew_all(Renewals([lease_id], progressed))
 
     def renew_all(self, renewals: Renewals) -> None:
+        self.clock.note_request()
         self._renew(renewals, range(len(renewals.lease_ids)), self._now() + self._timeout_s)
 
     def serve(self, kind: int, payload: bytes, reply: Callable[[bytes], None]) -> None:
@@ -365,6 +366,7 @@ class LeaseManager:
 
     def _forward_renewal(self, renewals: Renewals, position: int, deadline: float) -> None:
         def done(ttl_ms: int | None, problem: errors.StoreError | None) -> None:
+            self.clock.note_request()  # the client sends its next renewal only after this response
             renewals.ttls_ms[position] = ttl_ms or NO_LEASE
             renewals.progressed(renewals, None)
 

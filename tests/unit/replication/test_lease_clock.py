@@ -159,9 +159,37 @@ def test_paused_follower_knows_that_it_is_slow_before_its_next_tick(harness):
     harness.now += 0.7
     assert harness.clock.is_member_slow
     harness.clock.tick(0.6)
-    assert harness.clock.is_member_slow and len(harness.notices) == 1
+    assert harness.clock.is_member_slow
     harness.run(0.7)
     assert not harness.clock.is_member_slow
+
+
+def test_starved_follower_without_lease_requests_reports_nothing(harness):
+    harness.driver.is_leader, harness.driver.leader_id = False, 2
+    harness.clock.note_request()
+    harness.run(TICK_S)
+    harness.run(30.0, late_s=0.9)
+    harness.run(RECOVERY_S + TICK_S)
+    harness.clock.note_request()  # it arrives after the member has recovered
+    harness.run(1.0)
+    assert harness.notices == []
+
+
+@pytest.mark.parametrize("order", ["request pause tick", "pause request tick", "pause tick request"])
+def test_starved_follower_reports_a_pause_that_has_delayed_requests_once(harness, order):
+    """After a pause, the event loop may run either the timers or the reads of sockets first."""
+    harness.driver.is_leader, harness.driver.leader_id = False, 2
+    for step in order.split():
+        if step == "pause":
+            harness.now += 0.5 + TICK_S
+        elif step == "tick":
+            harness.clock.tick(0.5)
+        else:
+            for _ in range(3):
+                harness.clock.note_request()
+    assert harness.notices == [(2, PeerMessage.RENEWALS_DELAYED, struct.pack(">f", 0.5))]
+    harness.run(5.0)
+    assert len(harness.notices) == 1
 
 
 @pytest.mark.parametrize(

@@ -55,6 +55,7 @@ class LeaseService:
     def grant(self, call: UnaryCall, request: pb.LeaseGrantRequest) -> None:
         if request.TTL > TTL_MAX_S:
             raise errors.LeaseTtlTooLarge
+        self._lease_manager.clock.note_request()
         lease_id = request.ID or self.new_id()
         ttl_s = max(request.TTL, self._ttl_min_s)
         normalized = pb.LeaseGrantRequest(ID=lease_id, TTL=ttl_s).SerializeToString()
