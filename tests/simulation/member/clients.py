@@ -28,6 +28,8 @@ class Clients:
             self._run("compactor", "compact")
         if self.options.quotas:
             self._run("quotas", "quota")
+        if self.options.has_fleet:
+            self._run("fleet", "fleet")
 
     def _run(self, name, workload):
         """Starts each call that the workload yields, and resumes it with the result."""

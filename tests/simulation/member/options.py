@@ -60,6 +60,9 @@ class Options:
     exit_report_chance: float = sometimes(high=0.3, chance=0.4)
     # Derived from the fields above
     quotas: bool = False  # one client sets and removes quotas
+    has_fleet: bool = (
+        False  # one client runs many watches, writes in bursts, and resumes the watches together
+    )
     checkpoint_step_s: float = 2.0  # the interval between lease checkpoints
     step_items: int = 1_000  # the keys, commands or records that a member processes in one step
     direct_writes: bool = False  # small log writes bypass the writer's queue
@@ -85,6 +88,7 @@ class Options:
             slow_disk_rate=max(drawn_options.slow_disk_rate, 0.7 * hands_over_often),
             slow_disk_s=3.0 if hands_over_often else 1.0,
             quotas=digits % 4 == 0,
+            has_fleet=digits % 7 < 2,
             checkpoint_step_s=0.1 if digits % 3 == 0 else 2.0,
             step_items=(1, 3, 1_000)[digits // 240 % 3],
             direct_writes=digits // 12 % 2 == 0,

@@ -112,6 +112,11 @@ class WatchClient:
         """Whether the stream has more than one unread message."""
         return not self.ended and len(self._stream.unread) > 1
 
+    @property
+    def is_compacted(self):
+        """Whether a watch of the stream was canceled because its revision is compacted."""
+        return any(each.response.compact_revision for record in self.records for each in record.responses)
+
     def mark_complete(self):
         """Tells the checkers that the open watches of this stream must have received every event."""
         if not self.ended:

@@ -10,6 +10,7 @@ from tests.simulation.member.streams import KeepAliveClient, WatchClient
 KEYS = [b"/a/%d" % number for number in range(6)] + [b"/b/%d" % number for number in range(6)] + [b"/c"]
 PREFIXES = [(b"/a/", b"/a0"), (b"/b/", b"/b0"), (b"/", b"0"), (b"\0", b"\0"), (b"/a/2", b"/b/3")]
 QUOTA_PREFIXES = [b"/a/", b"/b/", b"/", b"/a/1", b"/lease/"]
+FLEET_HOSTS, BURST_PUTS_MAX = 10, 12
 SORT_ORDERS = (pb.RangeRequest.NONE, pb.RangeRequest.ASCEND, pb.RangeRequest.DESCEND)
 SORT_TARGETS = (
     pb.RangeRequest.KEY,
@@ -148,6 +149,36 @@ class WorkloadSession(Session):
                     watch_client = WatchClient(self, watch_client.resume_requests())
             watch_client.maybe_close()
             self.switch_member()
+
+    def fleet(self):
+        """Like the hosts of a fleet: many streams on one member watch a few ranges, while writes come in bursts. The
+        streams break after different bursts, and then resume together, each at its own revision."""
+        random, clients = self.random, self.clients
+        ranges = [random.choice([*PREFIXES, (self.key(), b""), (self.key(), b"")]) for _ in range(3)]
+        hosts = []
+        while not clients.is_stopping:
+            hosts = [WatchClient(self, host.resume_requests()) if host.ended else host for host in hosts]
+            while len(hosts) < FLEET_HOSTS:
+                hosts.append(
+                    WatchClient(self, [self._watch_of(*random.choice(ranges), clients.known_revision)])
+                )
+            for _ in range(3):
+                self._burst()
+                yield self.sleep(random.uniform(0, 0.3))
+                if clients.is_stopping:
+                    return
+                for host in random.sample(hosts, 3):
+                    host.close()
+            # A host whose revision is compacted starts over.
+            hosts = [host for host in hosts if not host.is_compacted]
+            if random.random() < 0.3:
+                self.switch_member()
+
+    def _burst(self):
+        """Sends several puts concurrently, and does not wait for their responses."""
+        for number in range(self.random.randint(2, BURST_PUTS_MAX)):
+            writer = Session(self.clients, f"{self.name}-{number}")
+            writer.call(pb.PutRequest(key=self.key(), value=self.clients.new_value()))(lambda operation: None)
 
     def compact(self):
         """Compacts the history regularly, sometimes to a revision that is too low or too high."""

@@ -147,7 +147,10 @@ class ApiHarness(ServiceHarness):
             for path in (*RULES, "/etcdserverpb.KV/Forgotten")
         }
         services.update(self.watches.methods())
-        hint_senders = Hints(machine, self.due.append), DelayedProposals(self.context.driver, self.context.call_later)
+        hint_senders = (
+            Hints(machine, self.due.append),
+            DelayedProposals(self.context.driver, self.context.call_later),
+        )
         self.instance_expiry = InstanceExpiry(machine, *hint_senders)
         self.readiness = ReadinessService(self.context, lease_manager, *hint_senders, random)
         # Keep the echo for Hints, because the real method sends nothing until there is an announcement.

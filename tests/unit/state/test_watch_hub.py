@@ -4,6 +4,7 @@ A sink receives the events of a watcher, and is sometimes full. A turn is one ca
 """
 
 import tempfile
+from random import Random
 
 import pytest
 from hypothesis import given, settings
@@ -30,6 +31,8 @@ STEPS = st.one_of(
     st.tuples(st.just("put"), st.sampled_from(KEYS), st.binary(max_size=3)),
     st.tuples(st.just("delete"), st.sampled_from(RANGES)),
     st.tuples(st.just("compact"), st.integers(0, 12)),
+    st.tuples(st.just("burst"), st.lists(st.sampled_from(KEYS), min_size=2, max_size=8)),
+    st.tuples(st.just("turn")),
     st.tuples(st.just("turn")),
     st.tuples(st.just("ready"), st.integers(0, 7), st.booleans()),
     st.tuples(st.just("cancel"), st.integers(0, 7)),
@@ -89,8 +92,9 @@ class Watch:
 
 
 class Run:
-    def __init__(self, directory):
+    def __init__(self, directory, watches_max=8):
         self.replica = Replica(directory)
+        self.watches_max = watches_max
         self.model = Model()
         self.watches = []
 
@@ -100,6 +104,10 @@ class Run:
     def put(self, key, value):
         self.model.write({key: (value, 0)}, set())
         self.replica.put(key, value)
+
+    def burst(self, keys):
+        for key in keys:
+            self.put(key, b"")
 
     def delete(self, bounds):
         self.model.write({}, {kv.key for kv in self.model.within(*bounds)})
@@ -135,7 +143,7 @@ class Run:
         machine.switch_to(machine.database.open_snapshot(path))()
 
     def watch(self, bounds, offset, prev_kv, filters):
-        if len(self.watches) >= 8:
+        if len(self.watches) >= self.watches_max:
             return
         start = max(self.model.revision + offset, 0)
         sink = RecordingSink()
@@ -161,13 +169,16 @@ class Run:
 
 
 @settings(max_examples=scaled(200))
-@given(st.lists(STEPS, max_size=60), st.booleans())
-def test_against_the_model(steps, one_by_one):
-    """With `one_by_one`, each step serves only one watcher."""
+@given(
+    st.lists(STEPS, max_size=60), st.sampled_from([1, 3, STEP_ITEMS]), st.sampled_from([2, STEP_BULK_ITEMS])
+)
+def test_against_the_model(steps, items, bulk_items):
+    """`items` limits the watchers of a step and the keys of a small range, and `bulk_items` the events of a
+    response."""
     with tempfile.TemporaryDirectory() as directory:
         run = Run(directory)
-        if one_by_one:
-            run.replica.machine.scheduler.budget.items = 1
+        budget = run.replica.machine.scheduler.budget
+        budget.items, budget.bulk_items = items, bulk_items
         for name, *arguments in steps:
             run.step(str(name), *arguments)
             run.check(complete=False)
@@ -176,6 +187,39 @@ def test_against_the_model(steps, one_by_one):
         run.replica.turns()
         run.check(complete=True)
         run.replica.machine.abandon()
+
+
+@pytest.mark.parametrize("seed", range(scaled(6)))
+def test_long_histories_against_the_model(tmp_path, seed):
+    """Keys have enough versions for anchors, and compactions remove the versions to which links point."""
+    random, run = Random(seed), Run(str(tmp_path), watches_max=30)
+    budget = run.replica.machine.scheduler.budget
+    budget.items, budget.bulk_items = random.choice((2, 5, 50)), random.choice((3, 100))
+    budget.bytes_max = random.choice((200, 1 << 20))
+    for number in range(200):
+        run.burst(random.choices(KEYS, weights=(30, 10, 1, 1, 1, 1, 5, 1), k=random.randint(0, 5)))
+        if random.random() < 0.05:
+            run.delete(random.choice(RANGES))
+        if random.random() < 0.02:
+            run.compact(random.choice((0, 100, 200)))
+        if random.random() < 0.1:
+            run.replica.machine.flush()
+        if random.random() < 0.01:
+            run.reopen()
+        if number > 50 and random.random() < 0.2:
+            lag = random.randint(0, run.model.revision - max(1, run.model.compacted))
+            run.watch(random.choice(RANGES), -lag, random.random() < 0.5, (False, False))
+        run.ready(random.randrange(30), random.random() < 0.7)
+        if random.random() < 0.02:
+            run.cancel(random.randrange(30))
+        for _ in range(random.choice((0, 1, 3, 10))):
+            run.turn()
+    for number in range(len(run.watches)):
+        run.ready(number, True)
+    run.replica.turns()
+    run.check(complete=True)
+    assert not run.replica.machine.hub.behind_count
+    run.replica.machine.abandon()
 
 
 def start_watch(replica, key, start=0):
