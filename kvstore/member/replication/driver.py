@@ -437,11 +437,11 @@ class Driver:
             self._time_slice.spend()
         if has_more:
             self.wake()
+            # The hooks may write to hundreds of watchers, during which the followers can serve their own watchers.
+            self._send_held_notices()
         for hook in self.on_turn:
             hook()
-        if has_more:
-            self._send_held_notices()  # immediately, because the next turn may take long
-        elif self._held_notices:
+        if self._held_notices:
             self._call_soon(self._send_held_notices)  # after the connections have written their replies
 
     def _handle_ready(self) -> None:

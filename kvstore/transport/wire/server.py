@@ -24,6 +24,9 @@ AddTls = Callable[[Callable[[str], asyncio.Protocol]], Callable[[], asyncio.Prot
 BACKLOG: Final = 4096
 """The listen backlog, sized for thousands of clients that connect simultaneously. It equals the kernel's default
 limit."""
+ACCEPTS_PER_ITERATION: Final = 16
+"""The connections that one iteration of the event loop can accept. libuv accepts one per descriptor, so the socket is
+duplicated. Otherwise, a member that is busy with iterations of 5 ms would admit only 200 clients per second."""
 
 
 class Server:
@@ -42,20 +45,24 @@ class Server:
         self._make_protocol = make_protocol
         self._socket_file = str(sock.getsockname()) if sock.family == socket.AF_UNIX else ""
         self.is_secure = is_secure
+        self._servers: list[asyncio.Server] = []
 
     async def listen(self) -> None:
-        loop, sock = asyncio.get_running_loop(), self._sock
-        if sock.family == socket.AF_UNIX:
-            self._server = await loop.create_unix_server(self._protocol, sock=sock, backlog=BACKLOG)
-        else:
-            self._server = await loop.create_server(self._protocol, sock=sock, backlog=BACKLOG)
+        loop = asyncio.get_running_loop()
+        for sock in (self._sock, *(self._sock.dup() for _ in range(ACCEPTS_PER_ITERATION - 1))):
+            if sock.family == socket.AF_UNIX:
+                server = await loop.create_unix_server(self._protocol, sock=sock, backlog=BACKLOG)
+            else:
+                server = await loop.create_server(self._protocol, sock=sock, backlog=BACKLOG)
+            self._servers.append(server)
 
     def _protocol(self) -> asyncio.Protocol:
         return self._make_protocol()
 
     async def close(self, grace_s: float = 1.0) -> None:
         """Stops listening, sends GOAWAY, waits up to grace_s for open calls, then closes all connections."""
-        self._server.close()
+        for server in self._servers:
+            server.close()
         if self._socket_file:
             with contextlib.suppress(FileNotFoundError):
                 os.unlink(self._socket_file)
