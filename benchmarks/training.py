@@ -12,6 +12,8 @@ import sys
 import tempfile
 from pathlib import Path
 
+from benchmarks.cases.watches.watchers import Watcher, expected_events, running, start_all, verify
+from benchmarks.cases.watches.writer import writer_for
 from benchmarks.proxy_training import train_proxy
 from kvstore import log
 from kvstore.client import Client, Compare, Op
@@ -22,6 +24,7 @@ from tools.launcher.cluster import new_cluster
 from tools.launcher.process import Programs
 
 SEQUENTIAL_CALLS, CONCURRENT_CALLS, CLIENTS, INSTANCES = 2_000, 12_000, 64, 200
+WATCHERS, WATCHED_WRITES = 300, 100
 TRAINING_S_MAX = 900.0
 TIMEOUT_S = 60
 """The timeout of every call and the TTL of every lease. It is long because the training, normally half a minute,
@@ -51,6 +54,7 @@ async def train():
             async with Client(cluster.endpoints, timeout_s=TIMEOUT_S) as client:
                 await client.prefer_leader()
                 await load(client)
+            await fan_out(cluster.endpoints)
             await train_proxy(folder, programs, cluster.endpoints, TIMEOUT_S)
 
 
@@ -101,6 +105,21 @@ async def load(client):
     print(
         f"trained with {SEQUENTIAL_CALLS + CONCURRENT_CALLS} calls, {INSTANCES} instances, {event_count} events"
     )
+
+
+async def fan_out(endpoints):
+    """Sends events to watchers that each have a connection, and lets the watchers resume from the history."""
+    keys = [b"fan-out/%02d" % number for number in range(WATCHED_WRITES)]
+    watchers = [Watcher(b"fan-out/", is_prefix=True) for _ in range(WATCHERS - len(keys))]
+    watchers += map(Watcher, keys)
+    async with writer_for(endpoints) as writer:
+        for _ in range(3):
+            with running(watchers):
+                await start_all(watchers, endpoints)
+                for key in keys:
+                    await writer.put(key)
+                await verify(expected_events(watchers, writer))
+            await writer.put_atomically(keys)  # which the watchers miss
 
 
 if __name__ == "__main__":
