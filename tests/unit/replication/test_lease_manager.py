@@ -5,6 +5,7 @@ instance is a lease that an announcer holds. `level` is the feature version of a
 """
 
 import math
+import struct
 from types import SimpleNamespace
 
 import pytest
@@ -521,3 +522,15 @@ def test_lease_that_expires_while_its_checkpoint_is_cleared_is_not_renewed(harne
     harness.apply()
     harness.timers.pop()()
     assert results == [(None, None)]
+
+
+def test_follower_tells_the_lease_clock_of_a_renewal_and_of_its_response(harness, monkeypatch):
+    """The lease clock reports a follower's lag only if the follower has served a request."""
+    notes = []
+    monkeypatch.setattr(harness.lease_manager.clock, "note_request", lambda: notes.append("request"))
+    harness.follow(2)
+    harness.lease_manager.renew(1, lambda ttl_ms, problem: notes.append(ttl_ms))
+    assert notes == ["request"]
+    *_, responded = harness.requests.pop()
+    responded(struct.pack(">bq", 1, 3_000), None)
+    assert notes == ["request", "request", 3_000]
