@@ -58,6 +58,7 @@ class SimulatedStream:
         on_end(error). `read_interval_s` is the time that the client takes per message. `buffer_scale` multiplies
         buffered_bytes, so that a few unread messages fill the buffer."""
         self.metadata = {}
+        self.client = simulator.next_order()  # identifies the connection, and is the same in every replay
         self.cancelled = False
         self.handler = None
         self.read_interval_s = read_interval_s

@@ -34,6 +34,9 @@ _PROGRESS_CHECK_FRACTION: Final = 0.01
 """The time between two checks for idle watches, as a fraction of the progress notification interval."""
 SENDS_PER_SAMPLE: Final = 16
 """Only one in this many event responses is timed for the metrics."""
+SOCKET_WRITE_ITEMS: Final = 3
+"""The items of a step's budget that a write to another connection costs. The write follows the step and takes about
+20 µs, so the writes of a step fit into a time slice. Each message of a commit may wait for one step."""
 _CACHED_RESPONSE_BYTES_MAX: Final = 64 << 10
 """The size in bytes up to which the last event response is cached. A larger response would hold memory for too long."""
 _CREATED, _CANCELED, _FRAGMENT = b"\x18\x01", b"\x20\x01", b"\x38\x01"
@@ -67,6 +70,8 @@ class WatchService:
         # The last event response. Watchers of one key usually have separate streams and get identical bytes.
         self.last_events = self.last_response = b""
         self.last_revision = self.last_id = 0
+        self.last_connection = 0  # the hash of the connection that has received the last event response
+        self.budget = context.machine.scheduler.budget
         context.guard.changed.append(self._permissions_changed)
 
     def methods(self) -> Methods:
@@ -128,6 +133,7 @@ class Watch:
 
     __slots__ = (
         "_call",
+        "_connection",
         "_service",
         "_stream",
         "fragment",
@@ -151,6 +157,7 @@ class Watch:
         self._stream = stream
         self._service = stream.service
         self._call = stream.call
+        self._connection = hash(stream.call.client)
         self.id = watch_id
         self.key = key
         self.range_end = range_end
@@ -176,6 +183,9 @@ class Watch:
             # header's revision were lower than in the `created` response, clients would conclude that the store had
             # been restored to an older state.
             revision = service.context.machine.revision
+        if self._connection != service.last_connection:
+            service.last_connection = self._connection
+            service.budget.charge(SOCKET_WRITE_ITEMS)
         service.sends += 1
         began = 0.0 if service.sends % SENDS_PER_SAMPLE else perf_counter()
         if len(parts) > 1:

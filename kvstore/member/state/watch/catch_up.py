@@ -57,7 +57,8 @@ class CatchUp:
         """Runs one step of each kind of work. Most passes end in their first turn, so new passes have their own queue,
         where they do not wait for long ones."""
         self._take_turns(self._long_passes)
-        self._assign_arrivals()
+        if len(self._new_passes) < self._budget.items:  # a pass needs more memory than a waiting watcher
+            self._assign_arrivals()
         self._take_turns(self._new_passes)
 
     def replaced(self, history: History) -> None:

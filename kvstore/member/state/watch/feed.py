@@ -137,10 +137,10 @@ class Feed:
     def deliver(self) -> None:
         """Serves watchers until the budget is exhausted, but at least one. The caller renews the budget."""
         queue = self._queue
-        watchers_per_turn = max(1, self._budget.items // max(1, len(queue)))
+        items_per_turn = max(1, self._budget.items // max(1, len(queue)))
         while queue:
             group = queue.popleft()
-            self._take_turn(group, watchers_per_turn)
+            self._take_turn(group, items_per_turn)
             if group.backlog is not None:
                 queue.append(group)
             if self._budget.is_exhausted:
@@ -154,7 +154,8 @@ class Feed:
         else:
             self._budget.charge()
 
-    def _take_turn(self, group: Group, watchers_max: int) -> None:
+    def _take_turn(self, group: Group, items_max: int) -> None:
+        """Serves the group's next watchers, until they have used `items_max` items of the budget."""
         backlog = group.backlog
         assert backlog is not None, "only groups with a backlog are queued"
         last_revision = backlog.events[-1][0]
@@ -162,15 +163,17 @@ class Feed:
             backlog.waiting = list(group.watchers)
             backlog.waiting.reverse()
             backlog.needed_from = last_revision + 1  # a watcher that is added during the round starts later
-        waiting = backlog.waiting
-        while waiting and watchers_max:
+        waiting, budget = backlog.waiting, self._budget
+        items_left_after = budget.items_left - items_max
+        while waiting:
             watcher = waiting.pop()
             if watcher.group is not group or watcher.next_revision > last_revision:
                 continue
             self._respond(watcher, backlog)
             if watcher.next_revision < backlog.needed_from and watcher.group is group:
                 backlog.needed_from = watcher.next_revision
-            watchers_max = 0 if self._budget.is_exhausted else watchers_max - 1
+            if budget.items_left <= items_left_after or budget.is_exhausted:
+                break
         if not waiting:
             self._end_round(group, backlog)
 

@@ -6,6 +6,7 @@ from random import Random
 
 import pytest
 
+from kvstore.member.api.services.watch import SOCKET_WRITE_ITEMS
 from kvstore.member.commands import Kind
 from kvstore.pb.etcdserverpb_pb2 import (
     AuthUserRevokeRoleRequest,
@@ -16,6 +17,7 @@ from kvstore.pb.etcdserverpb_pb2 import (
 )
 from kvstore.pb.internal_pb2 import AuthorizedCommand
 from kvstore.shared.scheduler import STEP_ITEMS
+from tests.support.fakes import FakeCall
 from tests.unit.api.harness import ApiHarness
 
 WATCH = "/etcdserverpb.Watch/Watch"
@@ -118,3 +120,20 @@ def test_a_stream_that_is_not_checked_yet_gets_no_forbidden_event(tmp_path):
     for call in calls:
         (last,) = map(WatchResponse.FromString, call.sent[1:])
         assert last.canceled and not last.events
+
+
+@pytest.mark.parametrize("connections", [1, STEP_ITEMS])
+def test_a_step_serves_fewer_watches_if_each_needs_a_write_to_a_socket(tmp_path, connections):
+    api = ApiHarness(str(tmp_path), Random(0), enabled=False)
+    calls = [FakeCall() for _ in range(STEP_ITEMS)]
+    for number, call in enumerate(calls):
+        call.client = 1 + number % connections
+        api.watches.open(call).message(
+            WatchRequest(create_request=WatchCreateRequest(key=b"a")).SerializeToString()
+        )
+    api.replica.put(b"a")
+    api.replica.machine.turn()
+    expected = STEP_ITEMS if connections == 1 else STEP_ITEMS / (1 + SOCKET_WRITE_ITEMS)
+    assert sum(len(call.sent) - 1 for call in calls) == pytest.approx(expected, abs=SOCKET_WRITE_ITEMS)
+    api.replica.turns()
+    assert all(len(call.sent) == 2 for call in calls)
