@@ -29,9 +29,8 @@ class EventLog:
         self.revision = revision
         self.compact_revision = revision + 1
         self._records: list[bytes] = []
-        self._first = (
-            0  # the number of dropped records, whose empty places are still at the start of the list
-        )
+        self._first = 0
+        """The index of the oldest record. The items before it are empty, because their records were dropped."""
         self._previous: dict[bytes, bytes] = {}  # encoded previous KeyValue, by record ID
         self._bytes = 0
 

@@ -57,7 +57,7 @@ class HintDelivery:
         return subscriber
 
     def unsubscribe(self, subscriber: Watcher) -> None:
-        """Ends a subscription. If the subscriber has received hints, the next one of its range takes its place."""
+        """Ends a subscription. The first standby subscriber of the range takes the place of an active one."""
         keys = subscriber.key, subscriber.range_end
         standby = self._standby.pop(keys, {})
         standby.pop(subscriber, None)
@@ -73,7 +73,7 @@ class HintDelivery:
     def publish(self, key: bytes, hint: bytes) -> bool:
         """Sends or queues an encoded hint about `key`. Returns whether the key has any subscribers."""
         self._last_number += 1
-        groups = list(self._feed.index.groups_of(key))
+        groups = self._feed.index.groups_of(key)
         for group in groups:
             group.collected.append((self._last_number, hint, 1, len(hint)))
             self._feed.release(group)

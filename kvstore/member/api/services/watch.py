@@ -35,8 +35,8 @@ _PROGRESS_CHECK_FRACTION: Final = 0.01
 SENDS_PER_SAMPLE: Final = 16
 """Only one in this many event responses is timed for the metrics."""
 SOCKET_WRITE_ITEMS: Final = 3
-"""The items of a step's budget that a write to another connection costs. The write follows the step and takes about
-20 µs, so the writes of a step fit into a time slice. Each message of a commit may wait for one step."""
+"""The extra budget items that a response costs if it goes to a different connection than the previous one. Each
+connection needs a socket write of about 20 µs after the step, and Raft messages wait for those writes."""
 _CACHED_RESPONSE_BYTES_MAX: Final = 64 << 10
 """The size in bytes up to which the last event response is cached. A larger response would hold memory for too long."""
 _CREATED, _CANCELED, _FRAGMENT = b"\x18\x01", b"\x20\x01", b"\x38\x01"

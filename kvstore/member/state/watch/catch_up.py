@@ -1,11 +1,12 @@
 """Assigns the watchers that are behind to passes over the history, and lets the passes take turns. Pure.
 
 A watcher's lag is the number of revisions that it is behind. Invariants:
-  1. A watcher of one key or a small range reads no other key's history.
+  1. A watcher of one key or a small range reads no other key's history, unless the history has no links.
   2. Watchers with similar lags share a pass, which starts at the oldest of their revisions. A watcher that arrives
      after the pass has gone by its revision waits for the next pass, together with all other such watchers.
-  3. A watcher never waits for a pass that is much longer than its own lag. Passes of very different lengths run
-     concurrently, and the shorter ones add only a fraction to the cost of the longest.
+  3. Passes of very different lengths take turns, so a short lag does not wait for a long pass to end. The shorter
+     passes add only a fraction to the cost of the longest. A new pass does wait for the first turn of every watcher
+     that is waiting with an older revision.
 """
 
 from __future__ import annotations

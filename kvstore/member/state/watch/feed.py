@@ -58,9 +58,8 @@ class Backlog:
 
     def __init__(self, events: Events) -> None:
         self.events = events
-        self.waiting: list[
-            Watcher
-        ] = []  # the watchers that this round has not served yet; the next one is last
+        self.waiting: list[Watcher] = []
+        """The watchers that this round has not served yet. The next one is at the end."""
         self.needed_from = 0  # the lowest revision that a watcher may need after this round
         self.is_overflowing = False
         self.response: Response | None = None  # the last response, which the next watcher usually needs too

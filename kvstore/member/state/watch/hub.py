@@ -9,7 +9,8 @@ Pure. Sinks are called only from deliver() and work_off_backlog(), neither of wh
 partially applied. Invariants:
   1. A watcher has received all its events below next_revision, and none at or above it.
   2. All events of one revision are delivered in one call.
-  3. A watcher's delay does not depend on the backlog or the lag of other watchers (feed.py, catch_up.py).
+  3. Groups of watchers take turns, and so do passes over the history, so a long backlog or lag does not block other
+     watchers (feed.py, catch_up.py).
   4. A partially applied revision (Keyspace.suspend) is delivered when it is complete. A watcher that is created
      in the meantime and starts at that revision reads it from history.
   5. The memory for a slow watcher does not grow: its undelivered live events are dropped, and read again from history.
