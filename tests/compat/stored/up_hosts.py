@@ -60,6 +60,9 @@ class UpHost(hosts.Host):
             if base64.b64decode(kv["key"]) != b"/kvstore/certificates/authority"
         ]
 
+    def endpoints(self):
+        return (self.directory / "endpoints").read_text().strip().split(",")
+
     def voters(self):
         members = json.loads(self.kvctl("member", "list", "-wjson"))["members"]
         return sorted(member["name"] for member in members if not member.get("isLearner"))
