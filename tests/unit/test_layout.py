@@ -13,7 +13,7 @@ import pytest
 ROOT = Path(__file__).parent.parent.parent
 
 # The allowed imports of each directory: no higher layer. Only kvstore/__main__.py and the tests may import everything.
-SHARED = {f"kvstore.{name}" for name in "errors log pb rpc shared version".split()}
+SHARED = {f"kvstore.{name}" for name in "errors log pb quorum rpc shared version".split()}
 MEMBER = SHARED | {
     *("kvstore.member.commands", "kvstore.member.large_files"),
     *("kvstore.member.child_process", "kvstore.member.child_exit"),
