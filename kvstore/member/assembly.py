@@ -266,6 +266,7 @@ def assemble(
         wall_s=clock.wall_s,
         call_later=clock.call_later,
         timeout_s=timeout_s,
+        round_s=options.election_timeout_s,
     )
     delays = MemberDelays(driver, peers, log.disk_seconds, clock.precise, clock.scheduled_s)
     slow_leader = SlowLeader(driver, delays, enabled=config.slow_leader_transfer)

@@ -26,6 +26,7 @@ from kvstore.member.api.services.cluster import listed_members
 from kvstore.member.console.history import KEPT, History
 from kvstore.member.peers.messages import PeerMessage
 from kvstore.member.peers.transport import PeerTransport
+from kvstore.member.replication.member_changes import is_listed_as_voter
 from kvstore.member.state.auth.store import Identity
 from kvstore.pb import overview_pb2 as pb
 from kvstore.pb.etcdserverpb_pb2 import RangeRequest
@@ -182,7 +183,11 @@ class Overview:
                 entry.is_reached = now - other.answered_at < SILENT_S and self._peers.connected(member.ID)
             else:
                 entry.is_reached = self._peers.connected(member.ID)
-            entry.id, entry.name, entry.is_learner = member.ID, member.name, member.isLearner
+            entry.id, entry.name = member.ID, member.name
+            # The console counts the voters, so it must not take an unstarted member for one, as the member list does.
+            entry.is_learner = member.isLearner or is_listed_as_voter(
+                context.machine.cluster.members[member.ID]
+            )
             entry.client_urls[:] = member.clientURLs
         return response
 

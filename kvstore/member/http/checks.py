@@ -20,6 +20,7 @@ from kvstore.member.http.pages import Page, Query, Route, json_page
 from kvstore.pb.etcdserverpb_pb2 import AlarmType, RangeRequest
 from kvstore.shared import disk_sync
 from kvstore.shared.meters import HealthMeter
+from raft.membership import voters_of
 
 if TYPE_CHECKING:
     from kvstore.member.api.context import Context
@@ -94,10 +95,10 @@ class Checks:
 
     async def non_learner(self) -> str:
         conf = self._context.driver.node.conf
-        is_learner = self._context.member_id in (*conf.learners, *conf.learners_next)
+        has_vote = self._context.member_id in voters_of(conf)
         record = self._context.machine.cluster.members.get(self._context.member_id)
         is_read_only = record is not None and record.read_only  # a read-only member is never promoted
-        return "not supported for learner" if is_learner and not is_read_only else ""
+        return "" if has_vote or is_read_only else "not supported for learner"
 
     async def leader(self) -> str:
         return "" if self._context.driver.leader_id else "no leader"

@@ -273,6 +273,18 @@ class Driver:
     def unapplied(self) -> int:
         return len(self._unapplied)
 
+    def caught_up(self, index: int) -> set[int]:
+        """On the leader, returns the members that hold the log up to `index`, are connected, and have responded within
+        an election timeout. The leader is one of them."""
+        heard_since = self._now() - self._options.election_timeout_s
+        return {self.member_id} | {
+            node_id
+            for node_id, match in self.node.matches()
+            if match >= index
+            and self._transport.connected(node_id)
+            and self.heard_at.get(node_id, heard_since) > heard_since
+        }
+
     # Events
 
     def tick(self) -> None:

@@ -7,8 +7,8 @@ Every new member joins as a learner, so that its addition can be committed witho
 learner once it is running and has caught up, unless it was added as read-only. When a new member replaces an old one,
 the promotion and the removal are one joint configuration change. DESIGN.md explains why.
 
-A removal is rejected if the remaining connected voters could not commit it. As in etcd, the strict reconfiguration
-check also rejects it if less than a quorum of the remaining voters has started.
+A removal is rejected unless the cluster can spare the member (kvstore/quorum.py). As in etcd, the strict
+reconfiguration check also rejects it if less than a quorum of the remaining voters has started.
 """
 
 from __future__ import annotations
@@ -16,6 +16,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Sequence
 from itertools import count
+from math import ceil, inf
+from typing import NamedTuple
 
 from kvstore import errors, log
 from kvstore.member.peers.messages import PeerMessage
@@ -25,15 +27,23 @@ from kvstore.member.state.apply.applier import Outcome
 from kvstore.member.state.machine import StateMachine
 from kvstore.pb.etcdserverpb_pb2 import Member
 from kvstore.pb.internal_pb2 import ConfigContext, MemberChange, MemberChanged, MemberRecord
+from kvstore.quorum import can_spare
 from raft import Change, ChangeKind, ConfState
 
-CAUGHT_UP_SHARE = 0.9  # the fraction of the leader's log that a learner needs for promotion, as in etcd
-CAUGHT_UP_ENTRIES = 64  # the maximum lag at which the leader promotes a learner automatically
+CAUGHT_UP_SHARE = 0.9  # the fraction of the leader's log that a learner needs for MemberPromote, as in etcd
 AUTO_PROMOTION_EVERY_S = 0.1
 RETRY_S = 0.05
 
 Done = Callable[[int, errors.StoreError | None], None]
 """Called with (ID of the added or changed member, None) on success, or (0, error) on failure."""
+
+
+class _Round(NamedTuple):
+    """A test of which members have caught up (thesis 4.2.1). They must acknowledge `commit`, the commit index at the
+    start of the round, by the time `ends_at`."""
+
+    commit: int
+    ends_at: float
 
 
 def new_member_id(peer_urls: Sequence[str], token: str, now_s: int) -> int:
@@ -42,6 +52,12 @@ def new_member_id(peer_urls: Sequence[str], token: str, now_s: int) -> int:
 
     text = "".join(sorted(peer_urls)) + token + str(now_s)
     return int.from_bytes(hashlib.sha1(text.encode()).digest()[:8], "big")
+
+
+def is_listed_as_voter(learner: MemberRecord) -> bool:
+    """Returns whether the member list shows this learner as a voter. Scripts for etcd expect that of a member that they
+    have added as a voter and not started yet."""
+    return learner.voter and not learner.member.name
 
 
 class MemberChanges:
@@ -60,8 +76,10 @@ class MemberChanges:
         wall_s: Callable[[], float],
         call_later: Callable[[float, Callable[[], None]], object],
         timeout_s: float,
+        round_s: float,
     ) -> None:
-        """`now` returns monotonic seconds. `wall_s` returns Unix time, which is used only for new member IDs."""
+        """`now` returns monotonic seconds. `wall_s` returns Unix time, which is used only for new member IDs. A member
+        has caught up if it needs less than `round_s` seconds to acknowledge what is committed."""
         self._driver = driver
         self._state = state
         self._network = network
@@ -72,7 +90,9 @@ class MemberChanges:
         self._wall_s = wall_s
         self._call_later = call_later
         self._timeout_s = timeout_s
+        self._round_s = round_s
         self._promote_at = 0.0
+        self._promotion_round = _Round(0, 0.0)
         self._promotion_waits_for: frozenset[int] = frozenset()
         """The disconnected voters that postpone a promotion. The warning is logged again only if this set changes."""
         self.promotions = 0  # learners promoted while this member was the leader
@@ -143,9 +163,23 @@ class MemberChanges:
     # Methods that run on the leader
 
     def _change(
-        self, change: MemberChange, done: Done, deadline: float, *, retry: Callable[[], None]
+        self,
+        change: MemberChange,
+        done: Done,
+        deadline: float,
+        *,
+        retry: Callable[[], None],
+        round_: _Round | None = None,
     ) -> None:
-        """Makes the change, or calls retry() later if another one is under way, such as an automatic promotion."""
+        """Makes the change, or calls retry() later if another one is under way, such as an automatic promotion.
+        `round_` is the round that an earlier check of the same removal has begun."""
+        round_ = round_ or self._begin_round(deadline)
+
+        def check_again() -> None:
+            if self._driver.is_leader and self._now() < deadline:
+                self._change(change, done, deadline, retry=retry, round_=round_)
+            else:
+                retry()
 
         def finished(member_id: int, problem: errors.StoreError | None) -> None:
             if isinstance(problem, errors.ChangeUnderWay) and self._now() + RETRY_S < deadline:
@@ -159,7 +193,7 @@ class MemberChanges:
             if is_promotion:
                 self._promote(change.ID, on_outcome)
             elif change.action == MemberChange.REMOVE:
-                self._remove(change.ID, on_outcome)
+                self._remove(change.ID, on_outcome, round_, check_again)
             else:
                 self._add(change, on_outcome)
         except errors.StoreError as error:
@@ -212,37 +246,43 @@ class MemberChanges:
         """Returns a member's record, or an empty record if the member is unknown."""
         return self._state.cluster.members.get(node) or MemberRecord()
 
-    def _remove(self, member_id: int, done: Done) -> None:
+    def _begin_round(self, deadline: float = inf) -> _Round:
+        return _Round(self._driver.node.commit, min(self._now() + self._round_s, deadline))
+
+    def _remove(self, member_id: int, done: Done, round_: _Round, check_again: Callable[[], None]) -> None:
+        """Proposes the removal as soon as the cluster can spare the member, and rejects it at the end of the round."""
         conf = self._driver.node.conf
         if member_id not in self._state.cluster.members:
             raise errors.MemberNotFound
         if conf.voters == (member_id,):
             raise errors.NotEnoughStarted  # it is the last voter
-        if member_id in conf.voters:
-            if self._strict:
-                self._require_started(conf, without=member_id)
-            remaining_voters = [node for node in conf.voters if node != member_id]
-            disconnected_voters = self._disconnected(remaining_voters)
-            if len(remaining_voters) - len(disconnected_voters) < len(remaining_voters) // 2 + 1:
-                log.warn(
-                    "a member is not removed, because too few of the remaining voters are connected: start them first",
-                    member_id=f"{member_id:x}",
-                    not_connected=[f"{node:x}" for node in disconnected_voters],
-                )
-                raise errors.Unhealthy
-        self._propose_config([Change(ChangeKind.REMOVE, member_id)], [], member_id, done)
+        if member_id in conf.voters and self._strict:
+            self._require_started(conf, without=member_id)
+        caught_up = self._driver.caught_up(round_.commit)
+        if can_spare([member_id], voters=conf.voters, caught_up=caught_up, is_removal=True):
+            self._propose_config([Change(ChangeKind.REMOVE, member_id)], [], member_id, done)
+        elif self._now() + RETRY_S < round_.ends_at:
+            self._call_later(RETRY_S, check_again)
+        else:
+            log.warn(
+                "a member is not removed, because too few of the remaining voters are running and have caught up",
+                member_id=f"{member_id:x}",
+                down_or_behind=[f"{node:x}" for node in conf.voters if node not in caught_up],
+            )
+            raise errors.Unhealthy
 
     def _promote(self, member_id: int, done: Done) -> None:
         conf = self._driver.node.conf
         if member_id not in self._state.cluster.members:
             raise errors.MemberNotFound
-        if member_id not in conf.learners or self._record(member_id).voter:
+        if member_id not in conf.learners or is_listed_as_voter(self._record(member_id)):
             raise errors.MemberNotLearner
         if self._record(member_id).read_only:
             raise errors.MemberReadOnly
         if self._strict:
             self._require_started(conf, joining=True)
-        if not self._is_ready(member_id):
+        caught_up = self._driver.caught_up(ceil(CAUGHT_UP_SHARE * self._driver.node.commit))
+        if member_id not in caught_up or not self._record(member_id).member.name:
             raise errors.LearnerNotReady
         self._propose_config([Change(ChangeKind.ADD_VOTER, member_id)], [], member_id, done)
 
@@ -257,17 +297,6 @@ class MemberChanges:
     def _disconnected(self, nodes: Sequence[int]) -> list[int]:
         own_id = self._driver.member_id
         return [node for node in nodes if node != own_id and not self._network.connected(node)]
-
-    def _is_ready(self, learner: int, entries_max: int | None = None) -> bool:
-        """Returns whether the learner is running and has caught up: to within `entries_max` entries if given, otherwise
-        to CAUGHT_UP_SHARE of the log."""
-        status = self._driver.node.status()
-        progress = status.progress.get(learner)
-        if progress is None or not self._record(learner).member.name or not self._network.connected(learner):
-            return False  # an unresponsive voter could cost the cluster its quorum
-        if entries_max is not None:
-            return progress.recent_active and progress.match + entries_max >= status.commit
-        return progress.match >= CAUGHT_UP_SHARE * status.commit
 
     def _propose_config(
         self, changes: Sequence[Change], added: Sequence[MemberRecord], member_id: int, done: Done
@@ -290,13 +319,18 @@ class MemberChanges:
         if not self._driver.is_leader or now < self._promote_at:
             return
         self._promote_at = now + AUTO_PROMOTION_EVERY_S
-        conf = self._driver.node.conf
+        if now >= self._promotion_round.ends_at:
+            self._promotion_round = self._begin_round()
+        conf, caught_up = self._driver.node.conf, self._driver.caught_up(self._promotion_round.commit)
         for learner in conf.learners:
             record = self._record(learner)
-            if not record.promote or not self._is_ready(learner, CAUGHT_UP_ENTRIES):
+            if not record.promote or not record.member.name or learner not in caught_up:
                 continue
             changes = [Change(ChangeKind.ADD_VOTER, learner)]
             if record.replaces in conf.voters:
+                voters = (*conf.voters, learner)
+                if not can_spare([record.replaces], voters=voters, caught_up=caught_up, is_removal=True):
+                    continue
                 changes.append(Change(ChangeKind.REMOVE, record.replaces))
             elif self._must_postpone_promotion(conf, learner):
                 continue

@@ -32,6 +32,7 @@ from kvstore.member.replication.driver import Driver
 from kvstore.member.state.apply.applier import Outcome
 from kvstore.member.state.machine import StateMachine
 from kvstore.pb.etcdserverpb_pb2 import AlarmRequest, AlarmType
+from kvstore.quorum import can_spare
 from raft import membership
 
 EVERY_S: Final = 30.0
@@ -229,12 +230,12 @@ class StateComparison:
 
     def _replace_one(self, verdict: Verdict, index: int) -> None:
         own_id, conf = self._driver.member_id, self._driver.node.conf
-        connected_count = sum(node == own_id or self._peers.connected(node) for node in verdict.quorum)
-        if 2 * connected_count <= len(conf.voters):
-            return  # One of the witnesses has gone down since it responded.
         # The leader's database is replaced first, because its snapshots would spread its wrong state. Other voters come
         # next.
         outlier_id = min(verdict.outliers, key=lambda node: (node != own_id, node not in conf.voters))
+        witnesses = self._driver.caught_up(index) & set(verdict.quorum)
+        if not can_spare([outlier_id], voters=conf.voters, caught_up=witnesses, is_removal=False):
+            return  # One of the witnesses has gone down since it responded.
         self._replacement = outlier_id, self._now() + REPLACEMENT_S
         for peer in membership.peers(conf, own_id):
             kind, members = (

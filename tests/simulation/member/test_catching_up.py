@@ -1,13 +1,17 @@
-"""A member restarts while clients write, and the network is slow for the size of the store. The member must catch up
-with a single snapshot."""
+"""Members that are catching up. On a network that is slow for the size of the store, they need only one snapshot while
+clients write. The member list and the check before a removal do not count on them."""
 
 from dataclasses import replace
 
 import pytest
 
+from kvstore.member.api.services.cluster import listed_members
 from kvstore.member.replication import log_trimming
+from kvstore.pb import etcdserverpb_pb2 as pb
+from raft import AppendEntries
 from tests.simulation.member.three_members import NO_FAULTS, ThreeMembers
 
+MEMBER_ADD, MEMBER_REMOVE = "/etcdserverpb.Cluster/MemberAdd", "/etcdserverpb.Cluster/MemberRemove"
 SLOW_NETWORK = replace(NO_FAULTS, snapshot_bytes_per_s=15e3)  # a snapshot takes about 3 s
 
 
@@ -48,3 +52,49 @@ def test_a_snapshot_is_used_although_another_member_leads_when_it_arrives(cluste
     recorder = cluster.schedule.recorder
     assert (recorder.snapshots_sent, recorder.snapshots_installed.total()) == (1, 1)
     assert has_caught_up(cluster)
+
+
+def test_a_started_member_is_listed_as_a_learner_until_it_votes(tmp_path):
+    cluster = ThreeMembers(tmp_path)
+    cluster.follower.on_stopped = lambda member: None  # no automatic restart
+    cluster.follower.stop()  # This postpones the promotion.
+    cluster.call(cluster.leader, MEMBER_ADD, pb.MemberAddRequest(peerURLs=["http://new:2380"]))
+    cluster.run(0.5)
+    new_id = pb.MemberAddResponse.FromString(cluster.replies[0].message).member.ID
+
+    def listing():
+        (member,) = (each for each in listed_members(cluster.leader.machine) if each.ID == new_id)
+        return bool(member.name), member.isLearner, new_id in cluster.leader.driver.node.conf.voters
+
+    assert listing() == (False, False, False)  # Scripts for etcd expect an unstarted voter.
+    cluster.schedule.join(new_id)
+    cluster.run(3.0)
+    assert listing() == (True, True, False)
+    cluster.follower.start()
+    cluster.run(3.0)
+    assert listing() == (True, False, True)
+
+
+@pytest.mark.parametrize("trouble", ["lacks an entry", "does not respond"])
+def test_a_removal_needs_more_than_a_connection_to_the_other_voters(tmp_path, trouble):
+    cluster = ThreeMembers(tmp_path)
+    leader, follower = cluster.leader, cluster.follower
+    (other_id,) = {1, 2, 3} - {leader.id, follower.id}
+    received = follower.driver.received
+    if trouble == "lacks an entry":
+        follower.driver.received = lambda messages: received(
+            [message for message in messages if not isinstance(message, AppendEntries)]
+        )
+        cluster.put(leader, b"k", b"v")
+    else:
+        follower.driver.received = lambda messages: None
+        follower.driver.node.tick = lambda: None
+    cluster.run(1.5)
+    cluster.call(leader, MEMBER_REMOVE, pb.MemberRemoveRequest(ID=other_id))
+    cluster.run(1.5)
+    assert cluster.replies[-1].error == "Unhealthy"
+    follower.driver.received = received
+    cluster.run(0.5)
+    cluster.call(leader, MEMBER_REMOVE, pb.MemberRemoveRequest(ID=other_id))
+    cluster.run(0.5)
+    assert other_id not in leader.machine.cluster.members

@@ -16,6 +16,7 @@ from kvstore.member.http.pages import Page
 from kvstore.pb.etcdserverpb_pb2 import AlarmMember, AlarmType
 from kvstore.pb.internal_pb2 import MemberRecord
 from kvstore.shared.meters import HealthMeter
+from raft import ConfState
 
 
 @dataclass
@@ -51,7 +52,9 @@ class Member:
             reads=self,
         )
         machine.cluster = SimpleNamespace(members={1: MemberRecord(read_only=self.read_only)})
-        self.node = SimpleNamespace(conf=SimpleNamespace(learners=self.learners, learners_next=()))
+        self.node = SimpleNamespace(
+            conf=ConfState(tuple({1, 2} - set(self.learners)), learners=self.learners)
+        )
         config = SimpleNamespace(data_dir=str(self.directory), quota_backend_bytes=8)
         context = SimpleNamespace(config=config, driver=self, machine=machine, member_id=1)
         context.health = HealthMeter()

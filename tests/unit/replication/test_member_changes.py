@@ -9,8 +9,6 @@ from kvstore.member.replication.member_changes import MemberChanges, new_member_
 from kvstore.pb.etcdserverpb_pb2 import Member
 from kvstore.pb.internal_pb2 import ConfigContext, MemberChange, MemberChanged, MemberRecord
 from raft import Change, ChangeKind, ConfState
-from raft.node import ProgressStatus
-from raft.progress import ProgressState
 
 
 @dataclass
@@ -19,20 +17,10 @@ class Node:
     commit: int = 1000
     match: dict[int, int] = field(default_factory=dict)
 
-    def status(self):
-        return self
-
-    @property
-    def progress(self):
-        return {
-            node: ProgressStatus(match, match + 1, ProgressState.REPLICATE, True)
-            for node, match in self.match.items()
-        }
-
 
 class LeaderHarness:
     """Member 1 as the leader of `conf`. The harness also acts as the driver, the state and the network.
-    All members have started and are connected unless a test changes that."""
+    All members have started, are connected and have caught up, unless a test changes that."""
 
     def __init__(self, conf, *, strict=True):
         self.node = Node(conf)
@@ -63,6 +51,7 @@ class LeaderHarness:
             wall_s=lambda: 1_700_000_000.0,
             call_later=lambda delay, call: self.timers.append(call),
             timeout_s=7.0,
+            round_s=1.0,
         )
 
     def change_members(self, changes, context, done):
@@ -75,6 +64,12 @@ class LeaderHarness:
     def connected(self, node_id):
         return node_id not in self.down
 
+    def caught_up(self, index):
+        node = self.node
+        return {
+            each for each in self.members.keys() - self.down if node.match.get(each, node.commit) >= index
+        }
+
     def request(self, to_id, kind, payload, timeout_s, done):
         self.peer_requests.append((to_id, payload, done))
 
@@ -85,6 +80,9 @@ class LeaderHarness:
     def ask(self, **fields):
         results = []
         self.changes.request(MemberChange(**fields), lambda *result: results.append(result))
+        while self.timers:
+            self.time += 0.05
+            self.timers.pop()()
         (result,) = results
         return result
 
@@ -183,13 +181,32 @@ def test_removals(conf, down, unstarted, who, strict, refusal):
     )
 
 
+@pytest.mark.parametrize(("match_later", "refusal"), [(999, errors.Unhealthy), (1000, type(None))])
+def test_a_removal_waits_for_what_was_committed_when_it_arrived(match_later, refusal):
+    """One missing entry is too many, because it may be large. Later writes do not count, because a follower is always
+    slightly behind while clients write."""
+    harness, results = LeaderHarness(THREE), []
+    harness.node.match = {3: 999}
+    harness.changes.request(
+        MemberChange(action=MemberChange.REMOVE, ID=2), lambda *result: results.append(result)
+    )
+    assert not harness.proposed
+    harness.node.commit, harness.node.match = 2000, {3: match_later}
+    while harness.timers:
+        harness.time += 0.05
+        harness.timers.pop()()
+    assert [type(problem) for _, problem in results] == [refusal]
+    assert harness.time <= 1.0
+
+
 def test_refused_promotions():
     harness = LeaderHarness(ConfState((1, 2, 3), learners=(7,)))
     assert isinstance(harness.ask(action=MemberChange.PROMOTE, ID=8)[1], errors.MemberNotFound)
     assert isinstance(harness.ask(action=MemberChange.PROMOTE, ID=2)[1], errors.MemberNotLearner)
-    harness.members[7].voter = True  # it will be promoted automatically
+    harness.members[7].voter = True
+    harness.mark_unstarted(7)  # It is listed as a voter until it starts.
     assert isinstance(harness.ask(action=MemberChange.PROMOTE, ID=7)[1], errors.MemberNotLearner)
-    harness.members[7].voter = False
+    harness.members[7].member.name = "n7"
     harness.node.match = {7: 899}
     assert isinstance(harness.ask(action=MemberChange.PROMOTE, ID=7)[1], errors.LearnerNotReady)
     harness.node.match = {7: 900}
@@ -203,15 +220,26 @@ def test_refused_promotions():
 def test_automatic_promotion():
     harness = LeaderHarness(ConfState((1, 2, 3), learners=(6, 7)))
     harness.members[7].promote, harness.members[7].replaces = True, 3
-    harness.node.match = {6: 1000, 7: 900}
+    harness.node.match = {6: 1000, 7: 999}
     harness.changes.tick()
     assert harness.proposed == []  # close enough for a manual promotion, but not for an automatic one
-    harness.node.match[7] = 990
+    harness.node.commit, harness.node.match[7] = 2000, 1000
     harness.changes.tick()
     assert harness.proposed == []  # learners are checked at most every 0.1 s
-    harness.time = 1.0
+    harness.time = 0.5
     harness.changes.tick()
     assert harness.proposed == [([Change(ChangeKind.ADD_VOTER, 7), Change(ChangeKind.REMOVE, 3)], [])]
+
+
+def test_a_voter_is_not_replaced_while_the_others_are_behind():
+    harness = LeaderHarness(ConfState((1, 2, 3, 4), learners=(7,)))
+    harness.members[7].promote, harness.members[7].replaces = True, 2
+    harness.node.match = {3: 999, 4: 999}
+    harness.changes.tick()
+    assert harness.proposed == []
+    harness.time, harness.node.match = 0.5, {3: 999}
+    harness.changes.tick()
+    assert len(harness.proposed) == 1
 
 
 def test_automatic_promotion_waits_while_a_member_is_down():

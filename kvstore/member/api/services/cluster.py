@@ -1,7 +1,7 @@
 """etcdserverpb.Cluster: lists, adds, removes, updates and promotes members.
 
-A member that is added as a voter is listed as a voter, as in etcd, although it gets its vote only when it has caught up
-(kvstore/member/replication/member_changes.py). Status.isLearner reports whether it is still waiting for its vote.
+A member that is added as a voter gets its vote only when it has caught up (replication/member_changes.py). It is
+listed as an unstarted voter at first, as in etcd, and as a learner from its start until it votes.
 
 MemberAdd accepts two kvstore options as request metadata, which etcd ignores. With `kvstore-promote: true`, the leader
 promotes the learner as soon as it has caught up. With `kvstore-replaces: <id>` (hexadecimal), the leader also removes
@@ -22,7 +22,7 @@ from kvstore import errors
 from kvstore.errors import fail
 from kvstore.member.api.context import Context, Then
 from kvstore.member.commands import READ_ONLY_VERSION, Kind
-from kvstore.member.replication.member_changes import MemberChanges
+from kvstore.member.replication.member_changes import MemberChanges, is_listed_as_voter
 from kvstore.member.replication.recovery import decode_conf
 from kvstore.member.settings.values import parse_url
 from kvstore.member.state.machine import StateMachine
@@ -43,7 +43,7 @@ def listed_members(machine: StateMachine) -> list[pb.Member]:
     for member_id, record in sorted(machine.cluster.members.items()):
         member = pb.Member()
         member.CopyFrom(record.member)
-        member.isLearner = member_id in learners and not record.voter
+        member.isLearner = member_id in learners and not is_listed_as_voter(record)
         members.append(member)
     return members
 
