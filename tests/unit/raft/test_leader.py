@@ -173,3 +173,20 @@ def test_a_promoted_learner_has_an_election_timeout_to_answer():
     for _ in range(leader.config.election_ticks):
         cluster.step(1, "tick")
     assert leader.conf.voters == (1,)
+
+
+def test_a_new_leader_does_not_revert_a_voter_that_its_predecessor_added():
+    """The leader has committed nothing in its term, so the addition may be committed without its knowledge."""
+    cluster = led_cluster(3)
+    cluster.start(4)
+    cluster.step(1, "propose_config", [Change(ChangeKind.ADD_VOTER, 4)])
+    cluster.deliver(rounds=1)  # All nodes have the entry, but only n1 could find out that it is committed.
+    cluster.crash(1)
+    cluster.step(2, "step", TimeoutNow(1, 2, cluster.nodes[2].term))
+    cluster.deliver(rounds=2)
+    leader = cluster.nodes[2]
+    assert leader.is_leader and leader.log.conf_index > leader.commit
+    cluster.isolated = {4}  # n2 and n3 are a quorum only of the previous voters.
+    cluster.run(20, 2)
+    assert leader.conf.voters == (1, 2, 3, 4)
+    assert not leader.is_leader
