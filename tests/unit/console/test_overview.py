@@ -152,3 +152,8 @@ def test_overview_respects_read_permissions(harness):
     harness.report_routed(tokens["root"], key=b"d", since_ms=9, after_ms=1)
     assert [instance.key for instance in last(harness.watch(tokens["reader"])).routed] == [b"a"]
     assert [instance.key for instance in last(harness.watch(tokens["root"])).routed] == [b"a", b"d"]
+
+
+def test_an_unstarted_member_does_not_count_as_a_voter(harness):
+    harness.api.context.machine.cluster.members[3] = MemberRecord(member=Member(ID=3), voter=True)
+    assert [member.is_learner for member in last(harness.watch()).members] == [False, False, True]
