@@ -24,7 +24,7 @@ from raft.messages import Message
 from raft.progress import ProgressState
 from raft.raft import Config, Raft
 from raft.reads import ReadState
-from raft.types import Index, NodeID, ProposalDropped, Role, SnapshotMeta, StoredEntries, Term
+from raft.types import NOBODY, Index, NodeID, ProposalDropped, Role, SnapshotMeta, StoredEntries, Term
 
 
 @dataclass(slots=True, frozen=True)
@@ -177,6 +177,15 @@ class RawNode(Raft):
         progress = self.progress.get(node_id)
         if progress is not None and progress.state == ProgressState.REPLICATE and node_id != self.id:
             progress.become_probe()
+
+    def report_active(self, node_id: NodeID) -> None:
+        """Reports that a long transfer between the leader and a follower is progressing, and that `node_id` is at its
+        other end. This postpones the follower's election timeout, and counts for the leader's quorum check. It confirms
+        no read and no entry."""
+        if node_id in self.progress:
+            self.progress[node_id].recent_active = True
+        elif node_id != NOBODY and node_id == self.leader_id and self.role == Role.FOLLOWER:
+            follower.heard_from_leader(self, node_id)
 
     def report_snapshot(self, node_id: NodeID, ok: bool) -> None:
         """Reports that a snapshot transfer has ended. A follower that installed the snapshot acknowledges it

@@ -103,6 +103,7 @@ class Member:
     def __post_init__(self) -> None:
         self.notice_handlers = {
             PeerMessage.FORWARD: lambda _, batch: self.driver.forwarded(batch),
+            PeerMessage.RECEIVING: lambda from_id, _: self.driver.node.report_active(from_id),
             PeerMessage.FOLLOWER_NEEDS: self.driver.trimmer.noticed,
             PeerMessage.RENEWALS_DELAYED: self.lease_manager.clock.noticed,
             PeerMessage.BAD_COPY: self._bad_copy_reported,

@@ -43,6 +43,7 @@ NO_TLS: Final = (
     "its URL is https, but this member has no TLS for peers: see --peer-cert-file, --peer-trusted-ca-file"
 )
 UNACKNOWLEDGED_MS: Final = 5000  # TCP closes a connection whose data stays unacknowledged for this long
+_TCPI_BYTES_ACKED: Final = slice(120, 128)  # the field's position in struct tcp_info (linux/tcp.h)
 
 
 class PeerRefused(PeerProtocolError):
@@ -58,7 +59,8 @@ class Channel(Protocol):
         """Called on the acceptor's side when the dialer has accepted this member too and is ready to receive frames."""
 
     def received(self, frames: list[Frame]) -> None:
-        """Handles all frames that one read completed. Raises PeerProtocolError, which closes the connection."""
+        """Handles all frames that one read completed, which are none in the middle of a large frame. Raises
+        PeerProtocolError, which closes the connection."""
 
     def lost(self) -> None: ...
 
@@ -92,11 +94,10 @@ class Connection(asyncio.Protocol):
             self.meter.received_bytes += len(data)
         try:
             frames = self._parser.feed(data)
-            if frames:
-                if self._channel is not None:
-                    self._channel.received(frames)
-                else:
-                    self._handshake(frames)
+            if self._channel is not None:
+                self._channel.received(frames)
+            elif frames:
+                self._handshake(frames)
         except PeerProtocolError as error:
             if not self._hand_over_http(data):
                 self._log_malformed(error)
@@ -295,12 +296,23 @@ def keep_alive(sock: socket.socket | None, unacknowledged_ms: int = UNACKNOWLEDG
 
 def unacknowledged(transport: asyncio.Transport) -> int:
     """Returns the number of written bytes that the peer's host has not acknowledged. On systems other than Linux, only
-    the bytes that are still buffered in this process are counted."""
+    the bytes that are still buffered in this process are counted. With TLS, the result may be far too low, because the
+    event loop does not report the data that it has encrypted and not yet passed to the kernel."""
     sock, kernel_queue_bytes = transport.get_extra_info("socket"), 0
     if sock is not None and sys.platform.startswith("linux"):
         with contextlib.suppress(OSError):
             [kernel_queue_bytes] = struct.unpack("i", fcntl.ioctl(sock.fileno(), termios.TIOCOUTQ, b"\0" * 4))
     return transport.get_write_buffer_size() + int(kernel_queue_bytes)
+
+
+def acknowledged(transport: asyncio.Transport) -> int:
+    """Returns the number of bytes that the peer's host has acknowledged so far, or 0 if the kernel does not tell."""
+    sock = transport.get_extra_info("socket")
+    if sock is not None and sys.platform == "linux":
+        with contextlib.suppress(OSError):
+            info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCPI_BYTES_ACKED.stop)
+            return int.from_bytes(info[_TCPI_BYTES_ACKED], sys.byteorder)
+    return 0
 
 
 _logged_at: Final[dict[str, float]] = {}  # the event-loop time at which each line was last logged

@@ -15,7 +15,15 @@ from typing import Final, Protocol
 
 from kvstore import log
 from kvstore.member.peers import protocol
-from kvstore.member.peers.connection import DIAL_TIMEOUT_S, Connection, Dialer, Security, dial, unacknowledged
+from kvstore.member.peers.connection import (
+    DIAL_TIMEOUT_S,
+    Connection,
+    Dialer,
+    Security,
+    acknowledged,
+    dial,
+    unacknowledged,
+)
 from kvstore.member.peers.messages import PeerMessage
 from kvstore.member.peers.protocol import Frame, PeerProtocolError, refused
 from kvstore.pb.internal_pb2 import PeerHello, PeerWelcome
@@ -96,8 +104,8 @@ class PeerLink:
         self._active_since = 0.0
         self._transport: asyncio.Transport | HeldWrites | None = None  # of the active connection
         self._responded_at = 0.0
-        self._unacknowledged_bytes = 0  # as of the last check()
-        self._acknowledged_bytes = 0  # as of the last check()
+        self._in_flight: tuple[Connection, int] | None = None
+        """If data was in flight at the last check(): its connection, and the bytes acknowledged until then."""
         self._queued_frames: list[bytes] = []  # frames to write at the end of this event-loop iteration
         self._queued_bytes = 0
         self._requests: dict[int, tuple[RequestDone, asyncio.TimerHandle, Connection]] = {}
@@ -260,21 +268,25 @@ class PeerLink:
     def check(self) -> None:
         """Aborts the active connection if it is stuck and another is available. A connection is stuck if data was in
         flight but the peer's host has acknowledged nothing since the last call. This is called once per second."""
-        connection, unacknowledged_bytes = self._active_connection, 0
-        if self._dialed is not None and self._accepted is not None and connection is not None:
-            if connection.transport is not None:
-                unacknowledged_bytes = unacknowledged(connection.transport)
-        acknowledged_bytes = self._meter.sent_bytes - unacknowledged_bytes
-        is_stuck = (
-            unacknowledged_bytes
-            and self._unacknowledged_bytes
-            and acknowledged_bytes <= self._acknowledged_bytes
+        connection, previous, self._in_flight = self._active_connection, self._in_flight, None
+        if (
+            self._dialed is None
+            or self._accepted is None
+            or connection is None
+            or connection.transport is None
+        ):
+            return
+        unacknowledged_bytes = unacknowledged(connection.transport)
+        if not unacknowledged_bytes:
+            return
+        acknowledged_bytes = (
+            acknowledged(connection.transport) or self._meter.sent_bytes - unacknowledged_bytes
         )
-        if is_stuck and connection is not None:
-            unacknowledged_bytes = 0
+        if previous is not None and previous[0] is connection and acknowledged_bytes <= previous[1]:
             connection.abort()
             self.lost(connection)
-        self._unacknowledged_bytes, self._acknowledged_bytes = unacknowledged_bytes, acknowledged_bytes
+        else:
+            self._in_flight = connection, acknowledged_bytes
 
     def disconnect(self) -> None:
         """Aborts the dialed connection if the peer can send messages on it."""

@@ -29,6 +29,7 @@ class PeerMessage(IntEnum):
     COPY_STATE = 25
     CONFIRMED = 26
     RENEWALS_DELAYED = 27  # f32: the seconds for which the leader should pause lease expiry
+    RECEIVING = 28  # empty: a large message from the receiver, the leader, is still arriving
     PING = 41  # empty -> the receiver's total delay (member_delays.py) as f32, or empty from older versions
     HASH_KV = 42  # revision u64 -> checksum u32 and compaction revision u64, or empty
     OVERVIEW = 43  # time of the last known sample u32 -> overview.MARK and an OverviewResponse

@@ -73,6 +73,7 @@ class PeerCallbacks:
     """The callbacks through which the transport talks to the member. Integers are member IDs unless noted otherwise."""
 
     on_messages: Callable[[list[Message]], None]
+    on_receiving: Callable[[int], None]  # a part of a large message has arrived from this member
     on_notify: Callable[[int, int, bytes], None]  # (from_id, kind, payload)
     on_request: Callable[[int, int, bytes, Reply], None]
     """Called with (from_id, kind, payload, reply). Call `reply` once, at any time. reply(None) declines the request."""
@@ -182,6 +183,8 @@ class RaftChannel:
     def received(self, frames: list[Frame]) -> None:
         messages: list[Message] = []
         callbacks, from_id, self_id = self._owner.callbacks, self._from_id, self._owner.self_id
+        if not frames:
+            callbacks.on_receiving(from_id)
         for frame in frames:
             if frame.kind == RAFT:
                 messages.append(
@@ -254,7 +257,8 @@ class InvitedChannel:
             self._connection_future.set_result(self._connection)
 
     def received(self, frames: list[Frame]) -> None:
-        raise PeerProtocolError(f"unexpected frame kind {frames[0].kind}")
+        if frames:
+            raise PeerProtocolError(f"unexpected frame kind {frames[0].kind}")
 
     def lost(self) -> None: ...
 

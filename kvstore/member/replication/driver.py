@@ -23,6 +23,7 @@ from functools import partial
 
 from kvstore import errors
 from kvstore.member.commands import MalformedBatch, decode_header
+from kvstore.member.peers.messages import PeerMessage
 from kvstore.member.peers.transport import PeerTransport
 from kvstore.member.replication.log_trimming import (
     MARK_COMMANDS,
@@ -188,6 +189,7 @@ class Driver:
         self.leader_changes = 0
         self.heard_at: dict[int, float] = {}
         """When the last Raft message from each other member arrived."""
+        self._is_receiving = False  # a part of a message from the leader has arrived since the last tick
         self._config_waiters = ConfigWaiters()
         self.on_config: list[Callable[[ConfState, Sequence[MemberRecord], bool], None]] = []
         """Called with (configuration, added members, whether it is applied), twice for each change: when the entry is
@@ -291,6 +293,9 @@ class Driver:
         """Advances the node and its timeouts. Called once per heartbeat interval."""
         if self._stopped:
             return
+        if self._is_receiving and self.node.leader_id:
+            self._transport.notify(self.node.leader_id, PeerMessage.RECEIVING, b"")
+        self._is_receiving = False
         self.node.tick()
         now = self._now()
         self.proposals.tick()
@@ -371,6 +376,14 @@ class Driver:
             self.trimmer.follower_needs.on_snapshot_transfer_end(node_id, ok, self._now())
             self.node.report_snapshot(node_id, ok)
             self.wake()
+
+    def report_receiving(self, node_id: int) -> None:
+        """Reports that a part of a large message has arrived. On a slow link, the leader's heartbeats can wait behind
+        one append for longer than an election timeout. The part therefore counts as a heartbeat, and the next tick
+        responds to it."""
+        if node_id == self.node.leader_id:
+            self.node.report_active(node_id)
+            self._is_receiving = True
 
     def report_unreachable(self, node_id: int) -> None:
         """Reports that the connection to a peer broke, so messages to that peer may be lost. Pending batches are resent

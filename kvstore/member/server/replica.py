@@ -178,6 +178,7 @@ class Replica:
     def _callbacks(self) -> PeerCallbacks:
         return PeerCallbacks(
             on_messages=fail_on_error(lambda messages: self.driver.received(messages)),
+            on_receiving=lambda node_id: self.driver.report_receiving(node_id),
             on_notify=lambda from_id, kind, payload: self.member.notified(from_id, kind, payload),
             on_request=lambda from_id, kind, payload, reply: self.member.requested(kind, payload, reply),
             on_unreachable=fail_on_error(lambda node_id: self.driver.report_unreachable(node_id)),

@@ -98,3 +98,21 @@ def test_a_removal_needs_more_than_a_connection_to_the_other_voters(tmp_path, tr
     cluster.call(leader, MEMBER_REMOVE, pb.MemberRemoveRequest(ID=other_id))
     cluster.run(0.5)
     assert other_id not in leader.machine.cluster.members
+
+
+def test_the_leader_stays_while_its_quorum_is_receiving_one_long_message(tmp_path):
+    """On a slow link, the heartbeats wait behind a large append for several election timeouts."""
+    cluster = ThreeMembers(tmp_path)
+    leader, follower = cluster.leader, cluster.follower
+    (other,) = set(cluster.schedule.members.values()) - {leader, follower}
+    other.on_stopped = lambda member: None  # no automatic restart
+    other.stop()
+    follower.driver.received = lambda messages: None
+    for _ in range(100):
+        follower.driver.report_receiving(leader.id)
+        cluster.run(0.05)
+        assert leader.driver.is_leader and follower.driver.leader_id == leader.id
+    for _ in range(60):  # Another member's data says nothing about the leader.
+        follower.driver.report_receiving(other.id)
+        cluster.run(0.05)
+    assert not leader.driver.is_leader and not follower.driver.leader_id

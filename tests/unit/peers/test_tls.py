@@ -1,6 +1,9 @@
 """Connections between members over TLS."""
 
+import asyncio
+import contextlib
 import logging
+import socket
 from pathlib import Path
 
 import pytest
@@ -12,8 +15,10 @@ from kvstore.transport.tls.acceptor import TlsAcceptor
 from kvstore.transport.tls.dialing import Dialing
 from kvstore.transport.tls.reloader import CertificateReloader
 from kvstore.transport.tls.settings import TlsSettings
+from raft import AppendEntries, Entry
 from tests.support.fixtures.peers import Member, heartbeat, hello, linked, running, until_connected
 from tests.support.fixtures.snapshot_transfer import HELLO, MESSAGE, Receiver, connector, sender, snapshot
+from tests.support.tcp_server import tcp_server
 from tools.launcher.certificates import SERVER_ONLY, Authority, KeyPair
 
 
@@ -179,3 +184,46 @@ async def test_snapshot_transfer(authority, pair, tmp_path):
         [(_, _, received_path)] = receiver.arrived
         assert Path(received_path).read_bytes() == path.read_bytes()
         await receiver.transfers.close()
+
+
+async def test_a_slow_connection_is_not_taken_for_a_stuck_one(authority, pair):
+    """TLS hides most of the unsent data, so the backlog seems not to shrink while the peer acknowledges data."""
+    one, two = peer(1, pair, authority), peer(2, pair, authority)
+    one.transport.check_s = 60.0  # The test runs the checks.
+    step_bytes, allowed_bytes, is_allowed = 1 << 20, 1 << 20, asyncio.Event()
+
+    async def copy(reader, writer, *, is_limited):
+        nonlocal allowed_bytes
+        while data := await reader.read(1 << 16):
+            writer.write(data)
+            allowed_bytes -= is_limited * len(data)
+            while is_limited and allowed_bytes <= 0:
+                is_allowed.clear()
+                await is_allowed.wait()
+
+    async def slow_link(reader, writer):
+        # A small buffer makes the kernel acknowledge new data in every step.
+        writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 16)
+        far_reader, far_writer = await asyncio.open_connection(*two.sock.getsockname())
+        with contextlib.closing(far_writer):
+            await asyncio.gather(
+                copy(reader, far_writer, is_limited=True), copy(far_reader, writer, is_limited=False)
+            )
+
+    async with tcp_server(slow_link) as address, running(one, two, urls={(1, 2): [f"https://{address}"]}):
+        link, meter = one.transport._links[2], two.transport.meter(1)
+        await one.until(
+            lambda: link.reached_at and link._accepted and link._transport is link._dialed.transport
+        )
+        message = AppendEntries(1, 2, 1, 0, 0, [Entry(1, 1, bytes(24 * step_bytes))], 0)
+        one.transport.send([message])
+        for step in range(1, 24):
+            allowed_bytes += step_bytes
+            is_allowed.set()
+            await two.until(lambda step=step: meter.received_bytes > step * step_bytes)
+            link.check()
+            assert link.reached_at, f"the connection was aborted in step {step}"
+        assert set(two.receiving) == {1}
+        allowed_bytes += 2 * step_bytes
+        is_allowed.set()
+        await two.until(lambda: two.messages == [message])
