@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import random
 import socket
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -321,7 +321,7 @@ class PeerTransport:
         for sock, tls in sockets:
             self._servers.append(await loop.create_server(self._factory(tls), sock=sock))
         for node_id, urls in self._peers.items():
-            self._link(node_id, urls)
+            self.set_peer(node_id, urls)  # The peer may have connected already.
         self._check()
 
     def _check(self) -> None:
@@ -332,9 +332,7 @@ class PeerTransport:
     def _link(self, node_id: int, urls: Sequence[str]) -> None:
         link = self._links[node_id] = PeerLink(self, node_id, urls)
         if node_id in self._two_way_peers and self._is_proven(node_id, self._incoming_connections[node_id]):
-            link.accepted(
-                self._incoming_connections[node_id]
-            )  # the peer connected before this member knew about it
+            link.accepted(self._incoming_connections[node_id])
 
     @property
     def ports(self) -> list[int]:
@@ -463,16 +461,24 @@ class PeerTransport:
             del self._incoming_connections[node_id]
             self._two_way_peers.discard(node_id)
         link = self._links.get(node_id)
-        if link is not None:
-            link.lost(connection)
+        if link is None:
+            return
+        link.lost(connection)
+        if node_id not in self._peers and not link.connected:
+            self._start(self._links.pop(node_id).close())
 
     def dialer_accepted(self, node_id: int, connection: Connection) -> None:
         """Records that the member that dialed `connection` also accepts messages on it."""
         if self._incoming_connections.get(node_id) is not connection:
             return
         self._two_way_peers.add(node_id)
-        if node_id in self._links and self._is_proven(node_id, connection):
-            self._links[node_id].accepted(connection)
+        if self._closed or not self._is_proven(node_id, connection):
+            return
+        if node_id not in self._links:
+            # This member may have missed the dialer's addition. If the dialer is the leader, this member learns of the
+            # addition only by responding to it.
+            self._links[node_id] = PeerLink(self, node_id, ())
+        self._links[node_id].accepted(connection)
 
     def _is_proven(self, node_id: int, connection: Connection) -> bool:
         """Returns whether the dialer has proven its identity as strongly as if this member had dialed it. The proof is
@@ -481,7 +487,8 @@ class PeerTransport:
         ssl_object = connection.transport.get_extra_info("ssl_object")
         if ssl_object is not None and ssl_object.getpeercert():  # empty unless it was verified
             return True
-        secure = any(url.startswith("https:") for url in self.urls(node_id))
+        # An unknown member has no URL, so it must prove itself if this member has TLS for peers at all.
+        secure = node_id not in self._peers or any(url.startswith("https:") for url in self.urls(node_id))
         if not secure or self.security is None or not self.security.verifies:
             return True
         return connection.hello.data_id == self.callbacks.data_id(node_id) != 0
@@ -622,7 +629,10 @@ class PeerTransport:
             return
         hello = self.hello(from_id, "fetch")
         hello.ticket = ticket
-        task = asyncio.get_running_loop().create_task(self._fetch(link.reached_at, hello))
+        self._start(self._fetch(link.reached_at, hello))
+
+    def _start(self, work: Coroutine[object, None, None]) -> None:
+        task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 

@@ -56,6 +56,19 @@ async def test_wrong_url_of_one_member_does_not_break_the_link(kind):
             assert not one.gone, "a peer that sends messages is not down"
 
 
+async def test_a_member_responds_to_a_peer_whose_addition_it_has_missed():
+    """If that peer is the leader, the member cannot catch up otherwise."""
+    one, two = Member(1), Member(2)
+    async with running(one):
+        async with running(two):
+            two.transport.set_peer(1, [one.url])
+            await until_connected(one, two)
+            one.transport.send([heartbeat(1)])
+            await two.until(lambda: two.messages == [heartbeat(1)])
+            assert one.transport.peer_ids == []
+        await one.until(lambda: not one.transport._links)
+
+
 @pytest.mark.parametrize("seed", range(5))
 async def test_link_recovers_if_one_member_can_dial(seed):
     """The link recovers after random faults: connections break and URLs change while messages are exchanged."""

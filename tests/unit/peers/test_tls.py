@@ -227,3 +227,16 @@ async def test_a_slow_connection_is_not_taken_for_a_stuck_one(authority, pair):
         allowed_bytes += 2 * step_bytes
         is_allowed.set()
         await two.until(lambda: two.messages == [message])
+
+
+@pytest.mark.parametrize("has_certificate", [True, False])
+async def test_an_unknown_member_gets_messages_only_with_a_certificate(authority, pair, has_certificate):
+    one = peer(1, pair, authority)
+    one.replace_callbacks(data_id=lambda node_id: 0)  # None is recorded for an unknown member.
+    two = peer(2, pair, authority) if has_certificate else Member(2)
+    if not has_certificate:  # Member 1 also listens without TLS, as during a migration.
+        one.url = one.url.replace("https:", "http:")
+    async with running(one), running(two):
+        two.transport.set_peer(1, [one.url])
+        await one.until(lambda: 2 in one.transport._two_way_peers)
+        assert one.transport.connected(2) == has_certificate
