@@ -106,18 +106,16 @@ class Totals:
         )
         if result.failed:
             self._aborted_seeds.append(plan.seed)
-            print(f"seed {plan.seed} was aborted:\n{result.failed}")
-        if options.verbose or (result.violations and not options.keep_going):
+        problems = [f"the run was aborted:\n{result.failed}"] if result.failed else result.violations
+        if options.verbose or (problems and not options.keep_going):
             print("\n".join(result.timeline))
-        if not result.violations:
+        if not problems:
             shutil.rmtree(plan.folder)
             return True
-        lines = [f"seed {plan.seed}", *result.timeline, *result.violations]
+        lines = [f"seed {plan.seed}", *result.timeline, *problems]
         (plan.folder / "timeline.txt").write_text("\n".join(lines))
-        print(
-            f"seed {plan.seed}: {result.violations[0]}\nlogs, data and operations: {plan.folder}", flush=True
-        )
-        return bool(options.keep_going)
+        print(f"seed {plan.seed}: {problems[0]}\nlogs, data and operations: {plan.folder}", flush=True)
+        return bool(options.keep_going or not result.violations)
 
 
 def _plan(options, seed, shared_dir, older_command):

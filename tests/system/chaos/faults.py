@@ -6,6 +6,7 @@ other fault touches that process. Network faults may overlap on one machine.
 
 import asyncio
 import contextlib
+import functools
 import os
 import shutil
 import signal
@@ -269,6 +270,26 @@ def _restart_if_exited(machine):
 # The operator
 
 
+async def make_change(context, request):
+    """Repeats a request until it succeeds. Raises Violation after CHANGE_LIMIT_S, or as soon as a member has exited
+    outside of a fault. Nothing would restart that member, so the cluster might reject the request forever."""
+
+    @functools.wraps(request)
+    async def attempt():
+        for machine in context.deployment.machines:
+            if not machine.reserved and machine.exit_status is not None:
+                raise Violation(
+                    "exited", f"{machine.name} exited unexpectedly with status {machine.exit_status}"
+                )
+        await request()
+
+    try:
+        await until_done(attempt, CHANGE_LIMIT_S, context.timeline.record)
+    except ClientError as error:
+        text = f"{request.__name__} still fails after {CHANGE_LIMIT_S:g} s: {error!r}"
+        raise Violation("unavailable", text) from None
+
+
 async def add_member(client, machine):
     """Adds the machine to the cluster's membership, unless it is already a member."""
     if any(machine.peer_url in member.peer_urls for member in await client.members()):
@@ -294,7 +315,7 @@ async def member_replaced(context):
         async def add():
             await add_member(client, machine)
 
-        await until_done(remove, CHANGE_LIMIT_S, context.timeline.record)
+        await make_change(context, remove)
         machine.end(signal.SIGKILL, may_have_ended=True)
         shutil.rmtree(machine.data_dir, ignore_errors=True)
         # Without a sync, a power cut would restore the old data, which the cluster rejects.
@@ -302,7 +323,7 @@ async def member_replaced(context):
         if machine.newer:
             machine.upgrade()
         yield f"{machine.name} is replaced by an empty member"
-        await until_done(add, CHANGE_LIMIT_S, context.timeline.record)
+        await make_change(context, add)
         machine.join(deployment.machines)
         machine.start()
 
@@ -357,14 +378,14 @@ async def auth_enabled(context):
         await client.role_grant_permission(GUEST, "read", "ready")
         await client.auth_enable()
 
-    await until_done(enable, CHANGE_LIMIT_S, context.timeline.record)
+    await make_change(context, enable)
     guest = asyncio.create_task(_write_as_guest(context))
     yield "authentication is enabled"
     guest.cancel()
     await asyncio.wait([guest])
     if not guest.cancelled() and (error := guest.exception()):
         raise error
-    await until_done(client.auth_disable, CHANGE_LIMIT_S, context.timeline.record)
+    await make_change(context, client.auth_disable)
     context.is_auth_enabled = False
 
 
@@ -398,8 +419,8 @@ async def member_added(context):
         await add_member(context.client, machine)
 
     try:
-        await until_done(add, CHANGE_LIMIT_S, context.timeline.record)
-    except ClientError:
+        await make_change(context, add)
+    except Violation:
         machine.remove()
         raise
     machine.join([*deployment.machines, machine])

@@ -106,12 +106,15 @@ async def _run(plan, deployment, clients, *, has_fake_clocks):
         await run.run()
     except Violation as violation:
         earlier_violation = violation
+    except Exception as problem:
+        failed = "".join(traceback.format_exception(problem))
+    # The timeline is saved now, in case this worker fails before it has reported its findings.
+    (plan.folder / "timeline.txt").write_text("\n".join([*run.timeline.lines, failed]))
+    if earlier_violation or failed:
         for machine in deployment.machines:
             machine.kill()
             with contextlib.suppress(OSError):  # the data directory may be missing, or the disk broken
                 shutil.copytree(machine.data_dir, plan.folder / f"{machine.name}.data", dirs_exist_ok=True)
-    except Exception as problem:
-        failed = "".join(traceback.format_exception(problem))
     deployment.end()
     seconds = time.monotonic() - run.timeline.started_at
     print("over", flush=True)
