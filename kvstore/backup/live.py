@@ -15,6 +15,8 @@ its own revisions and versions.
 A target that was restored from a snapshot of the source has the source's revisions. In that case nothing is copied, and
 each later revision of the source becomes a revision of the target with the same number.
 
+The caller can exclude keys from all steps. Such keys are neither written, deleted nor compared.
+
 No other client may write to the target during the migration.
 
 Leases keep their id and their granted TTL (live_leases.py).
@@ -27,7 +29,7 @@ import contextlib
 import hashlib
 import logging
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import groupby
 
@@ -95,12 +97,15 @@ class Migration:
         leases: KeptLeases,
         journal: Journal,
         report: Report,
+        skips: Callable[[bytes], bool] = lambda key: False,
     ) -> None:
+        """`skips` is true for the keys to exclude. It must exclude none if revision numbers are preserved."""
         self._source = source
         self._target = target
         self._leases = leases
         self._journal = journal
         self._report = report
+        self._skips = skips
         self.following = False  # whether the first copy is complete
         self.copied_keys = 0
         self.followed_revisions = 0
@@ -173,8 +178,7 @@ class Migration:
         start, done = journal.next_key or b"\0", 0
         changes: list[Change] = []
         size = 0
-        pairs = paired_keys(self._source, journal.revision, self._target, target_revision, start)
-        async for source, target in pairs:
+        async for source, target in self._pairs(journal.revision, target_revision, start):
             change = self._difference(source, target)
             done += source is not None
             if change is not None:
@@ -188,6 +192,14 @@ class Migration:
         await self._write({0: changes}, follow=False)
         self.copied_keys += done
         journal.note(next_key=b"", copied=True)
+
+    async def _pairs(
+        self, revision: int, target_revision: int, start: bytes = b"\0"
+    ) -> AsyncIterator[tuple[KeyValue | None, KeyValue | None]]:
+        """Works like paired_keys(), but omits the excluded keys."""
+        async for source, target in paired_keys(self._source, revision, self._target, target_revision, start):
+            if not self._skips((source or target or KeyValue()).key):
+                yield source, target
 
     def _difference(self, source: KeyValue | None, target: KeyValue | None) -> Change | None:
         """Returns the change that makes the target's pair equal to the source's, or None if they are equal."""
@@ -293,10 +305,11 @@ class Migration:
                 await asyncio.sleep(RETRY_PAUSE_S)
 
     async def _apply(self, batch: WatchBatch) -> None:
-        if batch.events:
+        included_events = [event for event in batch.events if not self._skips(event.kv.key)]
+        if included_events:
             revisions = {
                 revision: [_change(event) for event in events]
-                for revision, events in groupby(batch.events, lambda event: event.kv.mod_revision)
+                for revision, events in groupby(included_events, lambda event: event.kv.mod_revision)
             }
             await self._write(revisions, follow=True)
             self.followed_revisions += len(revisions)
@@ -374,8 +387,7 @@ class Migration:
         digests = hashlib.sha256(), hashlib.sha256()
         target_revision = (await self._target.header()).revision
         total = await self._source.count()
-        pairs = paired_keys(self._source, revision, self._target, target_revision)
-        async for source, target in pairs:
+        async for source, target in self._pairs(revision, target_revision):
             for digest, kv in zip(digests, (source, target)):
                 if kv is not None:
                     digest.update(KeyValue(key=kv.key, value=kv.value, lease=kv.lease).SerializeToString())

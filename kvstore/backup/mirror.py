@@ -7,7 +7,7 @@ and deletes are idempotent, so a transaction whose outcome is unknown is sent ag
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable
 from itertools import groupby
 from typing import NoReturn
 
@@ -44,9 +44,12 @@ class Mirror:
         next_revision: int,
         ttl_s: int,
         warn: Callable[[str], object],
+        skips: Callable[[bytes], bool] = lambda key: False,
+        report_skipped: Callable[[], object] = lambda: None,
     ) -> None:
         """`dest_prefix` replaces `prefix` at the destination. `ttl_s` is the TTL of the copies' lease, or 0 for
-        none."""
+        none. A key is not copied if `skips` is true for its name at the source or at the destination.
+        `report_skipped` is called after each group of keys has been passed to `skips`."""
         self.count = 0  # the number of copied operations
         # The first revision that is not copied yet. It is 0 during the first copy, which cannot be resumed.
         self.next_revision = next_revision
@@ -57,6 +60,8 @@ class Mirror:
         self._max_txn_ops = max_txn_ops
         self._ttl_s = ttl_s
         self._warn = warn
+        self._skips = skips
+        self._report_skipped = report_skipped
         self._lease_id = 0
 
     async def run(self) -> None:
@@ -119,7 +124,7 @@ class Mirror:
         if not self.next_revision:
             revision = (await self._source.get(first)).revision
             async for page in MigrationStore(self._source).pages(revision, first, end):
-                await self._write([self._change(kv.key, kv.value) for kv in page])
+                await self._write((kv.key, kv.value) for kv in page)
             self.next_revision = revision + 1
         async with self._source.watch(first, range_end=end, start_revision=self.next_revision) as watch:
             async for batch in watch:
@@ -127,14 +132,18 @@ class Mirror:
                     changes = [
                         (event.kv.key, None if event.type == "DELETE" else event.kv.value) for event in events
                     ]
-                    await self._write([self._change(*change) for change in changes])
+                    await self._write(changes)
                     self.next_revision = revision + 1
                 self.next_revision = batch.revision + 1
 
-    def _change(self, key: bytes, value: bytes | None) -> Change:
-        return Change(self._dest_prefix + key[len(self._prefix) :], value, self._lease_id)
-
-    async def _write(self, changes: Sequence[Change]) -> None:
+    async def _write(self, source_pairs: Iterable[tuple[bytes, bytes | None]]) -> None:
+        """Copies keys of the source with their values. The value None deletes the copy."""
+        changes = []
+        for key, value in source_pairs:
+            dest_key = self._dest_prefix + key[len(self._prefix) :]
+            if not self._skips(key) and not self._skips(dest_key):
+                changes.append(Change(dest_key, value, self._lease_id))
+        self._report_skipped()
         for chunk in chunked(changes, self._max_txn_ops):
             has_warned = False
             while True:

@@ -2,7 +2,7 @@
 
 After a plan's changes have been written to the cluster, every selected key has its archived value and lease. The
 exceptions are the keys that the plan lists as `expired`, `denied`, `extra` or `leased`, and the keys whose writes are
-reported as rejected. No other key is written.
+reported as rejected. Keys that the caller skips do not count as selected. No other key is written.
 """
 
 from __future__ import annotations
@@ -75,16 +75,20 @@ async def compare(
     archived: Iterator[aio.KeyValue],
     selection: Selection,
     progress: Callable[[int], object],
+    skips: Callable[[bytes], bool] = lambda key: False,
 ) -> Plan:
     """Returns the plan that recovers `archived`, which must be in key order. Raises ClientError.
 
-    Only the differences are kept in memory. `progress` receives the number of keys compared so far.
+    Only the differences are kept in memory. `progress` receives the number of keys compared so far. The plan
+    ignores the keys for which `skips` is true.
     """
     plan, leases, compared_count = Plan(), Leases(client), 0
     async for key, live_kv, archived_kv in _joined(_live_pairs(client, selection), archived):
         compared_count += 1
         if compared_count % PAGE_KEYS == 0:
             progress(compared_count)
+        if skips(key):
+            continue
         if archived_kv is None:
             if not selection.delete_extra:
                 plan.extra.append(key)

@@ -12,6 +12,7 @@ import click
 from kvstore.cli.failures import CommandFailed, bad_arguments
 from kvstore.cli.options import DURATION, INT64, Command, Settings, flag, switch
 from kvstore.cli.process import as_bytes
+from kvstore.cli.system_keys import SystemKeys, include_flag
 
 if TYPE_CHECKING:
     from kvstore.backup.mirror import Mirror
@@ -65,6 +66,7 @@ DEST_NAMES = ("cacert", "cert", "key", "user", "password")
     flag_value=True,
     default=True,
 )
+@include_flag
 @click.pass_obj
 def make_mirror(settings: Settings, /, arguments: tuple[str, ...], **flags: Any) -> None:
     """Copy keys to another cluster and keep copying their changes until stopped.
@@ -82,6 +84,9 @@ def make_mirror(settings: Settings, /, arguments: tuple[str, ...], **flags: Any)
         raise bad_arguments("--ttl needs a copy of all keys, so --rev cannot be set with it")
     prefix = as_bytes(flags["prefix"])
     dest_prefix = b"" if flags["no_dest_prefix"] else as_bytes(flags["dest_prefix"]) or prefix
+    system_keys = SystemKeys(flags["include_system_keys"])
+    system_keys.check_prefix(prefix)
+    system_keys.check_prefix(dest_prefix)
     scheme = "" if flags["dest_insecure_transport"] else "https://"
     destination = replace(
         settings,
@@ -106,8 +111,12 @@ def make_mirror(settings: Settings, /, arguments: tuple[str, ...], **flags: Any)
                 next_revision=flags["rev"],
                 ttl_s=math.ceil(flags["ttl"]),
                 warn=lambda text: click.echo(text, err=True),
+                skips=system_keys.skips,
+                report_skipped=system_keys.report,
             )
             await _run_until_stopped(mirror, math.ceil(flags["ttl"]))
+            # A resumed mirror does not see the keys that an earlier run has copied.
+            system_keys.check_remainder(bool(mirror.count or flags["rev"]))
 
     try:
         with_client(settings, run)

@@ -22,6 +22,7 @@ from kvstore.cli.process import as_bytes
 from kvstore.cli.progress import Advance, progress
 from kvstore.cli.review import counted_keys, list_keys
 from kvstore.cli.run import with_client, write
+from kvstore.cli.system_keys import SystemKeys, include_flag
 from kvstore.client.requests import prefix_end
 from kvstore.client.rpc.paging import PageSize, read_pages
 from kvstore.shared import key_files
@@ -51,9 +52,16 @@ PAGE_KEYS = 500
 )
 @switch("--relative", "Remove PREFIX from the keys, to import them under another prefix.")
 @switch("--leased", "Include keys that have a lease. The lease itself is not exported.")
+@include_flag
 @click.pass_obj
 def export(
-    settings: Settings, prefix: str, output: str, file_format: str | None, relative: bool, leased: bool
+    settings: Settings,
+    prefix: str,
+    output: str,
+    file_format: str | None,
+    relative: bool,
+    leased: bool,
+    include_system_keys: bool,
 ) -> None:
     """Write the keys that begin with PREFIX, all as of one revision, as JSON or YAML. Use '' for all keys."""
     key_prefix = as_bytes(prefix)
@@ -61,7 +69,7 @@ def export(
         file_format == "yaml" if file_format else output.lower().endswith((".yaml", ".yml"))
     )
     skipped_keys: list[bytes] = []
-    size = 0
+    system_keys, size = SystemKeys(include_system_keys), 0
 
     async def read_all(client: aio.Client, emit: Callable[[bytes], object], advance: Advance) -> int:
         nonlocal size
@@ -73,13 +81,15 @@ def export(
         async for page in read_pages(read, key_prefix or b"\0", PageSize(PAGE_KEYS)):
             revision, total = revision or page.revision, total or page.count
             for kv in page.kvs:
+                if system_keys.skips(kv.key):
+                    continue
                 if kv.lease and not leased:
                     skipped_keys.append(kv.key)
                 else:
                     entry = writer.entry(kv.key[len(key_prefix) :] if relative else kv.key, kv.value).encode()
                     emit(entry)
                     size += len(entry)
-            advance("exporting", writer.count + len(skipped_keys), total)
+            advance("exporting", writer.count + len(skipped_keys) + len(system_keys.skipped), total)
         return revision
 
     # A progress bar would garble an export that is printed to the same terminal.
@@ -89,8 +99,10 @@ def export(
         if shows_progress
         else contextlib.nullcontext(lambda what, done, total_keys: None)
     )
-    with _open_output(output) as emit, bar as advance:
-        revision = with_client(settings, partial(read_all, emit=emit, advance=advance))
+    with _open_output(output) as emit:
+        with bar as advance:
+            revision = with_client(settings, partial(read_all, emit=emit, advance=advance))
+        system_keys.check_remainder(bool(writer.count or skipped_keys))
         emit(writer.end().encode())
     list_keys("Skipped {} with a lease; use --leased to include them:", skipped_keys)
     click.echo(f"Exported {counted_keys(writer.count)} at revision {revision}.", err=True)
@@ -127,14 +139,15 @@ def _open_output(output: str) -> Iterator[Callable[[bytes], object]]:
 @click.argument("file")
 @flag("--prefix", "Prepend this prefix to every key.")
 @switch("--dry-run", "Print the changes as a diff, and write nothing.")
+@include_flag
 @click.pass_obj
-def import_(settings: Settings, file: str, prefix: str, dry_run: bool) -> None:
+def import_(settings: Settings, file: str, prefix: str, dry_run: bool, include_system_keys: bool) -> None:
     """Write the keys in a JSON or YAML file, or in the output of `consul kv export`. Use - for standard input.
 
     Keys that already have the right value are not written, and no key is deleted. A large import takes several
     transactions; if it is interrupted, run it again. The file may have up to 256 MiB.
     """
-    outcome = Outcome()
+    outcome, system_keys = Outcome(), SystemKeys(include_system_keys)
 
     async def run(client: aio.Client, values: Mapping[bytes, bytes], advance: Advance) -> list[Change]:
         changes = await _changes(client, values, advance)
@@ -159,7 +172,9 @@ def import_(settings: Settings, file: str, prefix: str, dry_run: bool) -> None:
     try:
         with progress(of_bytes=False) as advance:
             key_file = _read(file, as_bytes(prefix), advance)
-            values = key_file.values
+        values = {key: value for key, value in key_file.values.items() if not system_keys.skips(key)}
+        system_keys.check_remainder(bool(values))
+        with progress(of_bytes=False) as advance:
             changes = with_client(settings, partial(run, values=values, advance=advance))
     except (CommandFailed, KeyboardInterrupt):
         if outcome.written or outcome.unknown:

@@ -19,6 +19,7 @@ from kvstore.cli.progress import progress
 from kvstore.cli.revision_list import format_revisions
 from kvstore.cli.run import explain, with_client
 from kvstore.cli.signals import interruptible, stopping
+from kvstore.cli.system_keys import FLAG, SystemKeys, include_flag, is_system_key
 
 if TYPE_CHECKING:
     from kvstore.backup.guarded_writes import Change, Outcome
@@ -43,6 +44,7 @@ if TYPE_CHECKING:
 @switch(
     "--make-permanent", "Recover keys whose lease has expired as permanent keys, instead of skipping them."
 )
+@include_flag
 @temp_dir_flag("$TMPDIR or /tmp")
 @switch("--dry-run", "Show the diff and write nothing.")
 @switch("--yes", "Write without asking for confirmation.")
@@ -62,15 +64,17 @@ def recover(
     if not key and not selection.prefix:
         raise bad_arguments('the key is empty: to recover all keys, pass "" with --prefix')
     # The replay can take minutes, so all checks that do not need the replay come first.
+    system_keys = SystemKeys(flags["include_system_keys"])
+    system_keys.check_prefix(selection.key)
     if not yes and not dry_run:
         review.require_terminal()
     settings = review.with_password(settings)
     may_write = _check_access(settings, selection, dry_run=dry_run)
 
-    plan, state = _plan(settings, moment, selection, temp_dir)
+    plan, state = _plan(settings, moment, selection, system_keys, temp_dir)
     if may_write:
         with_client(settings, lambda client: skip_denied(client, plan))
-    _show(settings, plan, state)
+    _show(settings, plan, state, sorted(system_keys.skipped))
     if not plan.changes:
         if plan.denied or len(plan.expired) == plan.archived:
             raise CommandFailed("no key can be recovered, and nothing was written")
@@ -106,7 +110,7 @@ def _check_access(settings: Settings, selection: Selection, *, dry_run: bool) ->
 
 
 def _plan(
-    settings: Settings, moment: Moment, selection: Selection, temp_dir: str | None
+    settings: Settings, moment: Moment, selection: Selection, system_keys: SystemKeys, temp_dir: str | None
 ) -> tuple[Plan, ResolvedTarget]:
     """Replays the archive and compares it with the cluster. The temporary copy is removed before this returns."""
     import tempfile
@@ -131,9 +135,14 @@ def _plan(
                 plan = with_client(
                     settings,
                     lambda client: compare(
-                        client, pairs, selection, lambda done: advance("Comparing", done, 0)
+                        client,
+                        pairs,
+                        selection,
+                        lambda done: advance("Comparing", done, 0),
+                        system_keys.skips,
                     ),
                 )
+            system_keys.check_remainder(bool(plan.archived or plan.changes))
             if not plan.archived and not plan.changes:
                 if not selection.prefix and any(archived_pairs(machine, selection.key, prefix=True)):
                     hint = "pass --prefix to recover the keys that start with it"
@@ -158,7 +167,7 @@ def _plan(
     return plan, state
 
 
-def _show(settings: Settings, plan: Plan, state: ResolvedTarget) -> None:
+def _show(settings: Settings, plan: Plan, state: ResolvedTarget, system_keys: list[bytes]) -> None:
     """Prints the diff on stdout. Prints the summary, and the keys that are skipped or kept, on stderr."""
     try:
         if settings.write_out == "json":
@@ -166,6 +175,7 @@ def _show(settings: Settings, plan: Plan, state: ResolvedTarget) -> None:
                 "expired": plan.expired,
                 "kept": plan.extra + plan.leased,
                 "denied": plan.denied,
+                "system": system_keys,
             }
             review.write_json(
                 {"revision": state.revision, "changes": review.records(plan.changes)}
@@ -217,7 +227,7 @@ def _write(
         return CommandFailed(f"{review.counted_keys(len(outcome.rejected))} could not be written")
 
     failure = with_client(settings, run, failing="nothing was written")
-    _report(settings, selection, outcome, len(changes))
+    _report(settings, selection, outcome, changes)
     if failure:
         raise CommandFailed(
             f"{failure.message}. To finish, run the command again for the same state (revision {state.revision})",
@@ -236,7 +246,7 @@ def _error_message(error: aio.ClientError, settings: Settings) -> str:
     return error.message if isinstance(error, aio.OutcomeUnknown) else explain(error, settings)
 
 
-def _report(settings: Settings, selection: Selection, outcome: Outcome, total: int) -> None:
+def _report(settings: Settings, selection: Selection, outcome: Outcome, changes: Sequence[Change]) -> None:
     for reason in dict.fromkeys(outcome.rejected.values()):
         _list_keys(
             f"Skipped {{}} because {reason}:",
@@ -249,7 +259,7 @@ def _report(settings: Settings, selection: Selection, outcome: Outcome, total: i
         if first_and_last
         else ""
     )
-    click.echo(f"Wrote {outcome.written} of {review.counted_keys(total)}{revision_clause}.", err=True)
+    click.echo(f"Wrote {outcome.written} of {review.counted_keys(len(changes))}{revision_clause}.", err=True)
     if outcome.unknown:
         click.echo(
             f"One more transaction with {review.counted_keys(outcome.unknown)} may have been committed.",
@@ -258,8 +268,10 @@ def _report(settings: Settings, selection: Selection, outcome: Outcome, total: i
     if first_and_last:
         # Only the revisions of the recovery are named, because other clients may have written in between.
         revision_list = format_revisions(range(revision, revision + 1) for revision in revisions)
-        prefix_flag = f" --prefix {review.shell_word(selection.key)}" if selection.key else ""
-        click.echo(f"To undo the recovery: kvctl undo --revision {revision_list}{prefix_flag}", err=True)
+        flags = f" --prefix {review.shell_word(selection.key)}" if selection.key else ""
+        if any(is_system_key(change.key) for change in changes):
+            flags += f" {FLAG}"
+        click.echo(f"To undo the recovery: kvctl undo --revision {revision_list}{flags}", err=True)
     if settings.write_out == "json":
         rejected = [
             {"key": review.encoded(key), "reason": rejection} for key, rejection in outcome.rejected.items()

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from kvstore.cli import system_keys
 from kvstore.cli.commands.backup.snapshot import restore_flags, run_restore, summary
 from kvstore.cli.failures import BAD_FEATURE, CommandFailed, bad_arguments
 from kvstore.cli.options import Command, Settings, flag, split_endpoints, switch
@@ -40,6 +41,7 @@ _STEP_LABELS = {"copy": "Copying", "follow": "Following", "compare": "Comparing"
     "which is first verified to be the target. Without that file they stay read-only until `kvctl alarm disarm`.",
 )
 @switch("--force", "Migrate into a cluster that has data. Keys that the source does not have are DELETED.")
+@system_keys.include_flag
 @flag("--state FILE", "File that records the progress, to resume after an interruption.")
 @flag("--from-cacert FILE", "Verify the source's certificate with this CA.")
 @flag("--from-cert FILE", "Client certificate for the source.")
@@ -156,6 +158,10 @@ async def _migrate(source: Client, target: Client, flags: dict[str, Any]) -> boo
                     "which deletes the keys that the source does not have. To keep revision numbers, restore the "
                     "target from a new snapshot"
                 )
+        # A restored target is a copy of the source with the same identity, and must receive every revision.
+        skipped_keys = system_keys.SystemKeys(flags["include_system_keys"] or journal.continues)
+        if not skipped_keys.include and await _has_only_system_keys(source):
+            raise system_keys.only_system_keys()
         click.echo(f"{'Resuming' if journal.resumed else 'Migrating'} from {source_id:x} to {target_id:x}")
         with progress(of_bytes=False) as advance:
             migration = Migration(
@@ -164,8 +170,10 @@ async def _migrate(source: Client, target: Client, flags: dict[str, Any]) -> boo
                 kept_leases,
                 journal,
                 lambda step, done, total: advance(_STEP_LABELS[step], done, total),
+                skipped_keys.skips,
             )
             comparison = await _run_until_signal(migration, follow=flags["follow"], cutover=flags["cutover"])
+        skipped_keys.report()
         click.echo("\n".join(_summary(migration, comparison)))
         if comparison.equal and migration.auth.problem and not migration.is_auth_equal:
             raise MigrationFailed(
@@ -175,6 +183,16 @@ async def _migrate(source: Client, target: Client, flags: dict[str, Any]) -> boo
         if comparison.equal:
             journal.remove()
         return comparison.equal
+
+
+async def _has_only_system_keys(client: Client) -> bool:
+    """Returns whether the cluster has system keys and no other keys."""
+    total = await client.get("", prefix=True, count_only=True)
+    counts = [
+        (await client.get(prefix, prefix=True, count_only=True, revision=total.revision)).count
+        for prefix in system_keys.PREFIXES
+    ]
+    return 0 < sum(counts) == total.count
 
 
 async def _run_until_signal(migration: Migration, *, follow: bool, cutover: bool) -> Comparison:

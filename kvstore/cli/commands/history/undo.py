@@ -16,6 +16,7 @@ from kvstore.cli.process import as_bytes
 from kvstore.cli.progress import progress
 from kvstore.cli.revision_list import format_revisions, parse_revisions
 from kvstore.cli.run import explain, with_client
+from kvstore.cli.system_keys import FLAG, SystemKeys, include_flag
 from kvstore.cli.text import shown
 
 if TYPE_CHECKING:
@@ -80,6 +81,7 @@ def diff(settings: Settings, revisions: tuple[int, ...], times: tuple[int, ...],
 @prefix_option
 @switch("--skip-changed", "Skip keys that other revisions have changed since.")
 @switch("--overwrite", "Also revert keys that other revisions have changed since.")
+@include_flag
 @switch("--yes", "Write without asking for confirmation.")
 @click.pass_obj
 def undo(
@@ -88,6 +90,7 @@ def undo(
     prefix: str,
     skip_changed: bool,
     overwrite: bool,
+    include_system_keys: bool,
     yes: bool,
 ) -> None:
     """Undo revisions: restore the previous values and leases of their keys, and delete the keys that they created.
@@ -99,8 +102,10 @@ def undo(
         raise bad_arguments("--skip-changed and --overwrite are mutually exclusive")
     settings.printer(fields=False, protobuf=False)
     settings = review.with_password(settings)
+    system_keys = SystemKeys(include_system_keys)
     changes = with_client(
-        settings, lambda client: _plan(client, as_bytes(prefix), revisions, skip_changed, overwrite)
+        settings,
+        lambda client: _plan(client, as_bytes(prefix), revisions, system_keys, skip_changed, overwrite),
     )
     review.show(settings, changes)
     if not changes:
@@ -126,7 +131,12 @@ def _revisions(flag_values: Sequence[list[range]]) -> list[range]:
 
 
 async def _plan(
-    client: aio.Client, prefix: bytes, revisions: list[range], skip_changed: bool, overwrite: bool
+    client: aio.Client,
+    prefix: bytes,
+    revisions: list[range],
+    system_keys: SystemKeys,
+    skip_changed: bool,
+    overwrite: bool,
 ) -> list[Change]:
     """Returns the writes that revert the revisions. Raises CommandFailed for a conflict that no flag resolves."""
     from kvstore.backup.guarded_writes import Change, Leases, denied_keys
@@ -139,6 +149,8 @@ async def _plan(
             f"revision {format_revisions(revisions)} changed none of the selected keys: "
             f"see `kvctl log --revision {revisions[0].start}{prefix_flag}`"
         )
+    by_key = {key: states for key, states in by_key.items() if not system_keys.skips(key)}
+    system_keys.check_remainder(bool(by_key))
     writes, expired_keys, leases = [], [], Leases(client)
     for key, states in by_key.items():
         if not _differ(states.before, states.after):
@@ -155,6 +167,8 @@ async def _plan(
         if len(conflicts) > 1:
             review.list_keys("Other revisions have changed {} since:", conflicts)
         flags = f"--revision {format_revisions(revisions)}{prefix_flag}"
+        if system_keys.include:
+            flags += f" {FLAG}"
         raise CommandFailed(
             f"{shown(conflicts[0])} was changed again in revision {by_key[conflicts[0]].other_revision}, so nothing "
             f"was written. To undo that, too: {flags} --overwrite; to keep later changes: {flags} --skip-changed"
