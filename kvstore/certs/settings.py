@@ -5,7 +5,7 @@ Invariant: after update_membership(), every member.env and every client.env name
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from urllib.parse import urlsplit
 
@@ -100,6 +100,25 @@ def update_membership(directory: Directory, ports: Ports, peers: Mapping[str, st
         if updated != settings:
             files.write(holder.path / MEMBER_FILE, _text(updated, "member.env").encode())
     update_clients(directory, ports, peers)
+
+
+def forget_members(directory: Directory, labels: Collection[str]) -> bool:
+    """Removes former members, given by labels such as members/n1, from every member and client directory. Returns
+    whether any of them was listed."""
+    # A directory from `kvctl certs create-member` lists a member that the others do not know yet, so each list is
+    # filtered separately.
+    was_listed = False
+    for holder, settings in members(directory).items():
+        entries = settings["ETCD_INITIAL_CLUSTER"].split(",")
+        remaining = [entry for entry in entries if f"members/{entry.partition('=')[0]}" not in labels]
+        if remaining != entries:
+            was_listed = True
+            updated = {**settings, "ETCD_INITIAL_CLUSTER": ",".join(remaining)}
+            files.write(holder.path / MEMBER_FILE, _text(updated, "member.env").encode())
+    # This step does not depend on `was_listed`, so that a repeated call completes an interrupted one.
+    if any(label.startswith("members/") for label in labels) and (recorded := membership(directory)):
+        update_clients(directory, *recorded)
+    return was_listed
 
 
 def update_clients(directory: Directory, ports: Ports, peers: Mapping[str, str]) -> None:

@@ -19,6 +19,7 @@ from kvstore.certs.authority import label_of
 from kvstore.certs.directory import Directory
 from kvstore.certs.live import MemberState
 from kvstore.certs.names import CertsError
+from kvstore.certs.settings import forget_members
 from kvstore.cli.commands.certs import certs, in_directory_and_cluster
 from kvstore.cli.commands.member import members_of
 from kvstore.cli.failures import CommandFailed, bad_arguments
@@ -49,6 +50,7 @@ def revoke(directory: Directory, names: Sequence[str], keep_current: bool, reapp
     """Revoke all certificates of the named users and former members, and delete their directories.
 
     Members close the connections that use these certificates. The command succeeds when every member has confirmed.
+    A former member is also removed from the settings in the other directories.
     """
     if not names and not reapply:
         raise bad_arguments("no name is given: expected a user or members/NAME")
@@ -70,6 +72,12 @@ def revoke(directory: Directory, names: Sequence[str], keep_current: bool, reapp
             if (role := revocation_role(label, until_s)) not in existing_roles:
                 await client.caller.write(methods.ROLE_ADD, pb.AuthRoleAddRequest(name=role))
         revocation.record(directory, new_revocations, keeps_current=keep_current)
+        if not keep_current and forget_members(directory, new_revocations):
+            click.echo(
+                f"The settings in {directory.path} no longer list the revoked members. Copy the member and client "
+                "directories to their hosts again, because a restore uses these settings.",
+                err=True,
+            )
         return await _unconfirmed(client, revocations, settings.command_timeout_s)
 
     if unconfirmed := with_client(settings, send_revocations):

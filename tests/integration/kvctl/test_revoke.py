@@ -160,6 +160,19 @@ def test_a_lost_root_key_is_revoked_without_a_lockout(site):
     site.kvctl("certs status")
 
 
+def test_the_settings_forget_a_removed_member_when_it_is_revoked(site):
+    def settings_texts():
+        return {path: path.read_text() for path in Path("certs").glob("*/*/*.env")}
+
+    with_one_member = settings_texts()
+    site.kvctl(f"host add {SECOND_HOST}")
+    assert all(SECOND_HOST in text for text in settings_texts().values())
+    (line,) = (line for line in site.kvctl("member list").splitlines() if SECOND_HOST in line)
+    site.kvctl(f"member remove {line.partition(',')[0]}")
+    assert "Copy the member and client directories" in site.kvctl(f"certs revoke members/{SECOND_HOST}")
+    assert settings_texts() == with_one_member
+
+
 def test_a_revocation_reaches_new_members_and_survives_restarts_and_rotations(site):
     site.add_user("web")
     site.kvctl("host add 127.0.0.3")
