@@ -61,7 +61,10 @@ class Machine:
         return self
 
     def tls(self, identity):
-        return from_directory(self.path / "identity" / identity)
+        directory = self.path / "identity" / identity
+        if identity == "member":
+            return aio.Tls(*(str(directory / name) for name in ("ca.crt", "member.crt", "member.key")))
+        return from_directory(directory)
 
     async def client(self, identity):
         return await self.site.client(self.tls(identity), list(self.reply.endpoints))
@@ -147,6 +150,25 @@ class Site:
 
     async def token(self, role=PLAIN, valid_for=YEAR):
         return await invitations.create(self.admin, SECRET, role, valid_for)
+
+    def tls_of(self, token):
+        """Returns the TLS settings of a client that presents a join token."""
+        ca, pair = self.path / "ca", self.path / token.id
+        ca.write_text(token.trusted)
+        pair.write_text(token.certificate + token.key)
+        return aio.Tls(str(ca), str(pair), str(pair))
+
+    async def add_application(self, name):
+        """Adds a user who may read and write the prefix NAME/, and returns the user's TLS settings."""
+        for line in (
+            f"certs create-client {name}",
+            f"user add {name} --no-password",
+            f"role add {name}",
+            f"role grant-permission {name} readwrite {name}/ --prefix",
+            f"user grant-role {name} {name}",
+        ):
+            await self.first.kvctl(line)
+        return from_directory(self.first.path / "certs/clients" / name)
 
     async def fleet(self):
         return await store.load(self.admin)
