@@ -254,17 +254,20 @@ class History:
             last = path[-1].last
             for level, run in groupby(path, key=lambda segment: segment.level):
                 if level < TOP_LEVEL:
-                    groups += _full_groups(run)
+                    groups += _full_groups(run, [base.last for base in self.bases])
         return groups
 
 
-def _full_groups(segments: Iterable[Segment]) -> list[list[Segment]]:
-    """Returns the groups of two or more segments that have reached MERGE_COUNT or MERGE_BYTES."""
+def _full_groups(segments: Iterable[Segment], base_indexes: Sequence[int]) -> list[list[Segment]]:
+    """Returns the groups of two or more segments that have reached MERGE_COUNT, MERGE_BYTES or a base snapshot.
+
+    Retention deletes whole segments, so a segment that continued far past a base snapshot would keep expired values."""
     groups, group, size = list[list[Segment]](), list[Segment](), 0
     for segment in segments:
         group.append(segment)
         size += segment.size
-        if len(group) == MERGE_COUNT or size >= MERGE_BYTES:
+        reaches_base = any(segment.first <= index <= segment.last for index in base_indexes)
+        if len(group) == MERGE_COUNT or size >= MERGE_BYTES or reaches_base:
             if len(group) > 1:
                 groups.append(group)
             group, size = [], 0

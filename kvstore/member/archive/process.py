@@ -13,6 +13,7 @@ import json
 import os
 import shutil
 import signal
+import struct
 import sys
 import threading
 import time
@@ -33,10 +34,10 @@ from kvstore.member.archive.repository import Repository
 from kvstore.member.archive.stores import StoreFailed, open_store
 from kvstore.member.archive.tracker import Observation
 from kvstore.member.archive.writer import Environment, Session, Task, Writer
-from kvstore.member.state.storage import snapshot, tables
+from kvstore.member.state.storage import tables
 from kvstore.member.state.storage.process import CORRUPTION_ERRORS, open_environment, open_tables
 from kvstore.member.state.storage.reader import Reader
-from kvstore.member.state.storage.verification import check_database
+from kvstore.member.state.storage.repack_process import repack
 
 LOG_DELAY_S: Final = 0.05
 """The time to wait for an applied entry to reach the leader's own write-ahead log."""
@@ -60,24 +61,28 @@ class CorruptDatabase(Exception):
 
 def copy_database(task: Task, path: str) -> tuple[int, int, int, int]:
     """Implements maintenance.CopyDatabase. Raises CorruptDatabase, StoreFailed and OSError."""
-    open_database = partial(open_environment, map_bytes=task.map_bytes, sync=False)
+    open_database = partial(open_environment, map_bytes=task.map_bytes, sync=False, read_only=True)
     try:
-        with closing(open_database(task.database, read_only=True)) as env:
-            with closing(Reader(env, open_tables(env, create=False))) as reader:
-                needed_bytes, free_bytes = reader.sizes().stored, shutil.disk_usage(task.spool).free
-            if 2 * needed_bytes > free_bytes:
-                raise StoreFailed(
-                    f"{task.spool} has {free_bytes >> 20} MiB free, but a base snapshot of "
-                    f"{needed_bytes >> 20} MiB is taken only if twice its size is free"
-                )
-            index, term, revision = snapshot.write(env, path)
-        # Checking the copy covers exactly the bytes that will be archived.
-        with closing(open_database(path)) as env:
-            stores = open_tables(env, create=False)
-            check_database(env, stores)
-            with closing(Reader(env, stores)) as reader:
-                return index, term, revision, tables.load_key_count(reader)
-    except (*CORRUPTION_ERRORS, snapshot.BadSnapshot) as error:
+        with (
+            closing(open_database(task.database)) as env,
+            closing(Reader(env, open_tables(env, create=False))) as reader,
+        ):
+            needed_bytes, free_bytes = reader.sizes().stored, shutil.disk_usage(task.spool).free
+        if 2 * needed_bytes > free_bytes:
+            raise StoreFailed(
+                f"{task.spool} has {free_bytes >> 20} MiB free, but a base snapshot of "
+                f"{needed_bytes >> 20} MiB is taken only if twice its size is free"
+            )
+        # A copy of the database's pages would carry deleted values into the archive. The copy exists only to be
+        # uploaded, and a sync would delay the syncs of the write-ahead log.
+        repack(task.database, path, map_bytes=task.map_bytes, sync=False, omit_compacted=True)
+        with (
+            closing(open_database(path)) as env,
+            closing(Reader(env, open_tables(env, create=False))) as reader,
+        ):
+            applied = tables.load_applied(reader)
+            return applied.entry_index, applied.term, applied.revision, tables.load_key_count(reader)
+    except (*CORRUPTION_ERRORS, lmdb.BadValsizeError, ValueError, IndexError, struct.error) as error:
         raise CorruptDatabase(f"{task.database} is corrupt: {error}") from None
     except lmdb.Error as error:
         raise StoreFailed(f"{task.database}: {error}") from None

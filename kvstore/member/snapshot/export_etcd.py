@@ -35,9 +35,7 @@ from kvstore.member.state.encoding.records import (
     QUOTAS,
     REVISION,
     Buffer,
-    bound,
     key_of,
-    version_at,
 )
 from kvstore.member.state.storage import tables
 from kvstore.member.state.storage.reader import Reader
@@ -123,7 +121,7 @@ class History:
         """The checksum of the history table, once runs() has read all of it. It stays None during a compaction."""
         sizes = reader.history_sizes()
         if applied.compacted_to < applied.compact_revision:
-            is_readable = partial(_is_readable, reader, applied.compact_revision)
+            is_readable = partial(reader.is_readable, applied.compact_revision)
             self._readable_flags = bytearray(map(is_readable, reader.history_records()))
             sizes = compress(sizes, self._readable_flags)
         self._counts = array("I")  # the number of versions in each run
@@ -205,22 +203,6 @@ def _etcd_revisions(revisions: Sequence[Buffer]) -> list[bytes]:
         )
         encoded[etcd_column :: schema.REVISION_BYTES] = joined[column::_REVISION_BYTES]
     return list(struct.unpack(f"{schema.REVISION_BYTES}s" * count, encoded))
-
-
-def _is_readable(reader: Reader, compact_revision: int, version: Version) -> bool:
-    """Whether a version is readable at the compaction point or above. At exactly that revision a tombstone is kept too,
-    for watches that start there."""
-    revision, fields = version
-    main_revision = int.from_bytes(revision[:_MAIN_REVISION_BYTES], "big")
-    if main_revision > compact_revision:
-        return True
-    if fields[FLAGS_AT - _REVISION_BYTES] and main_revision < compact_revision:
-        return False
-    latest = reader.latest(key_of(b"".join((revision, fields))))
-    if latest is None:
-        return False
-    visible = version_at(latest, bound(compact_revision), reader.version)
-    return visible is not None and bytes(visible[:_REVISION_BYTES]) == revision
 
 
 def _alarms(reader: Reader) -> Iterator[tuple[bytes, bytes]]:

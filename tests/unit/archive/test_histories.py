@@ -67,6 +67,14 @@ def test_segments_are_merged_on_both_sides_of_a_gap():
     ]
 
 
+def test_a_merged_segment_does_not_keep_expired_entries_past_a_base_snapshot():
+    archive_history = history(
+        base(0), base(5), *(segment(index, index) for index in range(1, MERGE_COUNT + 6))
+    )
+    results = [merged(group) for group in archive_history.merges()]
+    assert [(result.first, result.last) for result in results] == [(1, 5), (6, MERGE_COUNT + 5)]
+
+
 def test_large_segments_are_merged_no_further():
     files = [segment(index, index) for index in range(1, 5)]
     assert history(*files, size=MERGE_BYTES).merges() == []

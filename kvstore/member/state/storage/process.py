@@ -98,15 +98,18 @@ class BadFrame(ValueError):
     """The frame contradicts the stored data, which only a bug can cause."""
 
 
-def open_environment(path: str, *, map_bytes: int, sync: bool, read_only: bool = False) -> Any:
-    """Opens the database with LMDB's safe defaults: two meta pages, and data synced before them."""
+def open_environment(
+    path: str, *, map_bytes: int, sync: bool, read_only: bool = False, zeroes_pages: bool = False
+) -> Any:
+    """Opens the database with LMDB's safe defaults: two meta pages, and data synced before them. Without
+    `zeroes_pages`, the unused space of a new page holds whatever this process had in that memory before."""
     if not read_only and os.path.isfile(path) and os.path.getsize(path) < META_BYTES:
         os.unlink(path)  # the disk was full when the file was created, and LMDB would report it as corrupt
     directory_lock = lock_folder(os.path.dirname(path) or ".", exclusive=False) if read_only else None
     try:
         if not read_only:
             _allocate_lock_file(path + "-lock")
-        return _environment(path, map_bytes, sync, read_only)
+        return _environment(path, map_bytes, sync, read_only, zeroes_pages)
     finally:
         if directory_lock is not None:
             os.close(directory_lock)
@@ -139,7 +142,7 @@ def lock_folder(path: str, *, exclusive: bool) -> int:
     return descriptor
 
 
-def _environment(path: str, map_bytes: int, sync: bool, read_only: bool) -> Any:
+def _environment(path: str, map_bytes: int, sync: bool, read_only: bool, zeroes_pages: bool) -> Any:
     return lmdb.Environment(
         path,
         map_size=map_bytes,
@@ -147,7 +150,7 @@ def _environment(path: str, map_bytes: int, sync: bool, read_only: bool) -> Any:
         readonly=read_only,
         sync=sync,
         metasync=sync,
-        meminit=False,
+        meminit=zeroes_pages,
         max_dbs=len(TABLES) + 8,
         max_readers=64,
         max_spare_txns=4,

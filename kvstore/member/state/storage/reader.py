@@ -30,13 +30,16 @@ from kvstore.member.state.encoding.records import (
     KEYS,
     KV_AT,
     POSITION_SIZE,
+    REVISION,
     SHORT_MAX,
     Buffer,
     LongKeys,
+    bound,
     is_bucket,
     key_of,
     place_of,
     records_in,
+    version_at,
 )
 from kvstore.member.state.storage.range_cache import Pairs, RangeCache
 from kvstore.member.state.storage.verification import check_table
@@ -359,6 +362,26 @@ class Reader:
         """Like history(), but faster, because it verifies nothing. Call see_one_commit() first. With `views`, it
         returns views into the map instead of bytes, which is cheaper for records above 1 KiB."""
         return whole_entries(self._txn if views else self._copying_txn, self._tables, HISTORY, position)
+
+    def entries(self, table: int) -> Entries:
+        """Returns all entries of a table with large records joined, and verifies nothing. Call see_one_commit()
+        first."""
+        return whole_entries(self._copying_txn, self._tables, table)
+
+    def is_readable(self, compact_revision: int, version: tuple[Buffer, Buffer]) -> bool:
+        """Returns whether an entry of `history` is readable at the compaction point or above. At exactly that revision
+        a tombstone is kept too, for watches that start there. Raises Damaged."""
+        position, fields = version
+        revision = REVISION.unpack(position)[0]
+        if revision > compact_revision:
+            return True
+        if fields[FLAGS_AT - POSITION_SIZE] and revision < compact_revision:
+            return False
+        latest = self.latest(key_of(b"".join((position, fields))))
+        if latest is None:
+            return False
+        visible = version_at(latest, bound(compact_revision), self.version)
+        return visible is not None and bytes(visible[:POSITION_SIZE]) == position
 
     def history_sizes(self) -> Iterator[int]:
         """Yields the size of each record of history_records(), excluding its position. Does not read large records."""

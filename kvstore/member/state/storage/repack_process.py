@@ -1,8 +1,9 @@
-"""Writes a defragmented copy of a database and verifies it. Runs in a child process, so that it can be canceled.
+"""Writes a defragmented copy of a database and verifies it. For a Defragment request, this module runs as a child
+process, so that it can be canceled. The archiver calls repack() for each base snapshot.
 
-LMDB's own compacting copy only omits free pages. Appending the entries to a new file also fills the pages that
-deletions have left partly empty. In format 2, the copy also splits the large records that were written while the
-database was in format 1.
+LMDB's own compacting copy only omits free pages, and the unused space of the other pages still holds deleted values.
+Appending the entries to a new file leaves that space behind, and fills the pages that deletions have left partly empty.
+In format 2, the copy also splits the large records that were written while the database was in format 1.
 """
 
 from __future__ import annotations
@@ -11,46 +12,90 @@ import os
 import sys
 from collections.abc import Iterator
 from contextlib import closing
+from itertools import compress
 from typing import Any, Final
 
 import lmdb
 
 from kvstore.member.child_exit import exit_with
-from kvstore.member.state.encoding.checksums import Damaged, load_sums, store_sums
-from kvstore.member.state.encoding.large_records import append_split, may_split, split_newest, whole_entries
-from kvstore.member.state.encoding.records import BODIES, HISTORY, KEYS
+from kvstore.member.state.encoding.checksums import (
+    FEATURE_VERSION_KEY,
+    Damaged,
+    load_sums,
+    store_sums,
+    sum_of,
+)
+from kvstore.member.state.encoding.large_records import SPLIT_VERSION, append_split, split_newest
+from kvstore.member.state.encoding.records import BODIES, CHECKS, FLAGS_AT, HISTORY, KEYS, META, POSITION_SIZE
 from kvstore.member.state.storage.disk_room import lmdb_errors
 from kvstore.member.state.storage.process import CORRUPTION_ERRORS, open_environment, open_tables
+from kvstore.member.state.storage.reader import Reader
+from kvstore.member.state.storage.tables import load_applied
 from kvstore.member.state.storage.verification import check_database
 
 MAP_BYTES: Final = 1 << 40
 COMMIT_BYTES: Final = 8 << 20
-"""The size of one transaction. Each transaction is synced, because one large sync at the end would delay the
-write-ahead log."""
+"""The size of one transaction. A durable copy syncs each transaction, because one large sync at the end would delay
+the write-ahead log."""
 ENTRY_OVERHEAD_BYTES: Final = 200  # the memory of an entry's key and Python objects
 
 Entry = tuple[bytes, bytes]
 
 
-def repack(database: str, target: str) -> None:
-    """Copies the last commit of `database` to the new file `target`. Raises Damaged if the copy does not match the
-    stored checksums, and lmdb.Error."""
-    with closing(open_environment(target, map_bytes=MAP_BYTES, sync=True)) as copy:
+def repack(
+    database: str, target: str, *, map_bytes: int = MAP_BYTES, sync: bool = True, omit_compacted: bool = False
+) -> None:
+    """Copies the last commit of `database` to the new file `target`. With `omit_compacted`, the copy also lacks the
+    values that a compaction in progress has yet to remove. Raises Damaged if the copy does not match the stored
+    checksums, and lmdb.Error."""
+    with closing(open_environment(target, map_bytes=map_bytes, sync=sync, zeroes_pages=True)) as copy:
         tables = open_tables(copy, create=True, is_whole=True)
-        with closing(open_environment(database, map_bytes=MAP_BYTES, sync=False, read_only=True)) as source:
-            source_tables = open_tables(source, create=False)
-            with source.begin() as source_txn:
-                splits = may_split(source_txn, source_tables)
-                body_bytes = sum(
-                    _append(
-                        whole_entries(source_txn, source_tables, number), copy, tables, number, splits=splits
-                    )
-                    for number in range(BODIES)
-                )
+        with (
+            closing(open_environment(database, map_bytes=map_bytes, sync=False, read_only=True)) as source,
+            closing(Reader(source, open_tables(source, create=False))) as reader,
+        ):
+            reader.see_one_commit()
+            splits = int.from_bytes(reader.get(META, FEATURE_VERSION_KEY) or b"", "big") >= SPLIT_VERSION
+            entries = [reader.entries(number) for number in range(BODIES)]
+            uncompacted, applied = _Uncompacted(reader), load_applied(reader)
+            if omit_compacted and applied.compacted_to < applied.compact_revision:
+                entries[HISTORY] = uncompacted.versions(applied.compact_revision)
+                entries[CHECKS] = uncompacted.checks()
+            body_bytes = sum(
+                _append(entries[number], copy, tables, number, splits=splits) for number in range(BODIES)
+            )
         with copy.begin(write=True) as txn:
-            store_sums(txn, tables, [*load_sums(txn, tables)[:BODIES], body_bytes])
+            sums = [*load_sums(txn, tables)[:BODIES], body_bytes]
+            sums[HISTORY] -= uncompacted.omitted_sum
+            store_sums(txn, tables, sums)
         check_database(copy, tables)
     os.unlink(target + "-lock")
+
+
+class _Uncompacted:
+    """Reads the history without the compacted values. When the compaction resumes in the copy, it ignores that they are
+    missing. Tombstones stay, because the compaction finds the deleted keys through them."""
+
+    def __init__(self, reader: Reader) -> None:
+        self._reader = reader
+        self._is_kept = bytearray()  # one flag per version
+        self.omitted_sum = 0
+        """The amount that the omitted versions contribute to the checksum of the history."""
+
+    def versions(self, compact_revision: int) -> Iterator[Entry]:
+        """Yields the entries of `history` that the copy keeps."""
+        for version in self._reader.entries(HISTORY):
+            is_tombstone = bool(version[1][FLAGS_AT - POSITION_SIZE])
+            is_kept = is_tombstone or self._reader.is_readable(compact_revision, version)
+            self._is_kept.append(is_kept)
+            if is_kept:
+                yield version
+            else:
+                self.omitted_sum += sum_of([version])
+
+    def checks(self) -> Iterator[Entry]:
+        """Yields the entries of `checks` for the kept versions, after versions() has been exhausted."""
+        yield from compress(self._reader.entries(CHECKS), self._is_kept)
 
 
 def _append(entries: Iterator[Entry], env: Any, tables: list[Any], number: int, *, splits: bool) -> int:
