@@ -57,7 +57,7 @@ groups:
         labels: { severity: warning }
         annotations: { summary: "{{ $labels.instance }} runs without the cluster's archive setting" }
       - alert: KvstoreHostsUnavailable
-        expr: max by (job, condition) (kvstore_hosts{condition=~"absent|rejected"}) > 0
+        expr: max by (job, condition) (kvstore_hosts{condition=~"absent|rejected|failing"}) > 0
         for: 5m
         labels: { severity: warning }
         annotations: { summary: "{{ $labels.condition }} hosts: {{ $value }}; see kvctl host list" }

@@ -85,7 +85,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "top": ("kvstore.cli.commands.top", "Show members and instances, live"),
     "drain": ("kvstore.cli.commands.services.drain", "Stop sending new requests to an instance"),
     "route": ("kvstore.cli.commands.route.command", "Route traffic to the instances that are ready"),
-    "up": ("kvstore.cli.commands.up.command", "Run a member, the Docker announcer and an HTTPS proxy"),
+    "up": ("kvstore.cli.commands.up", "Run a member, the Docker announcer and an HTTPS proxy"),
     "status": ("kvstore.cli.commands.status.command", "Show whether each site is served, or why not"),
     "console": (
         "kvstore.cli.commands.status.command",

@@ -170,12 +170,19 @@ class TlsContext:
         left_s = not_after_s - time.time()
         if left_s < EXPIRY_WARNING_S and (state := (not_after_s, int(left_s // 86_400))) != self._warned:
             self._warned = state
+            remedy = "renew it; the new file is loaded without a restart"
+            with contextlib.suppress(OSError, ValueError):
+                if os.path.isfile(self.settings.ca_file):
+                    with open(self.settings.ca_file, "rb") as file:
+                        if first_to_expire(file.read())[0] == not_after_s:
+                            remedy = "a renewal does not help, because its CA ends at the same time"
             log.warning(
-                'the client certificate of "%s" in %s %s %s: renew it; the new file is loaded without a restart',
+                'the client certificate of "%s" in %s %s %s: %s',
                 name,
                 self._cert_file,
                 "expired at" if left_s < 0 else "expires at",
                 time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(not_after_s)),
+                remedy,
             )
 
     def _log_reload(self, changed: list[str], problem: str) -> None:

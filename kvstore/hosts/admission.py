@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 from kvstore.certs.cluster import MEMBERS_MAX
 from kvstore.certs.names import Member
 from kvstore.certs.settings import Ports
-from kvstore.hosts.records import MEMBER, PLAIN, Fleet, Host, Refused, label
+from kvstore.hosts.records import MEMBER, PLAIN, Fleet, Host, Refused, Removed, label
 from kvstore.hosts.store import member_of
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.hosts_pb2 import HostApplication
@@ -24,13 +24,14 @@ from kvstore.shared.instance import is_loopback
 REMOVED = (
     "this host was removed from the cluster: to join again, start it with an empty directory and a token"
 )
+"""Hosts and members of 0.3.0 recognize a removal by this sentence, so it must never change."""
 
 
 def role_for(caller: str | None, host_id: str, fleet: Fleet, revoked: Collection[str], now_s: int) -> str:
     """Returns the role that a caller may give a host. `caller` is a common name, or None for an administrator."""
     host = fleet.hosts.get(host_id)
     if label("host", host_id) in revoked:
-        raise Refused(REMOVED)
+        raise Removed(REMOVED)
     if caller is None:
         return MEMBER
     if is_join_name(caller):

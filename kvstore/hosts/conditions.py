@@ -8,7 +8,9 @@ from typing import NamedTuple
 
 from kvstore.hosts.records import MEMBER, Fleet, Host, HostStatus, label
 
-CONDITIONS = OK, ABSENT, REJECTED, OUTDATED = "ok", "absent", "rejected", "outdated"
+CONDITIONS = OK, ABSENT, REJECTED, OUTDATED, FAILING = "ok", "absent", "rejected", "outdated", "failing"
+DETAIL_LENGTH_MAX = 600
+"""The most characters of a host's own report that are shown, which is enough for three findings."""
 
 
 class HostCondition(NamedTuple):
@@ -43,8 +45,8 @@ def conditions(fleet: Fleet, revoked: Collection[str] = ()) -> list[HostConditio
         elif _release(status) < newest:
             condition, detail = OUTDATED, f"a member host runs {'.'.join(map(str, newest))}"
         else:
-            condition, detail = OK, ""
-        detail = "; ".join(filter(None, (detail, _printable(status.problem[:300]))))
+            condition, detail = FAILING if status.problem else OK, ""
+        detail = "; ".join(filter(None, (detail, _printable(status.problem[:DETAIL_LENGTH_MAX]))))
         result.append(HostCondition(host, condition, detail, _printable(status.version[:32])))
     return result
 

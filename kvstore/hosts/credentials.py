@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import UTC, datetime, timedelta
 
 from kvstore.certs.authority import Identity
-from kvstore.certs.ledger import backdated_now
+from kvstore.certs.ledger import start_of
 from kvstore.certs.names import Member
 from kvstore.certs.settings import Ports, member_settings
 from kvstore.hosts import pem, store, vault
@@ -42,7 +42,8 @@ def issue(
         endpoints=[url for member in others for url in member.clientURLs],
         settings=fleet.settings,
     )
-    start = datetime.fromtimestamp(max(backdated_now(), host.demoted_until_s + 1), UTC)
+    # The validity does not depend on this host's clock, which may be wrong.
+    start = datetime.fromtimestamp(max(start_of(authority.certificate), host.demoted_until_s + 1), UTC)
     for name in identities(host, application):
         identity = Identity.of_user(f"{name}-{host.id}")
         if name == "member":
@@ -56,9 +57,8 @@ def issue(
         member, ports = Member(host.name, (host.address,)), Ports(host.client_port, host.peer_port)
         peers = {host.name: host.peer_url}
         for other in others:
-            peers[other.name if other.name and other.name not in peers else f"{other.ID:x}"] = other.peerURLs[
-                0
-            ]
+            name = other.name if other.name and other.name not in peers else f"{other.ID:x}"
+            peers[name] = other.peerURLs[0]
         response.member_settings.update(member_settings(member, ports, peers))
         del response.member_settings["ETCD_CERTS_DIR"]
         response.endpoints.append(ports.client_url(member))

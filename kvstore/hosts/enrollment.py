@@ -15,7 +15,7 @@ from kvstore.certs.names import CertsError
 from kvstore.client.rpc import methods
 from kvstore.hosts import admission, credentials, removal, store, users, vault
 from kvstore.hosts.application import verify
-from kvstore.hosts.records import CLUSTER_KEY, MEMBER, RECORDS, TOKENS, Fleet, Host, Refused, label
+from kvstore.hosts.records import CLUSTER_KEY, MEMBER, RECORDS, TOKENS, Fleet, Host, Refused, Removed, label
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.hosts_pb2 import EnrollRequest, EnrollResponse, HostApplication
 from kvstore.shared.certs_layout import is_join_name
@@ -34,7 +34,7 @@ async def enroll(
     finally:
         if label("host", host_id) in await users.revoked(client):
             await removal.purge(client, host)
-            raise Refused(admission.REMOVED)
+            raise Removed(admission.REMOVED)
     try:
         return credentials.issue(fleet, secret, host, application, members)
     except CertsError as error:
@@ -50,12 +50,13 @@ async def _record(
     while True:
         fleet, now_s = await store.load(client), int(time.time())
         members, revoked = await asyncio.gather(store.members(client), users.revoked(client))
-        vault.authority(fleet, secret)
+        vault.check_secret(fleet, secret)
         if host is not None and label("host", host_id) in revoked:
             await removal.purge(client, host)
         role = admission.role_for(caller, host_id, fleet, revoked, now_s)
         host = admission.plain_record(host_id, application, fleet, now_s)
-        if role == MEMBER and caller and not token_keys and store.member_of(host, members) is None:
+        is_renewal = caller is not None and not is_join_name(caller)
+        if role == MEMBER and is_renewal and store.member_of(host, members) is None:
             await removal.demote(client, fleet, host)  # A host cannot undo the removal of its member.
             continue
         if role == MEMBER:

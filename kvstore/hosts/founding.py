@@ -1,16 +1,18 @@
-"""Makes a cluster managed, and refounds it after a recovery. Functions raise HostsError, CertsError and ClientError."""
+"""Writes the first records of a managed cluster, and refounds it after a recovery.
+
+Functions raise HostsError, CertsError and ClientError.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import secrets
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import replace
-from datetime import UTC, datetime, timedelta
 
 from kvstore import client as aio
-from kvstore.certs.authority import Identity, new_key
+from kvstore.certs.authority import Authority
 from kvstore.certs.directory import Directory
 from kvstore.certs.rotation import next_stage
 from kvstore.certs.settings import Ports
@@ -31,53 +33,99 @@ from kvstore.hosts.records import (
 from kvstore.pb.hosts_pb2 import EnrollResponse
 
 
+async def create(
+    client: aio.Client,
+    authority: Authority,
+    secret: str,
+    proxy_secret: str,
+    ports: Ports,
+    settings: Mapping[str, str],
+    archive: Mapping[str, str],
+) -> None:
+    """Stores the CA and the settings of a new cluster, unless an interrupted call has stored them."""
+    cluster = _cluster(authority, (pem.of_certificates(authority.certificate),), ports)
+    values = _first_values(
+        replace(cluster, was_adopted=False), authority, secret, proxy_secret, settings, archive
+    )
+    fleet = await store.load(client)
+    if fleet.cluster is None:
+        await store.commit(client, fleet, values)
+
+
 async def import_ca(
     client: aio.Client,
     certs: Directory,
     secret: str,
     proxy_secret: str,
     ports: Ports,
-    settings: Mapping[str, str] | None = None,
-    archive: Mapping[str, str] | None = None,
+    settings: Mapping[str, str],
+    archive: Mapping[str, str],
 ) -> Cluster:
-    """Stores the CA and the settings. If the cluster is already managed, this only checks the secret."""
+    """Stores the CA of a directory and the settings. If the cluster is already managed, this only checks the secret."""
     while (fleet := await store.load(client)).cluster is None:
         if (stage := next_stage(certs)) != "start":
             raise HostsError(
                 f"a CA rotation is in progress: continue it with `kvctl certs rotate-ca {stage}` first"
             )
         authority = certs.authority()
-        cluster = Cluster(
-            uid=secrets.token_hex(16),
-            trusted=tuple(map(pem.of_certificates, certs.trusted())),
-            signer=fingerprint(pem.of_certificates(authority.certificate)),
-            client_port=ports.client,
-            peer_port=ports.peer,
-        )
+        cluster = _cluster(authority, tuple(map(pem.of_certificates, certs.trusted())), ports)
         await issued.publish(client, certs, certs.holders())
-        values = {
-            CLUSTER_KEY: cluster.encode(),
-            SETTINGS_KEY: encode_settings({name: value for name, value in (settings or {}).items() if value}),
-            **vault.sealed(secret, store.CA_KEYS + cluster.signer, pem.of_key(authority.key).encode()),
-            **vault.sealed(secret, store.PROXY_SECRET_KEY, proxy_secret.encode()),
-            **(vault.sealed(secret, store.ARCHIVE_KEY, encode_settings(archive)) if archive else {}),
-        }
-        await store.commit(client, fleet, values)
-    vault.authority(fleet, secret)
+        await store.commit(
+            client, fleet, _first_values(cluster, authority, secret, proxy_secret, settings, archive)
+        )
+    vault.check_secret(fleet, secret)
     return fleet.managed()
+
+
+def _cluster(authority: Authority, trusted: tuple[str, ...], ports: Ports) -> Cluster:
+    signer = fingerprint(pem.of_certificates(authority.certificate))
+    return Cluster(
+        uid=secrets.token_hex(16),
+        trusted=trusted,
+        signer=signer,
+        client_port=ports.client,
+        peer_port=ports.peer,
+    )
+
+
+def _first_values(
+    cluster: Cluster,
+    authority: Authority,
+    secret: str,
+    proxy_secret: str,
+    settings: Mapping[str, str],
+    archive: Mapping[str, str],
+) -> dict[str, bytes]:
+    return {
+        CLUSTER_KEY: cluster.encode(),
+        SETTINGS_KEY: encode_settings({name: value for name, value in settings.items() if value}),
+        **vault.sealed_ca_key(secret, authority),
+        **vault.sealed(secret, store.PROXY_SECRET_KEY, proxy_secret.encode()),
+        **(vault.sealed(secret, store.ARCHIVE_KEY, encode_settings(archive)) if archive else {}),
+    }
+
+
+async def replace_ca(client: aio.Client, secret: str, authority: Authority) -> None:
+    """Makes a CA the only one, without a rotation. Every other certificate and token of the cluster stops working."""
+    fleet, certificate = await store.load(client), pem.of_certificates(authority.certificate)
+    vault.check_secret(fleet, secret)
+    cluster = replace(
+        fleet.managed(),
+        trusted=(certificate,),
+        signer=fingerprint(certificate),
+        next_signer="",
+        rotation_target="",
+    )
+    changes: dict[str, bytes | None] = {key: None for key in fleet.values if key.startswith(store.CA_KEYS)}
+    changes |= {CLUSTER_KEY: cluster.encode(), **vault.sealed_ca_key(secret, authority)}
+    if not await store.commit(client, fleet, changes):
+        raise HostsError("the cluster's records have changed meanwhile: repeat the command")
 
 
 async def enroll_locally(client: aio.Client, secret: str, applicant: Applicant) -> EnrollResponse:
     """Enrolls a member host on the authority of `client`. If the cluster has one member, it becomes this host's."""
     await users.add_shared_roles(client)
     return await enroll(client, secret, None, applicant.request(), asyncio.Lock())
-
-
-async def revoke_shared(
-    client: aio.Client, labels: Sequence[str] = (*issued.SHARED, "clients/root", "members/local")
-) -> None:
-    """Revokes the certificates with which a new cluster was set up."""
-    await users.revoke(client, labels, users.issued_so_far_s(labels, await users.revoked(client)))
 
 
 def issue_offline(fleet: Fleet, secret: str, applicant: Applicant) -> EnrollResponse:
@@ -89,19 +137,6 @@ def issue_offline(fleet: Fleet, secret: str, applicant: Applicant) -> EnrollResp
     )
 
 
-def root_credentials(fleet: Fleet, secret: str) -> tuple[str, str]:
-    """Returns a certificate and key of root in PEM, for use in memory. Revocations of root do not cover them."""
-    authority, key, start = (
-        vault.authority(fleet, secret),
-        new_key(),
-        datetime.now(UTC) - timedelta(minutes=1),
-    )
-    certificate = authority.issue(
-        Identity.of_user("root"), key, timedelta(days=365), is_server=False, start=start
-    )
-    return pem.of_certificates(certificate, *authority.intermediates), pem.of_key(key)
-
-
 async def start_generation(
     client: aio.Client, secret: str, applicant: Applicant, after: int = 0
 ) -> EnrollResponse:
@@ -111,7 +146,7 @@ async def start_generation(
         raise HostsError(f"the cluster has {count} members, but a recovered cluster must have one")
     while True:
         fleet = await store.load(client)
-        vault.authority(fleet, secret)
+        vault.check_secret(fleet, secret)
         former = [host for host in fleet.hosts.values() if host.role == MEMBER and host.id != host_id]
         for host in former:
             await removal.demote(client, fleet, host)
@@ -119,11 +154,8 @@ async def start_generation(
         if not former and await store.commit(client, fleet, {CLUSTER_KEY: cluster.encode()}):
             break
     # Members whose hosts never joined still have their certificates from before the adoption.
-    old_members = [
-        label
-        for label in fleet.accepted(await users.revoked(client), time.time())
-        if label.startswith("members/")
-    ]
-    await revoke_shared(client, old_members)
+    revoked = await users.revoked(client)
+    old_members = [label for label in fleet.accepted(revoked, time.time()) if label.startswith("members/")]
+    await users.revoke(client, old_members, users.issued_so_far_s(old_members, revoked))
     await client.delete(STATUSES, prefix=True)
     return await enroll_locally(client, secret, applicant)

@@ -29,7 +29,15 @@ async def create(
         if await store.commit(client, fleet, {TOKENS + token_id: record.encode()}, [CLUSTER_KEY]):
             chain = pem.of_certificates(certificate, *authority.intermediates)
             return Token(
-                token_id, cluster.uid, role, record.expires_s, urls, cluster.bundle, chain, pem.of_key(key)
+                id=token_id,
+                cluster_uid=cluster.uid,
+                role=role,
+                expires_s=record.expires_s,
+                seeds=urls,
+                trusted=cluster.bundle,
+                certificate=chain,
+                key=pem.of_key(key),
+                generation=cluster.generation,
             )
 
 

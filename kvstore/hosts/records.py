@@ -50,6 +50,10 @@ class Refused(HostsError):
     """The cluster has rejected an enrollment, and would reject it again."""
 
 
+class Removed(Refused):
+    """The cluster has removed the host with this ID, and refuses the ID forever."""
+
+
 @dataclass(frozen=True)
 class Record:
     """A JSON object whose fields have the types of their defaults. A tuple holds strings."""
@@ -85,6 +89,7 @@ class Cluster(Record):
     rotation_target: str = ""  # the stage up to which the rotation may advance
     client_port: int = 2379
     peer_port: int = 2380
+    was_adopted: bool = True  # whether its hosts have ever shared certificates; 0.3.0 adopted every cluster
 
     @property
     def bundle(self) -> str:

@@ -8,20 +8,22 @@ import json
 import os
 import socket
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
 from google.protobuf.message import DecodeError
 
 from kvstore import client as aio
-from kvstore.hosts import channel, removal, rotation, store, users
+from kvstore.hosts import channel, probe, removal, rotation, store, users
 from kvstore.hosts.records import (
     CLUSTER_KEY,
     RECORDS,
     TOKENS,
+    Cluster,
     Fleet,
     HostsError,
     Refused,
+    Removed,
     decode_settings,
     label,
 )
@@ -42,9 +44,18 @@ def read_copy(path: Path) -> Fleet:
 
 
 class Registrar:
-    """Acts for the host `host_id` with its administrator's client, and keeps a copy of the records at `copy_path`."""
+    """Acts for the host `host_id` with its administrator's client, and keeps a copy of the records at `copy_path`.
+    `may_follow` says whether the host could follow a record of the cluster. Any other record counts as deleted."""
 
-    def __init__(self, client: aio.Client, secret: str, host_id: str, copy_path: Path) -> None:
+    def __init__(
+        self,
+        client: aio.Client,
+        secret: str,
+        host_id: str,
+        copy_path: Path,
+        may_follow: Callable[[Cluster], bool] = lambda _: True,
+    ) -> None:
+        self._may_follow = may_follow
         self._client = client
         self._secret = secret
         self._host_id = host_id
@@ -89,9 +100,11 @@ class Registrar:
         from kvstore.pb.hosts_pb2 import EnrollRequest
 
         try:
-            response = await enroll(
-                self._client, self._secret, caller, EnrollRequest.FromString(data), self._lock
-            )
+            request = EnrollRequest.FromString(data)
+            response = await enroll(self._client, self._secret, caller, request, self._lock)
+        except Removed as error:
+            status = Status.NOT_FOUND if request.knows_removal_status else Status.PERMISSION_DENIED
+            return status, str(error).encode()
         except (Refused, DecodeError) as error:
             return Status.PERMISSION_DENIED, str(error).encode()
         except (HostsError, aio.ClientError) as error:
@@ -99,26 +112,23 @@ class Registrar:
         return Status.OK, response.SerializeToString()
 
     async def upkeep(self) -> None:
-        """Restores deleted records, completes removals, deletes dead tokens, advances a rotation by one stage, and
+        """Restores lost records, completes removals, deletes dead tokens, advances a rotation by one stage, and
         updates the copy. Any number of registrars may do so concurrently. Raises ClientError and OSError."""
         client = self._client
         if self._copy is None:
             self._copy = read_copy(self._copy_path)
         fleet, revoked = await store.load(client), await users.revoked(client)
-        if fleet.cluster is None:
+        if fleet.cluster is None or not self._may_follow(fleet.cluster):
             self._passes_to_wait -= 1
-            if self._passes_to_wait < 0 and self._copy.cluster is not None:
+            saved = self._copy.cluster
+            if self._passes_to_wait < 0 and saved is not None and self._may_follow(saved):
                 await self._restore(fleet, self._copy, revoked)
             return
         self._passes_to_wait = 0
-        for key in (
-            store.PROXY_SECRET_KEY,
-            store.CA_KEYS + fleet.cluster.signer,
-            store.CA_KEYS + fleet.cluster.next_signer,
-        ):
-            if (
-                key not in fleet.values and key in self._copy.values
-            ):  # The copy may be all that is left of it.
+        ca_keys = [store.CA_KEYS + name for name in (fleet.cluster.signer, fleet.cluster.next_signer)]
+        for key in (store.PROXY_SECRET_KEY, *ca_keys):
+            # The copy may be all that is left of the key.
+            if key not in fleet.values and key in self._copy.values:
                 await store.commit(client, fleet, {key: self._copy.values[key]}, [CLUSTER_KEY])
                 return
         try:
@@ -134,8 +144,11 @@ class Registrar:
         for host in fleet.hosts.values():
             if label("host", host.id) in revoked and host.id != self._host_id:
                 await removal.purge(client, host)
+        now_s = time.time()
+        if any(token.expires_s <= now_s for token in fleet.tokens.values()):
+            now_s = await self._earliest_clock_s()
         for token in fleet.tokens.values():
-            if token.expires_s <= time.time() or token.issuer != cluster.signer:
+            if token.expires_s <= now_s or token.issuer != cluster.signer:
                 await client.delete(TOKENS + token.id)
         if cluster.next_signer and (
             after := rotation.advanced(fleet, await store.rotation_obstacles(client, fleet, revoked))
@@ -144,6 +157,15 @@ class Registrar:
             if after.signer != cluster.signer:
                 changes[store.CA_KEYS + cluster.signer] = None
             await store.commit(client, fleet, changes, [RECORDS])
+
+    async def _earliest_clock_s(self) -> float:
+        """Returns the earliest Unix time on any member host, so that one fast clock does not end valid tokens. Returns
+        0 unless most members respond."""
+        urls = [url for member in await store.members(self._client) for url in member.clientURLs]
+        offsets = [member.clock_offset_s for member in await probe.describe_all(self._client, urls)]
+        if 2 * len(offsets) <= len(urls):
+            return 0.0
+        return time.time() - max([0.0, *(offset for offset in offsets if offset > probe.CLOCK_TOLERANCE_S)])
 
     async def _restore(self, fleet: Fleet, copy: Fleet, revoked: dict[str, int]) -> None:
         """Puts the missing keys back. The cluster's record goes last, so that an interrupted restoration resumes."""

@@ -6,14 +6,12 @@ registrar completes the removal from there.
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 from dataclasses import replace
 
 from kvstore import client as aio
-from kvstore.client.endpoints import parse_endpoints
 from kvstore.client.rpc import methods
-from kvstore.hosts import store, users
+from kvstore.hosts import quorum, store, users
 from kvstore.hosts.records import (
     IDENTITIES,
     MEMBER,
@@ -29,8 +27,6 @@ from kvstore.hosts.records import (
 from kvstore.pb import etcdserverpb_pb2 as pb
 
 _PRIVILEGED = [identity for identity in IDENTITIES[MEMBER] if identity not in IDENTITIES[PLAIN]]
-PROBE_S = 3.0
-"""A member that takes longer to respond counts as down."""
 
 
 async def remove(client: aio.Client, fleet: Fleet, host: Host, own_label: str = "") -> None:
@@ -61,23 +57,7 @@ async def _check_dispensable(client: aio.Client, fleet: Fleet, host: Host) -> No
         raise HostsError(
             f"{host.name} is the last member host: join another with a token from `kvctl host token --member` first"
         )
-    responses = await asyncio.gather(*(_responds(client, member) for member in voters))
-    if sum(responses) <= len(voters) // 2:
-        down = ", ".join(
-            member.name for member, responds in zip(voters, responses, strict=True) if not responds
-        )
-        raise HostsError(
-            f"the cluster would lose its quorum without {host.name}: first start or remove {down}"
-        )
-
-
-async def _responds(client: aio.Client, member: pb.Member) -> bool:
-    with contextlib.suppress(aio.ClientError):
-        endpoint = parse_endpoints(list(member.clientURLs))[0]
-        return bool(
-            (await client.caller.at(endpoint, methods.STATUS, pb.StatusRequest(), timeout_s=PROBE_S)).leader
-        )
-    return False
+    await quorum.require_spare(client, [member.ID for member in leaving if member], is_removal=True)
 
 
 async def purge(client: aio.Client, host: Host) -> None:
@@ -96,7 +76,10 @@ async def purge(client: aio.Client, host: Host) -> None:
         await users.revoke(client, [label(identity, host.id) for identity in reversed(_PRIVILEGED)])
         await users.delete(client, host.id, _PRIVILEGED)
     deletions = [aio.Op.delete(prefix + host.id) for prefix in (STATUSES, RECORDS)]
-    await client.txn([], [*deletions, aio.Op.put(REMOVED_KEY, host.encode())])
+    try:
+        await client.txn([], [*deletions, aio.Op.put(REMOVED_KEY, host.encode())])
+    except aio.NoSpace:  # A full store still accepts deletions.
+        await client.txn([], deletions)
 
 
 async def demote(client: aio.Client, fleet: Fleet, host: Host) -> None:

@@ -27,6 +27,7 @@ class Token(Record):
     trusted: str = ""  # PEM, like the next two fields
     certificate: str = ""
     key: str = field(default="", repr=False)
+    generation: int = 0  # of the cluster that created the token; 0 in the tokens of 0.3.0
 
     def text(self) -> str:
         return PREFIX + base64.urlsafe_b64encode(zlib.compress(self.encode(), 9)).decode().rstrip("=")
@@ -38,7 +39,8 @@ class Token(Record):
         with contextlib.suppress(ValueError, zlib.error):
             packed = base64.urlsafe_b64decode(text.removeprefix(PREFIX) + "==")
             token = cls.decode(inflater.decompress(packed, BYTES_MAX))
-            if text.startswith(PREFIX) and inflater.eof and all(vars(token).values()):
+            is_complete = all(value for name, value in vars(token).items() if name != "generation")
+            if text.startswith(PREFIX) and inflater.eof and is_complete:
                 return token
         raise HostsError(
             f'invalid join token: expected the whole line from `kvctl host token`, which starts with "{PREFIX}"'

@@ -26,6 +26,20 @@ _SHARED_ROLES = PRESETS | {
 }
 
 
+async def enable_authentication(client: aio.Client) -> None:
+    """Adds the user root, who has no password, and enables authentication."""
+    await _add_role(client, "root", ())
+    await _add_user(client, "root", ["root"])
+    await _send(client, methods.AUTH_ENABLE)
+
+
+async def add_with_presets(client: aio.Client, names: Iterable[str]) -> None:
+    """Adds users without a password, each with the role preset of the same name."""
+    for name in names:
+        await _add_role(client, f"kvstore:{name}", PRESETS[name])
+        await _add_user(client, name, [f"kvstore:{name}"])
+
+
 async def add_shared_roles(client: aio.Client) -> None:
     await asyncio.gather(
         *(_add_role(client, f"kvstore:{name}", grants) for name, grants in _SHARED_ROLES.items())
@@ -41,9 +55,7 @@ async def add(client: aio.Client, host_id: str, identities: Iterable[str]) -> No
             roles.append(f"kvstore:{user}")
             grants = Grant("read", RECORDS + host_id, False), Grant("readwrite", STATUSES + host_id, False)
             await _add_role(client, roles[-1], grants)
-        await _send(client, methods.USER_ADD, "already exists", name=user, options={"no_password": True})
-        for role in roles:
-            await _send(client, methods.USER_GRANT_ROLE, user=user, role=role)
+        await _add_user(client, user, roles)
 
     additions = (add_user(identity) for identity in identities if identity != "member")
     # No request may still be under way when the caller cleans up after a failure.
@@ -74,6 +86,12 @@ def issued_so_far_s(labels: Iterable[str], revoked_until: Mapping[str, int]) -> 
     Certificates are backdated by an hour, so half an hour allows for a clock that is wrong in either direction."""
     earlier = (until_s + 1 for label in labels if (until_s := revoked_until.get(label, 0)) < FOREVER_S)
     return max([int(time.time()) - 1800, *earlier])
+
+
+async def _add_user(client: aio.Client, user: str, roles: Iterable[str]) -> None:
+    await _send(client, methods.USER_ADD, "already exists", name=user, options={"no_password": True})
+    for role in roles:
+        await _send(client, methods.USER_GRANT_ROLE, user=user, role=role)
 
 
 async def _add_role(client: aio.Client, role: str, grants: Iterable[Grant]) -> None:

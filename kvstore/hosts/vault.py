@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from kvstore import client as aio
 from kvstore.certs.authority import Authority, issuers_of
 from kvstore.hosts import pem, store
-from kvstore.hosts.records import Fleet, HostsError, decode_settings, encode_settings
+from kvstore.hosts.records import Fleet, HostsError, decode_settings, encode_settings, fingerprint
 
 NONCE_BYTES = 12
 
@@ -53,6 +53,17 @@ def authority(fleet: Fleet, secret: str) -> Authority:
     return Authority(ca, key, issuers_of(ca, trusted))
 
 
+def sealed_ca_key(secret: str, ca: Authority) -> dict[str, bytes]:
+    """Returns the store's key for a CA's private key, with its encrypted value."""
+    name = fingerprint(pem.of_certificates(ca.certificate))
+    return sealed(secret, store.CA_KEYS + name, pem.of_key(ca.key).encode())
+
+
+def check_secret(fleet: Fleet, secret: str) -> None:
+    """Raises HostsError unless the cluster is managed and the secret decrypts its CA key."""
+    _open(fleet, secret, store.CA_KEYS + fleet.managed().signer)
+
+
 def proxy_secret(fleet: Fleet, secret: str) -> str:
     return _open(fleet, secret, store.PROXY_SECRET_KEY).decode()
 
@@ -66,7 +77,7 @@ def archive(fleet: Fleet, secret: str) -> dict[str, str]:
 
 async def write_archive(client: aio.Client, secret: str, settings: Mapping[str, str]) -> None:
     """Replaces the archive's settings. Their key exists only if there are any. Also raises ClientError."""
-    authority(await store.load(client), secret)  # No host could read a value with the wrong secret.
+    check_secret(await store.load(client), secret)  # No host could read a value with the wrong secret.
     if not settings:
         await client.delete(store.ARCHIVE_KEY)
         return

@@ -6,15 +6,33 @@ from typing import ClassVar as _ClassVar, Optional as _Optional
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
+class DescribeRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class DescribeResponse(_message.Message):
+    __slots__ = ("cluster_uid", "generation", "member_id", "time_ms")
+    CLUSTER_UID_FIELD_NUMBER: _ClassVar[int]
+    GENERATION_FIELD_NUMBER: _ClassVar[int]
+    MEMBER_ID_FIELD_NUMBER: _ClassVar[int]
+    TIME_MS_FIELD_NUMBER: _ClassVar[int]
+    cluster_uid: str
+    generation: int
+    member_id: int
+    time_ms: int
+    def __init__(self, cluster_uid: _Optional[str] = ..., generation: _Optional[int] = ..., member_id: _Optional[int] = ..., time_ms: _Optional[int] = ...) -> None: ...
+
 class EnrollRequest(_message.Message):
-    __slots__ = ("application", "id_key", "signature")
+    __slots__ = ("application", "id_key", "signature", "knows_removal_status")
     APPLICATION_FIELD_NUMBER: _ClassVar[int]
     ID_KEY_FIELD_NUMBER: _ClassVar[int]
     SIGNATURE_FIELD_NUMBER: _ClassVar[int]
+    KNOWS_REMOVAL_STATUS_FIELD_NUMBER: _ClassVar[int]
     application: bytes
     id_key: bytes
     signature: bytes
-    def __init__(self, application: _Optional[bytes] = ..., id_key: _Optional[bytes] = ..., signature: _Optional[bytes] = ...) -> None: ...
+    knows_removal_status: bool
+    def __init__(self, application: _Optional[bytes] = ..., id_key: _Optional[bytes] = ..., signature: _Optional[bytes] = ..., knows_removal_status: _Optional[bool] = ...) -> None: ...
 
 class HostApplication(_message.Message):
     __slots__ = ("name", "address", "public_keys", "client_port", "peer_port", "has_member_data", "held")

@@ -12,6 +12,8 @@ without this name any user could connect to the peer port as a member. The domai
 ENROLL_PATH = "/kvstore.v1.Hosts/Enroll"
 """The only RPC that is served to the certificate of a join token."""
 
+DESCRIBE_PATH = "/kvstore.v1.Hosts/Describe"
+
 REVOCATION_ROLE = "kvstore-revoked:"
 """The prefix of the roles that record revocations. The role kvstore-revoked:clients/web:1700000000 revokes every
 certificate of the client `web` whose validity begins at or before that Unix time.

@@ -37,6 +37,7 @@ class Part:
         self.last_action = ""
         self.problem = ""  # as the part has reported it, or the reason for its last exit
         self.agent_problem: str | None = None  # None until an agent in this process has reported
+        self.has_failed = False  # whether the process has exited with an error since it was last ready
         self.is_outdated = False  # whether the process must stop, because its settings have changed
         self.is_retired = False  # whether the part is dropped once its process has stopped
 
@@ -108,8 +109,8 @@ class Supervision:
         if self._kills_all or now - part.heard_at >= (HUNG_S[part.name] if part.is_ready else START_HUNG_S):
             return KILL
         # An announcer that stops needs the member to keep its instances registered.
-        is_needed = part.name == MEMBER and ANNOUNCER in self.parts and self.parts[ANNOUNCER].is_outdated
-        if part.is_outdated and part.last_action == START and SETUP not in self.parts and not is_needed:
+        must_wait = part.name == MEMBER and ANNOUNCER in self.parts and self.parts[ANNOUNCER].is_outdated
+        if part.is_outdated and part.last_action == START and SETUP not in self.parts and not must_wait:
             return TERMINATE
         # The other parts use the member while they stop.
         is_in_use = part.name == MEMBER and sum(other.is_running for other in self.parts.values()) > 1
@@ -139,7 +140,7 @@ class Supervision:
         part.heard_at = now
         if variables.get("READY") == "1" and not part.is_ready:
             part.is_ready = part.was_ready = True
-            part.problem = ""
+            part.problem, part.has_failed = "", False
         part.problem = variables.get("STATUS", part.problem)
         if "X_AGENT" in variables:
             part.agent_problem, self._has_agent_reported = variables["X_AGENT"], True
@@ -151,7 +152,7 @@ class Supervision:
         part.agent_problem = None
         reason = f"exited with status {status}" if status >= 0 else f"was killed by signal {-status}"
         # An existing member or an announcer that cannot start must not stop the proxy, which has its saved state.
-        is_needed = name in (PROXY, SETUP) or (name == MEMBER and self._is_new)
+        is_essential = name in (PROXY, SETUP) or (name == MEMBER and self._is_new)
         if self.exit_status is not None:
             self._log(f"the {name} has stopped")
         elif part.is_retired:
@@ -159,13 +160,13 @@ class Supervision:
             del self.parts[name]
         elif part.is_outdated:
             self._log(f"restarting the {name} with new settings")
-            part.is_outdated, part.problem = False, ""
+            part.is_outdated, part.problem, part.has_failed = False, "", False
         elif status == 0 and name in (SETUP, MEMBER):
             if name == MEMBER:
                 self._log("the member has left the cluster, and is not restarted")
             self._waiting_since = now
             del self.parts[name]
-        elif status > 0 and is_needed and not (part.was_ready or self.has_started):
+        elif status > 0 and is_essential and not (part.was_ready or self.has_started):
             self._log(f"error: the {name} {reason} while it was starting")
             self.exit_status = 1
         else:
@@ -173,6 +174,7 @@ class Supervision:
                 part.delay_s = FIRST_DELAY_S
             self._log(f"warning: the {name} {reason}; restarting it in {part.delay_s:g} s")
             part.problem = f"{reason}: {last_line}" if status > 0 and last_line else reason
+            part.has_failed = status >= 0
             part.start_at, part.delay_s = now + part.delay_s, min(2 * part.delay_s, MAX_DELAY_S)
 
     def stop(self, signal_name: str) -> None:

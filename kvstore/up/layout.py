@@ -1,5 +1,19 @@
-"""The names in the directory of a managed host (layout 2). directory.py lists those that both layouts have.
+"""The names in the directory of `kvctl up`.
 
+Every host:
+    member.etcd/     the member's data
+    proxy/           the proxy's saved state
+    kvctl.yaml       a context for kvctl on this host
+    endpoints        the members' client URLs, which the agent keeps up to date
+    up.lock          locked while `kvctl up` runs; contains a summary of its state
+    status.sock      the socket at which `kvctl up` reports the state of its parts
+    setup-pending    exists until a new cluster has been set up
+    cluster-forced   exists while KVSTORE_FORCE_NEW_CLUSTER is still set, but has been carried out
+
+An unmanaged host (layout 1):
+    certs/           all or part of a directory from `kvctl certs init`, and proxy.secret
+
+A managed host (layout 2):
     host.json        who this host is (managed/state.py); a directory that has this file never founds a cluster
     identity/NAME/   a certificate directory for each identity; `identity` is a link that is replaced atomically
     id.key           signs enrollments; the host's ID is the hash of its public key
@@ -12,6 +26,7 @@
     archive.seen     the encrypted value from which archive.json was made
     hosts-copy.json  a copy of the host records, for the case that they are deleted; only on member hosts
     registrar.sock   the socket to which the member forwards enrollments
+    member.etcd/recovery-pending   exists while the data may be a cluster of its own, but has the old generation
 
 The supervisor imports this module, so it imports little.
 """
@@ -34,6 +49,8 @@ ARCHIVE, ARCHIVE_KEY, ARCHIVE_SEEN = "archive.json", "archive.key", "archive.see
 RECORDS_COPY, REGISTRAR = "hosts-copy.json", "registrar.sock"
 MEMBER_DATA, PROXY_STATE, CONTEXT = "member.etcd", "proxy", "kvctl.yaml"
 SETUP_MARKER, FORCED_MARKER = "setup-pending", "cluster-forced"
+CERTS, LOCK = "certs", "up.lock"
+RECOVERY_MARKER, LAST_PEER_URLS = f"{MEMBER_DATA}/recovery-pending", f"{MEMBER_DATA}/member/peer-urls"
 AGENT_VARIABLE = "_KVSTORE_AGENT_DIR"
 """The variable that tells the Docker announcer to run the agent of a directory too."""
 

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
+import marshal
 import os
 import signal
 
-TYPE_CHECKING = False  # instead of typing.TYPE_CHECKING, to save the import
-if TYPE_CHECKING:
-    from typing import Any
+from kvstore.up.kinds import Given
 
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 DESCRIPTORS = "/proc/{pid}/fd/"
@@ -17,7 +16,7 @@ _PR_SET_PDEATHSIG, _PR_SET_NO_NEW_PRIVS = 1, 38
 
 
 class Launch:
-    """What the command line has decided for the whole run. All attributes are plain data, which can be marshaled."""
+    """What the command line has decided for the whole run. It is plain data, which pack() passes through exec."""
 
     def __init__(self, directory: str) -> None:
         self.directory = directory
@@ -28,17 +27,20 @@ class Launch:
         self.greeting = ""  # logged when all parts are ready for the first time
         self.engine = ""
         self.awaited_path = ""  # The announcer is added only once this path exists.
-        self.follows_members = False  # whether an agent runs
-        self.connections: dict[str, dict[str, str]] = {}  # the context of each user
-        self.member: dict[str, str] = {}  # the settings of an unmanaged host's member
+        self.given = Given()
         self.setup: list[str] = []  # the name and address for the setup of a new cluster, if that is pending
-        self.settings: dict[str, Any] = {}  # the HTTPS settings from the flags, which an adoption stores
-        self.archive: dict[str, Any] = {}  # the archive settings from the flags, likewise
         self.proxy_flags: list[str] = []  # empty without a proxy
-        self.unmanaged_proxy_options: dict[str, str] = {}  # those that the cluster decides for a managed host
         self.has_https_flag = False
         self.sockets: dict[str, list[int]] = {}  # the listening sockets for each of the proxy's flags
         self.confined_state = ""  # the proxy's state directory, if the proxy runs as another user
+
+    def pack(self) -> bytes:
+        return marshal.dumps(vars(self) | {"given": vars(self.given)})
+
+    def unpack(self, packed: bytes) -> None:
+        attributes = marshal.loads(packed)
+        vars(self.given).update(attributes.pop("given"))
+        vars(self).update(attributes)
 
     def descriptors(self) -> list[int]:
         return [self.lock, *(number for numbers in self.sockets.values() for number in numbers)]
@@ -48,15 +50,13 @@ class Program:
     """How to run a part. `read_at_start` is the content of a file that the part does not reload."""
 
     def __init__(
-        self, name: str, command: list[str], environment: dict[str, str], read_at_start: str | None = None
+        self, name: str, command: list[str], environment: dict[str, str], read_at_start: object = None
     ) -> None:
         self.name, self.command, self.environment = name, command, environment
-        self._read_at_start = read_at_start or ""
+        self._read_at_start = read_at_start
         self.user_id: int | None = None  # the user and group, unless they are those of the supervisor
         self.sockets: list[int] = []  # the listening sockets that it inherits
-        self.paths: dict[
-            int, str
-        ] = {}  # the other descriptors that it inherits, and the path that each stands for
+        self.paths: dict[int, str] = {}  # the path that each other inherited descriptor stands for
         self.copies: list[int] = []  # those of `paths` that are in-memory copies
         self.appended: dict[int, str] = {}  # the pipes whose output the supervisor appends to a file
 

@@ -41,10 +41,10 @@ class Planner:
             if definitions.get(name) != self._definitions.get(name)
         }
         if proxy := changes.get(PROXY):
-            self._give_sockets(proxy, parts.needs_https or launch.has_https_flag)
+            self._give_sockets(proxy, parts.host.needs_https or launch.has_https_flag)
             if launch.confined_state:
                 confinement.confine(proxy, launch.confined_state)
-        self._stamps, self._definitions, self.warnings = stamps, definitions, parts.warnings()
+        self._stamps, self._definitions, self.warnings = stamps, definitions, parts.host.warnings()
         return changes
 
     def _give_sockets(self, proxy: Program, needs_https: bool) -> None:

@@ -1,11 +1,15 @@
 """The Unix socket at which the supervisor reports the present state of its parts. A connection receives one object:
 
     {"status": "ready", "starting", "stopping" or "unhealthy",
-     "parts": [{"name": "proxy", "pid": 7, "state": …, "problem": "", "restarts": 0, "details": {}}],
+     "parts": [{"name": "proxy", "pid": 7, "state": …, "problem": "", "restarts": 0, "has_failed": false,
+                "details": {}}],
+     "findings": ["…"],
      "warnings": ["…"],
      "flags": {…}}
 
-"flags" is for `kvctl host adopt`, and can contain credentials, so only the directory's owner may connect.
+"findings" are the problems that the agent has found although every part works. They do not make the host unhealthy,
+because a restart would not solve them. "flags" is for the agent and `kvctl host`, and can contain credentials, so only
+the directory's owner may connect.
 
 A part's state is "starting", "ready", "failing", "stalled", "restarting" or "stopping". Unlike a file, the socket
 cannot show the state of a supervisor that has died or hangs.
@@ -38,6 +42,11 @@ def query(directory: str) -> dict[str, Any]:
         return dict(json.loads(data))
     except ValueError:
         raise ConnectionResetError("the supervisor closed the connection") from None
+
+
+def part_of(state: dict[str, Any], name: str) -> dict[str, Any]:
+    """Returns the report on one part in a result of query(), or {} if the supervisor does not run that part."""
+    return next((part for part in state.get("parts", ()) if part["name"] == name), {})
 
 
 def listen(directory: str) -> socket.socket:

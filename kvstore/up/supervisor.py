@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import marshal
 import os
 import select
 import signal
@@ -43,6 +42,7 @@ class Child:
         self.appended = {LineReader(pipe): path for pipe, path in program.appended.items()}
         self.last_line = ""
         self.details: object = {}
+        self.findings: list[str] = []  # from the agent, if it runs in this process
 
     def advance(self) -> None:
         """Replaces the program with its successor, if it has one."""
@@ -184,9 +184,10 @@ class Supervisor:
             variables = dict(line.partition("=")[::2] for line in lines)
             with contextlib.suppress(KeyError, ValueError, RecursionError):
                 child.details = json.loads(variables["X_DETAILS"])
-            if (
-                "X_AGENT" in variables
-            ):  # A host that the agent has just changed must not be reported as ready.
+            with contextlib.suppress(KeyError, ValueError, TypeError, RecursionError):
+                child.findings = [str(finding) for finding in json.loads(variables["X_FINDINGS"])]
+            # A host that the agent has just changed must not be reported as ready.
+            if "X_AGENT" in variables:
                 self._next_check_at = self._now
             self._decisions.heard(child.program.name, variables, self._now)
 
@@ -201,7 +202,7 @@ class Supervisor:
                     self._forward(child, is_final=True)
                     exit_status = os.waitstatus_to_exitcode(result[1])
                     self._decisions.exited(child.program.name, exit_status, child.last_line, self._now)
-                    child.pid, child.last_line, child.details = 0, "", {}
+                    child.pid, child.last_line, child.details, child.findings = 0, "", {}, []
                     self._next_check_at = self._now  # The setup may have changed the plan.
 
     def _check_surroundings(self) -> None:
@@ -241,16 +242,21 @@ class Supervisor:
         for name, part in self._decisions.parts.items():
             child, (state, problem) = self._children[name], part.condition(self._now)
             fields = {"name": name, "pid": child.pid, "state": state, "problem": problem}
-            parts.append(fields | {"restarts": max(part.start_count - 1, 0), "details": child.details})
-        warnings = [warning for warnings in self._warnings.values() for warning in warnings]
-        launch = self._launch
-        engine = "" if launch.awaited_path else launch.engine
-        flags = {"settings": launch.settings, "archive": launch.archive, "engine": engine}
+            history = {"restarts": max(part.start_count - 1, 0), "has_failed": part.has_failed}
+            parts.append(fields | history | {"details": child.details})
+        launch, given = self._launch, self._launch.given
         return {
             "status": self._decisions.status(self._now),
             "parts": parts,
-            "warnings": warnings,
-            "flags": flags,
+            "findings": [finding for child in self._children.values() for finding in child.findings],
+            "warnings": [warning for warnings in self._warnings.values() for warning in warnings],
+            "flags": {
+                "settings": given.settings,
+                "archive": given.archive,
+                "address": given.address,
+                "engine": "" if launch.awaited_path else launch.engine,
+                "variables": {name: value for name, value in os.environ.items() if name.startswith("AWS_")},
+            },
         }
 
     def _report(self) -> None:
@@ -284,7 +290,7 @@ class Supervisor:
 
 def execute(launch: Launch) -> None:
     """Replaces this process with a Supervisor, which needs far less memory. Raises OSError."""
-    with memory_file(marshal.dumps(vars(launch))) as file:
+    with memory_file(launch.pack()) as file:
         for descriptor in (file.fileno(), *launch.descriptors()):
             os.set_inheritable(descriptor, True)
         signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)  # until the supervisor handles them
@@ -295,7 +301,7 @@ def execute(launch: Launch) -> None:
 def _main(launch_descriptor: str, directory: str) -> int | str:
     launch = Launch(directory)
     with open(int(launch_descriptor), "rb") as file:
-        vars(launch).update(marshal.load(file))
+        launch.unpack(file.read())
     for descriptor in launch.descriptors():
         os.set_inheritable(descriptor, False)
     try:

@@ -73,7 +73,8 @@ ALLOWED = {
     "kvstore/etcd_db": {"kvstore.etcd_db", "kvstore.pb"},
     "kvstore/certs": {"kvstore.certs", "kvstore.shared"},
     "kvstore/hosts": SERVICES | {"kvstore.hosts", "kvstore.certs"},
-    "kvstore/up": SERVICES | {"kvstore.hosts", "kvstore.up", "kvstore.certs"},
+    "kvstore/up": SERVICES
+    | {"kvstore.hosts", "kvstore.up", "kvstore.certs", "kvstore.member.settings.values"},
     "kvstore/guarantees": CLIENT | {"kvstore.guarantees"},
     "kvstore/cli": SERVICES
     | {
@@ -86,6 +87,7 @@ ALLOWED = {
         "kvstore.up",
         "kvstore.member.archive.layout",
         "kvstore.member.archive.repository",
+        "kvstore.member.archive.storage_check",
         "kvstore.member.console.assets",
         "kvstore.member.settings.memory",
         "kvstore.member.settings.values",

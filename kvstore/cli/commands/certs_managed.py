@@ -24,6 +24,8 @@ from kvstore.hosts.issued import ManagedDirectory
 from kvstore.hosts.records import CLUSTER_KEY, Fleet, HostsError
 from kvstore.services.certificates.secret import read_secret
 from kvstore.shared.certs_layout import CA_CERT, CA_KEY
+from kvstore.up import layout
+from kvstore.up.kinds import Managed, identify
 
 POLL_S = 0.25
 MEMBER_HOST_ONLY = "run this command as an administrator on a member host"
@@ -36,7 +38,11 @@ def up_directory(settings: Settings) -> Path | None:
         return None
     parents = Path(os.path.abspath(os.path.expanduser(settings.certs_dir))).parents[1:3]
     return next(
-        (path for path in parents if any(os.path.exists(path / name) for name in ("host.json", "up.lock"))),
+        (
+            path
+            for path in parents
+            if any(os.path.exists(path / name) for name in (layout.STATE, layout.LOCK))
+        ),
         None,
     )
 
@@ -44,7 +50,9 @@ def up_directory(settings: Settings) -> Path | None:
 def is_managed(directory: Directory) -> bool:
     """Returns whether this is certs/ on a host whose CA is in the store."""
     path = directory.path.resolve()
-    return path.name == "certs" and os.path.exists(path.parent / "host.json") and not (path / CA_KEY).exists()
+    if path.name != layout.CERTS or not os.access(path.parent / layout.STATE, os.R_OK):
+        return False
+    return isinstance(identify(path.parent), Managed) and not (path / CA_KEY).exists()
 
 
 def cluster_secret(host_path: Path | None) -> str:
@@ -52,7 +60,7 @@ def cluster_secret(host_path: Path | None) -> str:
     if host_path is None:
         raise CommandFailed(f"cluster.secret is needed: {MEMBER_HOST_ONLY}, with the context of `kvctl up`")
     try:
-        return read_secret(str(host_path / "cluster.secret")).password
+        return read_secret(str(host_path / layout.CLUSTER_SECRET)).password
     except OSError as error:
         raise CommandFailed(f"{error.filename}: {error.strerror}: {MEMBER_HOST_ONLY}") from None
     except ValueError as error:
@@ -76,7 +84,14 @@ def open_directory(path: Path) -> ManagedDirectory:
     async def load(client: aio.Client) -> ManagedDirectory:
         return ManagedDirectory(path, await load_fleet(client), secret, await users.revoked(client))
 
-    directory = with_client(click.get_current_context().obj, load)
+    try:
+        directory = with_client(click.get_current_context().obj, load)
+    except CommandFailed as failure:
+        from kvstore.up.agent.findings import ca_problem
+
+        if problem := ca_problem(identify(path.resolve().parent)):
+            raise CommandFailed(f"{failure.message}; {problem}") from None
+        raise
     directory.authority()
     return directory
 
@@ -134,10 +149,7 @@ def _changes(
         return {CLUSTER_KEY: replace(cluster, rotation_target=furthest).encode()}
     authority = Authority.create(new_key(), new_ca_valid_for)
     cluster = rotation.started(cluster, pem.of_certificates(authority.certificate), target)
-    key = vault.sealed(
-        directory.secret, store.CA_KEYS + cluster.next_signer, pem.of_key(authority.key).encode()
-    )
-    return {CLUSTER_KEY: cluster.encode(), **key}
+    return {CLUSTER_KEY: cluster.encode(), **vault.sealed_ca_key(directory.secret, authority)}
 
 
 async def _follow(client: aio.Client, target: str) -> Fleet:

@@ -68,7 +68,7 @@ RULES: Mapping[str, Rule] = {
     **_rules("kvstore.v1.Overview", Rule.ROOT, "Clients"),
     **_rules("kvstore.v1.Certificates", Rule.ROOT, "Status"),
     # A join token is not a user, so the service checks the certificate itself, even if authentication is off.
-    **_rules("kvstore.v1.Hosts", Rule.OPEN, "Enroll"),
+    **_rules("kvstore.v1.Hosts", Rule.OPEN, "Enroll Describe"),
     **_rules("kvstore.v1.Changes", Rule.REQUEST, "List Versions"),
     **_rules("kvstore.v1.Quota", Rule.ROOT, "Set Remove"),
     **_rules("kvstore.v1.Quota", Rule.REQUEST, "Get"),

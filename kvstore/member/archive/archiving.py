@@ -41,6 +41,9 @@ SILENT_LEADER_S: Final = 15.0
 """A follower warns if the leader has sent no status for this long."""
 LOG_AGAIN_AFTER_S: Final = 600.0
 """A failure is logged once, and again after this time only if its reason has changed."""
+BEHIND_S: Final = 20.0
+"""The backup counts as failing once a change has not been restorable for this long. That takes about a second, and a
+change of leader adds a few."""
 FAILURES: Final = {
     "log": "archive upload failed; retrying",
     "inspection": "cannot inspect the archive; retrying",
@@ -86,6 +89,17 @@ class Archiving:
     def behind_s(self) -> float:
         """Returns the value of the metric kvstore_archive_behind_seconds."""
         return self._tracker.behind_s(self._machine.applied_index, self._loop.time())
+
+    def problem(self) -> str:
+        """Returns why the backup does not work, or "". Followers know the fact, but only the leader knows the cause."""
+        if self.behind_s() < BEHIND_S:
+            return ""
+        is_leader = self._driver.is_leader
+        reasons = [each.reason for name, each in self._failures.items() if (name == "leader") != is_leader]
+        unknown = (
+            "an upload may still be in progress" if is_leader else "see `kvctl status` on the leader's host"
+        )
+        return f"the backup lacks changes that are older than {BEHIND_S:g} s: {reasons[0] if reasons else unknown}"
 
     def tick(self) -> None:
         driver, now = self._driver, self._loop.time()

@@ -159,7 +159,8 @@ gauge kvstore_certificate_expiration_timestamp_seconds{side,kind,file} Unix time
   loaded TLS file expires, by side (client or peer) and kind (certificate or ca).
 gauge kvstore_database_replaced_time_seconds =machine.replaced_at Unix time at which this member last replaced a
   corrupt database, or 0 if it never has.
-gauge kvstore_hosts{condition} Number of hosts in a managed cluster, by condition (ok, absent, rejected or outdated).
+gauge kvstore_hosts{condition} Number of hosts in a managed cluster, by condition (ok, absent, rejected,
+  outdated or failing).
 gauge kvstore_quota_limit{prefix,limit} Configured quota of a key prefix, by limit (bytes, keys or qps).
 counter kvstore_quota_refusals_total{prefix,limit} Number of requests rejected by the quota of a key prefix, by limit.
 gauge kvstore_quota_used{prefix,limit} Current usage of a key prefix that has a quota, by limit (bytes or keys).

@@ -1,14 +1,18 @@
-"""Implements kvstore.v1.Hosts by forwarding to the registrar of `kvctl up`, so that a member holds no CA key."""
+"""Implements kvstore.v1.Hosts. Enrollments go to the registrar of `kvctl up`, so that a member holds no CA key."""
 
 from __future__ import annotations
 
 import asyncio
 import os
+import time
 
 from kvstore import errors
 from kvstore.hosts import channel
+from kvstore.member.api.context import Context
+from kvstore.member.state.mvcc.read_view import ReadView
+from kvstore.pb.mvccpb_pb2 import KeyValue
 from kvstore.rpc import GATEWAY, Methods, Status, UnaryCall, UnaryMethod
-from kvstore.shared.certs_layout import ENROLL_PATH, may_enroll
+from kvstore.shared.certs_layout import DESCRIBE_PATH, ENROLL_PATH, may_enroll
 
 REQUEST_BYTES_MAX = 16 << 10
 """An application with all its keys has about one kilobyte."""
@@ -17,14 +21,32 @@ PENDING_MAX = 128
 
 
 class HostService:
-    """Passes each request to the registrar, with the common name of the caller's verified certificate."""
+    """Passes each enrollment to the registrar, with the common name of the caller's verified certificate."""
 
-    def __init__(self) -> None:
+    def __init__(self, context: Context) -> None:
+        self._context = context
         self._socket_path = os.environ.get(channel.SOCKET_VARIABLE, "")
         self._pending: set[asyncio.Task[None]] = set()
 
     def methods(self) -> Methods:
-        return {ENROLL_PATH: UnaryMethod(self._enroll)}
+        return {ENROLL_PATH: UnaryMethod(self._enroll), DESCRIBE_PATH: UnaryMethod(self._describe)}
+
+    def _describe(self, call: UnaryCall, data: bytes) -> None:
+        if not call.common_name or GATEWAY in call.metadata:
+            raise errors.PermissionDenied
+        # These are imported late, because the member of an unmanaged cluster does not need their memory.
+        from kvstore.hosts.records import CLUSTER_KEY, Fleet
+        from kvstore.pb.hosts_pb2 import DescribeResponse
+
+        response = DescribeResponse(member_id=self._context.member_id, time_ms=time.time_ns() // 1_000_000)
+        keyspace = self._context.machine.keyspace
+        with ReadView(keyspace, keyspace.revision) as view:
+            page = view.page(CLUSTER_KEY.encode(), CLUSTER_KEY.encode() + b"\0")
+        kvs = [KeyValue.FromString(bytes(pair)) for pair in page.encoded_pairs]
+        cluster = Fleet.parse((kv.key, kv.value) for kv in kvs).cluster
+        if cluster is not None:
+            response.cluster_uid, response.generation = cluster.uid, cluster.generation
+        call.reply(response.SerializeToString())
 
     def _enroll(self, call: UnaryCall, data: bytes) -> None:
         if not may_enroll(call.common_name) or GATEWAY in call.metadata:

@@ -457,7 +457,7 @@ class MemberServer:
                 **cutover.methods(),
                 **console_methods,
                 **self._certificates.methods(),
-                **HostService().methods(),
+                **HostService(context).methods(),
             }
         )
         self._http = HttpServer(context, methods)
@@ -525,6 +525,9 @@ class MemberServer:
             return f"the {name} alarm blocks writes: {remedy}"
         return ""
 
+    def _details(self) -> dict[str, str]:
+        return {"archive_problem": "" if self._archiving is None else self._archiving.problem()}
+
     def _tick(self, due_at: float) -> None:
         self._schedule_tick(due_at)
         replica, driver = self._replica, self._replica.driver
@@ -539,7 +542,7 @@ class MemberServer:
         self._tokens.tick()
         self._weekly_check.tick(self._loop.time())
         self._monitoring.tick()
-        self._watchdog.tick(self._loop.time(), self._problem)
+        self._watchdog.tick(self._loop.time(), self._problem, self._details)
         replica.reconcile_peers()
         self._publisher.publish(driver)
         if self._publisher.is_ready:

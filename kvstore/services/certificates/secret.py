@@ -1,12 +1,15 @@
-"""The secret that encrypts the private keys of sites. Every proxy has it in a file, and the store never sees it."""
+"""The secrets that a proxy has in files: the one that encrypts the private keys of sites, which the store never sees,
+and the key for external account binding."""
 
 from __future__ import annotations
 
 import contextlib
 import hashlib
 import os
+import re
 import secrets
 from dataclasses import dataclass, field
+from pathlib import Path
 
 from kvstore.shared.system.durable import write_file
 from kvstore.shared.text_files import decode_text
@@ -42,3 +45,18 @@ def create_secret(path: str) -> None:
         return
     with contextlib.suppress(FileExistsError):  # Another process was faster.
         write_file(path, f"{secrets.token_hex(SECRET_BYTES)}\n".encode(), replace=False)
+
+
+def read_eab_key(path: str) -> str:
+    """Returns the HMAC key in a file as unpadded base64url. Raises ValueError, whose message omits the path, because a
+    user may have passed the key in its place."""
+    # A pipe would not work, because `kvctl up` and its proxy both read the file.
+    if not os.path.isfile(path):
+        raise ValueError("no such file: expected the path of a regular file that contains the key")
+    try:
+        key = Path(path).read_text("utf-8-sig", "replace").strip().rstrip("=")
+    except OSError as error:
+        raise ValueError(f"cannot read the file: {error.strerror}") from None
+    if not re.fullmatch(r"[A-Za-z0-9_+/-]{16,1024}", key) or len(key) % 4 == 1:
+        raise ValueError("the file must contain only the CA's HMAC key, in base64url")
+    return key.replace("+", "-").replace("/", "_")

@@ -6,11 +6,13 @@ import contextlib
 import logging
 import time
 from collections.abc import Iterator
+from typing import NamedTuple
 
 from kvstore.certs.names import CertsError
-from kvstore.client.errors import ClientError, PermissionDenied, Unreachable
+from kvstore.client.errors import ClientError, PermissionDenied, Unauthenticated, Unreachable
 from kvstore.hosts.records import HostsError, Refused
 
+FOLLOW = "follow the cluster"
 TOLERANCE_S = 5.0
 """Seconds for which a failure is not reported, so that an election or a member's restart goes unnoticed."""
 _EXPECTED = (CertsError, ClientError, HostsError, OSError, ValueError)
@@ -18,25 +20,38 @@ _EXPECTED = (CertsError, ClientError, HostsError, OSError, ValueError)
 log = logging.getLogger(__name__)
 
 
+class _Failure(NamedTuple):
+    since: float  # by the monotonic clock
+    problem: str
+    is_rejection: bool
+
+
 class Health:
-    """The latest outcome of each job."""
+    """The latest outcome of each job, and the *findings*, which are problems that no job can solve."""
 
     def __init__(self) -> None:
-        self._failures: dict[
-            str, tuple[float, str, bool]
-        ] = {}  # since when, the problem, and whether it is a rejection
+        self._failures: dict[str, _Failure] = {}
         self._logged: dict[str, str] = {}
+        self._findings: dict[str, str] = {}
 
     @property
     def problem(self) -> str:
-        lasting = [
-            failure for failure in self._failures.values() if time.monotonic() - failure[0] >= TOLERANCE_S
-        ]
-        return max(lasting, key=lambda failure: failure[2])[1] if lasting else ""
+        lasting = [each for each in self._failures.values() if time.monotonic() - each.since >= TOLERANCE_S]
+        return max(lasting, key=lambda failure: failure.is_rejection).problem if lasting else ""
 
     @property
     def is_rejected(self) -> bool:
-        return bool(self.problem) and any(is_rejection for *_, is_rejection in self._failures.values())
+        return bool(self.problem) and any(failure.is_rejection for failure in self._failures.values())
+
+    @property
+    def findings(self) -> list[str]:
+        return [finding for finding in self._findings.values() if finding]
+
+    def find(self, subject: str, finding: str) -> None:
+        """Replaces the finding about a subject. An empty finding means that the subject is in order."""
+        if finding and not self._findings.get(subject):
+            log.warning("%s", finding)
+        self._findings[subject] = finding
 
     def is_failing(self, job: str) -> bool:
         return job in self._failures
@@ -55,11 +70,11 @@ class Health:
             problem = f"cannot {job}: {' '.join(str(error).split()) or type(error).__name__}"
             if is_rejection := _is_rejection(error):
                 problem = (
-                    f"the cluster rejects this host ({problem}); if the host was removed or has missed a CA rotation, "
-                    "restart `kvctl up` with a new join token"
+                    f"the cluster rejects this host ({problem}); if the host was removed, or has missed a CA rotation "
+                    "or a restore, restart `kvctl up` with a new join token"
                 )
-            since = self._failures[job][0] if job in self._failures else time.monotonic()
-            self._failures[job] = since, problem, is_rejection
+            since = self._failures[job].since if job in self._failures else time.monotonic()
+            self._failures[job] = _Failure(since, problem, is_rejection)
             is_bug = not isinstance(error, _EXPECTED)
             if (is_bug or time.monotonic() - since >= TOLERANCE_S) and self._logged.get(job) != problem:
                 self._logged[job] = problem
@@ -70,4 +85,4 @@ class Health:
 
 def _is_rejection(error: Exception) -> bool:
     is_by_tls = isinstance(error, Unreachable) and error.by_tls
-    return is_by_tls or isinstance(error, PermissionDenied | Refused) or "has been revoked" in str(error)
+    return is_by_tls or isinstance(error, PermissionDenied | Unauthenticated | Refused)

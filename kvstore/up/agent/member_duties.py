@@ -1,7 +1,7 @@
 """What the agent does only on a member host: it runs the registrar, and gives the member the archive settings.
 
-Invariant: new settings restart one member at a time, and none while the others could not keep their quorum because a
-member is down. A member that cannot start with new settings gets its previous ones back.
+Invariant: new settings restart one member at a time, and only while the cluster can spare it. A member
+that cannot start with new settings gets its previous ones back.
 """
 
 from __future__ import annotations
@@ -11,16 +11,17 @@ import logging
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from kvstore.client import Client, ClientError
-from kvstore.hosts import store
+from kvstore.client import Client
+from kvstore.hosts import quorum, store
 from kvstore.hosts.records import Unavailable
 from kvstore.hosts.registrar import Registrar
 from kvstore.up import layout, status
 from kvstore.up.agent.health import Health
 from kvstore.up.agent.view import following_client
 from kvstore.up.decisions import MEMBER
+from kvstore.up.files import HostFiles
 from kvstore.up.managed import settings
-from kvstore.up.managed.files import HostFiles
+from kvstore.up.managed.state import HostState
 
 INTERVAL_S = 1.0
 RESTART_LOCK = "/kvstore/member-restart"
@@ -37,18 +38,16 @@ log = logging.getLogger(__name__)
 
 async def member_part(files: HostFiles) -> dict[str, Any]:
     """Returns the supervisor's report on the member, or {} if it runs none. Raises OSError."""
-    state = await asyncio.to_thread(status.query, str(files.path))
-    return next((part for part in state["parts"] if part["name"] == MEMBER), {})
+    return status.part_of(await asyncio.to_thread(status.query, str(files.path)), MEMBER)
 
 
 class MemberDuties:
     """Works with the host's administrator identity until run() is canceled."""
 
-    def __init__(self, files: HostFiles, host_id: str, health: Health) -> None:
-        self._files, self._host_id, self._health = files, host_id, health
-        self._failed: tuple[dict[str, str], str] | None = (
-            None  # settings with which the member exits, and why
-        )
+    def __init__(self, files: HostFiles, state: HostState, health: Health) -> None:
+        self._files, self._host_id, self._member_id, self._health = files, state.id, state.member_id, health
+        # The settings with which the member has exited, and the reason.
+        self._failed: tuple[dict[str, str], str] | None = None
 
     async def run(self) -> None:
         try:
@@ -66,7 +65,13 @@ class MemberDuties:
     async def _serve(self) -> None:
         files = self._files
         async with following_client(files, files.identity("admin")) as client:
-            registrar = Registrar(client, files.secret(), self._host_id, files.path / layout.RECORDS_COPY)
+            registrar = Registrar(
+                client,
+                files.secret(),
+                self._host_id,
+                files.path / layout.RECORDS_COPY,
+                may_follow=lambda cluster: not files.state().objection(cluster),
+            )
             async with registrar.serving(str(files.path / layout.REGISTRAR)), asyncio.TaskGroup() as group:
                 self._health.clear(_ENROLL)
                 group.create_task(self._repeat(_UPKEEP, registrar.upkeep))
@@ -93,7 +98,7 @@ class MemberDuties:
             return
         async with client.lock(RESTART_LOCK, ttl_s=RESTART_S):
             if was_ready := (await member_part(files)).get("state") == "ready":
-                await _require_spare_member(client)
+                await quorum.require_spare(client, [self._member_id], is_removal=False)
             log.info("the archive settings have changed; restarting the member")
             if (problem := await self._restart_with(archive)) and was_ready:
                 self._failed = archive, problem
@@ -107,19 +112,7 @@ class MemberDuties:
             while part := await member_part(self._files):
                 if part["restarts"] != before.get("restarts") and part["state"] == "ready":
                     break
-                if accepts_exit and part["problem"].startswith("exited"):
+                if accepts_exit and part.get("has_failed"):
                     return str(part["problem"])
                 await asyncio.sleep(0.2)
         return ""
-
-
-async def _require_spare_member(client: Client) -> None:
-    """Raises Unavailable if members are down, and a restart of another one would cost the quorum."""
-    voters, down = [member for member in await client.members() if not member.is_learner], []
-    for member in voters:
-        try:
-            await client.status(member.client_urls[0])
-        except (ClientError, IndexError):
-            down.append(member.name)
-    if down and len(voters) - len(down) - 1 <= len(voters) // 2:
-        raise Unavailable(f"the member cannot restart while these members are down: {', '.join(down)}")

@@ -12,7 +12,8 @@ from kvstore.services.readiness.docker.address import Site
 from kvstore.shared.instance import is_loopback
 from kvstore.shared.system import sd_notify
 from kvstore.up.agent.loop import Agent
-from kvstore.up.managed.files import HostFiles
+from kvstore.up.files import HostFiles
+from kvstore.up.kinds import Managed, identify
 
 RESTART_S = 2.0
 
@@ -21,7 +22,8 @@ log = logging.getLogger(__name__)
 
 def describe_host(directory: Path, site: Site) -> None:
     """Gives the announcer of a managed host that host's name and address. Raises CertsError and OSError."""
-    if (state := HostFiles(directory).state()) and state.is_enrolled:
+    if isinstance(identify(directory), Managed):
+        state = HostFiles(directory).state()
         site.name, site.is_managed = state.name, True
         if not is_loopback(state.address):
             site.host = f"[{state.address}]" if ":" in state.address else state.address

@@ -1,12 +1,13 @@
 """Reads what a host must follow, and finds the cluster again when the host's endpoints no longer work.
 
-Invariant: a host follows only a quorum of its own cluster, and never returns to a generation before a recovery.
+Invariants: a host follows only a quorum of its own cluster, never returns to a generation before a recovery, and never
+installs CAs that would reject its own certificates.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -14,10 +15,8 @@ from kvstore.client import Client, ClientError, Op
 from kvstore.client.results import Member, RangeResult
 from kvstore.client.rpc.sources import EndpointsFile, followed
 from kvstore.hosts.records import CLUSTER_KEY, RECORDS, SETTINGS_KEY, Fleet, Unavailable
-from kvstore.shared.certs_layout import MEMBER_DNS_NAME
-from kvstore.shared.srv_records import secure
 from kvstore.up import layout
-from kvstore.up.managed.files import HostFiles
+from kvstore.up.files import HostFiles
 from kvstore.up.managed.state import HostState
 
 
@@ -27,6 +26,7 @@ class View:
 
     members: list[Member]
     fleet: Fleet
+    endpoint: str  # the one that has responded
 
     def endpoints(self, state: HostState) -> list[str]:
         """Returns the voters' client URLs. The host's own member may be about to restart at a new address."""
@@ -54,11 +54,9 @@ def following_client(files: HostFiles, certs: Path) -> Client:
     return Client(followed(files.endpoints(), source), certs_dir=certs, wait_for_endpoints=False)
 
 
-async def read(client: Client, state: HostState) -> View:
+async def read_managed(client: Client, state: HostState) -> View:
     """Returns the present view. Raises ClientError, and Unavailable if the host must not follow what it has read."""
     members = await client.members()
-    if not state.is_enrolled:
-        return View(members, Fleet())
     endpoint = client.caller.choice.pinned
     result = await client.txn(
         success=[Op.get(key) for key in (CLUSTER_KEY, SETTINGS_KEY, RECORDS + state.id)]
@@ -69,23 +67,23 @@ async def read(client: Client, state: HostState) -> View:
         raise Unavailable(f"{endpoint.name} has stopped responding")
     if fleet.cluster is None:
         raise Unavailable(f"the key {CLUSTER_KEY} is missing; a running member host restores it")
-    if fleet.cluster.uid != state.cluster or fleet.cluster.generation < state.generation:
-        raise Unavailable(f"{endpoint.name} belongs to another cluster, or was left behind by a recovery")
-    return View(members, fleet)
+    if objection := state.objection(fleet.cluster):
+        raise Unavailable(
+            f"the key {CLUSTER_KEY} at {endpoint.name} {objection}; if it was overwritten, a running member host "
+            "restores it"
+        )
+    return View(members, fleet, endpoint.name)
 
 
-async def search(endpoints: Iterable[str], certs: Path, state: HostState) -> View | None:
-    """Asks all endpoints concurrently, and returns the view with the highest generation, or None."""
+async def search(urls: Iterable[str], certs: Path, read: Callable[[Client], Awaitable[View]]) -> View | None:
+    """Reads from all URLs concurrently, and returns the view with the highest generation, or None."""
 
-    async def ask(endpoint: str) -> View | None:
+    async def ask(url: str) -> View | None:
         try:
-            async with Client(endpoint, certs_dir=certs, wait_for_endpoints=False, timeout_s=2) as client:
-                return await read(client, state)
+            async with Client(url, certs_dir=certs, wait_for_endpoints=False, timeout_s=2) as client:
+                return await read(client)
         except (ClientError, Unavailable, ValueError):
             return None
 
-    urls = list(set(endpoints))
-    if state.is_enrolled:  # A seed can be a DNS name that is in no member's certificate.
-        urls = secure(urls, MEMBER_DNS_NAME)
     views = await asyncio.gather(*map(ask, urls))
     return max(filter(None, views), key=lambda view: view.generation, default=None)

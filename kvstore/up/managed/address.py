@@ -4,25 +4,32 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
+import socket
 from collections.abc import Iterable
 from dataclasses import replace
+from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 from kvstore.certs.names import CertsError, ip_address
 from kvstore.client import Client, ClientError
 from kvstore.services.readiness.own_address import is_own_address, local_host
 from kvstore.shared.certs_layout import MEMBER_CERT
-from kvstore.shared.instance import is_loopback
+from kvstore.shared.instance import LOOPBACK, is_loopback
 from kvstore.up import layout
-from kvstore.up.managed.files import HostFiles
+from kvstore.up.files import HostFiles
 from kvstore.up.managed.state import HostState
+
+if TYPE_CHECKING:
+    from kvstore.certs.settings import Ports
 
 
 def detect(endpoints: Iterable[str]) -> str:
     """Returns the source address toward the first endpoint to which this host has a route, or ""."""
     for endpoint in endpoints:
+        destination = urlsplit(endpoint if "://" in endpoint else f"//{endpoint}").hostname or ""
         source = local_host(endpoint).strip("[]")
-        if not is_loopback(source) or is_loopback(urlsplit(endpoint).hostname or ""):
+        if not is_loopback(source) or is_loopback(destination):
             return source
     return ""
 
@@ -39,19 +46,33 @@ def require_own(address: str) -> None:
         )
 
 
-def follow(files: HostFiles, state: HostState, given: str) -> list[str]:
-    """Moves a stopped host to the `given` address. Without one, a host that has no member follows its network. The
-    agent tells the cluster later. Returns warnings."""
-    address = given
-    if not given and is_foreign(state.address):
-        if state.member:
-            return [
-                f"this host no longer has the address {state.address}: restart with --address to move its member"
-            ]
-        address = detect([*files.endpoints(), *state.seeds])
-    if address and address != state.address:
-        member = _move_member(files, state, address) if state.member else {}
-        files.write_state(replace(state, address=address, member=member))
+def require_free(address: str, ports: Ports) -> None:
+    """Raises CertsError if a first member could not listen on its ports, before they are saved in its settings."""
+    host = address if ip_address(address) else LOOPBACK
+    for port in (ports.client, ports.peer):
+        try:
+            socket.create_server(
+                (host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET
+            ).close()
+        except OSError as error:
+            raise CertsError(
+                f"the member cannot listen on port {port}: {os.strerror(error.errno or 0)}; choose other ports with "
+                "--client-port and --peer-port, or connect to an existing cluster with --endpoints"
+            ) from None
+
+
+def move(files: HostFiles, given: str) -> list[str]:
+    """Moves a stopped host to the `given` address, if there is one, and returns warnings. The agent tells the cluster
+    later. It also moves a host without a member that has lost its address, once that host has reached a member."""
+    state = files.state()
+    if given and given != state.address:
+        member = _move_member(files, state, given) if state.member else {}
+        files.write_state(replace(state, address=given, member=member))
+    elif not given and state.member and is_foreign(state.address):
+        return [
+            f"this host did not have the address {state.address} at its start; if the address does not return, restart "
+            "with --address to move the member"
+        ]
     return []
 
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import re
 import socket
-import time
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING
@@ -16,17 +15,13 @@ from urllib.parse import urlsplit
 
 from kvstore.hosts import joining
 from kvstore.hosts.records import IDENTITIES, MEMBER, PLAIN, Unavailable
-from kvstore.transport.tls.der import first_to_expire
 from kvstore.up import layout
+from kvstore.up.files import HostFiles
 from kvstore.up.managed import settings
-from kvstore.up.managed.files import HostFiles
 from kvstore.up.managed.state import HostState
 
 if TYPE_CHECKING:
     from kvstore.pb.hosts_pb2 import EnrollResponse
-
-RENEWAL_PAUSE_S = 3600.0
-"""The fewest seconds between two renewals by age, which would otherwise become continuous as the CA expires."""
 
 
 def default_name() -> str:
@@ -66,7 +61,7 @@ def prepare(
 
 def install(files: HostFiles, reply: EnrollResponse, applicant: joining.Applicant) -> HostState:
     """Writes all files of an enrolled host except the member's data, and returns its new state."""
-    old = files.state() or HostState(reply.cluster_uid)
+    old = files.state()
     if reply.cluster_uid == old.cluster and reply.generation < old.generation:
         raise Unavailable("the member that has responded was left behind by a recovery")
     member = dict(reply.member_settings)
@@ -83,7 +78,6 @@ def install(files: HostFiles, reply: EnrollResponse, applicant: joining.Applican
     settings.save(files, reply.settings)
     files.write_identities(applicant.keys, reply.certificates, reply.trusted)
     files.write_endpoints(reply.endpoints)
-    now, (expiry, _) = time.time(), first_to_expire(reply.certificates["host"].encode())
     state = replace(
         old,
         cluster=reply.cluster_uid,
@@ -95,9 +89,9 @@ def install(files: HostFiles, reply: EnrollResponse, applicant: joining.Applican
         member=member,
         member_id=reply.member_id,
         issuer=reply.issuer,
-        renew_at=now + max((expiry - now) / 2, RENEWAL_PAUSE_S),
     )
     files.write_state(state)
+    files.write_endpoints(reply.endpoints)  # The context now names the identity of a managed host.
     files.remove(layout.NEW_KEYS)
     return state
 

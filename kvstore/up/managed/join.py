@@ -13,13 +13,13 @@ import time
 from collections.abc import Callable
 from dataclasses import asdict, dataclass, field, replace
 
-from kvstore.hosts import admission, joining
-from kvstore.hosts.records import MEMBER, Refused, Unavailable
+from kvstore.hosts import joining
+from kvstore.hosts.records import MEMBER, Refused, Removed, Unavailable
 from kvstore.hosts.token import Token
 from kvstore.shared.system import sd_notify
 from kvstore.up import layout
+from kvstore.up.files import HostFiles
 from kvstore.up.managed import address, enrollment
-from kvstore.up.managed.files import HostFiles
 from kvstore.up.managed.state import HostState
 
 FIRST_DELAY_S, MAX_DELAY_S = 0.5, 8.0
@@ -47,15 +47,25 @@ class Join:
 
 def require_unexpired(token: Token) -> None:
     if token.expires_s <= time.time():
-        moment = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(token.expires_s))
-        raise Refused(f"the join token expired at {moment}: create another one with `kvctl host token`")
+        expiry, now = (
+            time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(each)) for each in (token.expires_s, None)
+        )
+        raise Refused(
+            f"the join token expired at {expiry}, and this host's clock shows {now}: create another token with "
+            "`kvctl host token`, or correct the clock"
+        )
 
 
 async def attempt(files: HostFiles, join: Join, timeout_s: float = ATTEMPT_S) -> HostState:
     """Asks each known member once. Raises Unavailable if a later attempt may succeed."""
-    require_unexpired(token := Token.parse(join.token))
-    state = files.state() or HostState(token.cluster_uid)
-    if not (own := join.address or state.address or await asyncio.to_thread(address.detect, token.seeds)):
+    token, state = Token.parse(join.token), files.state()
+    require_unexpired(token)
+
+    async def own_address() -> str:
+        return join.address or state.address or await asyncio.to_thread(address.detect, token.seeds)
+
+    own = await own_address()
+    if not own:
         raise Unavailable(f"this host has no route to {', '.join(token.seeds)}")
     if token.role == MEMBER:
         address.require_own(own)
@@ -71,13 +81,15 @@ async def attempt(files: HostFiles, join: Join, timeout_s: float = ATTEMPT_S) ->
             reply = await joining.join(token, replace(applicant, held=tuple(join.held)), files.endpoints())
     except TimeoutError:
         raise Unavailable(f"no member has responded within {timeout_s:g} s") from None
-    except Refused as error:
-        if admission.REMOVED not in str(error) or not state.is_enrolled:
+    except Removed:
+        if not state.id:
             raise
         # The cluster refuses a removed ID forever, so a new token starts a new host in this directory.
         files.write_state(replace(state, member={}, member_id=0))
         files.remove(layout.ID_KEY)
         raise Unavailable("this host was removed, and joins again with a new identity") from None
+    if own != await own_address():  # The address was detected before the network to the members came up.
+        raise Unavailable("this host's address has changed")
     state = replace(await asyncio.to_thread(enrollment.install, files, reply, applicant), token=token.id)
     files.write_state(state)
     files.remove(layout.PENDING_JOIN)

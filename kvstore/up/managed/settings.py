@@ -11,7 +11,7 @@ import logging
 from collections.abc import Mapping
 
 from kvstore.up import layout
-from kvstore.up.managed.files import HostFiles
+from kvstore.up.files import HostFiles
 
 NONE = "none"
 EAB_KEY = "acme_eab_key"

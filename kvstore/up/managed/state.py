@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from kvstore.hosts.records import Cluster
+
 
 @dataclass(frozen=True)
 class HostState:
@@ -16,19 +18,22 @@ class HostState:
     role: str = ""
     generation: int = 0
     seeds: list[str] = field(default_factory=list)  # the client URLs from the latest token
-    member: dict[str, str] = field(
-        default_factory=dict
-    )  # the member's ETCD_* settings; empty without a member
+    member: dict[str, str] = field(default_factory=dict)  # its ETCD_* settings; empty without a member
     token: str = ""  # the ID of the token with which the host last enrolled
     member_id: int = 0
     issuer: str = ""  # the fingerprint of the CA that has signed the certificates
-    renew_at: float = 0.0  # the Unix time at which the certificates are replaced; 0: never
 
     @property
     def client_url(self) -> str:
         """The client URL of the host's member, or ""."""
         return self.member.get("ETCD_ADVERTISE_CLIENT_URLS", "")
 
-    @property
-    def is_enrolled(self) -> bool:
-        return bool(self.id)
+    def objection(self, cluster: Cluster) -> str:
+        """Returns why the host must not follow this record of its cluster, or "" if it may."""
+        if cluster.uid != self.cluster:
+            return "belongs to another cluster"
+        if cluster.generation < self.generation:
+            return "is from before a recovery"
+        if self.issuer not in cluster.fingerprints:
+            return "does not trust the CA of this host's certificates"
+        return ""

@@ -1,7 +1,5 @@
 """A three-host installation of a release becomes managed while a client writes to it."""
 
-import contextlib
-import itertools
 import subprocess
 import sys
 import threading
@@ -10,10 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.client import ClientError
 from kvstore.client.sync import Client
 from tests.compat.released.secure_cluster import ROOT, Installation
-from tests.compat.stored.up_hosts import UpHost, adopt, join, start_stored, without_checks
+from tests.compat.stored.up_hosts import UpHost, adopt, join, start_stored, without_checks, write_until
 from tests.integration.kvctl.up_host import pids
 from tools.launcher.hosts import OWN_NAMESPACES, make_bridge, require_namespaces
 from tools.launcher.waiting import wait_for
@@ -23,16 +20,6 @@ from tools.launcher.waiting import wait_for
 def test_an_adoption_loses_no_write_and_orders_no_certificate(tmp_path):
     require_namespaces()
     subprocess.run([*OWN_NAMESPACES, sys.executable, "-m", __name__, tmp_path], cwd=ROOT, check=True)
-
-
-def write_until(done, client):
-    acknowledged = set()
-    for number in itertools.count():
-        with contextlib.suppress(ClientError):
-            client.put(key := b"written/%d" % number, "")
-            acknowledged.add(key)
-        if done.wait(0.02):
-            return acknowledged
 
 
 def check(directory):

@@ -1,12 +1,15 @@
 """Runs the hosts of a `kvctl up` installation in network namespaces. The caller must have called isolate()."""
 
 import base64
+import contextlib
+import itertools
 import json
 import subprocess
 import sys
 import tarfile
 from pathlib import Path
 
+from kvstore.client import ClientError
 from tools.launcher import hosts
 from tools.launcher.process import Process
 from tools.launcher.programs import KVCTL
@@ -22,12 +25,12 @@ class UpHost(hosts.Host):
     def __init__(self, installation, number):
         super().__init__(f"host{number}", hosts.address(number + 1))
         self.enter += ["unshare", "--uts", "sh", "-c", f'hostname {self.name} && exec "$@"', "sh"]
-        self._installation = installation
+        self.installation = installation
         self.directory = installation.directory / self.name
         self.context = {"KVCTL_CONFIG": str(self.directory / "kvctl.yaml")}
 
     def spawn(self, name, *command, **variables):
-        log, options = self.directory.with_suffix(f".{name}.log"), self._installation.options(**variables)
+        log, options = self.directory.with_suffix(f".{name}.log"), self.installation.options(**variables)
         process = Process(name, "", [*self.enter, *command], log, options=options)
         process.start()
         return process
@@ -36,7 +39,7 @@ class UpHost(hosts.Host):
         self.up = self.spawn("up", *KVCTL, "up", f"--dir={self.directory}", "--engine=none", *flags)
 
     def start_site(self):
-        (self._installation.directory / "index.html").write_text("shop\n")
+        (self.installation.directory / "index.html").write_text("shop\n")
         self.spawn("site", sys.executable, "-c", _SERVE)
 
     def wait_ready(self):
@@ -44,7 +47,7 @@ class UpHost(hosts.Host):
 
     def kvctl(self, *words):
         """Runs kvctl with the host's context, asserts that it succeeded, and returns its stdout."""
-        options = self._installation.options(**self.context) | {"cwd": self.directory}
+        options = self.installation.options(**self.context) | {"cwd": self.directory}
         result = subprocess.run([*self.enter, *KVCTL, *words], capture_output=True, text=True, **options)
         assert result.returncode == 0, f"{words}: {result.stderr}"
         return result.stdout
@@ -99,6 +102,17 @@ def adopt(first, *others):
     for host in others:
         assert host.up.stop() == 0
         join(host, token)
+
+
+def write_until(done, client, prefix=b"written/"):
+    """Writes keys until the event `done` is set, and returns those that were acknowledged."""
+    acknowledged = set()
+    for number in itertools.count():
+        with contextlib.suppress(ClientError):
+            client.put(key := prefix + b"%d" % number, "")
+            acknowledged.add(key)
+        if done.wait(0.02):
+            return acknowledged
 
 
 def without_checks(kvs):

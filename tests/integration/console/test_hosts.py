@@ -1,4 +1,4 @@
-"""The console and the metrics show the hosts of a managed cluster that are absent, rejected or outdated."""
+"""The console and the metrics show the hosts of a managed cluster that are absent, rejected, outdated or failing."""
 
 import asyncio
 from dataclasses import replace
@@ -25,6 +25,7 @@ STATUSES = {
     "off": None,
     "old": replace(HEALTHY, version="1.0.0", problem="<b>\ud800").encode(),
     "revoked": HEALTHY.encode(),
+    "slow": replace(HEALTHY, problem="the backup fails").encode(),
 }
 
 
@@ -50,7 +51,7 @@ async def test_metrics_count_the_hosts_and_report_the_archive_setting(member):
 
     assert not samples("kvstore_hosts")
     await enroll(member.endpoint)
-    assert samples("kvstore_hosts") == {"ok": 1, "absent": 2, "rejected": 1, "outdated": 1}
+    assert samples("kvstore_hosts") == {"ok": 1, "absent": 2, "rejected": 1, "outdated": 1, "failing": 1}
     assert samples("kvstore_archive_configured") == {None: 0}
     member.calls.put(ARCHIVE_KEY.encode(), b"encrypted")
     assert samples("kvstore_archive_configured") == {None: 1}
@@ -66,7 +67,7 @@ async def test_a_user_sees_only_the_hosts_whose_keys_it_may_read(member):
         for key in ("records/off", "status/off", "records/old", "status/revoked"):
             await client.role_grant_permission("limited", "read", records.ROOT + key)
         await client.auth_enable()
-    for user, expected in (("root", ["garbled", "off", "old", "revoked"]), ("limited", ["off"])):
+    for user, expected in (("root", ["garbled", "off", "old", "revoked", "slow"]), ("limited", ["off"])):
         async with Client(member.endpoint, user=user, password="secret") as client, asyncio.timeout(30):
             caller = client.caller
             await caller.connect(caller.choice.pinned, 10)
@@ -82,9 +83,10 @@ def test_notices_name_the_hosts_until_they_recover(member):
     with chromium() as browser:
         browser.open(f"http://{member.endpoint}/console#/cluster")
         notices = "[...document.querySelectorAll('.notice')].map((each) => each.textContent)"
-        browser.until(f"{notices}.length == 3")
-        rejected, absent, outdated = browser.run(f"return {notices}")
+        browser.until(f"{notices}.length == 4")
+        rejected, absent, failing, outdated = browser.run(f"return {notices}")
         assert "1 host is rejected" in rejected and "2 hosts are absent" in absent
+        assert "1 host is failing" in failing and "slow (the backup fails)" in failing
         assert "old (a member host runs 1.1.0; <b>" in outdated
         member.calls.put(f"{records.STATUSES}old".encode(), HEALTHY.encode())
-        browser.until(f"{notices}.length == 2")
+        browser.until(f"{notices}.length == 3")

@@ -52,7 +52,7 @@ class Machine:
             (directory / "ca.crt").write_text(reply.trusted)
             (directory / f"{kind}.crt").write_text(certificate)
             (directory / f"{kind}.key").write_text(self.applicant.keys[identity])
-        (self.path / "host.json").write_text("{}")
+        (self.path / "host.json").write_text(f'{{"id": "{self.id}"}}')
         if reply.cluster_secret:
             (self.path / "cluster.secret").write_text(reply.cluster_secret)
         identity = "admin" if reply.role == MEMBER else "host"

@@ -139,7 +139,7 @@ async def test_any_member_host_administers_and_can_remove_itself(site):
     assert await is_accepted(site, second.path / "certs/clients/app")
 
     third.member.kill()
-    assert "first start or remove m3" in await error_of(first, "host remove m2")
+    assert "m3 is down, so start or remove it" in await error_of(first, "host remove m2")
     await first.kvctl("host remove m3")
     assert "rotate-ca" in (await first.kvctl("host remove first"))[1]
     await second.registrar.upkeep()

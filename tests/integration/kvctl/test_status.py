@@ -14,6 +14,7 @@ import pytest
 from kvstore.cli.commands.status.console_server import COOKIE, ConsoleServer
 from kvstore.shared.instance import Instance, State, encode
 from kvstore.up.directory import HostDirectory
+from kvstore.up.unmanaged.certificates import Certificates
 from tests.integration.console.browser import chromium
 from tests.integration.kvctl.up_host import READY, Host, pids
 from tests.support.programs import run_kvctl
@@ -90,7 +91,7 @@ def test_a_stopped_host_without_the_identity_of_root(host, tmp_path):
         shutil.copytree(host.directory / "certs/clients" / user, tmp_path / "certs/clients" / user)
     directory = HostDirectory(tmp_path)
     directory.lock_file.touch()
-    directory.files.write_context(directory.connection("announcer")["endpoints"])
+    directory.files.write_context(Certificates(directory).endpoints()[0])
     states, problems, warnings = status(KVCTL_CONFIG=str(directory.context_file))
     assert (states, warnings) == ({"shop.example": "not served"}, "") and "is not running" in problems
     with open(directory.lock()):

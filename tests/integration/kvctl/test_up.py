@@ -21,6 +21,7 @@ from kvstore.shared import context_file
 from kvstore.up.confinement import USER_ID
 from kvstore.up.directory import HostDirectory
 from kvstore.up.status import query
+from kvstore.up.unmanaged.certificates import Certificates
 from tests.integration.kvctl.up_host import READY, Host, pids
 from tests.support.programs import run_kvctl
 from tools.launcher.certificates import Authority
@@ -316,10 +317,13 @@ def test_a_host_runs_only_a_member_that_has_its_address(tmp_path, monkeypatch):
 
     def own_member(name, *members):
         assert run_kvctl(["certs", "init", f"--dir={tmp_path}/{name}/certs", *members])[0] == 0
-        return HostDirectory(tmp_path / name).own_member()
+        return Certificates(HostDirectory(tmp_path / name)).own_member()
 
     assert own_member("first", "a=127.0.0.8", "b=127.0.0.1").path.name == "b"
     assert own_member("removed", "a=127.0.0.8", "b=127.0.0.9") is None
+    (data := tmp_path / "offline/member.etcd/member").mkdir(parents=True)
+    (data / "peer-urls").write_text("https://127.0.0.9:2380\n")
+    assert own_member("offline", "a=127.0.0.8", "b=127.0.0.9").path.name == "b"
     with pytest.raises(CertsError, match="more than one of the members"):
         own_member("mixed", "a=127.0.0.1", "b=127.0.0.2")
 
@@ -327,10 +331,10 @@ def test_a_host_runs_only_a_member_that_has_its_address(tmp_path, monkeypatch):
 def test_certificates_without_data_found_no_second_cluster(tmp_path):
     directory, ports = HostDirectory(tmp_path), Ports(*free_ports(2))
     for _ in range(2):  # An interrupted first start can be repeated.
-        directory.create_cluster(ports)
+        Certificates(directory).create_cluster(ports)
     directory.setup_marker.unlink()
     with pytest.raises(CertsError, match="belongs to a cluster, but the data"):
-        directory.create_cluster(ports)
+        Certificates(directory).create_cluster(ports)
 
 
 def test_the_context_of_up_applies_only_without_another_file(tmp_path, monkeypatch):

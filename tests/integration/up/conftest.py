@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from kvstore.up.managed.files import HostFiles
+from kvstore.up.files import HostFiles
 from kvstore.up.status import query
 from tests.integration.kvctl.up_host import READY, Host
 from tools.launcher.waiting import wait_for
@@ -42,12 +42,6 @@ class ManagedHost(Host):
     def voters(self):
         members = json.loads(self.kvctl("member", "list", "-wjson")[1] or "{}").get("members", ())
         return sorted(each["name"] for each in members if each.get("name") and not each.get("isLearner"))
-
-    def has_vote(self):
-        """Asks the host's own member, because the member list shows a voter even while it catches up as a learner."""
-        statuses = json.loads(self.kvctl("endpoint", "status", "--cluster", "-wjson")[1] or "[]")
-        voting_urls = [each["Endpoint"] for each in statuses if not each["Status"].get("isLearner")]
-        return self.files.state().client_url in voting_urls
 
     def problems(self):
         return " ".join(part["problem"] for part in query(self.directory)["parts"])

@@ -6,11 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.cli.commands.up.command import REFUSED
+from kvstore.cli.commands.up import REFUSED
 from kvstore.hosts.token import Token
 from kvstore.up import layout
 from kvstore.up.status import query
 from tests.integration.kvctl.up_host import READY, pids
+from tests.support.fake_s3 import FakeS3, Reject
 
 pytestmark = pytest.mark.slow
 
@@ -29,7 +30,10 @@ def restores(host, url):
 def test_the_first_host_can_be_replaced_and_a_removed_host_loses_its_access(hosts, tmp_path):
     first, second, third, plain, spare = hosts
     first.launch(f"--archive=file://{tmp_path}/archive").ready()
-    assert not list(first.directory.rglob("ca.key"))
+    assert not list(first.directory.rglob("ca.key")) and not (first.directory / "certs").exists()
+    assert {user for user in first.run("user", "list").split() if first.files.state().id not in user} == {
+        "root"
+    }
     token, member_token = first.token(), first.token("--member")
     (tmp_path / "token").write_text(member_token)
     plain.launch(proxy=True, KVCTL_JOIN=token).ready()
@@ -39,7 +43,7 @@ def test_the_first_host_can_be_replaced_and_a_removed_host_loses_its_access(host
     for pid in (plain.process.pid, *started.values()):
         assert b"kvjoin1" not in Path(f"/proc/{pid}/environ").read_bytes()
     assert not plain.files.read("cluster.secret") and b"permission" in plain.kvctl("put", "a", "b")[2]
-    third.wait(lambda: len(plain.files.endpoints()) == 3 and second.has_vote() and third.has_vote())
+    third.wait(lambda: len(plain.files.endpoints()) == 3 and len(first.voters()) == 3)
     first.run("put", "kept", "value")
 
     first.process.kill()
@@ -57,8 +61,8 @@ def test_the_first_host_can_be_replaced_and_a_removed_host_loses_its_access(host
     spare.run("host", "remove", "h4")
     plain.wait(lambda: "rejects this host" in plain.problems())
     for identity in [*plain.directory.glob("identity/*"), first.files.identity("admin")]:
-        words = [f"--certs-dir={identity}", "--command-timeout=300ms", "get", "/kvstore/routes/", "--prefix"]
-        assert spare.kvctl(*words)[0] != 0, identity
+        errors = spare.kvctl(f"--certs-dir={identity}", "get", "/kvstore/routes/", "--prefix")[2]
+        assert b"has been revoked" in errors, identity
     assert spare.is_served() and plain.is_served() and pids(plain.process) == started
 
 
@@ -156,17 +160,38 @@ def test_a_member_that_cannot_start_with_new_settings_gets_the_old_ones_back(hos
     (outdated / "METADATA").write_text("Name: obstore\nVersion: 0.1\n")
     host = hosts[0].launch(PYTHONPATH=str(tmp_path)).ready()
     host.variables |= {"AWS_ACCESS_KEY_ID": "fake", "AWS_SECRET_ACCESS_KEY": "fake"}
-    host.run("host", "settings", f"--archive=s3://bucket?endpoint=http://127.0.0.1:{host.web_port}")
+    with FakeS3() as server:
+        host.run("host", "settings", f"--archive={server.url}")
     host.wait(lambda: "cannot apply the archive settings: the member exited" in host.problems())
     host.run("host", "settings", "--archive=none")
     host.wait(lambda: query(host.directory)["status"] == "ready")
+
+
+@pytest.mark.deep
+def test_a_backup_that_does_not_work_is_refused_or_reported(hosts):
+    host = hosts[0].launch(AWS_ACCESS_KEY_ID="fake", AWS_SECRET_ACCESS_KEY="fake").ready()
+    with FakeS3() as server:
+        server.fault = lambda _: Reject(403, "AccessDenied")
+        assert b"no setting was changed" in host.kvctl("host", "settings", f"--archive={server.url}")[2]
+        assert "archive: none" in host.run("host", "settings")
+        server.fault = lambda _: None
+        host.run("host", "settings", f"--archive={server.url}")
+        host.wait(lambda: any(key.endswith(".base") for key in server.objects))
+        server.fault = lambda _: Reject(403, "AccessDenied")
+        host.run("put", "not", "archived")
+        host.wait(lambda: ", failing, " in host.run("host", "list"))
+        status, output, _ = host.kvctl("status")
+        assert status == 1 and b"the backup lacks" in output and b"denied" in output.lower()
+        assert query(host.directory)["status"] == "ready", "a restart would not help"
+        server.fault = lambda _: None
+        host.wait(lambda: host.kvctl("status")[0] == 0 and ", ok, " in host.run("host", "list"))
 
 
 def test_a_running_host_on_loopback_is_adopted_at_another_address(hosts):
     first, host, *_ = hosts
     first.process = first.up()
     first.ready().announce()
-    assert b"--address" in first.kvctl("host", "adopt")[2] and first.files.state() is None
+    assert b"--address" in first.kvctl("host", "adopt")[2] and not first.files.read("host.json")
     for _ in range(2):
         first.run("host", "adopt", "--address=127.0.0.9")
         assert first.is_served() and not (first.directory / "certs/ca.key").exists()
@@ -181,7 +206,6 @@ def test_former_members_that_return_together_give_up_their_old_quorum(hosts):
     for host in others:
         host.launch(KVCTL_JOIN=token)
     first.wait(lambda: all(len(host.files.endpoints()) == len(host.voters()) == 3 for host in hosts[:3]))
-    first.wait(lambda: all(host.has_vote() for host in others))
     assert first.process.stop() == 0
     assert not any(host.process.stop() for host in others)
     first.run("host", "recover", f"--dir={first.directory}")

@@ -1,9 +1,11 @@
 """`kvctl host recover`: what it refuses, and how the other hosts find the recovered cluster."""
 
+import shutil
 import socket
 
 import pytest
 
+from tests.integration.kvctl.up_host import pids
 from tests.support.programs import run_kvctl
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
@@ -27,7 +29,7 @@ def test_former_members_that_return_together_follow_the_recovered_cluster(hosts)
         host.launch(KVCTL_JOIN=token)
     first.wait(lambda: len(first.voters()) == 3)
     for host in (second, third):
-        host.ready().wait(lambda host=host: len(host.files.endpoints()) == 3 and host.has_vote())
+        host.ready().wait(lambda host=host: len(host.files.endpoints()) == 3)
     first.run("put", "greeting", "hello")
     assert "stop it first" in refusal(third)
     assert third.process.stop() == 0
@@ -89,3 +91,85 @@ def test_a_host_whose_member_is_down_is_absent_and_can_restore_after_its_removal
     status, text = recover(second, "--from", backup, "--secret-file", first.directory / "cluster.secret")
     assert status == 0, text
     assert second.launch().ready().voters() == ["h2"]
+
+
+@pytest.mark.deep
+@pytest.mark.parametrize("has_token", [False, True])
+def test_members_that_joined_after_the_backup_form_no_second_cluster(hosts, tmp_path, has_token):
+    first, *others = hosts[:3]
+    first.launch().ready().run("snapshot", "save", str(backup := tmp_path / "backup.db"))
+    token = first.token("--member")
+    for host in others:
+        host.launch(KVCTL_JOIN=token)
+    first.wait(lambda: all(len(host.files.endpoints()) == 3 for host in hosts[:3]))
+    first.process.stop()
+    assert "still running" in refusal(first, "--from", backup)
+    assert not any(host.process.stop() for host in others)
+    status, text = recover(first, "--from", backup)
+    assert status == 0 and "no longer have a member: h2, h3" in text, text
+    first.launch().ready()
+    if has_token:
+        token = first.token("--member")
+    for host in [host.launch(KVCTL_JOIN=token) for host in others]:
+        host.wait(lambda host=host: list(host.directory.glob("member.etcd.*")))
+    if has_token:
+        first.wait(lambda: first.voters() == ["h1", "h2", "h3"])
+    for host in [] if has_token else others:
+        host.wait(lambda host=host: "new join token" in host.problems())
+        assert "member" not in pids(host.process)
+
+
+@pytest.mark.deep
+def test_a_full_store_can_be_recovered_and_lose_a_host(hosts):
+    first, second, *_ = hosts
+    first.launch(KVSTORE_QUOTA_BACKEND_BYTES="400000").ready()
+    second.launch(KVCTL_JOIN=first.token("--member")).ready().wait(lambda: len(first.voters()) == 2)
+    first.wait(lambda: b"space exceeded" in first.kvctl("put", "large", "x" * 100_000)[2])
+    second.process.kill(), first.process.stop()
+    status, text = recover(first)
+    assert status == 0, text
+    first.launch(KVSTORE_QUOTA_BACKEND_BYTES="300000").wait(
+        lambda: b"NOSPACE" in first.kvctl("alarm", "list")[1]
+    )
+    first.run("host", "remove", "h2")
+    assert "h2" not in first.run("host", "list")
+
+
+@pytest.mark.deep
+def test_an_expired_ca_is_replaced_and_the_hosts_return_with_a_token(hosts):
+    first, plain, *_ = hosts
+    plain.launch(KVCTL_JOIN=first.launch().ready().token()).ready()
+    first.run("put", "greeting", "hello")
+    first.run("certs", "rotate-ca", "--valid-for=40s")
+    first.wait(lambda: b"`kvctl certs rotate-ca`" in first.kvctl("status")[1])
+    first.wait(lambda: b"--new-ca" in first.kvctl("status")[1])
+    assert b"--new-ca" in first.kvctl("certs", "rotate-ca")[2]
+    first.process.stop(), plain.process.stop()
+    assert "--new-ca" in refusal(first)
+    status, text = recover(first, "--new-ca")
+    assert status == 0, text
+    plain.launch(KVCTL_JOIN=first.launch().ready().token()).ready()
+    first.wait(lambda: first.run("host", "list").count(", ok, ") == 2)
+    assert first.run("get", "greeting") == "greeting\nhello\n" and first.kvctl("status")[0] == 0
+
+
+@pytest.mark.deep
+def test_a_single_unmanaged_server_is_restored(hosts, tmp_path):
+    host, managed, *_ = hosts
+    managed.launch().ready().run("snapshot", "save", str(foreign := tmp_path / "foreign.db"))
+    host.process = host.up()
+    host.ready().run("put", "greeting", "hello")
+    host.process.stop()
+    shutil.rmtree(host.directory / "member.etcd/member/wal")
+    host.run(
+        "snapshot",
+        "save",
+        str(rescued := tmp_path / "rescued.db"),
+        f"--data-dir={host.directory}/member.etcd",
+    )
+    assert "--from" in refusal(host) and "managed cluster" in refusal(host, "--from", foreign)
+    status, text = recover(host, "--from", rescued)
+    assert status == 0 and len(list(host.directory.glob("member.etcd.*"))) == 1, text
+    host.process = host.up()
+    assert host.ready().run("get", "greeting") == "greeting\nhello\n"
+    host.announce()

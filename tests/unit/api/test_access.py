@@ -31,7 +31,7 @@ ANY_REQUEST = {
         etcdserverpb.Auth/AuthStatus etcdserverpb.Auth/Authenticate
         grpc.reflection.v1.ServerReflection/ServerReflectionInfo
         grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo grpc.health.v1.Health/Check
-        grpc.health.v1.Health/Watch kvstore.v1.Hosts/Enroll
+        grpc.health.v1.Health/Watch kvstore.v1.Hosts/Enroll kvstore.v1.Hosts/Describe
     """,
     AUTHENTICATED: """
         etcdserverpb.Cluster/MemberList etcdserverpb.Maintenance/Status kvstore.v1.Overview/Watch

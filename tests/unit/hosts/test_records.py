@@ -32,7 +32,8 @@ GOOD = HostStatus("0.10.0", (CA,), CA)
 @pytest.mark.parametrize(
     ("status", "expected"),
     [
-        (replace(GOOD, version="99.0", problem="\x1b[2J\n\ud800").encode(), "ok"),
+        (replace(GOOD, version="99.0", problem="\x1b[2J\n\ud800").encode(), "failing"),
+        (replace(GOOD, version="99.0").encode(), "ok"),
         (GOOD.encode().replace(b"{", b'{"later":1,'), "ok"),
         (replace(GOOD, version="0.9.0").encode(), "outdated"),
         (replace(GOOD, issuer="old").encode(), "outdated"),

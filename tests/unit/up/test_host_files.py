@@ -7,8 +7,8 @@ from unittest import mock
 
 from kvstore.services.readiness.docker.address import Site
 from kvstore.up.agent.shared_process import describe_host
+from kvstore.up.files import HostFiles
 from kvstore.up.managed import settings
-from kvstore.up.managed.files import HostFiles
 from kvstore.up.managed.state import HostState
 from kvstore.up.plan import Launch
 from kvstore.up.planner import Planner
@@ -43,7 +43,6 @@ def test_an_interrupted_renewal_leaves_all_old_or_all_new_files(tmp_path):
 
 def test_a_change_restarts_only_the_affected_part(tmp_path):
     files, launch = HostFiles(tmp_path), Launch(str(tmp_path))
-    launch.connections, launch.follows_members = {"announcer": {}, "proxy": {}}, True
     launch.proxy_flags, launch.has_https_flag, launch.sockets = (
         ["--listen-https=:1"],
         True,
@@ -69,6 +68,8 @@ def test_a_change_restarts_only_the_affected_part(tmp_path):
     (tmp_path / "docker.sock").unlink()
     files.write_state(replace(STATE, member={}))
     assert planner.changes() == {"member": None}
+    files.write_state(replace(STATE, member={}, address="10.0.0.2"))
+    assert planner.changes().keys() == {"announcer"}
 
 
 def test_the_announcer_uses_the_name_and_address_of_the_host(tmp_path):

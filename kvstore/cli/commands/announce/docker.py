@@ -18,6 +18,7 @@ from kvstore.cli.failures import CommandFailed
 from kvstore.cli.options import Command, Settings, duration, flag, switch
 from kvstore.services.readiness import console
 from kvstore.services.readiness.announcer import Plan
+from kvstore.services.readiness.docker import ENGINE_SCHEMES
 from kvstore.services.readiness.docker.address import Site
 from kvstore.services.readiness.docker.containers import Containers
 from kvstore.shared.instance import LOOPBACK, InvalidInstance, split_address
@@ -26,7 +27,7 @@ from kvstore.up.layout import AGENT_VARIABLE
 
 MISSING = "this command requires aiodocker: pip install aiodocker"
 MAX_LINGER_S = 3600
-SCHEMES = ("unix://", "tcp://", "http://", "https://", "ssh://")
+
 EXAMPLES = """\b
 Examples:
   kvctl announce docker
@@ -89,7 +90,7 @@ def docker(settings: Settings, /, **options: Any) -> int:
         from kvstore.services.readiness.docker.announcer import run
     except ImportError:
         raise CommandFailed(MISSING) from None
-    if options["engine"] and not options["engine"].startswith(SCHEMES):
+    if options["engine"] and not options["engine"].startswith(ENGINE_SCHEMES):
         raise click.BadParameter(
             f"{options['engine']!r} is neither unix:///PATH nor tcp://HOST:PORT", param_hint="'--engine'"
         )

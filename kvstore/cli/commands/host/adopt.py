@@ -12,19 +12,21 @@ from urllib.parse import urlsplit
 
 import click
 
-from kvstore import client as aio
 from kvstore.certs import settings as settings_files
 from kvstore.certs.names import CertsError, Member
 from kvstore.cli.commands.status import sources
 from kvstore.cli.commands.status.command import directory_option
-from kvstore.cli.commands.up import growth, shared_settings
 from kvstore.cli.failures import CommandFailed
+from kvstore.cli.host_failures import host_failures
 from kvstore.cli.options import Command, Settings, flag
-from kvstore.hosts.records import HostsError
 from kvstore.shared.instance import is_loopback
 from kvstore.up import layout, status
 from kvstore.up.directory import HostDirectory
+from kvstore.up.flags import checked_address, with_keys
+from kvstore.up.kinds import Managed, identify
 from kvstore.up.managed.address import require_own
+from kvstore.up.unmanaged import growth
+from kvstore.up.unmanaged.certificates import Certificates
 
 RESTART_S = 60.0
 """The most seconds for which the command waits for the host's parts to restart."""
@@ -37,12 +39,8 @@ def own_directory(settings: Settings, path: str) -> Iterator[HostDirectory]:
         raise CommandFailed(
             "`kvctl up` has not run here for this cluster: use a member host, or pass its --dir"
         )
-    try:
+    with host_failures(found):
         yield HostDirectory(Path(found))
-    except (CertsError, HostsError, aio.ClientError, ValueError) as error:
-        raise CommandFailed(str(error)) from None
-    except OSError as error:
-        raise CommandFailed(f"{error.filename or found}: {error.strerror or error}") from None
 
 
 @click.command("adopt", cls=Command, example="host adopt --address 10.0.0.1")
@@ -56,12 +54,12 @@ def adopt(settings: Settings, address: str, name: str, path: str) -> None:
     Run this on the host that has the CA key, while its `kvctl up` is running. The host's ACME and archive settings
     become those of the cluster. Its parts restart, but its ports stay open. The command can be repeated.
     """
-    from kvstore.up.managed import adoption
+    from kvstore.up.unmanaged import adoption
 
-    address = shared_settings.checked_address(name, address)
     with own_directory(settings, path) as directory:
+        address = checked_address(name, address)
         before, state = _running_host(directory), directory.files.state()
-        if state is None or not state.is_enrolled:
+        if not isinstance(identify(directory.path), Managed):
             address = _checked_move(directory, address, before["flags"]["engine"])
         elif state.member and address in ("", state.address):
             before["parts"] = []  # Nothing will restart.
@@ -69,9 +67,7 @@ def adopt(settings: Settings, address: str, name: str, path: str) -> None:
             raise CertsError(
                 "this host is already managed; to move it, restart `kvctl up` with another --address"
             )
-        state = asyncio.run(
-            adoption.adopt(directory, name, address, shared_settings.with_key(before["flags"]))
-        )
+        state = asyncio.run(adoption.adopt(directory, name, address, with_keys(before["flags"])))
         _wait_for_restart(directory, before)
     click.echo(
         f"The cluster now manages this host as {state.name} at {state.address}.\n"
@@ -93,8 +89,8 @@ def _running_host(directory: HostDirectory) -> dict[str, Any]:
 
 
 def _checked_move(directory: HostDirectory, given: str, engine: str) -> str:
-    """Returns the host's address. Raises CertsError or CommandFailed if moving there would cause an outage."""
-    member = directory.own_member()
+    """Returns the host's address. Raises CertsError or HostsError if moving there would cause an outage."""
+    member = Certificates(directory).own_member()
     url = settings_files.read(member)["ETCD_INITIAL_ADVERTISE_PEER_URLS"] if member else ""
     address = given or urlsplit(url).hostname or ""
     if not given and is_loopback(address):

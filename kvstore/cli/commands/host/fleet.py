@@ -95,7 +95,8 @@ def list_(settings: Settings) -> None:
     """Print the name, ID, address, role, condition and version of each host.
 
     The condition is ok, absent (off or unable to connect), rejected (the cluster refuses one of its certificates or its
-    enrollment) or outdated (it runs an older release than a member host, or has not followed a CA rotation).
+    enrollment), outdated (it runs an older release than a member host, or has not followed a CA rotation) or failing
+    (it reports a problem, such as a part or a backup that fails, a CA that expires soon, or a wrong clock).
     """
     settings.printer(table=True, fields=False, protobuf=False)
 
@@ -147,7 +148,10 @@ def remove(settings: Settings, name: str) -> None:
             {"name": host.name, "id": host.id},
         )
         if host.role == MEMBER or host.demoted_until_s:
-            _warn("the host's disk has the CA key: unless the disk is erased, run `kvctl certs rotate-ca`")
+            _warn(
+                "the host's disk can decrypt the CA's key, so erase it; if it was stolen, create a new cluster, as "
+                "SECURITY.md describes"
+            )
         if _valid_tokens(fleet):
             _warn("a host that has a valid token can join again as a new host: see `kvctl host token --list`")
         _warn_of_shared(fleet, revoked)
@@ -200,7 +204,8 @@ def _print_rows(settings: Settings, columns: Sequence[str], records: list[dict[s
 
 
 def _warn_of_shared(fleet: Fleet, revoked: Mapping[str, int]) -> None:
-    if shared := [label for label in fleet.accepted(revoked, time.time()) if label in SHARED]:
+    shared = [label for label in fleet.accepted(revoked, time.time()) if label in SHARED]
+    if shared and fleet.managed().was_adopted:
         _warn(
             "a removed host can still use the certificates that all hosts shared before the adoption: when every host "
             f"has joined, run `kvctl certs revoke {' '.join(shared)}`"

@@ -1,10 +1,11 @@
-"""kvctl host recover: restarts a managed cluster from one host, after the loss of its quorum or of all its disks."""
+"""kvctl host recover: restarts a cluster from one host, after the loss of its quorum or of all its disks."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import os
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -13,8 +14,8 @@ import click
 from kvstore.certs.names import CertsError
 from kvstore.cli.commands.backup import archive_options
 from kvstore.cli.commands.backup.snapshot import LARGE_STATE_BYTES, run_restore
-from kvstore.cli.commands.up import shared_settings
-from kvstore.cli.failures import CommandFailed, bad_arguments
+from kvstore.cli.failures import bad_arguments
+from kvstore.cli.host_failures import host_failures
 from kvstore.cli.options import Command, flag, switch
 from kvstore.cli.signals import interruptible
 from kvstore.hosts.records import HostsError
@@ -22,8 +23,9 @@ from kvstore.services.certificates.secret import read_secret
 from kvstore.shared.context_file import location
 from kvstore.up import layout
 from kvstore.up.directory import DEFAULT_PATH, HostDirectory
+from kvstore.up.flags import checked_address
+from kvstore.up.kinds import Unmanaged, identify
 from kvstore.up.managed.address import require_own
-from kvstore.up.managed.state import HostState
 
 if TYPE_CHECKING:
     from kvstore.up.managed.recovery import Recovered
@@ -36,7 +38,21 @@ Examples:
 \b
   # All disks are lost:
   kvctl host recover --from backup.db --secret-file cluster.secret --address 10.0.0.1
-  kvctl host recover --from s3://backup/kv --secret-file cluster.secret --address 10.0.0.1"""
+  kvctl host recover --from s3://backup/kv --secret-file cluster.secret --address 10.0.0.1
+
+\b
+  # The CA has expired:
+  kvctl host recover --new-ca"""
+_PROGRESS = "Checking the data, and making this host the only member"
+
+
+@dataclass(frozen=True)
+class _Source:
+    """The flags that say where the data comes from. `backup` is None for the host's own data."""
+
+    backup: str | None
+    secret_file: str
+    flags: dict[str, Any]
 
 
 @click.command("recover", cls=Command, epilog=EXAMPLES)
@@ -56,36 +72,84 @@ Examples:
     type=click.IntRange(min=1),
 )
 @switch("--skip-hash-check", "Accept a snapshot with a wrong or missing checksum.")
-def recover(backup: str | None, secret_file: str, address: str, name: str, path: str, **flags: Any) -> None:
+@switch(
+    "--new-ca",
+    "Replace a CA that has expired. All hosts then need a new token, and all applications a certificate.",
+)
+def recover(
+    backup: str | None, secret_file: str, address: str, name: str, path: str, new_ca: bool, **flags: Any
+) -> None:
     """Make this stopped host the only member of its cluster.
 
     Stop all member hosts first. Afterward, start this host, and add members with a new token. An archive is decrypted
-    with the secret, unless you pass --archive-key-file, which takes "none" for an archive without encryption.
+    with the secret, unless you pass --archive-key-file, which takes "none" for an archive without encryption. A single
+    server that was started without --address needs only --from.
     """
     from kvstore.backup.staging.work_directory import work_directory
-    from kvstore.up.managed import recovery
 
     _check_flags(backup, flags)
-    address = shared_settings.checked_address(name, address)
     directory = HostDirectory(Path(os.path.abspath(path or _default_path())))
-    try:
-        with interruptible(), contextlib.ExitStack() as stack:
-            stack.callback(os.close, _lock(directory))
-            address = _checked_host(directory, address, has_backup=bool(backup))
-            if not secret_file and not os.path.exists(
-                secret_file := str(directory.path / layout.CLUSTER_SECRET)
-            ):
-                raise HostsError("this host has no cluster.secret: pass your copy with --secret-file")
-            secret = read_secret(secret_file).password
-            scratch = Path(stack.enter_context(work_directory(str(directory.path))))
-            restored = _restore(backup, secret_file, scratch, flags) if backup else None
-            click.echo("Checking the data, and making this host the only member", err=True)
-            result = asyncio.run(recovery.recover(directory.files, secret, name, address, scratch, restored))
-    except (CertsError, HostsError, ValueError) as error:
-        raise CommandFailed(str(error)) from None
-    except OSError as error:
-        raise CommandFailed(f"{error.filename or directory.path}: {error.strerror or error}") from None
-    _print_result(result, has_backup=bool(backup))
+    with host_failures(directory.path), interruptible(), contextlib.ExitStack() as stack:
+        address, source = checked_address(name, address), _Source(backup, secret_file, flags)
+        stack.callback(os.close, _lock(directory))
+        scratch = Path(stack.enter_context(work_directory(str(directory.path))))
+        host = identify(directory.path)
+        if isinstance(host, Unmanaged) and host.has_certs:
+            if address or name or new_ca:
+                raise HostsError(
+                    f"{directory.path} has an installation that was never adopted, to which --address, --name and "
+                    "--new-ca do not apply: omit them, or move the directory away to restore a managed cluster"
+                )
+            _recover_unmanaged(directory, source, scratch)
+        else:
+            _recover_managed(directory, source, scratch, name, address, replaces_ca=new_ca)
+    if backup:
+        click.echo("Repeat every removal and revocation that came after the backup.")
+
+
+def _recover_unmanaged(directory: HostDirectory, source: _Source, scratch: Path) -> None:
+    from kvstore.up.unmanaged import recovery
+
+    name, peer_url = recovery.only_member(directory)
+    if not source.backup:
+        raise HostsError("this host already is the only member of its cluster: pass a backup with --from")
+    restored = _restore(source.backup, source, scratch, name, peer_url)
+    click.echo(_PROGRESS, err=True)
+    _print_result(asyncio.run(recovery.recover(directory, scratch, restored)))
+    click.echo("Start `kvctl up` here.")
+
+
+def _recover_managed(
+    directory: HostDirectory, source: _Source, scratch: Path, name: str, address: str, *, replaces_ca: bool
+) -> None:
+    from kvstore.up.managed import recovery
+
+    address = _checked_host(directory, address, has_backup=bool(source.backup))
+    if not source.secret_file:
+        source = replace(source, secret_file=str(directory.path / layout.CLUSTER_SECRET))
+        if not os.path.exists(source.secret_file):
+            raise HostsError("this host has no cluster.secret: pass your copy with --secret-file")
+    request = recovery.Request(read_secret(source.secret_file).password, name, address, replaces_ca)
+    # The enrollment replaces the member's name and URL.
+    restored = (
+        _restore(source.backup, source, scratch, "default", "https://localhost:2380")
+        if source.backup
+        else None
+    )
+    click.echo(_PROGRESS, err=True)
+    result = asyncio.run(recovery.recover(directory.files, request, scratch, restored))
+    _print_result(result)
+    click.echo("Start `kvctl up` here, and add members with a token from `kvctl host token --member`.")
+    if result.former_members:
+        click.echo(
+            f"These hosts no longer have a member: {', '.join(result.former_members)}. Start them only after this "
+            "host and with a new token, or they could serve their old data. Run `kvctl host remove` for those that "
+            "will not return."
+        )
+    if replaces_ca:
+        click.echo(
+            "The CA is new: restart every other host with a new token, and create all clients' certificates again."
+        )
 
 
 def _check_flags(backup: str | None, flags: dict[str, Any]) -> None:
@@ -115,42 +179,35 @@ def _lock(directory: HostDirectory) -> int:
 def _checked_host(directory: HostDirectory, address: str, *, has_backup: bool) -> str:
     """Returns the host's address. Raises HostsError and CertsError if the host cannot be recovered."""
     state = directory.files.state()
-    if state is None and directory.certs.path.exists():
-        raise HostsError(
-            f"{directory.path} has an installation that was never adopted: start it once with "
-            "KVSTORE_FORCE_NEW_CLUSTER=true, or move the directory away to restore a backup"
-        )
-    if (
-        state is None and has_backup
-    ):  # Otherwise, a start after a failed recovery would found an empty cluster.
-        directory.files.write_state(HostState(""))
-    if not has_backup and not (state and state.member and directory.files.has_member_data):
+    if has_backup:  # Without this file, a start after a failed recovery would found an empty cluster.
+        if not (directory.path / layout.STATE).exists():
+            directory.files.write_state(state)
+    elif not (state.member and directory.files.has_member_data):
         raise HostsError(
             f"{directory.path} has no member's data: use a member host, or pass a backup with --from"
         )
-    if not (address := address or (state.address if state else "")):
+    address = address or state.address
+    if not address:
         raise HostsError("this host is new to the cluster: pass its address with --address")
     require_own(address)
     return address
 
 
-def _restore(backup: str, secret_file: str, scratch: Path, flags: dict[str, Any]) -> Path:
-    """Restores the backup into a new data directory in `scratch`, and returns that directory. Raises CommandFailed."""
+def _restore(backup: str, source: _Source, scratch: Path, name: str, peer_url: str) -> Path:
+    """Restores the backup for one member into a new data directory in `scratch`, and returns that directory. Raises
+    CommandFailed."""
     if os.path.isdir(backup):
         raise bad_arguments(
             f"{backup} is a directory: name a snapshot in it, or an archive as file://{os.path.abspath(backup)}"
         )
-    key_files, data = flags["archive_key_file"], scratch / layout.MEMBER_DATA
-    flags["archive_key_file"] = () if key_files == ("none",) else (*key_files, secret_file)
-    source = archive_options.target(backup, flags) if "://" in backup else backup
-    # The enrollment replaces the name and the URL. The random token gives each recovery its own IDs.
-    member = {
-        "name": "default",
-        "initial_cluster": "",
-        "initial_advertise_peer_urls": "https://localhost:2380",
-    }
+    flags, data = dict(source.flags), scratch / layout.MEMBER_DATA
+    key_files = (*flags["archive_key_file"], *filter(None, [source.secret_file]))
+    flags["archive_key_file"] = () if flags["archive_key_file"] == ("none",) else key_files
+    member = {"name": name, "initial_cluster": f"{name}={peer_url}", "initial_advertise_peer_urls": peer_url}
+    # The random token gives each recovery its own IDs.
     identity = {"initial_cluster_token": os.urandom(8).hex(), "new_cluster_id": True, "mark_compacted": True}
-    restored = run_restore(source, {**flags, **member, **identity, "data_dir": str(data)})
+    target = archive_options.target(backup, flags) if "://" in backup else backup
+    restored = run_restore(target, {**flags, **member, **identity, "data_dir": str(data)})
     if restored.reached is not None:
         click.echo("\n".join(archive_options.describe(restored.reached)))
     if restored.state_bytes > LARGE_STATE_BYTES:
@@ -158,17 +215,7 @@ def _restore(backup: str, secret_file: str, scratch: Path, flags: dict[str, Any]
     return data
 
 
-def _print_result(result: Recovered, *, has_backup: bool) -> None:
-    click.echo(
-        f"{result.state.name} at {result.state.address} is now the only member, with {result.key_count} keys."
-    )
+def _print_result(result: Recovered) -> None:
+    click.echo(f"{result.host} is now the only member, with {result.key_count} keys.")
     if result.old_data is not None:
         click.echo(f"Its earlier data is in {result.old_data}.")
-    click.echo("Start `kvctl up` here, and add members with a token from `kvctl host token --member`.")
-    if result.former_members:
-        click.echo(
-            f"These hosts no longer have a member: {', '.join(result.former_members)}. "
-            "Run `kvctl host remove` for those that will not return."
-        )
-    if has_backup:
-        click.echo("Repeat every removal and revocation that came after the backup.")

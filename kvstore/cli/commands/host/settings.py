@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
+import os
 from collections.abc import Mapping
 from typing import Any
 
@@ -14,12 +16,12 @@ from kvstore.cli.commands.host.adopt import own_directory
 from kvstore.cli.commands.route import https
 from kvstore.cli.commands.services.options import output_format
 from kvstore.cli.commands.status.command import directory_option
-from kvstore.cli.commands.up import shared_settings
-from kvstore.cli.commands.up.shared_settings import RETENTION
 from kvstore.cli.failures import CommandFailed, bad_arguments
 from kvstore.cli.options import Command, Settings, flag
 from kvstore.shared.durations import parse_duration
-from kvstore.up.managed.files import HostFiles
+from kvstore.up import status
+from kvstore.up.files import HostFiles
+from kvstore.up.flags import RETENTION, archive_location, read_certificates, read_keys
 from kvstore.up.managed.settings import EAB_KEY, NONE, with_sealed_key
 
 
@@ -52,8 +54,8 @@ from kvstore.up.managed.settings import EAB_KEY, NONE, with_sealed_key
 def settings(connection: Settings, /, path: str, **options: Any) -> None:
     """Show or change the ACME and archive settings of all hosts. Run this on a member host.
 
-    The value `none` removes a setting. New ACME settings restart the proxies, whose ports stay open. New archive
-    settings restart the members, one at a time.
+    The value `none` removes a setting. New ACME settings restart the proxies, whose ports stay open. A new archive is
+    tried from this host first, and its settings restart the members, one at a time.
     """
     form = output_format(connection)
     with own_directory(connection, path) as directory:
@@ -78,6 +80,8 @@ async def _apply(files: HostFiles, options: Mapping[str, str], timeout_s: float)
         (fleet := await store.load(client)).managed()
         old_archive = vault.archive(fleet, files.secret())
         changes, archive = _acme_changes(fleet.settings, options), _new_archive(old_archive, options)
+        if archive and options["archive"]:
+            await asyncio.to_thread(_try_storage, files, archive)
         if changes:
             changes = with_sealed_key(changes, vault.proxy_secret(fleet, files.secret()))
             await store.write_settings(client, changes)
@@ -97,6 +101,17 @@ async def _apply(files: HostFiles, options: Mapping[str, str], timeout_s: float)
     return {name: text or NONE for name, text in shown.items()}
 
 
+def _try_storage(files: HostFiles, archive: Mapping[str, str]) -> None:
+    """Raises CommandFailed unless this host's member could write to the archive."""
+    from kvstore.member.archive.storage_check import storage_problem
+
+    inherited = dict(os.environ)
+    with contextlib.suppress(OSError, KeyError):  # Credentials can also be in the environment of `kvctl up`.
+        inherited = status.query(str(files.path))["flags"]["variables"]
+    if problem := storage_problem(archive["url"], {**inherited, **archive}):
+        raise CommandFailed(f"the archive does not work, so no setting was changed: {problem}")
+
+
 def _acme_changes(old: Mapping[str, str], options: Mapping[str, str]) -> dict[str, str]:
     names = https.ACME_OPTIONS
     changes = dict.fromkeys(names, "") if options["acme_email"] == NONE else {}
@@ -110,7 +125,7 @@ def _acme_changes(old: Mapping[str, str], options: Mapping[str, str]) -> dict[st
         key_file = changes.pop("acme_eab_key_file", "")
         changes = {"acme_eab_kid": "", **changes, EAB_KEY: key_file and https.read_eab_key(key_file)}
     if path := changes.get("acme_cacert"):
-        changes["acme_cacert"] = shared_settings.read_certificates(path)
+        changes["acme_cacert"] = read_certificates(path)
     return changes
 
 
@@ -124,14 +139,13 @@ def _new_archive(old: Mapping[str, str], options: Mapping[str, str]) -> dict[str
         return {}
     archive = dict(old)
     if url:
-        location = shared_settings.archive_location(url)
-        if location.keys() != {"url"} or not url.startswith(
-            "s3:"
-        ):  # Without new credentials, the old ones stay.
+        location = archive_location(url)
+        # Without new credentials, the old ones stay.
+        if location.keys() != {"url"} or not url.startswith("s3:"):
             archive = {name: value for name, value in old.items() if not name.startswith("AWS_")}
         archive |= location
     if key_file:
-        archive["key"] = NONE if key_file == NONE else shared_settings.read_keys(key_file)
+        archive["key"] = NONE if key_file == NONE else read_keys(key_file)
         if archive["url"] == old.get("url") and (old_keys := old.get("key", "")) != NONE:
             if key_file == NONE:
                 raise bad_arguments(

@@ -27,12 +27,12 @@ from kvstore.cli.commands.certs import (
     valid_for_option,
 )
 from kvstore.cli.commands.member import PROMOTE, members_of
-from kvstore.cli.commands.up import growth
 from kvstore.cli.lazy import methods, pb
 from kvstore.cli.options import Command
 from kvstore.cli.run import with_client
 from kvstore.hosts.records import CLUSTER_KEY
-from kvstore.up.directory import VALIDITY
+from kvstore.up.unmanaged import growth
+from kvstore.up.unmanaged.certificates import VALIDITY
 
 
 @dataclass(frozen=True)
@@ -167,11 +167,9 @@ def _change_host(
                     f"add {new_text}`, start that host, and then run `kvctl member remove {old.id:x}`"
                 )
             if is_from_kvctl_up and change is _add:
-                await growth.check_add(
-                    client,
-                    [client_url for peer in member_list.members for client_url in peer.clientURLs],
-                    new,
-                )
+                client_urls = [client_url for peer in member_list.members for client_url in peer.clientURLs]
+                for warning in await growth.check_add(client, client_urls, new):
+                    click.echo(f"Warning: {warning}", err=True)
             elif is_from_kvctl_up and old is not None:
                 await growth.check_move(old.url, new)
             await change(client, url, old)
@@ -187,7 +185,7 @@ def _change_host(
         shutil.rmtree(directory.holder("member", old_name).path, ignore_errors=True)
     settings_files.update_membership(directory, ports, peers)
     if is_from_kvctl_up:
-        growth.print_next_steps(directory, new, is_new=change is _add)
+        click.echo(growth.next_steps(directory, new, is_new=change is _add))
     else:
         _print_next_steps(directory, new, verb, settings_files.endpoints(ports, peers))
     if old_name not in ("", new.name) and change is _add:

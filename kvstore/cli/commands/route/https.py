@@ -117,20 +117,13 @@ def authority_settings(options: Mapping[str, Any]) -> AuthoritySettings | None:
 
 
 def read_eab_key(path: str) -> str:
-    """Returns the HMAC key in a file as unpadded base64url. Raises click.BadParameter, whose message omits the path,
-    because a user may have passed the key in its place."""
-    # A pipe would not work, because `kvctl up` and its proxy both read the file.
-    if not os.path.isfile(path):
-        refuse(
-            "--acme-eab-key-file", "no such file: expected the path of a regular file that contains the key"
-        )
+    """Returns the HMAC key in a file as unpadded base64url. Raises click.BadParameter."""
+    from kvstore.services.certificates import secret
+
     try:
-        key = Path(path).read_text("utf-8-sig", "replace").strip().rstrip("=")
-    except OSError as error:
-        refuse("--acme-eab-key-file", f"cannot read the file: {error.strerror}")
-    if not re.fullmatch(r"[A-Za-z0-9_+/-]{16,1024}", key) or len(key) % 4 == 1:
-        refuse("--acme-eab-key-file", "the file must contain only the CA's HMAC key, in base64url")
-    return key.replace("+", "-").replace("/", "_")
+        return secret.read_eab_key(path)
+    except ValueError as error:
+        refuse("--acme-eab-key-file", str(error))
 
 
 def https_config(options: Mapping[str, Any], ports: Ports, state_dir: Path | None) -> HttpsConfig:

@@ -26,7 +26,7 @@ from kvstore.shared.context_file import UP_FILE, location
 from kvstore.shared.instance import ROOT, prefix
 from kvstore.shared.instance_table import InstanceTable, Item
 from kvstore.shared.routes import ROUTES_ROOT, read_table
-from kvstore.up import status
+from kvstore.up import layout, status
 
 DEFAULT_DIRECTORY, CONTEXT_FILE = os.path.split(UP_FILE)
 
@@ -63,7 +63,7 @@ def locate(settings: Settings, given: str) -> tuple[Settings, str]:
 
 def _may_belong_to_up(path: str) -> bool:
     is_private = os.path.isdir(path) and not os.access(path, os.X_OK)
-    return is_private or os.path.exists(os.path.join(path, "up.lock"))
+    return is_private or os.path.exists(os.path.join(path, layout.LOCK))
 
 
 async def read_report(settings: Settings, directory: str) -> dict[str, Any]:
@@ -85,7 +85,7 @@ async def _ask_supervisor(directory: str, facts: Facts) -> None:
         )
     except (FileNotFoundError, ConnectionError):
         facts.is_stopped = True
-        if _is_locked(os.path.join(directory, "up.lock")):
+        if _is_locked(os.path.join(directory, layout.LOCK)):
             problem = f"`kvctl up` is starting; try again, and if this lasts, see {LOG}"
         else:
             problem = f"`kvctl up` is not running in {directory}; see {LOG}, and run {restart}"
@@ -94,6 +94,7 @@ async def _ask_supervisor(directory: str, facts: Facts) -> None:
         facts.problems.insert(0, f"`kvctl up` does not respond ({error}); run {restart}")
     else:
         facts.parts = state["parts"]
+        facts.problems[:0] = state.get("findings", ())
         facts.warnings[:0] = state["warnings"]
 
 

@@ -11,6 +11,7 @@ const HOSTS_NAMED = 5; // the most hosts that one notice names
 const HOST_REMEDIES = {
   rejected: "Run kvctl status on a rejected host to see the cause.",
   absent: "Start an absent host, or remove it with kvctl host remove if it is lost permanently.",
+  failing: "Run kvctl status on a failing host to see all of its problems.",
   outdated: "This is expected only during an upgrade or a CA rotation.",
 };
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import math
 import os
 import threading
@@ -27,11 +28,17 @@ class Watchdog:
         self._interval_s = sd_notify.watchdog_s(environment) / 2 or math.inf
         self._next_report_at = -math.inf if math.isfinite(self._interval_s) else math.inf
 
-    def tick(self, now: float, problem: Callable[[], str] = str) -> None:
-        """Sends a report if one is due. `now` is in monotonic seconds, and `problem` returns the status text."""
+    def tick(
+        self, now: float, problem: Callable[[], str] = str, details: Callable[[], object] | None = None
+    ) -> None:
+        """Sends a report if one is due. `now` is in monotonic seconds, `problem` returns the status text, and
+        `details` returns a JSON value for `kvctl up`."""
         if now >= self._next_report_at:
             self._next_report_at = now + self._interval_s
-            notify(f"WATCHDOG=1\nSTATUS={problem()}".encode(), self._environment, wait=False)
+            report = f"WATCHDOG=1\nSTATUS={problem()}"
+            if details is not None:
+                report += f"\nX_DETAILS={json.dumps(details())}"
+            notify(report.encode(), self._environment, wait=False)
 
     @contextmanager
     def while_starting(self) -> Iterator[None]:

@@ -21,6 +21,7 @@ from kvstore.shared.certs_layout import CA_CERT
 from kvstore.shared.disk_sync import sync_directory
 from kvstore.shared.system.durable import move_into_place, write_file
 from kvstore.up import layout
+from kvstore.up.kinds import identify
 from kvstore.up.managed.state import HostState
 
 
@@ -56,10 +57,11 @@ class HostFiles:
         """Returns the cluster's secret, which only member hosts have."""
         return (self.path / layout.CLUSTER_SECRET).read_text().strip()
 
-    def state(self) -> HostState | None:
-        """Returns the content of host.json, or None if the host is not managed."""
-        if not (path := self.path / layout.STATE).exists():
-            return None
+    def state(self) -> HostState:
+        """Returns the content of host.json. All fields are empty if the file does not exist."""
+        path = self.path / layout.STATE
+        if not path.exists():
+            return HostState("")
         content = layout.read_object(self.path, layout.STATE)
         if content.get("format") != layout.FORMAT or "cluster" not in content:
             raise CertsError(
@@ -118,8 +120,7 @@ class HostFiles:
     def write_context(self, endpoints: str) -> None:
         """Saves the kvctl context `up`, with the host's most privileged identity. Other contexts are kept."""
         # The paths are relative, so that they are valid both inside and outside of a container.
-        choices = ("identity/admin", "identity/host", "certs/clients/root")
-        certs = next((path for path in choices if (self.path / path).exists()), "certs/clients/announcer")
+        certs = os.path.relpath(identify(self.path).operator_identity(), self.path)
         try:
             file = contexts.load(str(self.path / layout.CONTEXT))
         except ValueError as error:

@@ -8,40 +8,40 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from kvstore.shared.context_file import location
-from kvstore.up import layout
 from kvstore.up.directory import DEFAULT_PATH, HostDirectory
+from kvstore.up.kinds import Host
 from kvstore.up.output import Log
-from kvstore.up.parts import Parts
 from kvstore.up.plan import Launch
 
 _LEVEL_VARIABLES = ("KVSTORE_LOG_LEVEL", "ETCD_LOG_LEVEL", "KVSTORE_DEBUG", "ETCD_DEBUG", "KVCTL_DEBUG")
 
 
-def introduce(directory: HostDirectory, launch: Launch, proxy_options: Mapping[str, Any]) -> None:
+def introduce(directory: HostDirectory, host: Host, launch: Launch, proxy_options: Mapping[str, Any]) -> None:
     """Logs what the operator needs even if the start fails, and records the rest in `launch`. Raises OSError."""
     log = Log()
-    if not (launch.member or layout.read_object(directory.path, layout.STATE).get("member")):
+    is_first_start = launch.is_new or not directory.files.has_member_data
+    if not host.member_settings():
         log.say("running without a member; connecting to an existing cluster")
-    elif not (directory.has_member_data or any(map(os.environ.get, _LEVEL_VARIABLES))):
+    elif is_first_start and not any(map(os.environ.get, _LEVEL_VARIABLES)):
         launch.starts_quietly = True
         log.say("creating a member; KVSTORE_LOG_LEVEL=info shows the full log of a first start")
     if not launch.engine:
         log.say("running without Docker")
     if directory.context_file.exists() and location(os.environ) != str(directory.context_file):
         log.say(f"to use kvctl with this cluster: export KVCTL_CONFIG={directory.context_file}")
-    rows = [*_addresses(launch, proxy_options), *_next_steps(directory, launch)]
+    rows = [*_addresses(host, proxy_options), *_next_steps(directory, launch)]
     launch.greeting = "\n".join(f"  {label + ':':13}{text}" for label, text in rows if text)
 
 
-def _addresses(launch: Launch, proxy_options: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+def _addresses(host: Host, proxy_options: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     if proxy_options:
         plain, secure = (", ".join(proxy_options[name]) for name in ("listen", "listen_https"))
-        if not secure and Parts(launch).needs_https:
+        if not secure and host.needs_https:
             secure = ":443"
         elif not secure and proxy_options["tls_cert"]:
             plain, secure = "", plain
         yield from (("HTTP", plain), ("HTTPS", secure))
-    yield "Store", launch.connections["announcer"]["endpoints"]
+    yield "Store", host.given.endpoints
 
 
 def _next_steps(directory: HostDirectory, launch: Launch) -> Iterator[tuple[str, str]]:

@@ -1,31 +1,25 @@
-"""The command line of kvctl up, which checks the configuration and then becomes the supervisor.
-
-Its child processes are called *parts*: the member, the one-time setup, the announcer or agent, and the proxy.
-"""
+"""The command line of kvctl up, which checks the flags and then becomes the supervisor (kvstore/up/)."""
 
 from __future__ import annotations
 
-import errno
 import os
-import socket
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import click
 
-from kvstore.certs.names import CertsError
 from kvstore.cli.commands.route import https
 from kvstore.cli.commands.route.shared import listen_address
-from kvstore.cli.commands.up import docker, introduction, membership, shared_settings
 from kvstore.cli.failures import CommandFailed, bad_arguments
+from kvstore.cli.host_failures import host_failures
 from kvstore.cli.options import CONNECTION, DURATIONS, Command, Settings, flag, switch
 from kvstore.cli.text import format_duration
-from kvstore.hosts.records import HostsError, Refused
-from kvstore.shared.system.address_guard import RUN_VARIABLE
-from kvstore.up import confinement, ports, supervisor
-from kvstore.up.directory import DEFAULT_PATH, USERS, HostDirectory
-from kvstore.up.parts import Parts
+from kvstore.hosts.records import Refused
+from kvstore.up import docker, membership, ports, start, supervisor
+from kvstore.up.directory import DEFAULT_PATH, HostDirectory
+from kvstore.up.flags import archive_settings, checked_address, https_settings
+from kvstore.up.kinds import Host, Unmanaged, identify
 from kvstore.up.plan import Launch
 
 EXAMPLES = """\b
@@ -100,75 +94,52 @@ def up(settings: Settings, /, path: str, proxy_flags: Sequence[str], **options: 
     """
     if not path:
         raise bad_arguments("--dir is empty: expected a directory")
-    try:
-        supervisor.execute(
-            _prepare(settings, HostDirectory(Path(os.path.abspath(path))), proxy_flags, options)
-        )
-    except Refused as error:
-        raise CommandFailed(str(error), REFUSED) from None
-    except (CertsError, HostsError) as error:
-        raise CommandFailed(str(error)) from None
-    except OSError as error:
-        remedy = "; run as root, or choose another --dir" if isinstance(error, PermissionError) else ""
-        raise CommandFailed(f"{error.filename or path}: {error.strerror}{remedy}") from None
+    with host_failures(path):
+        try:
+            directory = HostDirectory(Path(os.path.abspath(path)))
+            supervisor.execute(_prepare(settings, directory, proxy_flags, options))
+        except Refused as error:
+            raise CommandFailed(str(error), REFUSED) from None
 
 
 def _prepare(
     settings: Settings, directory: HostDirectory, extra_flags: Sequence[str], options: Mapping[str, Any]
 ) -> Launch:
     """Validates all flags, and only then prepares the directory and the ports."""
-    launch, state = Launch(str(directory.path)), directory.files.state()
-    request = _request(options, is_enrolled=bool(state and state.is_enrolled))
-    is_joined = bool(state or request.token)
+    launch, host = Launch(str(directory.path)), identify(directory.path)
+    directory.files.state()  # raises CertsError if a later release has written the directory
+    request, given = _request(options, host), launch.given
+    is_joined = type(host) is not Unmanaged or bool(request.token)
     proxy_options = _configure_proxy(launch, options, extra_flags, is_joined)
     addresses = _addresses(proxy_options) if proxy_options else {}
-    launch.archive = shared_settings.archive_settings(options["archive"])
-    is_first_start = not directory.certs.path.exists() or directory.setup_marker.exists()
+    given.address, given.archive = request.address, archive_settings(options["archive"])
+    is_first_start = isinstance(host, Unmanaged) and (not host.has_certs or directory.setup_marker.exists())
     if options["archive"] and not (is_joined or (request.address and is_first_start)):
         raise bad_arguments(
             "--archive needs --address at the first start; for an existing cluster, run `kvctl host adopt` and "
             "`kvctl host settings --archive URL`"
         )
-    launch.engine, connection = docker.find_engine(options["engine"]), _given_connection(settings)
-    if connection and (is_joined or request.address or request.name or not proxy_options):
+    launch.engine, given.connection = docker.find_engine(options["engine"]), _given_connection(settings)
+    if given.connection and (is_joined or request.address or request.name or not proxy_options):
         raise bad_arguments(
             "--endpoints, --context and their variables cannot be combined with a join token, --address, --name, "
             "--no-proxy or the directory of a host that has joined"
         )
     _export_client_flags(settings)
-    os.environ[RUN_VARIABLE] = os.urandom(8).hex()
-    launch.lock = directory.lock()
-    if proxy_options and not launch.has_https_flag and Parts(launch).needs_https:
-        addresses = {**addresses, "listen_https": [ports.HTTPS]}
-    # The ports are opened early, so that visitors can already connect.
-    sockets = _listen(addresses, proxy_options.get("take_over", False))
-    launch.sockets = {name: [sock.detach() for sock in group] for name, group in sockets.items()}
-    if connection:
-        _connect(directory, connection, launch)
-    else:
-        membership.settle(directory, request, launch)
-    if directory.certs.path.exists():
-        launch.unmanaged_proxy_options["secret_file"] = str(directory.secret)
-    if proxy_options:
-        proxy_state = proxy_options["state_dir"] or str(directory.proxy_state)
-        if warning := confinement.prepare(proxy_state):
-            launch.warnings.append(warning)
-        else:
-            launch.confined_state = proxy_state
-    introduction.introduce(directory, launch, proxy_options)
+    start.prepare(directory, launch, request, proxy_options, addresses)
     if not (launch.engine or options["engine"] or os.environ.get("DOCKER_HOST")):
         launch.engine, launch.awaited_path = f"unix://{docker.SOCKET}", docker.SOCKET
     return launch
 
 
-def _request(options: Mapping[str, Any], *, is_enrolled: bool) -> membership.Request:
+def _request(options: Mapping[str, Any], host: Host) -> membership.Request:
     source = click.get_current_context().get_parameter_source
     client_port, peer_port = (
         0 if source(name) is click.core.ParameterSource.DEFAULT else options[name]
         for name in ("client_port", "peer_port")
     )
-    address = shared_settings.checked_address(options["name"], options["address"])
-    token = membership.take_token(options["join_file"], is_enrolled)
+    address = checked_address(options["name"], options["address"])
+    token = membership.take_token(options["join_file"], host)
     return membership.Request(token, options["name"], address, client_port, peer_port)
 
 
@@ -180,8 +151,8 @@ def _configure_proxy(
     from kvstore.cli.commands.route.builtin import builtin
 
     has_certificates = https.authority_settings(options) is not None or bool(https.key_pairs(options))
-    launch.settings = shared_settings.https_settings(options)
-    launch.unmanaged_proxy_options = {name: options[name] for name in https.ACME_OPTIONS}
+    launch.given.settings = https_settings(options)
+    launch.given.acme_options = {name: options[name] for name in https.ACME_OPTIONS}
     if options["no_proxy"]:
         if extra_flags or any(options[name] for name in _PROXY_OPTIONS):
             raise click.UsageError("--no-proxy cannot be combined with the flags of the proxy")
@@ -217,21 +188,6 @@ def _addresses(proxy_options: Mapping[str, Any]) -> ports.Addresses:
     return addresses
 
 
-def _listen(addresses: ports.Addresses, takes_over: bool) -> dict[str, list[socket.socket]]:
-    """Opens the proxy's ports. Raises CommandFailed."""
-    try:
-        return ports.open_ports(addresses, takes_over)
-    except OSError as error:
-        remedies: dict[int | None, str] = {
-            errno.EACCES: "run as root, or ",
-            errno.EADDRINUSE: "stop the program that `ss -ltnp` shows on that port, or ",
-        }
-        raise CommandFailed(
-            f"{error.filename}: {error.strerror}; {remedies.get(error.errno, '')}choose other addresses with --listen "
-            "and --listen-https"
-        ) from None
-
-
 def _given_connection(settings: Settings) -> dict[str, str]:
     """Returns the connection settings if a flag or a variable names a cluster. The current context is ignored, because
     an earlier `kvctl up` may have written it for the local member. Raises CommandFailed."""
@@ -260,17 +216,3 @@ def _export_client_flags(settings: Settings) -> None:
         os.environ[f"KVCTL_{name.upper()}"] = format_duration(getattr(settings, f"{name}_s"))
     if settings.debug:
         os.environ["KVCTL_DEBUG"] = "true"
-
-
-def _connect(directory: HostDirectory, connection: dict[str, str], launch: Launch) -> None:
-    """Makes the parts use the operator's endpoints. They do not follow the members, which may be behind a gateway.
-    Raises CertsError and OSError."""
-    if directory.has_member_data:
-        raise CertsError(
-            f"{directory.path} has a member, which would not run with --endpoints or --context: remove the flag or "
-            "unset its variable, or choose another --dir"
-        )
-    launch.connections = dict.fromkeys(USERS, connection)
-    if directory.certs.path.exists() and connection.keys() == {"endpoints"}:
-        launch.connections = {user: directory.connection(user, connection["endpoints"]) for user in USERS}
-        directory.files.write_context(connection["endpoints"])

@@ -6,7 +6,8 @@ import asyncio
 import importlib.util
 import os
 
-from kvstore.cli.failures import CommandFailed
+from kvstore.hosts.records import HostsError
+from kvstore.services.readiness.docker import ENGINE_SCHEMES
 
 SOCKET = "/var/run/docker.sock"
 NONE = "none"
@@ -15,9 +16,7 @@ LIST_TIMEOUT_S = 15.0
 
 def find_engine(flag_value: str) -> str:
     """Returns the URL of the engine, or "" if there is none. `flag_value` is the value of --engine. Raises
-    CommandFailed if the announcer could not use the engine. An engine that is not running yet is not an error."""
-    from kvstore.cli.commands.announce.docker import SCHEMES
-
+    HostsError if the announcer could not use the engine. An engine that is not running yet is not an error."""
     url = (
         flag_value
         or os.environ.get("DOCKER_HOST")
@@ -25,18 +24,16 @@ def find_engine(flag_value: str) -> str:
     )
     if url == NONE:
         return ""
-    if not url.startswith(SCHEMES):
-        raise CommandFailed(
-            f"invalid Docker engine {url!r}: expected unix:///PATH, tcp://HOST:PORT or {NONE}"
-        )
+    if not url.startswith(ENGINE_SCHEMES):
+        raise HostsError(f"invalid Docker engine {url!r}: expected unix:///PATH, tcp://HOST:PORT or {NONE}")
     path = url.removeprefix("unix://")
     if path != url and os.path.exists(path) and not os.access(path, os.R_OK | os.W_OK):
-        raise CommandFailed(
+        raise HostsError(
             f"no permission to use {path}: run as root (`docker run --user 0`) or in the socket's group, "
             f"or pass --engine {NONE}"
         )
     if importlib.util.find_spec("aiodocker") is None:
-        raise CommandFailed(
+        raise HostsError(
             f"announcing containers needs aiodocker: pip install aiodocker, or pass --engine {NONE}"
         )
     return url
@@ -44,7 +41,7 @@ def find_engine(flag_value: str) -> str:
 
 async def local_containers(url: str, address: str) -> list[str]:
     """Returns the names of the containers that would stop getting traffic if the store moved from loopback to
-    `address`, because other hosts cannot reach them. Raises CommandFailed if the engine does not respond."""
+    `address`, because other hosts cannot reach them. Raises HostsError if the engine does not respond."""
     from kvstore.services.readiness.docker.address import Site
     from kvstore.services.readiness.docker.containers import Containers
     from kvstore.services.readiness.docker.engine import Engine
@@ -55,7 +52,7 @@ async def local_containers(url: str, address: str) -> list[str]:
     try:
         await asyncio.wait_for(engine.listed.wait(), LIST_TIMEOUT_S)
     except TimeoutError:
-        raise CommandFailed(f"cannot list the containers of {url}: start the engine, and try again") from None
+        raise HostsError(f"cannot list the containers of {url}: start the engine, and try again") from None
     finally:
         engine_task.cancel()
         await asyncio.wait((engine_task,))

@@ -9,24 +9,23 @@ import shlex
 from collections.abc import Sequence
 from urllib.parse import urlsplit
 
-import click
-
 from kvstore import client as aio
 from kvstore.certs.directory import Directory
 from kvstore.certs.names import CertsError, Member, ip_address
-from kvstore.cli.commands.up import docker
 from kvstore.shared.instance import ROOT, is_loopback, split_address
-from kvstore.up.directory import DEFAULT_PATH, USERS, HostDirectory
+from kvstore.up import docker
+from kvstore.up.directory import DEFAULT_PATH, HostDirectory
+from kvstore.up.unmanaged.certificates import USERS, Certificates
 
 
 def belongs_to_up(directory: Directory) -> bool:
     """Returns whether this is the certificate directory of a host that has run `kvctl up`."""
     host = HostDirectory(directory.path.resolve().parent)
-    return host.certs.path == directory.path.resolve() and host.lock_file.exists()
+    return Certificates(host).path == directory.path.resolve() and host.lock_file.exists()
 
 
 async def check_move(old_url: str, new: Member, engine: str | None = None) -> None:
-    """Raises CertsError or CommandFailed if moving the first member from loopback to its new address would cause an
+    """Raises CertsError or HostsError if moving the first member from loopback to its new address would cause an
     outage. `engine` is the Docker engine's URL, "" for none, or None to look for one."""
     from kvstore.services.readiness.own_address import is_own_address
 
@@ -44,35 +43,33 @@ async def check_move(old_url: str, new: Member, engine: str | None = None) -> No
         )
 
 
-async def check_add(client: aio.Client, client_urls: Sequence[str], new: Member) -> None:
-    """Raises CertsError if a new host could not reach the cluster. Warns about the announced instances that the new
-    host would be unable to reach. `client_urls` are the URLs that the members advertise."""
+async def check_add(client: aio.Client, client_urls: Sequence[str], new: Member) -> list[str]:
+    """Raises CertsError if a new host could not reach the cluster. Returns a warning for each announced instance that
+    the new host would be unable to reach. `client_urls` are the URLs that the members advertise."""
     from kvstore.services.readiness.stored import load
 
     if is_loopback(new.hosts[0]):
-        return
+        return []
     if any(map(_is_local, client_urls)):
         raise CertsError(
             "the first member listens only on loopback: run `kvctl host move local ADDRESS` with this host's "
             "address, restart `kvctl up`, and run this command again"
         )
-    for _, instance in (await load(client, ROOT.encode()))[0]:
-        if is_loopback(split_address(instance.address)[0]):
-            click.echo(
-                f"Warning: other hosts cannot reach {instance.service}/{instance.id} at {instance.address}: restart "
-                "its announcer with an address that they can reach, before you send traffic to them",
-                err=True,
-            )
+    return [
+        f"other hosts cannot reach {instance.service}/{instance.id} at {instance.address}: restart its announcer with "
+        "an address that they can reach, before you send traffic to them"
+        for _, instance in (await load(client, ROOT.encode()))[0]
+        if is_loopback(split_address(instance.address)[0])
+    ]
 
 
-def print_next_steps(directory: Directory, member: Member, *, is_new: bool) -> None:
-    """Says how to start a member whose directory has been created."""
+def next_steps(directory: Directory, member: Member, *, is_new: bool) -> str:
+    """Returns how to start a member whose directory has been created."""
     from kvstore.services.readiness.own_address import is_own_address
 
     member_dir, address = directory.holder("member", member.name).path, member.hosts[0]
     if not is_new and is_own_address(address):
-        click.echo(f"Created {member_dir}. Restart `kvctl up` on this host.")
-        return
+        return f"Created {member_dir}. Restart `kvctl up` on this host."
     paths = [f"members/{member.name}", *(f"clients/{user}" for user in USERS), "proxy.secret"]
     sources = " ".join(shlex.quote(f"certs/{path}") for path in paths)
     target = f"root@[{address}]" if ":" in address else f"root@{address}"
@@ -81,7 +78,7 @@ def print_next_steps(directory: Directory, member: Member, *, is_new: bool) -> N
         if is_new
         else "delete its old member directory, and restart `kvctl up` there"
     )
-    click.echo(
+    return (
         f"Created {member_dir}. Copy the host's files, and then {start}:\n\n"
         f"  cd {DEFAULT_PATH}  # or the --dir of kvctl up\n"
         f"  rsync -aR {sources} {target}:{DEFAULT_PATH}/\n"

@@ -1,6 +1,6 @@
-"""Turns the flags of `kvctl up` and `kvctl host` into the settings that up/managed/settings.py describes.
+"""Turns the flags of `kvctl up` and `kvctl host` into the settings that managed/settings.py describes.
 
-The functions raise CommandFailed or click.BadParameter.
+The functions raise InvalidFlag.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from kvstore.certs.names import CertsError, parse_members
-from kvstore.cli.commands.route.https import read_eab_key
-from kvstore.cli.failures import bad_arguments
+from kvstore.hosts.records import HostsError
+from kvstore.services.certificates.secret import read_eab_key
 from kvstore.up.managed.settings import EAB_KEY, NONE
 
 RETENTION = "KVSTORE_ARCHIVE_RETENTION"
@@ -24,22 +24,26 @@ _S3_VARIABLES = (
 )
 
 
+class InvalidFlag(HostsError):
+    """The value of a flag, or the content of the file that it names, is invalid."""
+
+
 def checked_address(name: str, address: str) -> str:
     """Validates --name and --address, which may be empty, and returns the address in its normal form."""
     if name and not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,47}", name):
-        raise bad_arguments(
+        raise InvalidFlag(
             f'invalid --name "{name}": expected up to 48 letters, digits, dots, hyphens and underscores'
         )
     if {",", "="} & set(address):
-        raise bad_arguments(f'invalid --address "{address}": expected one IP address or DNS name')
+        raise InvalidFlag(f'invalid --address "{address}": expected one IP address or DNS name')
     try:
         return address and parse_members([f"host={address}"])[0].hosts[0]
     except CertsError as error:
-        raise bad_arguments(f"--address: {error}") from None
+        raise InvalidFlag(f"--address: {error}") from None
 
 
 def https_settings(options: Mapping[str, Any]) -> dict[str, str]:
-    """Returns the HTTPS settings. "acme_eab_key_file" stands for the key until with_key() reads it."""
+    """Returns the HTTPS settings. "acme_eab_key_file" stands for the key until with_keys() reads it."""
     settings = {name: options[name] for name in ("acme_email", "acme_directory", "acme_eab_kid")}
     settings["acme_eab_key_file"] = options["acme_eab_key_file"] and os.path.abspath(
         options["acme_eab_key_file"]
@@ -53,7 +57,7 @@ def read_certificates(path: str) -> str:
     """Returns the certificates in a PEM file. A key in the same file must not be shared with other hosts."""
     blocks = re.findall(f"{ssl.PEM_HEADER}.*?{ssl.PEM_FOOTER}", _read(path), re.DOTALL)
     if not blocks:
-        raise bad_arguments(f"{path} contains no PEM certificate")
+        raise InvalidFlag(f"{path} contains no PEM certificate")
     return "".join(f"{block}\n" for block in blocks)
 
 
@@ -64,14 +68,14 @@ def archive_location(url: str) -> dict[str, str]:
     try:
         archive_url(url)
     except ValueError as error:
-        raise bad_arguments(f"invalid --archive: {error}") from None
+        raise InvalidFlag(f"invalid --archive: {error}") from None
     names = _S3_VARIABLES if url.startswith("s3:") else ()
     return {"url": url} | {name: os.environ[name] for name in names if os.environ.get(name)}
 
 
 def archive_settings(url: str) -> dict[str, str]:
     """Returns the settings for --archive, or else for the member's variables, or {} if there is no archive. "key_file"
-    stands for the key until with_key() reads it. An archive from the variables stays unencrypted if it has no key."""
+    stands for the key until with_keys() reads it. An archive from the variables stays unencrypted if it has no key."""
     own_url, key_file, retention = (
         os.environ.get(f"KVSTORE_ARCHIVE_{name}") or os.environ.get(f"ETCD_ARCHIVE_{name}", "")
         for name in ("URL", "KEY_FILE", "RETENTION")
@@ -86,21 +90,24 @@ def archive_settings(url: str) -> dict[str, str]:
     return archive_location(url or own_url) | {name: value for name, value in more.items() if value}
 
 
-def with_key(flags: Mapping[str, Any]) -> dict[str, Any]:
+def with_keys(flags: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the flags of a running `kvctl up`, with the content of each key file instead of its path."""
     archive = dict(flags["archive"])
     if path := archive.pop("key_file", ""):
         archive["key"] = read_keys(path)
     settings = dict(flags["settings"])
     if path := settings.pop("acme_eab_key_file", ""):
-        settings[EAB_KEY] = read_eab_key(path)
+        try:
+            settings[EAB_KEY] = read_eab_key(path)
+        except ValueError as error:
+            raise InvalidFlag(f"--acme-eab-key-file: {error}") from None
     return {**flags, "archive": archive, "settings": settings}
 
 
 def read_keys(path: str) -> str:
     keys = re.sub("#.*", "", _read(path)).split()
     if not keys or not all(re.fullmatch("[0-9a-fA-F]{64}", key) for key in keys):
-        raise bad_arguments(
+        raise InvalidFlag(
             f"{path} must contain 64 hexadecimal digits per line, as from `openssl rand -hex 32`"
         )
     return "\n".join(keys)
@@ -110,4 +117,4 @@ def _read(path: str) -> str:
     try:
         return Path(path).read_text("utf-8-sig", "replace")
     except OSError as error:
-        raise bad_arguments(f"cannot read {path}: {error.strerror}") from None
+        raise InvalidFlag(f"cannot read {path}: {error.strerror}") from None

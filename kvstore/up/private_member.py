@@ -1,7 +1,7 @@
-"""Runs a member that only this process can reach, so that a recovery can change the store through its ordinary API.
+"""Runs a member that only this process can reach, so that a founding or a recovery can use the ordinary API.
 
 The member listens on loopback, and trusts only a CA that exists for this one run. Hosts therefore never see a store
-that is half recovered.
+that is half set up.
 """
 
 from __future__ import annotations
@@ -33,14 +33,15 @@ _POLL_S = 0.1
 
 @contextlib.asynccontextmanager
 async def private_member(data: Path, scratch: Path) -> AsyncIterator[Client]:
-    """Starts a data directory as its cluster's only member, and yields root's client. `scratch` is a private directory
-    for certificates and the log. Raises HostsError and OSError."""
+    """Starts a data directory, which may be new, as its cluster's only member, and yields root's client. `scratch` is a
+    private directory for certificates and the log. Raises HostsError and OSError."""
     _write_certificates(scratch)
     client_url, peer_url = _unused_urls()
     command = [
         *(sys.executable, "-P", "-m", "kvstore", f"--data-dir={data}", f"--certs-dir={scratch}"),
         *(f"--listen-client-urls={client_url}", f"--advertise-client-urls={client_url}"),
         *(f"--listen-peer-urls={peer_url}", "--force-new-cluster", "--log-format=json"),
+        f"--initial-cluster-token={os.urandom(8).hex()}",
         # The operator's settings are unknown here, so the defaults must neither reject nor delete anything.
         *("--quota-backend-bytes=-1", "--change-log-retention=876000h", f"--change-log-size={1 << 50}"),
     ]
@@ -59,6 +60,9 @@ async def private_member(data: Path, scratch: Path) -> AsyncIterator[Client]:
                 raise HostsError(f"the member cannot start: {_last_error(log)}")
             await asyncio.sleep(_POLL_S)
         async with Client(client_url, certs_dir=scratch, timeout_s=TIMEOUT_S) as client:
+            for alarm in await client.alarms():
+                if alarm.kind == "NOSPACE":  # The member raises it again when it runs with its quota.
+                    await client.alarm_disarm(alarm)
             yield client
     except ClientError as error:
         raise HostsError(f"cannot update the store: {_last_error(log) if exited.done() else error}") from None

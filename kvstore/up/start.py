@@ -1,0 +1,56 @@
+"""Prepares a host's directory and ports for the supervisor. Operations raise CertsError, HostsError and OSError."""
+
+from __future__ import annotations
+
+import errno
+import os
+import socket
+from collections.abc import Mapping
+from typing import Any
+
+from kvstore.hosts.records import HostsError
+from kvstore.shared.system.address_guard import RUN_VARIABLE
+from kvstore.up import confinement, introduction, membership, ports
+from kvstore.up.directory import HostDirectory
+from kvstore.up.kinds import identify
+from kvstore.up.plan import Launch
+
+
+def prepare(
+    directory: HostDirectory,
+    launch: Launch,
+    request: membership.Request,
+    proxy_options: Mapping[str, Any],
+    addresses: ports.Addresses,
+) -> None:
+    """Completes `launch`, which has the validated flags. `proxy_options` are the values of all flags of the proxy, or
+    {} without a proxy, and `addresses` are those on which it listens."""
+    os.environ[RUN_VARIABLE] = os.urandom(8).hex()
+    launch.lock = directory.lock()
+    if proxy_options and not launch.has_https_flag and identify(directory.path).needs_https:
+        addresses = {**addresses, "listen_https": [ports.HTTPS]}
+    # The ports are opened early, so that visitors can already connect.
+    sockets = _listen(addresses, proxy_options.get("take_over", False))
+    launch.sockets = {name: [sock.detach() for sock in group] for name, group in sockets.items()}
+    host = membership.settle(directory, request, launch)
+    if proxy_options:
+        proxy_state = proxy_options["state_dir"] or str(directory.proxy_state)
+        if warning := confinement.prepare(proxy_state):
+            launch.warnings.append(warning)
+        else:
+            launch.confined_state = proxy_state
+    introduction.introduce(directory, host, launch, proxy_options)
+
+
+def _listen(addresses: ports.Addresses, takes_over: bool) -> dict[str, list[socket.socket]]:
+    try:
+        return ports.open_ports(addresses, takes_over)
+    except OSError as error:
+        remedies: dict[int | None, str] = {
+            errno.EACCES: "run as root, or ",
+            errno.EADDRINUSE: "stop the program that `ss -ltnp` shows on that port, or ",
+        }
+        raise HostsError(
+            f"{error.filename}: {error.strerror}; {remedies.get(error.errno, '')}choose other addresses with --listen "
+            "and --listen-https"
+        ) from None

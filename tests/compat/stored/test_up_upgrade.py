@@ -1,0 +1,92 @@
+"""The hosts of a managed cluster that 0.3.0 has founded are upgraded one at a time, while a client writes to it."""
+
+import json
+import subprocess
+import sys
+import tarfile
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from kvstore.client.sync import Client
+from tests.compat.released.secure_cluster import ROOT, Installation, export
+from tests.compat.stored.make_up_founded import ARCHIVE, mount_archive
+from tests.compat.stored.up_hosts import UpHost, join, write_until
+from tools.launcher.hosts import OWN_NAMESPACES, make_bridge, require_namespaces
+from tools.launcher.waiting import wait_for
+
+RELEASE = "040c5237"
+
+
+@pytest.mark.deep
+@pytest.mark.timeout(600)
+def test_hosts_of_both_versions_work_together(tmp_path):
+    require_namespaces()
+    subprocess.run([*OWN_NAMESPACES, sys.executable, "-m", __name__, tmp_path], cwd=ROOT, check=True)
+
+
+def restart(host, installation, token=""):
+    assert host.up.stop() == 0
+    host.installation = installation
+    if token:
+        join(host, token)
+    else:
+        host.start()
+        host.wait_ready()
+
+
+def hosts_seen_by(host, field):
+    return {row["name"]: row[field] for row in json.loads(host.kvctl("host", "list", "-wjson"))}
+
+
+def remove_and_rejoin(host, administrator, member_address):
+    """Removes a host, and lets it join again through one member, which must tell it that its ID was removed."""
+    old_id = hosts_seen_by(administrator, "id")[host.name]
+    administrator.kvctl("host", "remove", host.name)
+    restart(host, host.installation, administrator.kvctl("host", "token", f"--seed={member_address}"))
+    wait_for(lambda: hosts_seen_by(administrator, "id").get(host.name, old_id) != old_id, host.up.log_tail)
+
+
+def check(directory):
+    make_bridge()
+    with tarfile.open(Path(__file__).with_name(f"up-{RELEASE}") / "4-host.tar.xz") as packed:
+        packed.extractall(directory)
+    mount_archive(directory)
+    expected = json.loads((directory / "expected.json").read_text())
+    old, new = Installation(export(RELEASE, directory / "release"), directory), Installation(ROOT, directory)
+    first, second, third, plain = hosts = [UpHost(old, number) for number in range(1, 5)]
+    for host in hosts:
+        host.start()
+    for host in hosts:
+        host.wait_ready()
+    assert hosts_seen_by(first, "id") == expected["hosts"]
+
+    done, shop = threading.Event(), first.directory / "certs/clients/shop"
+    with Client(first.endpoints(), certs_dir=shop) as client, ThreadPoolExecutor() as pool:
+        writer = pool.submit(write_until, done, client, b"app/written/")
+        try:
+            restart(second, new)
+            remove_and_rejoin(plain, second, second.address)
+            restart(plain, new)
+            remove_and_rejoin(plain, first, first.address)
+            join(late := UpHost(new, 6), expected["token"])
+            second.kvctl("host", "settings", "--archive-retention=0")
+            second.kvctl("certs", "rotate-ca", "start")
+            wait_for(lambda: set(hosts_seen_by(first, "condition").values()) == {"ok"}, first.up.log_tail)
+            for host in (third, first):
+                restart(host, new)
+        finally:
+            done.set()
+        stored = {kv.key for kv in client.get("app/", prefix=True).kvs}
+        assert writer.result() and writer.result() <= stored
+    assert json.loads(first.kvctl("get", "app/0", "app/9", "-wjson"))["kvs"] == expected["keys"]
+    first.kvctl("certs", "revoke", "shop")
+    first.kvctl("certs", "rotate-ca")
+    wait_for(lambda: set(hosts_seen_by(third, "condition").values()) == {"ok"}, late.up.log_tail)
+    first.kvctl("archive", "verify", f"file://{ARCHIVE}", "--archive-key-file=cluster.secret", "--restore")
+
+
+if __name__ == "__main__":
+    check(Path(sys.argv[1]))
