@@ -140,7 +140,8 @@ def test_an_expired_ca_is_replaced_and_the_hosts_return_with_a_token(hosts):
     first, plain, *_ = hosts
     plain.launch(KVCTL_JOIN=first.launch().ready().token()).ready()
     first.run("put", "greeting", "hello")
-    first.run("certs", "rotate-ca", "--valid-for=40s")
+    first.run("certs", "rotate-ca", "start", "--valid-for=45s")
+    first.run("certs", "rotate-ca")
     first.wait(lambda: b"`kvctl certs rotate-ca`" in first.kvctl("status")[1])
     first.wait(lambda: b"--new-ca" in first.kvctl("status")[1])
     assert b"--new-ca" in first.kvctl("certs", "rotate-ca")[2]
