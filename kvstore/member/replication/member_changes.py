@@ -247,7 +247,9 @@ class MemberChanges:
         return self._state.cluster.members.get(node) or MemberRecord()
 
     def _begin_round(self, deadline: float = inf) -> _Round:
-        return _Round(self._driver.node.commit, min(self._now() + self._round_s, deadline))
+        """The round ends well before `deadline`, so that the client gets a rejection instead of a timeout."""
+        now = self._now()
+        return _Round(self._driver.node.commit, now + min(self._round_s, (deadline - now) / 2))
 
     def _remove(self, member_id: int, done: Done, round_: _Round, check_again: Callable[[], None]) -> None:
         """Proposes the removal as soon as the cluster can spare the member, and rejects it at the end of the round."""

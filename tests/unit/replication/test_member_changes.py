@@ -199,6 +199,17 @@ def test_a_removal_waits_for_what_was_committed_when_it_arrived(match_later, ref
     assert harness.time <= 1.0
 
 
+def test_a_removal_is_rejected_well_before_the_deadline_of_its_call():
+    harness, results = LeaderHarness(THREE), []
+    harness.down = {3}
+    change = MemberChange(action=MemberChange.REMOVE, ID=2)
+    harness.changes.request(change, lambda *result: results.append(result), 0.6)
+    while harness.timers:
+        harness.time += 0.05
+        harness.timers.pop()()
+    assert isinstance(results[0][1], errors.Unhealthy) and harness.time <= 0.3
+
+
 def test_refused_promotions():
     harness = LeaderHarness(ConfState((1, 2, 3), learners=(7,)))
     assert isinstance(harness.ask(action=MemberChange.PROMOTE, ID=8)[1], errors.MemberNotFound)
