@@ -22,7 +22,7 @@ RUN := tools/with-tmpdir $(BIN)/python
 PYTEST := $(RUN) -m pytest
 ALL_CORES := -n $(WORKERS) --dist worksteal
 
-VERIFY := simulation members bugs crash archive differential generated cluster conformance takeover abuse routing python console compiled speed containers packages minimal
+VERIFY := simulation members bugs crash archive differential generated cluster operations conformance takeover abuse routing python console compiled speed containers packages minimal
 .PHONY: chaos help venv compiled wheel wheels deb release simulator site versions proto demo quick test check fix docs sim test-install test-wheel test-unprivileged coverage verify $(VERIFY:%=verify-%) programs bench \
 	ready-to-routed clean verify-ci mutants test-compiled test-routing containers bench-smoke
 
@@ -262,6 +262,9 @@ verify-cluster: $(STAMP) ## kill, partition, upgrade and grow real clusters unde
 	DEPTH=$(or $(DEPTH),3) $(PYTEST) tests/integration/cluster tests/integration/backup tests/integration/kvctl \
 		tests/integration/hosts tests/integration/up tests/compat/stored tests/compat/released $(ALL_CORES)
 	$(PYTEST) tests/system/surroundings tests/system/chaos
+
+verify-operations: $(STAMP) ## take 30 seeded walks over an operator's actions on real hosts; needs root (25 minutes)
+	$(PYTEST) tests/system/operations -n $$((2 * $$(nproc))) --dist worksteal
 
 verify-conformance: $(STAMP) ## run the conformance tests against etcd, with etcdctl 3.4 and through the gRPC proxy
 	$(PYTEST) tests/compat/conformance $(ALL_CORES)

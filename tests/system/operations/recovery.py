@@ -1,0 +1,86 @@
+"""The commands of the steps that recover a cluster, from docs/how-to/recovery.md and disaster-recovery.md."""
+
+from __future__ import annotations
+
+import json
+
+from tests.system.operations.actions import free_space
+from tests.system.operations.application import ORDERS
+from tests.system.operations.checks import WrongResult
+from tests.system.operations.cluster import Backup, Cluster, eventually, succeeded
+from tests.system.operations.hosts import Host
+from tests.system.operations.steps import Step
+
+
+def recover(cluster: Cluster, step: Step) -> None:
+    """Recovers from the loss of the quorum. Only the writes that the host has not stored may be lost."""
+    host, application = cluster.hosts[step.host], cluster.application
+    revision = cluster.ask(host, lambda client: client.status()).revision
+    with application.writing:
+        _recover_on(cluster, step, host)
+        application.acknowledged = {key: at for key, at in application.acknowledged.items() if at <= revision}
+    _rebuild(cluster, step, step.before.is_full, rejoining=step.after.members)
+
+
+def restore_snapshot(cluster: Cluster, step: Step) -> None:
+    assert cluster.snapshot is not None
+    _restore(cluster, step, cluster.snapshot)
+
+
+def restore_archive(cluster: Cluster, step: Step) -> None:
+    operator, application = cluster.operator(step.before), cluster.application
+    backup = Backup(cluster.archive_url, application.acknowledged.copy(), application.identities[-1], False)
+
+    def check_archived() -> None:
+        words = ("archive", "list", backup.source, "-wjson")
+        rows = json.loads(succeeded(operator.query(*words), operator, *words))
+        if max((row["lastRevision"] or 0 for row in rows), default=0) < max(backup.acknowledged.values()):
+            raise WrongResult("the archive does not receive the latest writes")
+
+    eventually(check_archived)
+    _restore(cluster, step, backup)
+
+
+def _restore(cluster: Cluster, step: Step, backup: Backup) -> None:
+    """Restores a backup. Only the writes that came after the backup may be lost."""
+    host = cluster.hosts.get(step.host) or cluster.add_host(step.host, step.after)
+    application = cluster.application
+    flags = (f"--from={backup.source}", "--secret-file=cluster.secret", f"--address={host.address}")
+    _recover_on(cluster, step, host, *flags)
+    with application.writing:
+        application.acknowledged = backup.acknowledged.copy()
+        application.identities.append(backup.identity)
+    _rebuild(cluster, step, backup.is_full, rejoining=step.after.hosts)
+
+
+def _recover_on(cluster: Cluster, step: Step, host: Host, *flags: str) -> None:
+    """Stops the member hosts, and runs `kvctl host recover`. The first attempt is too early, and must be refused."""
+    words = ("host", "recover", *flags)
+    others = sorted(step.before.members - step.before.lost - step.hosts)
+    for number in step.before.slow:
+        cluster.hosts[number].set_slow(False)
+    if host.is_on:
+        host.stop()
+        if step.before.dependable.intersection(others) and host.kvctl(*words).returncode == 0:
+            raise WrongResult("`kvctl host recover` has succeeded while another member was running")
+    for number in others:
+        cluster.hosts[number].stop()
+    succeeded(host.kvctl(*words), host, *words)
+
+
+def _rebuild(cluster: Cluster, step: Step, is_full: bool, rejoining: frozenset[int]) -> None:
+    """Starts the recovered host, removes the hosts that will not return, and restarts others with a new token."""
+    host = cluster.hosts[step.host]
+    host.start()
+    cluster.ask(host, lambda client: client.get(ORDERS))
+    for number in sorted(eventually(lambda: cluster.host_list(host)).keys() - step.after.hosts):
+        cluster.run(host, "host", "remove", cluster.hosts[number].name)
+    if is_full:
+        free_space(cluster, host)
+    for role, flags in ((step.after.members, ["--member"]), (step.after.plain, [])):
+        if hosts := [cluster.hosts[number] for number in sorted((role & rejoining) - step.hosts)]:
+            cluster.give_tokens(host, hosts, *flags)
+        for other in hosts:
+            if other.is_on:
+                other.stop()
+            other.start()
