@@ -118,3 +118,8 @@ def test_nothing_is_omitted_and_every_line_fits():
         expected = [*(each.id for each in instances), *(str(each.route) for each in claims)]
         assert all(word in "".join(text.split()) for word in (*expected, "crashed", "unknown-label")), seed
         assert all(site["problems"] for site in report["sites"] if site["state"] == "not served"), seed
+
+
+def test_an_alarm_fails_the_report_of_a_host_without_a_member():
+    report = build(Facts(routes=RouteTable(), alarms={"NOSPACE"}), NOW_MS)
+    assert not report["ok"] and "NOSPACE alarm blocks writes" in render(report)

@@ -37,6 +37,7 @@ class Facts:
     instances: list[Instance] = field(default_factory=list)
     unreadable_services: set[str] = field(default_factory=set)
     certificates: Records | None = None
+    alarms: set[str] = field(default_factory=set)  # the kinds of the active ones
     problems: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
 
@@ -90,12 +91,22 @@ def build(facts: Facts, now_ms: int) -> dict[str, Any]:
         if name not in shown_services and not all(map(is_shown, instances))
     ]
     sections = [[*map(_part, facts.parts)], [*sites.values()], services, containers]
+    problems = [*facts.problems, *_alarm_problems(facts)]
     return {
-        "ok": not facts.problems and not any(entry.problems for entries in sections for entry in entries),
-        "problems": facts.problems,
+        "ok": not problems and not any(entry.problems for entries in sections for entry in entries),
+        "problems": problems,
         "warnings": facts.warnings,
         **{name: [*map(asdict, entries)] for name, entries in zip(SECTIONS, sections, strict=True)},
     }
+
+
+def _alarm_problems(facts: Facts) -> list[str]:
+    if facts.part("member").get("problem"):  # This host's member reports the alarm itself.
+        return []
+    return [
+        f"the {kind} alarm blocks writes, so no instance can be announced; run `kvctl status` on a member host"
+        for kind in sorted(facts.alarms)
+    ]
 
 
 def _valid(routes: Sequence[str]) -> Iterator[Route]:

@@ -123,6 +123,8 @@ async def _ask_store(settings: Settings, directory: str, facts: Facts) -> None:
             effect = "the sites may be out of date"
             if facts.routes is not None:
                 await client.get(ROUTES_ROOT)  # Unlike the other reads, this one needs a quorum.
+            with contextlib.suppress(PermissionDenied, aio.Unimplemented):
+                facts.alarms = {alarm.kind for alarm in await client.alarms()}
     except aio.ClientError as error:
         is_local = isinstance(error, aio.Unreachable) and not error.by_tls and settings.context == "up"
         reason = (
