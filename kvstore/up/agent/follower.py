@@ -92,9 +92,12 @@ class ManagedFollower(Follower):
         self._probe_due_at = 0.0
 
     async def follow(self, client: Client, state: HostState, supervisor: dict[str, Any]) -> None:
-        files = self._files
-        await self._probe_members(state)
+        files, is_probe_due = self._files, time.monotonic() >= self._probe_due_at
+        if is_probe_due:
+            await self._probe_members(state)
         view = await self._view(client, state)
+        if is_probe_due:  # A host that cannot follow its cluster probes in every round.
+            self._probe_due_at = time.monotonic() + (MEMBER_PROBE_S if state.member else PROBE_S)
         if state != files.state():  # `kvctl host adopt` has written newer files meanwhile.
             return
         cluster = view.fleet.managed()
@@ -125,19 +128,14 @@ class ManagedFollower(Follower):
         return await views.read_managed(client, state)
 
     def _dialed(self, urls: Iterable[str]) -> list[str]:
-        return secure(
-            list(urls), MEMBER_DNS_NAME
-        )  # A seed can be a DNS name that is in no member's certificate.
+        # A seed can be a DNS name that is in no member's certificate.
+        return secure(list(urls), MEMBER_DNS_NAME)
 
     async def _probe_members(self, state: HostState) -> None:
-        """Compares the clock and the generation with the members' when that is due. Raises Unavailable after a
-        recovery, because this round's state and endpoints are then out of date."""
-        if time.monotonic() < self._probe_due_at:
-            return
+        """Compares the clock and the generation with the members'. Raises Unavailable after a recovery, because this
+        round's state and endpoints are then out of date."""
         members = await generation.ask_members(self._files, state)
         self._health.find("clock", clock_problem(members))
-        if members:  # Otherwise, the members may just be starting, so the next round asks again.
-            self._probe_due_at = time.monotonic() + (MEMBER_PROBE_S if state.member else PROBE_S)
         if news := generation.follow_latest(self._files, members):
             log.warning("%s", news)
             raise Unavailable(news)
