@@ -14,6 +14,8 @@ from kvstore.hosts.records import Unavailable
 from kvstore.pb.etcdserverpb_pb2 import MemberListRequest, StatusRequest
 from kvstore.quorum import can_spare
 
+RESTART_LOCK = "/kvstore/member-restart"
+"""The lock under which a member is restarted or removed, so that two hosts never count on each other's member."""
 PROBE_S = 3.0
 """The seconds that a member gets for each response. A slower member counts as down, or as still catching up."""
 

@@ -7,6 +7,7 @@ registrar completes the removal from there.
 from __future__ import annotations
 
 import contextlib
+from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 
 from kvstore import client as aio
@@ -29,17 +30,38 @@ from kvstore.pb import etcdserverpb_pb2 as pb
 _PRIVILEGED = [identity for identity in IDENTITIES[MEMBER] if identity not in IDENTITIES[PLAIN]]
 
 
-async def remove(client: aio.Client, fleet: Fleet, host: Host, own_label: str = "") -> None:
+async def remove(
+    client: aio.Client, fleet: Fleet, host: Host, own_label: str = "", on_wait: Callable[[], object] = str
+) -> None:
     """Ends all access of a host. `own_label` names the client's certificate. If that is one of the host's, the other
-    member hosts complete the removal. Raises HostsError, before any change, if the cluster needs the host."""
-    if host.role == MEMBER:
-        await _check_dispensable(client, fleet, host)
-    await users.revoke(client, [label("host", host.id)])
+    member hosts complete the removal. `on_wait` is called if a member's restart must end first. Raises HostsError,
+    before any change, if the cluster needs the host."""
+    async with contextlib.AsyncExitStack() as stack:
+        if host.role == MEMBER:
+            await stack.enter_async_context(_between_restarts(client, on_wait))
+            await _check_dispensable(client, fleet, host)
+        await users.revoke(client, [label("host", host.id)])
+        try:
+            await purge(client, host)
+        except aio.ClientError:
+            if own_label not in (label("admin", host.id), *host.held):
+                raise
+
+
+@contextlib.asynccontextmanager
+async def _between_restarts(client: aio.Client, on_wait: Callable[[], object]) -> AsyncIterator[None]:
+    lock = client.lock(quorum.RESTART_LOCK)
+    with contextlib.suppress(aio.NoSpace):  # On a full store, no host can take the lock for a restart either.
+        try:
+            await lock.acquire(0)
+        except TimeoutError:
+            on_wait()
+            await lock.acquire()
     try:
-        await purge(client, host)
-    except aio.ClientError:
-        if own_label not in (label("admin", host.id), *host.held):
-            raise
+        yield
+    finally:
+        with contextlib.suppress(aio.ClientError):  # The client may just have revoked its own certificate.
+            await lock.release()
 
 
 async def _check_dispensable(client: aio.Client, fleet: Fleet, host: Host) -> None:

@@ -24,7 +24,6 @@ from kvstore.up.managed import settings
 from kvstore.up.managed.state import HostState
 
 INTERVAL_S = 1.0
-RESTART_LOCK = "/kvstore/member-restart"
 RESTART_S = 60.0
 """The most seconds for which a restarting member keeps the others waiting."""
 _JOBS = _ENROLL, _UPKEEP, _ARCHIVE = (
@@ -96,7 +95,7 @@ class MemberDuties:
         if archive == (previous := layout.read_object(files.path, layout.ARCHIVE)):
             files.write(layout.ARCHIVE_SEEN, sealed)
             return
-        async with client.lock(RESTART_LOCK, ttl_s=RESTART_S):
+        async with client.lock(quorum.RESTART_LOCK, ttl_s=RESTART_S):
             if was_ready := (await member_part(files)).get("state") == "ready":
                 await quorum.require_spare(client, [self._member_id], is_removal=False)
             log.info("the archive settings have changed; restarting the member")

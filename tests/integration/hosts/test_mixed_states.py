@@ -1,5 +1,6 @@
-"""The registrar with wrong clocks, overwritten records and hosts of 0.3.0."""
+"""The registrar with wrong clocks, overwritten records, restarts and hosts of 0.3.0."""
 
+import asyncio
 import time
 from dataclasses import replace
 from datetime import timedelta
@@ -9,8 +10,8 @@ import pytest
 
 from kvstore import client as aio
 from kvstore.certs.authority import Authority, new_key
-from kvstore.hosts import admission, joining, pem, probe, registrar, removal
-from kvstore.hosts.records import CLUSTER_KEY, Removed, fingerprint
+from kvstore.hosts import admission, joining, pem, probe, quorum, registrar, removal
+from kvstore.hosts.records import CLUSTER_KEY, MEMBER, Removed, fingerprint
 from kvstore.up.managed.state import HostState
 from tests.integration.hosts.conftest import SECRET
 
@@ -43,6 +44,20 @@ async def test_a_record_that_would_lock_the_hosts_out_is_put_back(site, tmp_path
         await site.admin.put(CLUSTER_KEY, replace(cluster, **changes).encode())
         await keeper.upkeep()
         assert (await site.fleet()).cluster == cluster
+
+
+async def test_the_removal_of_a_member_host_waits_for_a_restart(site):
+    unstarted = await site.machine("unstarted", "127.0.0.4").join(await site.token(MEMBER))
+    fleet, waiting = await site.fleet(), asyncio.Event()
+    async with site.admin.lock(quorum.RESTART_LOCK), asyncio.timeout(30):
+        task = asyncio.create_task(
+            removal.remove(site.admin, fleet, fleet.hosts[unstarted.id], on_wait=waiting.set)
+        )
+        await waiting.wait()
+        assert unstarted.id in (await site.fleet()).hosts
+    await task
+    assert unstarted.id not in (await site.fleet()).hosts
+    assert not (await site.admin.get(quorum.RESTART_LOCK, prefix=True)).kvs
 
 
 async def test_a_removal_is_understood_across_versions(site, monkeypatch):

@@ -13,10 +13,10 @@ import pytest
 from kvstore import client as aio
 from kvstore.cli.commands import mirror as mirror_command
 from kvstore.client.sync import Client
+from kvstore.hosts.quorum import RESTART_LOCK
 from kvstore.hosts.records import CLUSTER_KEY, PRIVATE
 from kvstore.services.certificates.records import ROOT as CERTIFICATES_ROOT
 from kvstore.testing import running_member
-from kvstore.up.agent.member_duties import RESTART_LOCK
 from tests.support.programs import run_kvctl
 from tools.launcher.waiting import wait_for
 

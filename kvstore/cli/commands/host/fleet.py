@@ -6,6 +6,7 @@ import json
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 
 import click
@@ -140,7 +141,8 @@ def remove(settings: Settings, name: str) -> None:
             return
         if tls is not None and tls.cert_file:
             own_label = _label_in(Path(tls.cert_file))
-        await removal.remove(client, fleet, host, own_label)
+        on_wait = partial(click.echo, "Waiting for the restart or removal of another member", err=True)
+        await removal.remove(client, fleet, host, own_label, on_wait)
         held = f", including {' and '.join(host.held)}" if host.held else ""
         _print(
             settings,
