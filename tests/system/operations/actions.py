@@ -150,6 +150,9 @@ def rotate_ca(cluster: Cluster, step: Step) -> None:
     """Rotates in stages, because the application has a certificate."""
     operator, application = cluster.operator(step.before), cluster.application
     certs, old_identity = operator.directory / "certs/clients" / USER, application.identities[-1]
+    if certs.exists() and (certs / "ca.crt").read_text() != (old_identity / "ca.crt").read_text():
+        # The directory is from another CA than the present one, as after a restore of a backup.
+        cluster.transcript.shell(f"rm -r {certs.relative_to(cluster.directory)}")
     if not certs.exists():  # The host that has created the certificate is gone or slow.
         cluster.run(operator, "certs", "create-client", USER)
     for stage in ("start", "reissue", "finish"):
