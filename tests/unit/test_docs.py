@@ -22,6 +22,7 @@ PAGES = sorted(
 INDEX = ROOT / "docs/README.md"
 MANUAL = [*ROOT.glob("*.md"), INDEX, *MANUAL_PAGES]
 FLAGS_OF_OTHER_PROGRAMS = {
+    "--commit": "the operations walk's",
     "--enable-optimizations": "CPython's",
     "--network": "Docker's",
     "--no-build-isolation": "pip's",

@@ -22,6 +22,7 @@ from kvstore.hosts import founding, store, users, vault
 from kvstore.hosts.records import MEMBER, Fleet, Host, HostsError, label
 from kvstore.hosts.registrar import Registrar, read_copy
 from kvstore.shared.system.durable import move_into_place, write_file
+from kvstore.transport.tls.verification import new_context
 from kvstore.up import layout
 from kvstore.up.files import HostFiles
 from kvstore.up.managed import enrollment
@@ -132,7 +133,7 @@ async def _require_stopped(hosts: Iterable[Host], endpoints: Iterable[str]) -> N
 async def is_alive(url: str) -> bool:
     """Returns whether a server may be serving at a URL. No certificate is presented or checked, because a member that
     rejects ours is alive too, and so is one that is paused. Only a tunnel that leads nowhere closes without a word."""
-    parts, context = urlsplit(url), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    parts, context = urlsplit(url), new_context(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     try:
         _, writer = await asyncio.wait_for(asyncio.open_connection(parts.hostname, parts.port), PROBE_S)

@@ -13,6 +13,8 @@ from dataclasses import dataclass, replace
 
 from tests.system.operations.model import Hosts, Model
 
+SEEDS, STEPS = range(1, 31), 15
+"""The walks that `make verify-operations` takes."""
 RUNNING_MAX, PROXIES_MAX = 5, 2
 """The most hosts and proxies that run at a time, which bounds the CPU time of a walk."""
 

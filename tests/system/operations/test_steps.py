@@ -2,8 +2,7 @@
 
 import pytest
 
-from tests.system.operations.steps import PROXIES_MAX, RULES, RUNNING_MAX, plan
-from tests.system.operations.test_walk import SEEDS, STEPS
+from tests.system.operations.steps import PROXIES_MAX, RULES, RUNNING_MAX, SEEDS, STEPS, plan
 
 WALKS = [plan(seed, STEPS) for seed in SEEDS]
 ALL_STEPS = [step for walk in WALKS for step in walk]

@@ -3,9 +3,9 @@
 import pytest
 
 from tests.system.operations.__main__ import run_seed
+from tests.system.operations.steps import SEEDS, STEPS
 from tools.launcher.hosts import require_namespaces
 
-SEEDS, STEPS = range(1, 31), 15
 SHORT_SEED, SHORT_STEPS = 3, 3
 
 
