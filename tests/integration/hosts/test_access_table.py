@@ -13,6 +13,7 @@ from kvstore.client.endpoints import parse_endpoints
 from kvstore.client.rpc import methods
 from kvstore.hosts import joining
 from kvstore.hosts.records import IDENTITIES, MEMBER, PLAIN
+from kvstore.rpc import Status
 
 TIMEOUT_S = 20
 
@@ -126,7 +127,12 @@ class Visitor:
                 raise
 
     async def enroll(self, machine):
-        await self.client.caller.at(self.endpoint, joining.ENROLL, machine.applicant.request())
+        try:
+            await self.client.caller.at(self.endpoint, joining.ENROLL, machine.applicant.request())
+        except aio.ClientError as error:
+            if error.code is Status.NOT_FOUND:  # the status for a removed host
+                raise aio.PermissionDenied(error.message) from None
+            raise
 
     async def save_snapshot(self):
         stream = self.client.caller.open_server_stream(
