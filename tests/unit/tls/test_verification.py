@@ -39,7 +39,7 @@ def test_a_common_name_does_not_count_as_a_host_name(authority, monkeypatch):
 
 def test_http_clients_accept_what_go_accepts_on_every_python_version(authority):
     """The test certificates have no authority key identifier, like those that many guides produce."""
-    pair = authority.issue("server", cn="server")
+    pair = authority.issue("server-of-this-test", cn="server")
     server = load(TlsSettings("client", str(pair.cert), str(pair.key))).server
     strict = ssl.create_default_context(cafile=str(authority.cert))
     strict.verify_flags |= ssl.VERIFY_X509_STRICT  # the default from Python 3.13 on
