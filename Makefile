@@ -263,7 +263,7 @@ verify-cluster: $(STAMP) ## kill, partition, upgrade and grow real clusters unde
 		tests/integration/hosts tests/integration/up tests/compat/stored tests/compat/released $(ALL_CORES)
 	$(PYTEST) tests/system/surroundings tests/system/chaos
 
-verify-operations: $(STAMP) ## take 30 seeded walks over an operator's actions on real hosts; needs root (25 minutes)
+verify-operations: $(STAMP) ## take 30 seeded walks over an operator's actions on real hosts; needs root (30 minutes)
 	$(PYTEST) tests/system/operations -n $$((2 * $$(nproc))) --dist worksteal
 
 verify-conformance: $(STAMP) ## run the conformance tests against etcd, with etcdctl 3.4 and through the gRPC proxy
