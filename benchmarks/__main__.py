@@ -64,7 +64,7 @@ CASES = {
     "defrag": Case("the database file after a compaction and a defrag", defrag.measure, COMPILED_ONLY),
     "compaction": Case("the slowest put during a compaction", compaction.measure, COMPILED_ONLY),
     "restore": Case("from a backup of 1 GiB to a serving member", restore.measure, COMPILED_ONLY),
-    "client": Case("concurrent gets of the Python client and two other libraries", client.measure, BOTH),
+    "client": Case("gets, locks and ranges of three Python clients", client.measure, BOTH),
     "fairness": Case("how each kind of large request delays other clients", fairness.measure, UNPUBLISHED),
     "watch-scaling": Case(
         "the cost per event at ten times the watchers or the history", watch_scaling.measure, UNPUBLISHED
@@ -117,7 +117,7 @@ def parse_options():
         "--rows",
         default="",
         metavar="REGEX",
-        help="for fairness, routed, watches and watch-scaling: measure only the rows that match",
+        help="for client, fairness, routed, watches and watch-scaling: measure only the rows that match",
     )
     add("--network", type=milliseconds, metavar="1ms", help="one-way delay between emulated hosts")
     add("--cpu", type=float, metavar="0.5", help="cores of an emulated host (default: 0.5)")

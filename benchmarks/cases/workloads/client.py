@@ -1,13 +1,16 @@
-"""Compares the rate of concurrent gets of three asyncio clients, all against the same kvstore member."""
+"""Compares the Python client with other asyncio clients, each against a single kvstore member."""
 
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 from collections import defaultdict
+from collections.abc import Iterable
 from pathlib import Path
 
+from benchmarks.cases.workloads import client_load
 from benchmarks.cases.workloads.usage import single_member
 from benchmarks.harness.bench import Bench
 from benchmarks.harness.load import LoadFailed
@@ -15,31 +18,48 @@ from benchmarks.reports.figures import KVSTORE, Figure
 from benchmarks.reports.sections import HEADLINE
 
 ROOT = Path(__file__).parents[3]
-PEERS = {"aetcd": ("1.0.0", 2.0), "etcd-client-py": ("0.5.1", 4.0)}
-"""Each library's version, as in the Makefile, and the target for the ratio."""
-TASKS = 64
+VERSIONS = {"aetcd": "1.0.0", "etcd-client-py": "0.5.1"}
+"""The version of each library, as in the Makefile."""
+ROWS = {
+    f"{client_load.GET_TASKS} concurrent gets": ("gets", {"aetcd": 2.0, "etcd-client-py": 4.0}),
+    "acquiring and releasing an uncontended lock": ("lock", {"aetcd": 1.0}),
+    f"reading a range of {client_load.RANGE_KEYS:,} keys": ("range", {"aetcd": 1.0}),
+}
+"""The workload of each row, and the target for the ratio to each library."""
 
 
 async def measure(bench: Bench) -> list[Figure]:
+    figures = []
+    for row in filter(re.compile(bench.rows).search, ROWS):
+        workload, targets = ROWS[row]
+        rates = await _rates(bench, workload, targets)
+        figures += [
+            Figure(
+                HEADLINE,
+                f"Python client, {row}, compared with {name} {VERSIONS[name]}",
+                "/s",
+                {KVSTORE: rates[KVSTORE], name: rates[name]},
+                at_least=target,
+            )
+            for name, target in targets.items()
+        ]
+    return figures
+
+
+async def _rates(bench: Bench, workload: str, peers: Iterable[str]) -> dict[str, list[float]]:
+    """Returns the rate of each run, by library. Raises LoadFailed."""
     pythons = {KVSTORE: sys.executable}
-    for name, (version, _) in PEERS.items():
-        _run("make", f".cache/{name}-{version}/.got")
-        pythons[name] = f".cache/{name}-{version}/bin/python"
-    script, rates = str(Path(__file__).with_name("client_gets.py")), defaultdict(list)
-    async with single_member(bench, KVSTORE) as member:
-        for name in bench.alternate(servers=tuple(pythons)):
-            arguments = name, member.endpoint, str(TASKS), str(bench.size(2.0, 0.3))
-            rates[name].append(float(_run(pythons[name], "-P", script, *arguments)))
-    return [
-        Figure(
-            HEADLINE,
-            f"Python client, {TASKS} concurrent gets, compared with {name} {version}",
-            "/s",
-            {KVSTORE: rates[KVSTORE], name: rates[name]},
-            at_least=target,
-        )
-        for name, (version, target) in PEERS.items()
-    ]
+    for name in peers:
+        environment = f".cache/{name}-{VERSIONS[name]}"
+        _run("make", f"{environment}/.got")
+        pythons[name] = f"{environment}/bin/python"
+    rates = defaultdict(list)
+    for name in bench.alternate(servers=tuple(pythons)):
+        # Each run has a new member, because the leases that aetcd's lock leaves behind would expire in a later run.
+        async with single_member(bench, KVSTORE) as member:
+            arguments = name, member.endpoint, workload, str(bench.size(2.0, 0.3))
+            rates[name].append(float(_run(pythons[name], "-P", client_load.__file__, *arguments)))
+    return rates
 
 
 def _run(*command: str) -> str:
