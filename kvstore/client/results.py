@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from itertools import starmap
+from operator import attrgetter
 from typing import Literal
 
 from kvstore.client.arguments import to_text
@@ -154,19 +156,15 @@ class MemberStatus:
     errors: list[str]
 
 
+_key_value_fields = attrgetter("key", "value", "create_revision", "mod_revision", "version", "lease")
+
+
 def header(message: pb.ResponseHeader) -> Header:
     return Header(message.cluster_id, message.member_id, message.revision, message.raft_term)
 
 
 def key_value(message: mvccpb.KeyValue) -> KeyValue:
-    return KeyValue(
-        message.key,
-        message.value,
-        message.create_revision,
-        message.mod_revision,
-        message.version,
-        message.lease,
-    )
+    return KeyValue(*_key_value_fields(message))
 
 
 def entry(kv: KeyValue) -> Entry:
@@ -230,7 +228,8 @@ def member_status(endpoint: str, message: pb.StatusResponse) -> MemberStatus:
 
 
 def _key_values(messages: Iterable[mvccpb.KeyValue]) -> list[KeyValue]:
-    return [key_value(message) for message in messages]
+    # This loop runs in C, which matters because it takes most of the client's time for a large range.
+    return list(starmap(KeyValue, map(_key_value_fields, messages)))
 
 
 def _op_result(op: pb.ResponseOp) -> OpResult:
