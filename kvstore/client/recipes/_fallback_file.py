@@ -61,7 +61,8 @@ class FallbackFile:
         except FileNotFoundError:
             return None
         except Exception as error:  # Corrupt JSON can have any shape.
-            log.warning("ignoring the fallback file %s: %r", self._path, error)
+            # The repr() of a UnicodeDecodeError would contain the whole file, including its secrets.
+            log.warning("ignoring the fallback file %s: %s: %s", self._path, type(error).__name__, error)
             return None
 
     def save(self, snapshot: ViewSnapshot) -> None:

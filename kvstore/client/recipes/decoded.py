@@ -10,7 +10,7 @@ from typing import Generic, TypeVar
 
 from kvstore.client.errors import ClientError
 from kvstore.client.recipes._fallback_file import FallbackFile, is_newer
-from kvstore.client.recipes.fields import construct
+from kvstore.client.recipes.fields import construct, summary, unknown_keys, without_input
 from kvstore.client.recipes.snapshots import ViewSnapshot
 
 T = TypeVar("T")
@@ -39,7 +39,8 @@ class Decoded(Generic[T]):
     """The content of a view, decoded by a function or class. `View.decoded()` creates it.
 
     The decoder runs in the thread that calls `get()`, and only after the content has changed. If the decoder raises an
-    exception, the last valid value stays in use, a warning is logged, and `error` holds the exception."""
+    exception, the last valid value stays in use, a warning is logged, and `error` holds the exception. A key that
+    names no field of a class is ignored, and logged once. The warnings name keys, and do not quote their values."""
 
     def __init__(
         self,
@@ -58,6 +59,7 @@ class Decoded(Generic[T]):
         self._snapshot = snapshot
         self._history = history
         self._outcome: _Outcome[T] = _Outcome(-1, None, None)
+        self._logged_keys: dict[str, object] = {}
 
     def get(self) -> T:
         """Returns the decoded value of the latest valid snapshot. Raises `ValueError` if none has been valid since the
@@ -100,15 +102,30 @@ class Decoded(Generic[T]):
 
     def _advance(self, previous: _Outcome[T], snapshot: ViewSnapshot) -> _Outcome[T]:
         try:
+            self._log_unknown_keys(snapshot)
             return _Outcome(snapshot._number, _Valid(self._decode(snapshot), snapshot), None)
-        except Exception as error:
-            log.warning(
-                "ignoring invalid settings under %r at revision %d: %s",
-                self._prefix,
-                snapshot.revision,
-                error,
-            )
-            return _Outcome(snapshot._number, self._last_valid(previous, snapshot), error)
+        except Exception as raised:
+            error = without_input(raised)
+        log.warning(
+            "ignoring invalid settings under %r at revision %d: %s",
+            self._prefix,
+            snapshot.revision,
+            summary(error),
+        )
+        return _Outcome(snapshot._number, self._last_valid(previous, snapshot), error)
+
+    def _log_unknown_keys(self, snapshot: ViewSnapshot) -> None:
+        """Logs each unknown key once for as long as it exists."""
+        if not isinstance(self._decoder, type):
+            return
+        keys = {self._field_name(key): key for key in snapshot}
+        for deleted in self._logged_keys.copy().keys() - keys.keys():
+            self._logged_keys.pop(deleted, None)
+        this_call = object()
+        for name in unknown_keys(self._decoder, keys):
+            # Threads may decode concurrently, and setdefault() is atomic.
+            if self._logged_keys.setdefault(name, this_call) is this_call:
+                log.warning("ignoring the key %r: %s has no such setting", keys[name], self._decoder.__name__)
 
     def _last_valid(self, previous: _Outcome[T], invalid: ViewSnapshot) -> _Valid[T] | None:
         """Returns the value to use instead of an invalid snapshot."""
@@ -139,8 +156,8 @@ class Decoded(Generic[T]):
 
     def _decode(self, snapshot: ViewSnapshot) -> T:
         if isinstance(self._decoder, type):
-            fields = {
-                key.removeprefix(self._prefix).removeprefix("/"): value for key, value in snapshot.items()
-            }
-            return construct(self._decoder, fields)
+            return construct(self._decoder, {self._field_name(key): value for key, value in snapshot.items()})
         return self._decoder(snapshot)
+
+    def _field_name(self, key: str) -> str:
+        return key.removeprefix(self._prefix).removeprefix("/")

@@ -1,6 +1,11 @@
 """Builds a dataclass, a pydantic model or another class from stored values. Pure.
 
-Invariant: at any depth, a value gets its declared type, or causes an error that names its key.
+Invariants, at any depth:
+
+- A value gets its declared type, or causes an error that names its key.
+- A key changes only the setting that it names. Every other setting keeps the default that the outermost class declares
+  for it, and an unknown key changes nothing. A JSON object changes only the fields that it names, but replaces a whole
+  mapping, or a value that can have several types.
 """
 
 from __future__ import annotations
@@ -12,6 +17,7 @@ import enum
 import inspect
 import json
 import re
+import sys
 import types
 import typing
 from collections import defaultdict
@@ -19,6 +25,8 @@ from collections.abc import Iterable, Mapping, Set
 from pathlib import PurePath
 from typing import Any, Literal, TypeVar
 
+from kvstore.client.recipes import _records
+from kvstore.client.recipes._records import is_record, is_subclass, part_type
 from kvstore.shared.durations import parse_duration
 
 T = TypeVar("T")
@@ -38,93 +46,125 @@ class _Stored:
 
 
 class _Invalid(ValueError):
-    """An error that already names its key."""
+    """An error that already names its key. `summary` describes it without quoting the value."""
+
+    def __init__(self, message: str, summary: str = "") -> None:
+        super().__init__(message)
+        self.summary = summary or message
 
 
 def construct(kind: type[T], values: Mapping[str, bytes]) -> T:
     """Returns an instance of `kind` with these fields. Raises ValueError, TypeError or the class's own exception.
 
-    A pydantic model validates the values itself. The fields of a dataclass, an attrs class, a NamedTuple or a TypedDict
-    are converted to their annotated types. Unknown keys are ignored, so that a setting can be stored before the code
-    that reads it is deployed. Any other class receives every key as a keyword argument, which is text unless the
-    parameter is annotated."""
-    if not _is_record(kind):
+    A pydantic model validates the values itself. The fields of other records are converted to their annotated types.
+    Unknown keys are ignored, so that a setting can be stored before the code that reads it is deployed. Any other class
+    receives every key as a keyword argument, which is text unless the parameter is annotated."""
+    if not is_record(kind):
         annotations: dict[str, Any] = {}
         with contextlib.suppress(NameError):  # Such a class need not have annotations that work at run time.
             annotations = typing.get_type_hints(kind.__init__)
+        parameters = inspect.signature(kind.__init__).parameters if annotations else {}
+        defaults = {name: parameter.default for name, parameter in parameters.items()}
         return kind(
-            **{key: _convert(_Stored(value), annotations.get(key, str), key) for key, value in values.items()}
+            **{
+                key: _convert(_Stored(value), annotations.get(key, str), key, defaults.get(key))
+                for key, value in values.items()
+            }
         )
     root = _Stored()
     for key, value in values.items():
-        node = root
-        for name in key.split("/"):
-            node = node.below.setdefault(name, _Stored())
-        node.value = value
-        root.below[key] = node  # The alias of a pydantic field may be a whole key.
-    return _record(root.below, kind, "")  # type: ignore[no-any-return]
+        path, node = _path(kind, key), root
+        if len(path) == 1 or _is_known(path, kind):  # The constructor of a pydantic model may use any name.
+            for name in path:
+                node = node.below.setdefault(name, _Stored())
+            node.value = value
+    return _record(root.below, kind, "", None)  # type: ignore[no-any-return]
 
 
-def _is_record(kind: Any) -> bool:
-    marks = ("__dataclass_fields__", "__attrs_attrs__", "_fields", "__required_keys__", "model_validate")
-    return any(hasattr(kind, mark) for mark in marks)
+def unknown_keys(kind: type, keys: Iterable[str]) -> list[str]:
+    """Returns the keys that name no setting of `kind`."""
+    return [key for key in keys if is_record(kind) and not _is_known(_path(kind, key), kind)]
 
 
-def _is_subclass(kind: Any, *bases: type) -> bool:
-    origin = typing.get_origin(kind) or kind
-    return isinstance(origin, type) and issubclass(origin, bases)
+def without_input(error: Exception) -> Exception:
+    """Returns a pydantic error whose text omits the input, which may contain secrets. Other errors are unchanged."""
+    core: Any = sys.modules.get("pydantic_core")
+    if core is None or not isinstance(error, core.ValidationError):
+        return error
+    details = [
+        detail | {"type": core.PydanticCustomError(detail["type"], detail["msg"], detail.get("ctx"))}
+        for detail in error.errors()
+    ]
+    hidden: Exception = core.ValidationError.from_exception_data(error.title, details, hide_input=True)
+    return hidden
 
 
-def _alternatives(annotation: Any) -> list[Any]:
-    """Returns the types that an annotation allows, without aliases and qualifiers."""
-    origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
-    if origin in (typing.Union, types.UnionType):
-        return [kind for argument in arguments for kind in _alternatives(argument)]
-    if origin in (typing.Annotated, typing.Final, typing.Required, typing.NotRequired):
-        return _alternatives(arguments[0])
-    if hasattr(annotation, "__supertype__"):  # NewType
-        return _alternatives(annotation.__supertype__)
-    if hasattr(annotation, "__value__"):  # a `type` statement
-        return _alternatives(annotation.__value__[arguments] if arguments else annotation.__value__)
-    return [annotation]
+def summary(error: Exception) -> str:
+    """Returns the text to log for an error. It omits a value that could not be converted, which may be a secret."""
+    return error.summary if isinstance(error, _Invalid) else str(error)
 
 
-def _is_set(data: object, annotation: Any) -> bool:
-    """Returns whether the data gives a field a value. Keys below a field count only if its type has named parts."""
-    if not isinstance(data, _Stored) or data.value is not None:
+def _path(kind: Any, key: str) -> list[str]:
+    """Splits a key into names. The alias of a pydantic field may be a whole key."""
+    return key.split("/") if part_type(kind, key) is None else [key]
+
+
+def _is_known(path: list[str], annotation: Any) -> bool:
+    if not path:
         return True
-    return any(_is_record(kind) or _is_subclass(kind, Mapping) for kind in _alternatives(annotation))
+    part_types = (part_type(kind, path[0]) for kind in _records.alternatives(annotation))
+    return any(part is not None and _is_known(path[1:], part) for part in part_types)
 
 
-def _record(entries: Mapping[str, object], kind: Any, prefix: str) -> Any:
+def _record(entries: Mapping[str, object], kind: Any, prefix: str, base: Any) -> Any:
+    """Builds a record. The fields that `entries` omits come from the record `base`, unless that is None."""
+    built = kind if base is None or isinstance(base, Mapping) else type(base)
     if hasattr(kind, "model_validate"):
-        return kind.model_validate(_pydantic_fields(entries, kind))
-    annotations = typing.get_type_hints(kind.__init__ if hasattr(kind, "__attrs_attrs__") else kind)
-    if hasattr(kind, "__required_keys__"):
-        names: Iterable[str] = annotations
-        if missing := sorted(kind.__required_keys__ - entries.keys()):
-            raise _Invalid(f"missing value for {prefix}{missing[0]}")
-    elif hasattr(kind, "__dataclass_fields__"):
-        names = [field.name for field in dataclasses.fields(kind) if field.init]
-    else:
-        names = inspect.signature(kind).parameters
-    given = [name for name in names if name in entries and _is_set(entries[name], annotations.get(name))]
-    return kind(
-        **{name: _convert(entries[name], annotations.get(name, Any), prefix + name) for name in given}
-    )
+        return built.model_validate(_pydantic_fields(entries, kind, base))
+    fields, arguments = _records.fields(kind), _records.parts(base)
+    for name, field in fields.items():
+        if name in entries:
+            default = _records.default(field, base)
+            arguments[name] = _convert(entries[name], field.annotation, prefix + name, default)
+        elif name not in arguments and issubclass(kind, dict) and _records.is_required(kind, name):
+            raise _Invalid(f"missing value for {prefix}{name}")
+    return built(**arguments)
 
 
-def _convert(data: object, annotation: Any, key: str) -> object:
+def _candidates(data: object, annotation: Any, default: object) -> list[tuple[Any, Any]]:
+    """Returns the types to try in order, each with the record or mapping that supplies the omitted parts, or None."""
+    kinds = [kind for kind in _records.alternatives(annotation) if kind is not types.NoneType]
+    if isinstance(data, _Stored) and data.value is None:
+        names = data.below
+
+        def fit(kind: Any) -> tuple[int, bool]:
+            return sum(part_type(kind, name) is not None for name in names), _records.is_instance(
+                default, kind
+            )
+
+        kinds = sorted((kind for kind in kinds if fit(kind)[0]), key=fit, reverse=True)
+    elif len(kinds) != 1 or not is_record(kinds[0]) or getattr(kinds[0], "__pydantic_root_model__", False):
+        default = None
+    if len(kinds) == 1 and is_record(kinds[0]) and isinstance(default, Mapping):
+        return [(kinds[0], default)]  # pydantic accepts a dict as the default of a model.
+    return [(kind, default if _records.is_instance(default, kind) else None) for kind in kinds]
+
+
+def _convert(data: object, annotation: Any, key: str, default: object = None) -> object:
     """Converts data to the first type of the annotation that accepts it. An empty value is None, if allowed."""
-    alternatives, reason = _alternatives(annotation), Exception("expected an empty value")
-    if _is_none(data, alternatives):
+    if _is_none(data, _records.alternatives(annotation)):
         return None
-    for kind in (kind for kind in alternatives if kind is not types.NoneType):
+    failure = _Invalid(f"invalid value for {key}: expected {annotation}")
+    for kind, base in _candidates(data, annotation, default):
         try:
-            return _parse(data, kind, key)
+            return _parse(data, kind, key, base)
+        except _Invalid as error:
+            failure = error
         except Exception as error:  # A constructor may raise anything.
-            reason = error
-    raise reason if isinstance(reason, _Invalid) else _Invalid(f"invalid value for {key}: {reason}")
+            reason = without_input(error)
+            expected = reason if is_record(kind) else f"expected {inspect.formatannotation(kind)}"
+            failure = _Invalid(f"invalid value for {key}: {reason}", f"invalid value for {key}: {expected}")
+    raise failure
 
 
 def _is_none(data: object, alternatives: list[Any]) -> bool:
@@ -133,26 +173,19 @@ def _is_none(data: object, alternatives: list[Any]) -> bool:
     return data is None and types.NoneType in alternatives
 
 
-def _parse(data: Any, kind: Any, key: str) -> object:
+def _parse(data: Any, kind: Any, key: str, base: Any) -> object:
     origin, arguments = typing.get_origin(kind) or kind, typing.get_args(kind)
-    if _is_record(origin) and not _is_subclass(kind, enum.Enum):
-        return _record(_record_entries(data, origin), origin, f"{key}/")
-    if _is_subclass(kind, Mapping):
-        key_type, value_type, *_ = (*arguments, Any, Any)
-        entries = {
-            _convert(_Stored(name.encode()), key_type, f"{key}/{name}"): _convert(
-                item, value_type, f"{key}/{name}"
-            )
-            for name, item in _entries(data).items()
-        }
-        return (
-            entries
-            if isinstance(entries, origin)
-            else defaultdict(None, entries)
-            if origin is defaultdict
-            else origin(entries)
-        )
-    if origin in (list, tuple, set, frozenset) or (origin is not kind and _is_subclass(kind, Iterable)):
+    if is_record(origin) and not is_subclass(kind, enum.Enum):
+        return _record(_record_entries(data, origin), origin, f"{key}/", base)
+    if is_subclass(kind, Mapping):
+        entries = _records.parts(base)
+        for name, item in _entries(data).items():
+            index = _convert(_Stored(name.encode()), (*arguments, Any)[0], f"{key}/{name}")
+            entries[index] = _convert(item, part_type(kind, name), f"{key}/{name}", entries.get(index))
+        if origin is defaultdict:
+            return defaultdict(getattr(base, "default_factory", None), entries)
+        return entries if isinstance(entries, origin) else origin(entries)
+    if origin in (list, tuple, set, frozenset) or (origin is not kind and is_subclass(kind, Iterable)):
         items = json.loads(data.value or b"") if isinstance(data, _Stored) else data
         if not isinstance(items, list):
             raise ValueError("expected a JSON array")
@@ -164,11 +197,8 @@ def _parse(data: Any, kind: Any, key: str) -> object:
         return (origin if not inspect.isabstract(origin) else set if issubclass(origin, Set) else list)(items)
     if not isinstance(data, _Stored):
         return _parse_item(data, kind)
-    if data.value is not None:
-        return data.value if kind is bytes else _parse_text(data.value.decode(), kind)
-    if kind in (Any, object):
-        return _parse(data, dict, key)
-    raise ValueError("expected a value, not keys below it")
+    value = data.value or b""
+    return value if kind is bytes else _parse_text(value.decode(), kind)
 
 
 def _entries(data: object) -> dict[str, object]:
@@ -217,7 +247,7 @@ def _parse_text(text: str, kind: Any) -> object:
         return _choose(text, choices)
     if kind is datetime.timedelta:
         return kind(seconds=parse_duration(text) if text[-1:].isalpha() else float(text))
-    if _is_subclass(kind, re.Pattern):
+    if is_subclass(kind, re.Pattern):
         return re.compile(text)
     if not isinstance(kind, type):
         raise TypeError(f"the type {kind} is not supported")
@@ -241,37 +271,49 @@ def _choose(text: str, choices: Mapping[str, T]) -> T:
     return choices[text]
 
 
-def _pydantic_fields(entries: Mapping[str, object], kind: Any) -> dict[str, object]:
+def _pydantic_fields(entries: Mapping[str, object], kind: Any, base: Any) -> dict[str, object]:
     """Returns the input for a pydantic model, or for a mapping or another class inside a model."""
-    annotations: dict[str, Any] = defaultdict(lambda: str)
-    if hasattr(kind, "model_fields"):
-        for name, field in kind.model_fields.items():
-            annotations[name] = annotations[field.alias or name] = field.annotation
-    elif _is_record(kind):
-        annotations |= typing.get_type_hints(kind)
-    else:
-        annotations |= dict.fromkeys(entries, (Any, *typing.get_args(kind))[-1])
-    nested = tuple(f"{name}/" for name in annotations if _is_set(_Stored(), annotations[name]))
-    return {
-        name: _pydantic_input(data, _alternatives(annotations[name]))
-        for name, data in entries.items()
-        if (name in annotations or not name.startswith(nested)) and _is_set(data, annotations[name])
-    }
+    fields = _records.fields(kind) if is_record(kind) else {}
+    kept = _records.parts(base)
+    if hasattr(base, "model_fields_set") and not base.__pydantic_root_model__:
+        own = _records.fields(type(base))
+        given = {fields[name].attribute for name in entries if name in fields}
+        # pydantic does not validate a class's own defaults, so omit them, except for the tag of a union.
+        tags = {field.attribute for field in own.values() if typing.get_origin(field.annotation) is Literal}
+        names = {field.attribute: name for name, field in reversed(own.items())}
+        kept = dict(base.model_extra or {})
+        for attribute in (base.model_fields_set | tags) - given - kept.keys():
+            if attribute not in names:
+                raise TypeError(f"cannot keep the default of {attribute}: an AliasPath is not supported")
+            kept[names[attribute]] = getattr(base, attribute)
+    by_name = {str(getattr(index, "value", index)): value for index, value in kept.items()}
+    for name, data in entries.items():
+        default = _records.default(fields[name], base) if name in fields else by_name.get(name)
+        kept[name] = _pydantic_input(data, part_type(kind, name) or str, default)
+    return kept
 
 
-def _pydantic_input(data: object, alternatives: list[Any]) -> object:
+def _pydantic_input(data: object, annotation: Any, default: object) -> object:
     """Returns a value in a form that pydantic accepts. A malformed value is passed on, so that pydantic reports it."""
+    alternatives = _records.alternatives(annotation)
+    has_keys = isinstance(data, _Stored) and bool(data.below)
+    for kind, base in _candidates(data, annotation, default):
+        if base is not None or (has_keys and (is_record(kind) or is_subclass(kind, Mapping))):
+            with contextlib.suppress(ValueError):
+                fields = _pydantic_fields(_entries(data), kind, base)
+                if hasattr(base, "model_validate") and [type(base)] != alternatives:
+                    with contextlib.suppress(
+                        ValueError
+                    ):  # pydantic might choose a class other than the default's.
+                        return type(base).model_validate(fields)
+                return fields
     if not isinstance(data, _Stored):
         return data
-    with contextlib.suppress(ValueError):
-        for kind in alternatives:
-            if data.below and _is_set(_Stored(), kind):
-                return _pydantic_fields(_entries(data), kind)
     value = data.value or b""
     if bytes in alternatives or (text := value.decode(errors="ignore")).encode() != value:
         return value
     if any(
-        kind is str or _is_subclass(kind, re.Pattern, PurePath) or hasattr(kind, "get_secret_value")
+        kind is str or is_subclass(kind, re.Pattern, PurePath) or hasattr(kind, "get_secret_value")
         for kind in alternatives
     ):
         return text

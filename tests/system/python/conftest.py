@@ -35,4 +35,4 @@ def client_wheel(repository, tmp_path_factory):
 def frameworks(client_wheel, tmp_path_factory):
     """An environment with the client and the application servers."""
     packages = ("celery", "django", "fastapi", "freezegun", "gevent", "gunicorn", "sqlalchemy", "uvicorn")
-    return Environment(tmp_path_factory.mktemp("frameworks"), client_wheel, "httpx", *packages)
+    return Environment(tmp_path_factory.mktemp("frameworks"), client_wheel, "httpx", "msgspec", *packages)

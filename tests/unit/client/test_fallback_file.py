@@ -67,3 +67,23 @@ def test_typo_without_a_file_affects_only_its_key_and_is_not_saved(tmp_path):
     assert settings.get() == Settings(limit=7)
     assert "size" in str(settings.error)
     assert not (tmp_path / "file").exists()
+
+
+def test_an_unknown_key_is_logged_once_while_it_exists(caplog):
+    current = [snapshot(1)]
+    settings = Decoded(Settings, "c/", lambda: current[-1], tuple)
+    counts = []
+    for values in ({"szie": b"secret"}, {"szie": b"secret2", "size": b"x"}, {}, {"szie": b"secret"}):
+        current.append(snapshot(len(current) + 1, **values))
+        assert settings.get() == Settings()
+        counts.append(caplog.text.count("ignoring the key 'c/szie': Settings has no such setting"))
+    assert counts == [1, 1, 1, 2]
+    assert "secret" not in caplog.text
+
+
+def test_warnings_quote_neither_an_invalid_value_nor_a_corrupt_file(tmp_path, caplog):
+    (tmp_path / "file").write_bytes(b'{"entries": "hunter2\xff"}')
+    assert new_worker(tmp_path / "file", snapshot(2, size=b"hunter2")).get() == Settings()
+    assert "invalid value for size: expected int" in caplog.text
+    assert "ignoring the fallback file" in caplog.text
+    assert "hunter2" not in caplog.text

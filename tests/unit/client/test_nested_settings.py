@@ -1,16 +1,18 @@
-"""At any depth, a setting gets its declared type, or an error that names its key."""
+"""At any depth, a setting gets its declared type, or an error that names its key. A key changes only the setting
+that it names."""
 
 import json
 import random
-from dataclasses import make_dataclass
+from dataclasses import dataclass, field, make_dataclass
 from datetime import timedelta
 from decimal import Decimal
-from typing import Annotated, Literal, NamedTuple, NewType, TypedDict
+from typing import Annotated, Any, Literal, NamedTuple, NewType, NotRequired, Required, TypedDict
 
 import attrs
 import pytest
 
 from kvstore.client.recipes.fields import construct
+from tests.support import generated_settings
 from tests.support.depth import scaled
 
 LEAVES = [
@@ -86,3 +88,68 @@ def test_a_plain_class_gets_text_unless_it_declares_a_type():
         False,
         url("/"),
     )
+
+
+def test_generated_keys_change_only_the_settings_that_they_name():
+    makers = [generated_settings.dataclass, generated_settings.named_tuple, generated_settings.attrs_class]
+    generated_settings.check(scaled(60), makers)
+
+
+@dataclass(frozen=True)
+class Database:
+    host: str = "localhost"
+    port: int = 5432
+
+
+@dataclass(frozen=True)
+class Replica(Database):
+    lag_s: int = 0
+
+
+@dataclass(frozen=True)
+class Cache:
+    port: int = 6379
+    size: int = 1
+
+
+@pytest.mark.parametrize(
+    ("annotation", "default", "values", "expected"),
+    [
+        (Database | None, None, {"x/prot": b"1"}, None),
+        (Database | None, Database("a"), {"x": b"", "x/prot": b"1"}, None),
+        (Database, Replica("a", lag_s=3), {"x/port": b"1"}, Replica("a", 1, 3)),
+        (Database | Cache, Cache(size=9), {"x/port": b"1"}, Cache(1, 9)),
+        (Database | Cache, Database("a"), {"x/size": b"2"}, Cache(size=2)),
+        (Database | Cache, Database("a"), {"x": b'{"port": 1}'}, Database(port=1)),
+        (dict[str, int], {"a": 1}, {"x": b'{"b": 2}', "x/c": b"3"}, {"b": 2, "c": 3}),
+        (
+            dict[int, Database],
+            {7: Database("a")},
+            {"x/7/port": b"1", "x/8/prot": b"1"},
+            {7: Database("a", 1)},
+        ),
+        (dict[str, Any], {"a": {"b": 1}}, {"x/a/c": b"2"}, {"a": {"b": 1, "c": "2"}}),
+    ],
+)
+def test_defaults_of_unions_subclasses_and_mappings(annotation, default, values, expected):
+    kind = make_dataclass("Settings", [("x", annotation, field(default_factory=lambda: default))])
+    before = repr(default)
+    assert construct(kind, values).x == expected
+    assert repr(default) == before
+
+
+def test_a_default_factory_that_fails_is_not_needed_if_the_keys_set_the_field():
+    kind = make_dataclass("Settings", [("x", Database, field(default_factory=lambda: {}["HOST"]))])
+    assert construct(kind, {"x/host": b"a"}).x == Database("a")
+
+
+def test_qualifiers_of_a_typed_dict_apply_in_postponed_annotations():
+    class Base(TypedDict, total=False):
+        host: "Required[str]"
+
+    class Settings(Base):
+        port: "Annotated[NotRequired[int], 'note']"
+
+    assert construct(Settings, {"host": b"a"}) == {"host": "a"}
+    with pytest.raises(ValueError, match="missing value for host"):
+        construct(Settings, {"port": b"1"})

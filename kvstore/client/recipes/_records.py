@@ -1,0 +1,164 @@
+"""Describes the classes that can hold settings: their fields, the types of those fields, and their defaults. Pure.
+
+A record is a class with declared fields. A part is a field of a record, or an entry of a mapping."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import inspect
+import types
+import typing
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+_MARKS = (
+    *("__dataclass_fields__", "__attrs_attrs__", "__struct_fields__"),
+    *("_fields", "__required_keys__", "model_validate"),
+)
+
+
+class Field(NamedTuple):
+    """A field of a record. `declared` is its default, or the object in which its library keeps the default."""
+
+    attribute: str
+    annotation: Any
+    declared: Any = None
+
+
+def is_record(kind: Any) -> bool:
+    return any(hasattr(typing.get_origin(kind) or kind, mark) for mark in _MARKS)
+
+
+def is_subclass(kind: Any, *bases: type) -> bool:
+    origin = typing.get_origin(kind) or kind
+    return isinstance(origin, type) and issubclass(origin, bases)
+
+
+def alternatives(annotation: Any) -> list[Any]:
+    """Returns the types that an annotation allows, without aliases and qualifiers."""
+    origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
+    if origin in (typing.Union, types.UnionType):
+        return [kind for argument in arguments for kind in alternatives(argument)]
+    if origin in (typing.Annotated, typing.Final, typing.Required, typing.NotRequired):
+        return alternatives(arguments[0])
+    if hasattr(annotation, "__supertype__"):  # NewType
+        return alternatives(annotation.__supertype__)
+    if hasattr(annotation, "__value__"):  # a `type` statement
+        return alternatives(annotation.__value__[arguments] if arguments else annotation.__value__)
+    return [annotation]
+
+
+def fields(kind: Any) -> dict[str, Field]:
+    """Returns the fields of a record, by the names under which the record accepts them."""
+    return _fields(typing.get_origin(kind) or kind)
+
+
+@functools.lru_cache(maxsize=256)
+def _fields(kind: Any) -> dict[str, Field]:
+    if hasattr(kind, "model_validate"):
+        return _model_fields(kind)
+    hints = typing.get_type_hints(kind.__init__ if hasattr(kind, "__attrs_attrs__") else kind)
+    if hasattr(kind, "__required_keys__"):
+        return {name: Field(name, hint) for name, hint in hints.items()}
+    if hasattr(kind, "__dataclass_fields__"):
+        return {f.name: Field(f.name, hints[f.name], f) for f in dataclasses.fields(kind) if f.init}
+    # The signatures of attrs and msgspec classes do not show default factories.
+    attributes = getattr(kind, "__attrs_attrs__", ())
+    declared = {getattr(a, "alias", a.name.lstrip("_")): (a.name, a.default) for a in attributes}
+    if hasattr(kind, "__struct_fields__"):
+        pairs = zip(reversed(kind.__struct_fields__), reversed(kind.__struct_defaults__))
+        declared = {name: (name, default) for name, default in pairs}
+    found = {}
+    for name, parameter in inspect.signature(kind).parameters.items():
+        attribute, default = declared.get(name, (name, parameter.default))
+        found[name] = Field(attribute, hints.get(name, Any), default)
+    return found
+
+
+def _model_fields(kind: Any) -> dict[str, Field]:
+    if not hasattr(kind, "model_fields") or kind.__pydantic_root_model__:
+        return {}
+    is_name_accepted = kind.model_config.get("populate_by_name") or kind.model_config.get("validate_by_name")
+    found = {}
+    for attribute, info in kind.model_fields.items():
+        alias = info.validation_alias or attribute
+        for choice in (*getattr(alias, "choices", [alias]), *([attribute] if is_name_accepted else [])):
+            if isinstance(choice, str):
+                found[choice] = Field(attribute, info.annotation, info)
+    return found
+
+
+def _takes_any_name(kind: Any) -> bool:
+    """Returns whether a pydantic model may use or reject names other than those of `fields()`."""
+    if not hasattr(kind, "model_fields"):
+        return hasattr(kind, "model_validate")
+    validators = kind.__pydantic_decorators__.model_validators.values()
+    return (
+        kind.__pydantic_root_model__
+        or kind.model_config.get("extra") in ("allow", "forbid")
+        or any(validator.info.mode != "after" for validator in validators)
+        or any("AliasPath" in repr(info.validation_alias) for info in kind.model_fields.values())
+    )
+
+
+def part_type(kind: Any, name: str) -> Any:
+    """Returns the annotation of the part with this name, or None if the type has no such part."""
+    if is_record(kind):
+        known = fields(kind)
+        if name in known:
+            return known[name].annotation
+        return str if name.split("/")[0] not in known and _takes_any_name(kind) else None
+    if is_subclass(kind, Mapping):
+        value_type = (*typing.get_args(kind), Any, Any)[1]
+        return value_type | dict if value_type in (Any, object) else value_type
+    return None
+
+
+def is_required(kind: Any, name: str) -> bool:
+    """Returns whether a TypedDict requires a key. `__required_keys__` overlooks qualifiers in postponed annotations."""
+    hint = typing.get_type_hints(kind, include_extras=True)[name]
+    while typing.get_args(hint):
+        if typing.get_origin(hint) in (typing.Required, typing.NotRequired):
+            return typing.get_origin(hint) is typing.Required
+        hint = typing.get_args(hint)[0]
+    return name in kind.__required_keys__
+
+
+def is_instance(value: object, kind: Any) -> bool:
+    """Returns whether the value is a record or mapping of this type."""
+    if is_subclass(kind, Mapping):
+        return isinstance(value, Mapping)
+    return is_record(kind) and isinstance(value, typing.get_origin(kind) or kind)
+
+
+def parts(value: Any) -> dict[Any, Any]:
+    """Returns the arguments that would rebuild a record or mapping, or no arguments for None."""
+    if getattr(value, "__pydantic_root_model__", False):
+        return dict(value.root) if isinstance(value.root, Mapping) else {}
+    if value is None or isinstance(value, Mapping):
+        return dict(value or {})
+    return {name: getattr(value, field.attribute) for name, field in fields(type(value)).items()}
+
+
+def default(field: Field, parent: Any) -> object:
+    """Returns the value that a nested record or mapping has if no key sets it. `parent` is the default of the record
+    that has this field, or None. A default factory that fails or needs arguments counts as no default."""
+    if not any(is_record(kind) or is_subclass(kind, Mapping) for kind in alternatives(field.annotation)):
+        return None
+    if isinstance(parent, Mapping):
+        if field.attribute in parent:
+            return parent[field.attribute]
+    elif parent is not None:
+        return getattr(parent, field.attribute)
+    declared = field.declared
+    try:
+        if isinstance(declared, dataclasses.Field):
+            if declared.default_factory is not dataclasses.MISSING:
+                return declared.default_factory()
+            declared = declared.default
+        if type(declared).__name__ == "FieldInfo":  # pydantic
+            return declared.get_default(call_default_factory=True)
+        return declared.factory() if type(declared).__name__ == "Factory" else declared  # attrs and msgspec
+    except Exception:
+        return None

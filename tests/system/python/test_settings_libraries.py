@@ -1,0 +1,101 @@
+"""Live settings work with pydantic and msgspec, which the development environment does not contain."""
+
+import pytest
+
+from tests.support import generated_settings
+
+pytestmark = pytest.mark.deep
+
+DEFAULTS = """
+from typing import Literal
+import msgspec
+from pydantic import AliasChoices, BaseModel, Field, RootModel, create_model, model_validator
+from kvstore.client.recipes.fields import construct, unknown_keys
+
+class Database(BaseModel, populate_by_name=True):
+    kind: Literal["db"] = "db"
+    host: str = Field("localhost", validation_alias=AliasChoices("Host", "server"))
+    port: int = 5432
+    unset: int = None
+
+class Replica(Database):
+    lag_s: int = 0
+
+class Cache(BaseModel, extra="allow"):
+    kind: Literal["cache"] = "cache"
+    port: int = 6379
+
+class Renaming(BaseModel):
+    new: int = 0
+
+    @model_validator(mode="before")
+    @classmethod
+    def rename(cls, data):
+        return {"new": data.get("old", 0)}
+
+Limits = RootModel[dict[str, int]]
+for annotation, default, values, expected in [
+    (Database, Database(host="a"), {"x/port": b"1"}, Database(host="a", port=1)),
+    (Database, Database(host="a", port=1), {"x/host": b"b"}, Database(host="b", port=1)),
+    (Database, Replica(lag_s=3), {"x/server": b"b"}, Replica(host="b", lag_s=3)),
+    (Database, {"host": "a"}, {"x/port": b"1"}, Database(host="a", port=1)),
+    (Database | None, None, {"x/prot": b"1"}, None),
+    (Database | Cache, Cache(size=9), {"x/port": b"1"}, Cache(port=1, size=9)),
+    (Database | Cache, Field(Cache(), discriminator="kind"), {"x/port": b"1"}, Cache(port=1)),
+    (Database | Cache, Database(port=1), {"x": b'{"kind": "cache"}'}, Cache()),
+    (dict[int, Database], {7: Database(host="a")}, {"x/7/port": b"1"}, {7: Database(host="a", port=1)}),
+    (Limits, Limits({"a": 1}), {"x/b": b"2"}, Limits({"a": 1, "b": 2})),
+    (Limits, Limits({"a": 1}), {"x": b'{"b": 2}'}, Limits({"b": 2})),
+    (Renaming, Renaming(), {"x/old": b"2"}, Renaming(old=2)),
+]:
+    actual = construct(create_model("Settings", x=(annotation, default)), values).x
+    assert actual == expected, (values, actual)
+assert unknown_keys(Database, ["Host", "server", "host", "hots"]) == ["hots"]
+
+class Flags(msgspec.Struct):
+    debug: bool = True
+
+assert construct(Flags, {"debug": b"false"}) == Flags(False)
+"""
+SECRETS = """
+import dataclasses, logging, sys, traceback
+from pydantic import BaseModel, Field, FilePath, SecretStr
+from kvstore.client import Decoded, KeyValue, ViewSnapshot
+
+class Login(BaseModel):
+    password: SecretStr = Field(min_length=8)
+    user: str
+    file: FilePath | None = None
+
+@dataclasses.dataclass
+class Outer:
+    login: Login
+
+logging.basicConfig(stream=sys.stdout)
+secret = b"hunter" + b"2"
+for decoder, values in [
+    (Login, {"password": secret, "pasword": secret, "file": b"/missing"}),
+    (Outer, {"login": b'{"password": "%s"}' % secret}),
+    (lambda snapshot: Login(**snapshot), {"password": secret}),
+]:
+    snapshot = ViewSnapshot(1, 1, {key: KeyValue(key.encode(), value) for key, value in values.items()})
+    try:
+        Decoded(decoder, "", lambda: snapshot, tuple).get()
+    except ValueError:
+        traceback.print_exc(file=sys.stdout)
+"""
+
+
+def test_generated_keys_change_only_the_settings_that_they_name(frameworks):
+    frameworks.python(generated_settings.__file__, "200")
+
+
+def test_defaults_survive_aliases_unions_and_subclasses(frameworks):
+    frameworks.python("-c", DEFAULTS)
+
+
+def test_neither_the_warning_nor_the_traceback_shows_a_secret(frameworks):
+    output = frameworks.python("-c", SECRETS)
+    assert output.count("ignoring invalid settings") == 3
+    assert "user\n  Field required" in output
+    assert "hunter2" not in output
