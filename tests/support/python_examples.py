@@ -6,6 +6,7 @@ of the client-only distribution, who has neither the server nor its dependencies
 This file imports no test code, so that it also runs in an environment that has only the installed package.
 """
 
+import ast
 import re
 import sys
 from pathlib import Path
@@ -21,17 +22,27 @@ NOT_RUN = (
 NEED_FULL_DISTRIBUTION = ("running_member(", "from prometheus_client import")
 
 
-def run(page, endpoint, not_run=NOT_RUN):
-    """Runs the examples, and returns how many ran. An exception in an example propagates."""
+def examples(text):
+    return re.findall(r"```python\n(.*?)```", text, re.DOTALL)
+
+
+def run(page, endpoint, not_run=NOT_RUN, already_run=()):
+    """Runs the examples, and returns how many ran. An exception in an example propagates.
+
+    The examples in `already_run` contribute only their imports and definitions, which later examples may need."""
     namespace, count = {"__name__": "__main__"}, 0
-    for example in re.findall(r"```python\n(.*?)```", page.read_text(), re.DOTALL):
+    for example in examples(page.read_text()):
         source = example.replace("127.0.0.1:2379", endpoint)
         source = re.sub(r'(announce|Instances)\("web"', rf'\1("web", endpoints="{endpoint}"', source)
-        code = compile(source, page, "exec")
+        module = ast.parse(source, page)
+        if example in already_run:
+            definitions = ast.Import | ast.ImportFrom | ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef
+            module.body = [statement for statement in module.body if isinstance(statement, definitions)]
+        code = compile(module, page, "exec")
         if not any(text in example for text in not_run):
             namespace["client"] = Client(endpoint)  # an earlier example may have closed the client
             exec(code, namespace)
-            count += 1
+            count += example not in already_run
     return count
 
 

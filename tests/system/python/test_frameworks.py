@@ -18,7 +18,9 @@ import pytest
 from kvstore.client.sync import Client
 from kvstore.discovery import Instances, NobodyReady
 from kvstore.shared.instance import prefix
+from tests.compat.released import manuals
 from tests.support.http import fetch
+from tests.support.python_examples import examples
 from tools.launcher.cluster import running_cluster
 from tools.launcher.ports import free_ports
 from tools.launcher.process import Process
@@ -132,12 +134,13 @@ class Deployment:
         self._runs = directory / "runs"
         self._runs.touch()
 
-    def start(self, guide, **replacements):
-        """Writes the guide's files, and starts its first command. Returns the process and its directory."""
+    def start(self, guide, text=None, **replacements):
+        """Writes the guide's files, and starts its first command. Returns the process and its directory. `text` is
+        another version of the guide."""
         (port,) = free_ports(1)
         directory = self._directory / str(port)
         directory.mkdir()
-        text = (GUIDES / f"python-{guide}.md").read_text()
+        text = text or (GUIDES / f"python-{guide}.md").read_text()
         default_replacements = {
             "127.0.0.1:2379": self._endpoints,
             "0.0.0.0": "127.0.0.1",
@@ -324,6 +327,33 @@ def test_settings_and_exclusive_task_in_celery_workers(deployment, cluster, clie
     check_setting_reaches_every_worker(client, "config/tasks/greeting", fetch_responses)
     deployment.spawn(directory, "python", "-c", SCHEDULE_IMPORTS)
     deployment.check_job_survives_failures(cluster)
+
+
+@pytest.mark.parametrize("guide", ["fastapi", "django", "celery"])
+@pytest.mark.parametrize("release", manuals.RELEASES)
+def test_guides_of_released_manuals_run_unchanged(release, guide, deployment, client):
+    path = f"docs/how-to/python-{guide}.md"
+    text = manuals.pages(release)[path]
+    if examples(text) == examples((manuals.ROOT / path).read_text()):
+        pytest.skip("the other tests of this module run the same files")
+    server, directory = deployment.start(guide, text)
+
+    def fetch_responses():
+        if guide == "celery":
+            return json.loads(deployment.run(directory, "python", "-c", GREET_FROM_CELERY))
+        status, body = fetch(f"http://{server.endpoint}/")
+        assert status in (0, 200), body
+        return [json.loads(body)] if status else []
+
+    key = f"config/{'tasks' if guide == 'celery' else 'web'}/greeting"
+    check_setting_reaches_every_worker(client, key, fetch_responses)
+    if (release, guide) == ("0.2.0", "celery"):  # This guide has a task instead of a background job.
+        deployment.run(directory, "python", "-c", "import tasks; tasks.clean_up.delay().get(30)")
+    wait_for(deployment.runs, "the job to run", START_S)
+    if guide != "celery":
+        wait_for(lambda: client.values(prefix("web")), "the server to be announced", START_S)
+        server.stop()
+        assert not client.values(prefix("web"))
 
 
 def test_fastapi_application_starts_twice_in_one_process(deployment):
