@@ -6,8 +6,6 @@ other greenlets.
 
 from __future__ import annotations
 
-import asyncio
-import functools
 import sys
 from collections.abc import Callable
 from typing import Any
@@ -45,26 +43,11 @@ class EventLoop(event_loop.EventLoop):
     def __init__(self) -> None:
         super().__init__(_original("selectors", "DefaultSelector")())
 
-    async def getaddrinfo(self, *arguments: Any, **named: Any) -> Any:
-        look_up = functools.partial(_original("socket", "getaddrinfo"), *arguments, **named)
-        return await self.run_in_executor(None, look_up)
+    def start_thread(self, function: Callable[[], object]) -> None:
+        start_thread(function)  # A patched thread would be a greenlet that never runs.
 
-    def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:  # type: ignore[override]
-        """Calls the function on a new native thread. An executor's threads would be greenlets that never run."""
-        future = self.create_future()
-
-        def settle(set_outcome: Callable[[Any], None], outcome: object) -> None:
-            if not future.done():
-                set_outcome(outcome)
-
-        def work() -> None:
-            try:
-                self.call_soon_threadsafe(settle, future.set_result, func(*args))
-            except Exception as error:
-                self.call_soon_threadsafe(settle, future.set_exception, error)
-
-        start_thread(work)
-        return future
+    def resolver(self) -> Any:
+        return _original("socket", "getaddrinfo")
 
 
 class Signal:

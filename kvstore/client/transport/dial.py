@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from typing import cast
 
 from kvstore.client.endpoints import Endpoint
+from kvstore.client.threads.event_loop import look_up
 from kvstore.client.tls import Tls, alert
 from kvstore.client.transport.connection import HUNG_UP, Address, Connection, words
 from kvstore.client.transport.liveness import keep_alive
@@ -162,11 +163,11 @@ async def _addresses(endpoint: Endpoint) -> list[tuple[int, Address]]:
             socket.inet_pton(family, host)
             return [(family, (host, port))]
     try:
-        results = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        results = await look_up(host, port, socket.SOCK_STREAM)
     except (OSError, UnicodeError) as error:
         text = error.strerror if isinstance(error, OSError) else str(error)
         raise DialFailed(f"no address for {host!r}: {text}") from None
-    return [(family, address[:2]) for family, _, _, _, address in results]  # type: ignore[misc]
+    return [(family, address[:2]) for family, _, _, _, address in results]
 
 
 def _host(endpoint: Endpoint) -> str:

@@ -6,11 +6,12 @@ store is reached over loopback, the source address for the members' advertised U
 
 from __future__ import annotations
 
-import asyncio
 import socket
 from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
 from urllib.parse import urlsplit
 
+from kvstore.client.threads.event_loop import in_thread, look_up
 from kvstore.shared.instance import LOOPBACK, is_loopback
 
 _ANY_PORT = 9
@@ -39,7 +40,7 @@ def is_own_address(ip: str) -> bool:
 async def resolve(host: str) -> list[str]:
     """Returns the IP addresses of a host; none if its name cannot be resolved."""
     try:
-        results = await asyncio.get_running_loop().getaddrinfo(host, None, type=socket.SOCK_DGRAM)
+        results = await look_up(host, None, socket.SOCK_DGRAM)
     except (OSError, ValueError):
         return []
     return [str(address[0]) for *_, address in results if address[0] not in ("0.0.0.0", "::")]
@@ -59,10 +60,10 @@ async def own_host(endpoint: str, advertised: Callable[[], Awaitable[Iterable[st
     `endpoint` is a reachable endpoint, and `advertised` queries it for the members' URLs. The result is a loopback
     address if the members advertise only loopback addresses, in which case everything runs on this host.
     """
-    host = await asyncio.to_thread(local_host, endpoint)
+    host = await in_thread(partial(local_host, endpoint))
     if is_loopback(host):
         for url in await advertised():
-            other = await asyncio.to_thread(local_host, url)
+            other = await in_thread(partial(local_host, url))
             if not is_loopback(other):
                 return other
     return host

@@ -109,3 +109,33 @@ async def test_client_imports_no_linux_only_module():
     async with serving(answers) as server:
         output, errors = await run_program(WITHOUT_LINUX, server.endpoint)
     assert "Python has no Unix sockets on this system" in output and not errors
+
+
+AFTER_THE_MAIN_THREAD = """
+import asyncio, atexit, sys, threading
+from kvstore.client import Client as AsyncClient
+from kvstore.client.sync import Client
+from kvstore.services.readiness.own_address import own_host, store_addresses
+
+async def put():
+    async with AsyncClient(sys.argv[1]) as client:
+        assert await store_addresses([sys.argv[1]]) and await own_host(sys.argv[1], lambda: asyncio.sleep(0, []))
+        return await client.put("key", "value")
+
+def connect():
+    with Client(sys.argv[1]) as client:
+        print(client.put("key", "value").revision, asyncio.run(put()).revision)
+
+def reject(thread):
+    raise RuntimeError("can't create new thread at interpreter shutdown")
+
+atexit.register(connect)
+atexit.register(setattr, threading.Thread, "start", reject)  # as in Python 3.12
+threading.Thread(target=lambda: (threading.main_thread().join(), connect())).start()
+"""
+
+
+async def test_host_names_resolve_after_the_main_thread_returns_and_in_exit_handlers():
+    async with serving(answers) as server:
+        endpoint = server.endpoint.replace("127.0.0.1", "localhost")
+        assert await run_program(AFTER_THE_MAIN_THREAD, endpoint) == ("5 5\n5 5\n", "")
