@@ -220,6 +220,7 @@ class Migration:
         async with self._source.client.watch(
             b"\0", from_key=True, start_revision=journal.revision + 1
         ) as watch:
+            watch._fails_fast = True  # A cut-over must not wait indefinitely while the source is read-only.
             try:
                 while not self._leases.is_lost and (journal.revision < goal_revision or follow):
                     with contextlib.suppress(TimeoutError):

@@ -27,7 +27,8 @@ class Client(RecipeMethods):
     - `timeout_s` (default 5) is the time limit for an operation in seconds, including retries on other endpoints.
     - `dial_timeout_s` (default 2) is the time limit for one connection attempt.
     - `wait_for_endpoints` (default True) retries until `timeout_s` if no endpoint accepts connections, so that requests
-      survive a restart of the store. With False, a request fails after one attempt on each endpoint.
+      survive a restart of the store. With False, a request fails after one attempt on each endpoint. A watch
+      fails in that way only until the client has connected for the first time.
     - `require_leader` (default True) makes a member without a leader reject requests immediately, so that the client
       tries another member.
     - `max_message_bytes` (default 2 GiB) is the size limit for responses. It also applies to requests unless

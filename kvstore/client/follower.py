@@ -98,6 +98,7 @@ class Follower:
         the caller must also list the keys again."""
         watch = self.client.watch(self.prefix, prefix=True, start_revision=self.revision + 1)
         watch.on_resumed = self.resumed
+        watch._fails_fast = True  # The subclass reports the error, and retries.
         self._current_watch = watch
         try:
             with contextlib.suppress(Resumed):

@@ -64,6 +64,8 @@ class Watch:
         self._warn_at = 0.0  # when to log a warning; 0 while connected, infinity once logged
         # Whether a stream or a connection attempt has failed since the last confirmation.
         self._was_interrupted = False
+        # Whether `wait_for_endpoints=False` also applies after the first connection, for readers that handle an outage.
+        self._fails_fast = False
         self.on_resumed: Callable[[], None] = lambda: None  # called when a member serves the watch again
 
     @property
@@ -243,8 +245,8 @@ class Watch:
             await asyncio.sleep(delay_s(PAUSE_FIRST_S, PAUSE_LONGEST_S, excess_count))
 
     async def _open(self) -> WatchStream:
-        """Opens a stream to the first endpoint that accepts it, and sends the create request. Retries indefinitely
-        unless `wait_for_endpoints` is false."""
+        """Opens a stream to the first endpoint that accepts it, and sends the create request. Retries indefinitely,
+        unless `wait_for_endpoints` is false and the client has never been connected."""
         caller, backoff = self._caller, Backoff(PAUSE_FIRST_S, PAUSE_LONGEST_S)
 
         async def create(endpoint: Endpoint) -> WatchStream:
@@ -264,7 +266,8 @@ class Watch:
         async def pause(failures: dict[Endpoint, ClientError]) -> None:
             if self._canceled:
                 raise ClientClosed("the watch was cancelled")
-            if caller.given_up(failures):
+            has_connected = caller.has_connected or self._state.created_revision > 0  # perhaps before a fork
+            if caller.given_up(failures) and (self._fails_fast or not has_connected):
                 raise summary(failures)
             self._was_interrupted = True
             self._warn_if_disconnected(summary(failures))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 
 import click
 
@@ -12,6 +13,9 @@ from kvstore.cli.lazy import methods, pb
 from kvstore.cli.options import CommandGroup, Settings, switch, takes
 from kvstore.cli.run import ask, with_client, write
 from kvstore.cli.text import parse_int
+
+RETRY_S = 0.2
+"""The seconds between attempts to renew a lease during an outage, which leaves several attempts for a short TTL."""
 
 
 @click.group("lease", cls=CommandGroup)
@@ -70,13 +74,20 @@ def list_(settings: Settings) -> None:
 @takes("ID", "lease keep-alive command needs lease ID as argument")
 @switch("--once", "Renew the lease once and exit.")
 def keep_alive(settings: Settings, text: str, once: bool) -> None:
-    """Renew a lease until it expires or is revoked, or until you stop the command."""
+    """Renew a lease until it expires or is revoked, or until you stop the command.
+
+    If the connection is lost, kvctl reconnects. It exits with an error if no renewal succeeds for a whole TTL.
+    """
     lease_id = _lease_id(text)
     printer = settings.printer()
+    from kvstore.client.errors import may_pass
     from kvstore.client.lease import keep_alive_once
 
     async def renew(client: aio.Client) -> None:
+        clock = asyncio.get_running_loop().time
+        expires_at = -math.inf  # Errors are retried only while the lease is known to be alive.
         while True:
+            sent_at = clock()
             try:
                 response = await keep_alive_once(client.caller, lease_id)
             except aio.LeaseNotFound:
@@ -84,9 +95,15 @@ def keep_alive(settings: Settings, text: str, once: bool) -> None:
                     raise
                 write(printer.lease_lost(lease_id))
                 return
+            except aio.ClientError as error:
+                if not may_pass(error) or clock() >= expires_at:
+                    raise
+                await asyncio.sleep(RETRY_S)
+                continue
             write(printer.lease_keep_alive(response))
             if once:
                 return
+            expires_at = sent_at + response.TTL
             await asyncio.sleep(max(response.TTL / 3, 0.5))
 
     with_client(settings, renew, status=BAD_CONNECTION)

@@ -77,6 +77,8 @@ class Caller:
         self.choice = choice
         self.settings = settings
         self.closed = False
+        self.has_connected = False  # whether an endpoint has ever accepted a connection
+        self._waits_once_connected = False
         self.outage: ClientError | None = None
         """The error for which an RPC or watch last found no member, or None if one has succeeded since."""
         self._metadata = tuple((name.lower(), value) for name, value in (settings.metadata or {}).items())
@@ -245,12 +247,17 @@ class Caller:
                 raise summary(failures)
             await asyncio.sleep(pause_s)
 
+    def wait_once_connected(self) -> None:
+        """Makes `wait_for_endpoints=False` apply only until the first connection. A long-running command then reports a
+        wrong endpoint immediately, and its later requests still survive a restart of the store."""
+        self._waits_once_connected = True
+
     def given_up(self, failures: dict[Endpoint, ClientError]) -> bool:
         """Returns whether to give up after all endpoints were tried: none could be reached, and wait_for_endpoints is
         false."""
-        return not self.settings.wait_for_endpoints and all(
-            isinstance(error, Unreachable) for error in failures.values()
-        )
+        if self.settings.wait_for_endpoints or (self._waits_once_connected and self.has_connected):
+            return False
+        return all(isinstance(error, Unreachable) for error in failures.values())
 
     def is_secure(self, endpoint: Endpoint) -> bool:
         if endpoint.secure is None:
@@ -450,6 +457,7 @@ class Caller:
         clock = asyncio.get_running_loop().time
         started = clock()
         await self._channel(endpoint).connect(timeout_s)
+        self.has_connected = True
         if self._login is not None:
             await self._login.prepare(endpoint, timeout_s - (clock() - started))
 

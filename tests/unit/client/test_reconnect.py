@@ -1,11 +1,14 @@
-"""A stream that reconnects allows more time for a login after earlier logins have timed out."""
+"""Streams reconnect after an outage, and allow more time for a login after earlier logins have timed out."""
 
 from types import SimpleNamespace
 
 import pytest
 
-from kvstore.client.errors import ConnectionLost, InvalidAuthToken, RequestTimeout
+from kvstore.client import Client
+from kvstore.client.errors import ConnectionLost, InvalidAuthToken, RequestTimeout, Unreachable
 from kvstore.client.rpc.reconnect import reconnecting
+from kvstore.client.watch import Resumed, end_on_resume
+from tests.unit.client.server import answers, serving
 
 
 class BusyMember:
@@ -58,3 +61,22 @@ async def test_login_timeout_grows_until_a_login_succeeds(token):
 
     await reconnecting(caller, use, pause, is_final=lambda error: False)
     assert caller.timeouts_s == [2.0, 4.0, 8.0, 8.0, 8.0, 2.0]
+
+
+async def test_watch_fails_fast_only_before_the_first_connection(tmp_path):
+    path = str(tmp_path / "socket")
+    async with Client(f"unix://{path}", wait_for_endpoints=False) as client:
+        with pytest.raises(Unreachable):
+            await client.watch("key").created()
+        async with serving(answers, path=path):
+            await client.caller.reach(5)
+            await (watch := client.watch("key")).created()
+        for waiting in (watch, client.watch("key")):
+            with pytest.raises(TimeoutError):
+                await waiting.next(0.1)
+        with pytest.raises(Unreachable):
+            await client.get("key")
+        watch.on_resumed = end_on_resume
+        async with serving(answers, path=path):
+            with pytest.raises(Resumed):
+                await watch.next(10)

@@ -92,6 +92,7 @@ async def events(client: aio.Client, scope: Scope, after: int, until: int) -> As
             async with client.watch(
                 key, range_end=range_end, start_revision=after + 1, prev_kv=True
             ) as watch:
+                watch._fails_fast = True  # This is a read of past events, which must not wait indefinitely.
                 while revision < until:
                     await watch.request_progress()  # a watch on idle keys would send nothing
                     with contextlib.suppress(TimeoutError):

@@ -83,6 +83,7 @@ def renew(
         )
 
     async def run(client: Client) -> str:
+        client.caller.wait_once_connected()
         try:
             if name is None:
                 await client.delete(ROOT, prefix=True)
