@@ -14,15 +14,26 @@ import click
 from kvstore import client as aio
 from kvstore.cli.failures import CommandFailed, bad_arguments
 from kvstore.cli.lazy import methods, output, pb
-from kvstore.cli.options import DURATION, SECONDS, Command, Settings, flag, switch
+from kvstore.cli.options import SECONDS, Command, Parsed, Settings, flag, switch
 from kvstore.cli.run import with_client, write
 from kvstore.cli.signals import stopping, until_any
 from kvstore.cli.tethered.command import run_tethered
 from kvstore.cli.tethered.guardian import KILL_AFTER_S
+from kvstore.cli.text import parse_duration_s
+from kvstore.client.threads.cancellation import race
 
 ELECTION_TTL_S = 60
 BUSY = 75
 """The exit status if --wait expires: EX_TEMPFAIL, which few commands use for their own errors."""
+STOP_SHARE = 1 / 4
+"""The share of the TTL that is left when --stop-on-loss stops the command. A renewal that gets no response moves to
+another member when a third is left, and that attempt must have time to succeed."""
+KILL_SHARE = 1 / 10
+"""The share of the command's time to stop that is reserved for SIGKILL to take effect before the lease expires."""
+WAIT = Parsed(
+    "duration", lambda text: parse_duration_s(f"{text}s" if text.replace(".", "", 1).isdecimal() else text)
+)
+"""A duration, or a number of seconds as for --ttl."""
 
 LOCK_EXAMPLE = """\b
 Examples:
@@ -31,8 +42,9 @@ Examples:
   kvctl lock scheduler --stop-on-loss -- ./scheduler
   kvctl lock report --wait 0 -- ./report     # for cron: fails if another host is running it
 
-COMMAND gets the lock's key in ETCD_LOCK_KEY and its revision in ETCD_LOCK_REV. kvctl exits with its exit status. If
-kvctl is killed, COMMAND and its child processes are stopped before the lock expires (except on Windows).
+COMMAND gets the lock's key in ETCD_LOCK_KEY and its revision in ETCD_LOCK_REV. kvctl exits with its exit status.
+kvctl forwards SIGINT, SIGTERM and SIGHUP, and then holds the lock until COMMAND has ended and, on Linux, until all its
+child processes have ended. If kvctl is killed, they are stopped before the lock expires (except on Windows).
 Background processes that COMMAND leaves behind when it exits normally keep running without the lock."""
 
 
@@ -47,15 +59,17 @@ Background processes that COMMAND leaves behind when it exits normally keep runn
 )
 @flag(
     "--wait",
-    f"Exit with status {BUSY} if another client still holds the lock after this time; 0: do not wait.  "
+    f"Exit with status {BUSY} if another client still holds the lock after this time (30 or 30s); 0: do not wait.  "
     "[default: no limit]",
-    type=DURATION,
+    type=WAIT,
     default=None,
 )
 @switch(
     "--stop-on-loss",
-    f"If the lock is lost, stop COMMAND and its child processes with SIGTERM, and with SIGKILL after {KILL_AFTER_S:g} "
-    "seconds, and exit with an error. By default, kvctl only prints a warning.",
+    "Stop COMMAND and its child processes if the lock is lost or about to expire, and exit with an error. If the lease "
+    f"cannot be renewed, they get SIGTERM when a quarter of --ttl is left (at most {KILL_AFTER_S:g} seconds), and "
+    "SIGKILL just before it expires. If the lock is deleted, SIGKILL follows SIGTERM after "
+    f"{KILL_AFTER_S:g} seconds. By default, kvctl only prints a warning.",
 )
 @click.pass_obj
 def lock(
@@ -69,6 +83,7 @@ def lock(
     printer = settings.printer()
 
     async def hold(client: aio.Client) -> int:
+        client.caller.wait_once_connected()
         async with (
             stopping() as stop,
             _acquired(client.lock(arguments[0], ttl_s=ttl, timeout_s=wait), stop) as lock,
@@ -106,6 +121,7 @@ def elect(settings: Settings, arguments: tuple[str, ...], listen: bool) -> None:
         return
 
     async def campaign(client: aio.Client) -> None:
+        client.caller.wait_once_connected()
         leadership = client.leadership(*arguments, ttl_s=ELECTION_TTL_S)
         async with stopping() as stop, _acquired(leadership, stop):
             await _show(client, leadership, printer)
@@ -149,16 +165,29 @@ async def _hold_until_stopped(lock: aio.Leased, stop: asyncio.Event) -> None:
 async def _run(command: tuple[str, ...], lock: aio.Leased, ttl_s: int, stop_on_loss: bool) -> int:
     """Runs the command with ETCD_LOCK_KEY and ETCD_LOCK_REV set, and returns its exit status."""
     environment = {**os.environ, "ETCD_LOCK_KEY": os.fsdecode(lock.key), "ETCD_LOCK_REV": str(lock.token)}
-    stop = asyncio.Event()
+    stop, kill = asyncio.Event(), asyncio.Event()
+    stop_s = min(KILL_AFTER_S, max(ttl_s, 1) * STOP_SHARE)
+    problem = "the lock was lost"
 
-    async def handle_loss() -> None:
+    async def until_expiring() -> None:
+        while (spare_s := lock._remaining_s - stop_s) > 0:  # noqa: ASYNC110 - each renewal moves the deadline
+            # The event loop's clock stops while the host is suspended, so the sleeps are short.
+            await asyncio.sleep(min(spare_s, stop_s / 4))
+
+    async def stop_before_loss() -> None:
+        nonlocal problem
+        await race(lock.wait_lost(), until_expiring())
+        stop.set()
+        if not lock.is_lost:
+            problem = "the lock could not be renewed in time"
+            await asyncio.sleep(lock._remaining_s - stop_s * KILL_SHARE)
+            kill.set()
+
+    async def warn_of_loss() -> None:
         await lock.wait_lost()
-        if stop_on_loss:
-            stop.set()
-        else:
-            click.echo("the lock is lost: its session expired; the command still runs", err=True)
+        click.echo("the lock is lost: its session expired; the command still runs", err=True)
 
-    loss_task = asyncio.create_task(handle_loss())
+    loss_task = asyncio.create_task(stop_before_loss() if stop_on_loss else warn_of_loss())
     try:
         # While renewals succeed, more than a third of the TTL is left whenever kvctl dies.
         grace_s = min(KILL_AFTER_S, max(ttl_s, 1) / 3)
@@ -166,14 +195,15 @@ async def _run(command: tuple[str, ...], lock: aio.Leased, ttl_s: int, stop_on_l
             command,
             environment,
             stop,
+            kill,
             grace_s=grace_s,
             signals_all=stop_on_loss,
             may_proceed=(lambda: not lock.is_lost) if stop_on_loss else None,
         )
     finally:
         loss_task.cancel()
-    if stop_on_loss and lock.is_lost:
-        raise CommandFailed("the lock was lost, so the command was stopped")
+    if stop.is_set() or (stop_on_loss and lock.is_lost):
+        raise CommandFailed(f"{problem}, so the command was stopped")
     if status:
         click.echo(f"Error: {'exit status' if status > 0 else 'signal'} {abs(status)}", err=True)
     return status if status >= 0 else 128 - status
@@ -182,6 +212,8 @@ async def _run(command: tuple[str, ...], lock: aio.Leased, ttl_s: int, stop_on_l
 async def _observe(client: aio.Client, name: str, printer: output.Printer) -> None:
     """Prints the current leader of the election, and each new leader, until kvctl is stopped."""
     from kvstore.client.recipes.election import observe_key
+
+    client.caller.wait_once_connected()
 
     async def follow() -> None:
         async for header, holder in observe_key(client, name):

@@ -15,6 +15,7 @@ from collections.abc import Callable
 from types import EllipsisType, FrameType
 from typing import Self
 
+from kvstore.client import lease
 from kvstore.client.arguments import to_bytes, to_text
 from kvstore.client.compare import Compare, Op
 from kvstore.client.errors import ClientClosed, ClientError, LeaseLost, OutcomeUnknown
@@ -333,6 +334,12 @@ class Leased:
                 except OutcomeUnknown:
                     await until_known(lambda: self._client.txn(*request))
         return False
+
+    @property
+    def _remaining_s(self) -> float:
+        """The seconds until the lease may expire unless it is renewed, or 0.0 if the lock is not held."""
+        hold = self._holds.current()
+        return hold.session._expires_at - lease._now() if hold is not None and self.is_held else 0.0
 
 
 def _exists(hold: Hold) -> Compare:

@@ -4,10 +4,13 @@ import contextlib
 import os
 import signal
 import subprocess
+import time
 from pathlib import Path
 
 import pytest
 
+from kvstore.cli.tethered.guardian import KILL_AFTER_S
+from kvstore.client.sync import Client
 from tests.support.programs import run_kvctl
 from tools.launcher.cluster import running_cluster
 from tools.launcher.programs import KVCTL, clean_environment
@@ -48,6 +51,31 @@ def lock(endpoints, request):
             return process
 
         yield start
+
+
+@pytest.mark.slow
+def test_long_running_commands_outlast_a_restart():
+    with running_cluster() as cluster, contextlib.ExitStack() as stack, Client(cluster.endpoints) as client:
+
+        def start(*arguments):
+            command = [*KVCTL, f"--endpoints={cluster.endpoints[0]}", *arguments]
+            process = subprocess.Popen(command, text=True, env=clean_environment(), stdout=subprocess.PIPE)
+            stack.enter_context(process)
+            stack.callback(process.kill)
+            return process
+
+        holder = start("lock", "job")
+        assert holder.stdout.readline().startswith("job/")
+        waiter = start("lock", "job", "--", "echo", "acquired")
+        wait_for(lambda: len(client.values("job/")) == 2, "the second process waits")
+        renewer = start("lease", "keep-alive", f"{client.lease_grant(6).id:x}")
+        assert "keepalived" in renewer.stdout.readline()
+        cluster.members[0].stop()
+        time.sleep(2.2)  # The next renewal is due after 2 s.
+        holder.terminate()  # The release must wait for the member.
+        cluster.revive()
+        assert "keepalived" in renewer.stdout.readline()
+        assert waiter.communicate(timeout=5)[0] == "acquired\n"
 
 
 @pytest.mark.slow
@@ -115,6 +143,79 @@ def test_every_signal_is_forwarded(lock):
     assert holder.wait(20) == 128 + signal.SIGHUP
 
 
+SLOW_CHILD = "(trap 'echo term; head -1 <&3; echo done; exit' TERM; echo on; while :; do sleep 0.05; done) &"
+"""A background process that needs a line of input to shut down, and that a second SIGTERM would disturb."""
+
+
+@pytest.mark.parametrize(
+    ("flags", "shutdown_s"),
+    [
+        pytest.param(("--stop-on-loss",), 0.3, id="brief"),
+        pytest.param(("--stop-on-loss",), KILL_AFTER_S + 1, id="long", marks=pytest.mark.deep),
+        pytest.param((), KILL_AFTER_S + 1, id="long-plain", marks=pytest.mark.deep),
+    ],
+)
+def test_the_lock_is_held_while_a_child_shuts_down_undisturbed(lock, endpoints, request, flags, shutdown_s):
+    holder = lock(f"exec 3<&0; {SLOW_CHILD} wait", *flags)
+    assert holder.stdout.readline() == "on\n"
+    holder.terminate()
+    assert holder.stdout.readline() == "term\n"
+    time.sleep(shutdown_s)
+    assert run_kvctl([endpoints, "get", request.node.name, "--prefix", "--keys-only"])[1].split()
+    assert holder.communicate("saved\n", timeout=20)[0] == "saved\ndone\n"
+    assert holder.returncode == 128 + signal.SIGTERM
+
+
+@pytest.mark.parametrize(
+    "sender", ["kill", "keyboard", pytest.param("kill-without-terminal", marks=pytest.mark.deep)]
+)
+def test_sigint_arrives_once_and_stops_all_processes(lock, sender):
+    keyboard, terminal = os.openpty()
+    options = {} if "without" in sender else {"prefix": ("setsid", "--ctty"), "stdin": terminal}
+    script = "trap 'echo int; n=6' INT; (trap '' HUP; sleep 60) & n=600; echo on; while ((n--)); do sleep 0.05; done"
+    holder = lock(script, **options)
+    assert holder.stdout.readline() == "on\n"
+    if sender == "keyboard":
+        os.write(keyboard, b"\x03")
+    else:
+        holder.send_signal(signal.SIGINT)
+    assert (
+        holder.communicate(timeout=20)[0] == "int\n"
+    )  # This returns only when no process has the pipes open.
+    assert holder.returncode == 0
+    os.close(keyboard)
+    os.close(terminal)
+
+
+@pytest.mark.slow
+def test_stop_on_loss_ends_the_command_before_the_lease_expires(lock):
+    with running_cluster() as cluster:
+        script = "trap 'echo term' TERM; echo on; while :; do sleep 0.05; done"
+        holder = lock(script, f"--endpoints={cluster.endpoints[0]}", "--ttl=4", "--stop-on-loss")
+        assert holder.stdout.readline() == "on\n"
+        cluster.members[0].pause()
+        paused_at = time.monotonic()
+        assert holder.stdout.readline() == "term\n"
+        cluster.members[0].resume()
+        output, error = holder.communicate(timeout=20)
+        assert time.monotonic() - paused_at < KILL_AFTER_S + 2, "SIGKILL does not wait for KILL_AFTER_S"
+    assert (holder.returncode, output) == (1, "")
+    assert error.endswith("Error: the lock could not be renewed in time, so the command was stopped\n")
+
+
+@pytest.mark.deep
+def test_stop_on_loss_tolerates_a_leader_election(lock):
+    with running_cluster(size=3) as cluster:
+        leader = cluster.leader()
+        urls = ",".join([leader.endpoint, *(url for url in cluster.endpoints if url != leader.endpoint)])
+        holder = lock("echo on; sleep 12", f"--endpoints={urls}", "--stop-on-loss")
+        assert holder.stdout.readline() == "on\n"
+        time.sleep(3)  # The first renewal is about to be sent, so the lease has the least time left.
+        leader.pause()
+        assert holder.communicate(timeout=40) == ("", "") and holder.returncode == 0
+        leader.resume()
+
+
 def test_a_command_that_exits_by_itself_may_leave_a_daemon(lock):
     holder = lock("cat <&0 &")
     assert holder.wait(20) == 0
@@ -124,7 +225,7 @@ def test_a_command_that_exits_by_itself_may_leave_a_daemon(lock):
 def test_the_wait_can_be_limited(lock, endpoints, request):
     holder = lock("echo on; read", "--wait=0")
     assert holder.stdout.readline() == "on\n"
-    for limit in ("0", "100ms"):
+    for limit in ("0", "100ms", "0.1"):
         other = lock("echo ran", f"--wait={limit}")
         output, error = other.communicate(timeout=20)
         assert (other.returncode, output) == (75, "") and "is held by another client" in error
