@@ -186,7 +186,7 @@ class EtcdClient(AuthMethods, QuotaMethods, MaintenanceMethods):
 
     def lease(self, ttl_s: float, lease_id: int = 0) -> LeaseSession:
         """Returns a lease that lasts for the duration of a block. The lease is renewed three times per `ttl_s`. When
-        the block exits, the lease is revoked, which deletes its keys.
+        the block exits, or the process exits normally, the lease is revoked, which deletes its keys.
 
             async with client.lease(10) as lease:
                 await client.put("workers/1", "ready", lease=lease.id)

@@ -61,7 +61,7 @@ class announce(Background):
 
     Several processes of one server, such as the workers of gunicorn or uvicorn, form one instance. One process holds
     the announcement, and hands it over to another process before exiting. A forked process leaves its parent's
-    announcement alone.
+    announcement alone. A normal process exit has the same effect as exiting the block or calling `stop()`.
 
     Entering the block waits for the announcement, but no longer than `wait_s`. If the store does not respond in time,
     the instance is announced later. Raises `InvalidInstance` if an argument is invalid.
@@ -198,8 +198,9 @@ class announce(Background):
         return self._follow_server(client)
 
     async def _end_work(self) -> None:
-        self._is_ending.set()
-        await asyncio.wait((self._task,))
+        if self._task.get_loop().is_running():  # At exit, the application's loop may have stopped.
+            self._is_ending.set()
+            await asyncio.wait((self._task,))
 
     def _on_sigterm(self) -> None:
         if self._task.done():

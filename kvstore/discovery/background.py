@@ -78,7 +78,7 @@ class Background(Startable):
         await on_loop_of(self._task, self._end_work())
         if self._client is not self._endpoints:
             await self._client.close()
-        if not self._task.cancelled():
+        if self._task.done() and not self._task.cancelled():
             self._task.result()  # raises an unexpected error of the task
 
     def __enter__(self) -> Self:

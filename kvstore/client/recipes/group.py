@@ -42,7 +42,8 @@ class Group:
 
 class GroupMember(Resource):
     """This process's membership in a group. If the store is unreachable for longer than the lease's TTL, the process
-    drops out of the group. It rejoins automatically when the store is reachable again."""
+    drops out of the group. It rejoins automatically when the store is reachable again. Closing the client or
+    exiting the process leaves the group immediately."""
 
     def __init__(self, client: ValueClient, key: bytes, value: bytes, ttl_s: float) -> None:
         self._client = client
@@ -67,6 +68,9 @@ class GroupMember(Resource):
     async def _close(self) -> None:
         if self._task is not None:
             await stop(self._task)
+
+    def _closed_with(self) -> object:
+        return self._client
 
     async def show(self, value: str | bytes) -> None:
         """Publishes a new value for this member, which the other members see."""

@@ -4,10 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import os
+from contextvars import ContextVar
 from typing import Self
 
+from kvstore.client.threads import _shutdown
 from kvstore.client.threads.cancellation import finish
 from kvstore.client.threads.turns import Turn
+
+_is_inside_resource: ContextVar[bool] = ContextVar("is_inside_resource", default=False)
+"""Whether the running task works for a resource, such as the task that keeps a group membership's lease."""
 
 
 class Resource:
@@ -15,10 +20,11 @@ class Resource:
     and the last block to exit closes it, even if that exit is canceled.
 
     The resource belongs to the process that opened it. Exiting a block that a forked process inherited has no effect
-    on the parent."""
+    on the parent. If the process exits normally while the resource is open, the resource is closed."""
 
     _blocks = 0  # the number of blocks that have been entered and not exited
     _pid = 0  # the process in which the resource is open
+    _is_held_in_store = True  # false if there is nothing to give up at exit
 
     async def _open(self) -> None:
         """Opens the resource. If this method raises an exception, it must leave nothing open."""
@@ -31,8 +37,16 @@ class Resource:
     async def __aenter__(self) -> Self:
         async with Turn(id(self)):
             if not self._blocks or self._pid != os.getpid():
-                await self._open()
+                self._is_part = _is_inside_resource.get()
+                outside = _is_inside_resource.set(True)
+                try:
+                    await self._open()
+                finally:
+                    _is_inside_resource.reset(outside)
                 self._pid, self._blocks = os.getpid(), self._inherited_blocks()
+                if self._is_held_in_store:
+                    self._home_loop = asyncio.get_running_loop()
+                    _shutdown.register(self._shut_down, self._closed_with())
             self._blocks += 1
         return self
 
@@ -42,12 +56,27 @@ class Resource:
         elif self._blocks:
             self._blocks -= 1
 
-    async def _exit(self) -> None:
+    async def _exit(self, *, all_blocks: bool = False) -> None:
         async with Turn(id(self)):
             if self._blocks:
-                self._blocks -= 1
+                self._blocks = 0 if all_blocks else self._blocks - 1
                 if not self._blocks:
-                    await self._close()
+                    try:
+                        await self._close()
+                    finally:
+                        _shutdown.unregister(self._shut_down)
+
+    def _closed_with(self) -> object:
+        """Returns the client whose close() also closes this resource. By default, only the process's exit does."""
+        return self
+
+    async def _shut_down(self, closer: object) -> None:
+        """Closes the resource although blocks are still open, on its own event loop if that still runs."""
+        if not self._home_loop.is_running():
+            await self._exit(all_blocks=True)
+        elif not self._is_part:  # The resource that this one is a part of closes it, in the right order.
+            closing = asyncio.run_coroutine_threadsafe(self._exit(all_blocks=True), self._home_loop)
+            await asyncio.wrap_future(closing)
 
     def _inherited_blocks(self) -> int:
         """Returns the number of the parent's `async with` blocks that keep the resource open in a forked process."""
@@ -57,6 +86,8 @@ class Resource:
 class LocalCopy(Resource):
     """A resource that keeps an in-memory copy of data in the store, such as a view. It only reads the store, so a
     forked process can safely open it again."""
+
+    _is_held_in_store = False
 
     async def _reopen(self) -> None:
         """Opens the resource again. If the store is unavailable, the inherited state stays in use."""
