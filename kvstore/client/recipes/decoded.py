@@ -51,7 +51,9 @@ class Decoded(Generic[T]):
         *,
         fallback_file: str | os.PathLike[str] | None = None,
         prompt_snapshot: Callable[[], ViewSnapshot] | None = None,
+        view_failure: Callable[[], Exception | None] = lambda: None,
     ) -> None:
+        self._view_failure = view_failure
         self._file = None if fallback_file is None else FallbackFile(fallback_file, prefix)
         self._prompt_snapshot = prompt_snapshot or snapshot  # waits only briefly for the store
         self._decoder = decoder
@@ -77,8 +79,10 @@ class Decoded(Generic[T]):
     @property
     def error(self) -> Exception | None:
         """The exception that the decoder raised for the current snapshot, or None if that snapshot is valid. It
-        is a `ClientError` while a started view has not loaded its keys."""
-        return self._update().error
+        is a `ClientError` while a started view has not loaded its keys, and `ClientClosed` if closing the client has
+        stopped the view."""
+        error = self._update().error
+        return self._view_failure() or error
 
     def _update(self) -> _Outcome[T]:
         snapshot, outcome = self._prompt_snapshot(), self._outcome

@@ -65,7 +65,8 @@ class View(Startable, LocalCopy, Mapping[str, bytes]):
 
     After `start()`, the view instead retries after every error, and reads never raise. The first read blocks until the
     keys are loaded or the store proves unreachable, for at most the client's `timeout_s`. Until the keys are loaded,
-    the view is empty and its revision is 0.
+    the view is empty and its revision is 0. Closing the client stops the view: it keeps its last state, the next read
+    logs a warning, and `status` holds the error.
     """
 
     def __init__(
@@ -75,6 +76,7 @@ class View(Startable, LocalCopy, Mapping[str, bytes]):
         self._state = _State(client, self._prefix, is_shown)
         self._task: asyncio.Task[None] | None = None
         self._failure: Exception | None = None
+        self._logged_failure: Exception | None = None
         self._error: Exception | None = None  # the error that is being retried
         self._first_load: FirstLoad | None = None
         self._opening_snapshot = self._state.snapshot  # the state when the view was opened
@@ -141,6 +143,12 @@ class View(Startable, LocalCopy, Mapping[str, bytes]):
         self._wait_for_keys(has_fallback=has_fallback)
         if self._failure is not None and not self._is_started:
             raise self._failure
+        if self._failure is not None and self._failure is not self._logged_failure:
+            self._logged_failure = self._failure
+            log.warning(
+                "the view of %r is stale because its client was closed; open the client and call start() again",
+                to_text(self._prefix),
+            )
         if self._task is None:
             raise RuntimeError(
                 f"the view of {to_text(self._prefix)!r} is not open: use `async with view` or `await view.open()`"
@@ -183,6 +191,7 @@ class View(Startable, LocalCopy, Mapping[str, bytes]):
             lambda: self._state.history,
             fallback_file=fallback_file,
             prompt_snapshot=lambda: opened()._snapshot(has_fallback=True),
+            view_failure=lambda: self._failure,
         )
 
     def changes(self) -> AsyncIterator[list[Change]]:
