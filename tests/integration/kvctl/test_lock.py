@@ -172,7 +172,8 @@ def test_the_lock_is_held_while_a_child_shuts_down_undisturbed(lock, endpoints, 
 def test_sigint_arrives_once_and_stops_all_processes(lock, sender):
     keyboard, terminal = os.openpty()
     options = {} if "without" in sender else {"prefix": ("setsid", "--ctty"), "stdin": terminal}
-    script = "trap 'echo int; n=6' INT; (trap '' HUP; sleep 60) & n=600; echo on; while ((n--)); do sleep 0.05; done"
+    child = "(trap '' HUP INT; echo on; sleep 60) &"
+    script = f"trap 'echo int; n=6' INT; n=600; {child} while ((n--)); do sleep 0.05; done"
     holder = lock(script, **options)
     assert holder.stdout.readline() == "on\n"
     if sender == "keyboard":
