@@ -55,6 +55,19 @@ class Compare:
         return Comparable("lease", pb.Compare.LEASE, key, **scope)
 
 
+@dataclass(frozen=True, slots=True)
+class _Conjunction(Compare):
+    """Several conditions in the place of one. `message` is the first of `messages`."""
+
+    messages: tuple[pb.Compare, ...]
+
+
+def all_of(conditions: Sequence[Compare]) -> Compare:
+    """Returns one condition that requires all of the given ones, of which there must be at least one."""
+    messages = tuple(condition.message for condition in conditions)
+    return conditions[0] if len(messages) == 1 else _Conjunction(messages[0], messages)
+
+
 class Comparable:
     """The left-hand side of a comparison. Applying ==, !=, < or > to it returns a Compare."""
 
@@ -126,10 +139,14 @@ def txn_request(
     compare: Sequence[Compare] = (), success: Sequence[Op] = (), failure: Sequence[Op] = ()
 ) -> pb.TxnRequest:
     return pb.TxnRequest(
-        compare=[_checked(condition).message for condition in compare],
+        compare=[message for condition in compare for message in _messages(_checked(condition))],
         success=[_checked(op).message for op in success],
         failure=[_checked(op).message for op in failure],
     )
+
+
+def _messages(condition: Compare) -> tuple[pb.Compare, ...]:
+    return condition.messages if isinstance(condition, _Conjunction) else (condition.message,)
 
 
 def _checked(part: Part) -> Part:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import logging
 import math
 import time
@@ -18,17 +19,25 @@ from collections.abc import Sequence
 from kvstore.client import results
 from kvstore.client.arguments import message
 from kvstore.client.endpoints import Endpoint
-from kvstore.client.errors import ClientClosed, ClientError, LeaseNotFound, RequestTimeout, repeatable
+from kvstore.client.errors import (
+    ClientClosed,
+    ClientError,
+    LeaseLost,
+    LeaseNotFound,
+    RequestTimeout,
+    repeatable,
+)
 from kvstore.client.rpc.caller import Caller, summary
 from kvstore.client.rpc.methods import LEASE_GRANT, LEASE_KEEP_ALIVE, LEASE_REVOKE
-from kvstore.client.rpc.repeat import until_known
-from kvstore.client.threads.cancellation import spawn, stop, take
+from kvstore.client.rpc.repeat import ATTEMPTS_MAX, until_known
+from kvstore.client.threads.cancellation import cancel_from_any_thread, spawn, stop, take
 from kvstore.client.threads.resource import Resource
 from kvstore.client.transport.stream import Stream
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.rpc import Status
 
 REVOKE_TIMEOUT_S = 2.0
+RENEWAL_POLL_S = 0.01
 log = logging.getLogger(__name__)
 _CLOCK = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
 
@@ -76,6 +85,14 @@ async def renew_at_any(
     finally:
         for attempt in attempts:
             attempt.cancel()
+
+
+async def _revoke(caller: Caller, lease: results.Lease) -> None:
+    # Revoking is idempotent, so it is sent like a read, which is retried on other endpoints. An error means that the
+    # lease is already gone, or that no member is reachable, in which case the lease expires.
+    with contextlib.suppress(ClientError):
+        request = message(pb.LeaseRevokeRequest, ID=lease.id)
+        await caller.read(LEASE_REVOKE, request, timeout_s=min(REVOKE_TIMEOUT_S, lease.ttl_s))
 
 
 class Renewals:
@@ -170,24 +187,32 @@ class LeaseSession(Resource):
         """Whether the lease expired or was revoked before the block exited."""
         return self.lost.is_set() or _now() >= self._expires_at
 
+    @property
+    def _remaining_s(self) -> float:
+        """The seconds for which the lease is certain to last without another renewal."""
+        return 0.0 if self.lost.is_set() else max(self._expires_at - _now(), 0.0)
+
     async def _open(self) -> None:
         self._caller = self._caller.in_this_process()
-        sent_at = _now()
-        granted = await take(self._grant(), self._revoke)
+        granted, sent_at = await self._grant_promptly()
         if self._task is not None:  # This object is being reused, so `lost` belongs to the previous lease.
             self.lost = asyncio.Event()
         self.id, self.ttl_s = granted.id, granted.ttl_s
         self._expires_at = sent_at + self.ttl_s
         self._task = spawn(self._keep_alive(sent_at), f"lease {self.id:x}")
 
-    async def _close(self) -> None:
-        assert self._task is not None, "the lease was granted"
-        await stop(self._task)
-        if self.is_lost:
-            self.lost.set()
-            return
-        self._expires_at = math.inf  # A deliberate revocation is not a loss.
-        await self._revoke(results.Lease(self.id, self.ttl_s))
+    async def _grant_promptly(self) -> tuple[results.Lease, float]:
+        """Returns a lease that has at least half of its TTL left, and the time of its request. A store that always
+        responds more slowly could not keep the lease alive either, so this method then raises RequestTimeout."""
+        for _ in range(ATTEMPTS_MAX):
+            sent_at = _now()
+            granted = await take(self._grant(), functools.partial(_revoke, self._caller))
+            if (elapsed_s := _now() - sent_at) < granted.ttl_s / 2:
+                return granted, sent_at
+            await _revoke(self._caller, granted)
+        raise RequestTimeout(
+            f"the store took {elapsed_s:.1f} s to grant a lease, which is too slow for a TTL of {granted.ttl_s} s"
+        )
 
     async def _grant(self) -> results.Lease:
         if self._requested_id:
@@ -195,15 +220,33 @@ class LeaseSession(Resource):
         # Retrying is safe: a duplicate lease has no keys and expires.
         return await until_known(lambda: grant(self._caller, self._requested_ttl_s, self._requested_id))
 
-    async def _revoke(self, lease: results.Lease) -> None:
-        # Revoking is idempotent, so it is sent like a read, which is retried on other endpoints. An error means that
-        # the lease is already gone, or that no member is reachable, in which case the lease expires.
-        with contextlib.suppress(ClientError):
-            await self._caller.read(
-                LEASE_REVOKE,
-                message(pb.LeaseRevokeRequest, ID=lease.id),
-                timeout_s=min(REVOKE_TIMEOUT_S, lease.ttl_s),
-            )
+    async def _wait_until_renewed(self) -> None:
+        """Returns when at least half of the TTL is left, which is immediately unless a renewal is overdue. Raises
+        LeaseLost."""
+        while self._remaining_s < self.ttl_s / 2:
+            if self.is_lost:
+                raise LeaseLost("the lease ended while waiting")
+            await asyncio.sleep(RENEWAL_POLL_S)
+
+    async def _close(self) -> None:
+        assert self._task is not None, "the lease was granted"
+        await stop(self._task)
+        self._stop_renewing()
+        await self._revoke_with(self._caller)
+
+    def _stop_renewing(self) -> None:
+        """Stops the renewals, after which `is_lost` keeps its value. Any thread may call this method."""
+        if self._task is not None:
+            cancel_from_any_thread(self._task)
+        if self.is_lost:
+            self.lost.set()
+        else:
+            self._expires_at = math.inf  # A deliberate revocation is not a loss.
+
+    async def _revoke_with(self, caller: Caller) -> None:
+        """Revokes the lease through the Caller of the running event loop, unless it was never granted or is lost."""
+        if self._task is not None and not self.is_lost:
+            await _revoke(caller, results.Lease(self.id, self.ttl_s))
 
     async def _keep_alive(self, sent_at: float) -> None:
         interval_s = self.ttl_s / 3

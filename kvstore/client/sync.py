@@ -20,10 +20,12 @@ from typing import Any, ParamSpec, Self, TypeVar, cast, overload
 from kvstore import client as aio
 from kvstore.client.arguments import constructed_from
 from kvstore.client.recipes import _job_thread, singleton
+from kvstore.client.recipes.holds import NO_SITE
 from kvstore.client.requests import Key
 from kvstore.client.results import Entry, KeyValue, WatchBatch
 from kvstore.client.rpc.caller import Caller
 from kvstore.client.rpc.update import Update
+from kvstore.client.threads._shutdown import Closer
 from kvstore.client.threads.background_loop import call, iterate, run, submit
 from kvstore.client.threads.blocking import (
     Blocking,
@@ -34,7 +36,29 @@ from kvstore.client.threads.blocking import (
     made,
     shown,
 )
+from kvstore.client.threads.owners import stack_of
 from kvstore.client.threads.turns import Turn
+
+__all__ = [
+    "Barrier",
+    "Client",
+    "Counter",
+    "DoubleBarrier",
+    "Group",
+    "GroupMember",
+    "Job",
+    "Leadership",
+    "LeaseSession",
+    "Leased",
+    "Lock",
+    "PriorityQueue",
+    "Queue",
+    "ReadLock",
+    "Semaphore",
+    "View",
+    "Watch",
+    "WriteLock",
+]
 
 T = TypeVar("T")
 # The parameters of a wrapped function.
@@ -82,8 +106,7 @@ class Watch(BlockingContext[aio.Watch], of=aio.Watch):
 
 class Leased(BlockingContext[aio.Leased], of=aio.Leased):
     def __enter__(self) -> Self:
-        self._of._reject_nesting()
-        run(self._of._acquire(..., sys._getframe().f_back), self._of._undo)
+        run(self._of._enter(self._of._holds.site(sys._getframe().f_back)), self._of._undo_enter)
         return self
 
     def __exit__(self, *raised: Any) -> None:
@@ -94,15 +117,15 @@ class Leased(BlockingContext[aio.Leased], of=aio.Leased):
             run(self._of._exit(block, raised[1]))
 
     def acquire(self, timeout_s: float | EllipsisType | None = ...) -> int:
-        self._of._reject_nesting()
-        return run(self._of._acquire(timeout_s, sys._getframe().f_back, is_block=False), self._of._undo)
+        site = self._of._holds.site(sys._getframe().f_back)
+        return run(self._of._acquire(timeout_s, site), lambda token: self._of._release(token, site))
 
-    def release(self) -> None:
-        frame = None
+    def release(self, token: int | None = None) -> None:
+        site = NO_SITE
         try:
-            frame = sys._getframe().f_back
+            site = self._of._holds.site(sys._getframe().f_back)
         finally:
-            run(self._of._release_from(frame))
+            run(self._of._release(token, site))
 
     key: bytes = shown(aio.Leased.key)
     token: int = shown(aio.Leased.token)
@@ -264,6 +287,12 @@ class Client(BlockingContext[aio.Client], of=aio.Client):
     caller: Caller = shown(aio.Client.caller)
     endpoints: list[str] = shown(aio.Client.endpoints)
 
+    def __exit__(self, *raised: Any) -> None:
+        self.close()
+
+    def close(self) -> None:
+        run(self._of._close(Closer(stack_of(sys._getframe()))))
+
     def scan(self, prefix: Key = "", *, page_size: int = 1000, keys_only: bool = False) -> Iterator[Entry]:
         # Fetch whole pages, because switching threads for each key would take longer than reading it.
         for page in self.pages(prefix, page_size=page_size, keys_only=keys_only):
@@ -367,7 +396,6 @@ class Client(BlockingContext[aio.Client], of=aio.Client):
     pop = cast(LookupWithDefault, awaited(aio.Client.pop))
     create = awaited(aio.Client.create)
     compare_and_swap = awaited(aio.Client.compare_and_swap)
-    close = awaited(aio.Client.close)
     get = awaited(aio.Client.get)
     put = awaited(aio.Client.put)
     delete = awaited(aio.Client.delete)

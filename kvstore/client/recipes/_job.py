@@ -15,7 +15,7 @@ from kvstore.client.errors import ClientClosed, ClientError
 from kvstore.client.recipes._life_cycle import LifeStatus
 from kvstore.client.recipes._periods import Periods
 from kvstore.client.recipes.election import Leadership
-from kvstore.client.threads import _shutdown, owners
+from kvstore.client.threads import _shutdown
 from kvstore.client.threads.cancellation import spawn
 from kvstore.shared.backoff import Backoff
 
@@ -60,7 +60,8 @@ class Job:
     @property
     def status(self) -> LifeStatus:
         """The state of the job in this process. A job that waits behind another leader is also "running". After a
-        periodic function has failed here, the state is "retrying" until it succeeds here or a period has passed."""
+        periodic function has failed here, the state is "retrying" until it succeeds here or a period has passed. It is
+        also "retrying", with a `TimeoutError`, while a run here has lasted for more than a period."""
         runner = self._runner
         if runner is None or runner.pid != os.getpid() or runner.task.done():
             return LifeStatus("stopped")
@@ -99,7 +100,7 @@ class Runner:
         _shutdown.register(self.stop, leadership._client)
         self.task.add_done_callback(lambda _: _shutdown.unregister(self.stop))
 
-    async def stop(self, caller: object = None) -> None:
+    async def stop(self, closer: _shutdown.Closer | None = None) -> None:
         if not self.is_stopping:
             self.is_stopping = True
             _shutdown.call_on(self._loop, self.task.cancel)
@@ -109,9 +110,14 @@ class Runner:
     def _report_running(self) -> None:
         self.status = LifeStatus("running")
 
+    def _report_overrun(self, period_s: float) -> None:
+        error = TimeoutError(
+            f"a run has outlasted the period of {period_s:g} s; no other run starts until it ends"
+        )
+        self.status = LifeStatus("retrying", error)
+        log.warning("the job %r is late: %s", self._name, error)
+
     async def _run(self) -> None:
-        # The leadership belongs to this task. The thread that started the job must not pass for its holder in close().
-        owners.synchronous_caller.set(None)
         while not self.is_stopping:
             try:
                 async with self._leadership:
@@ -134,11 +140,17 @@ class Runner:
                 return
             while True:
                 await self._periods.claim_next(self._leadership)
+                overrun = self._loop.call_later(
+                    self._periods.length_s, self._report_overrun, self._periods.length_s
+                )
                 try:
                     await self._call()
                 except Exception as error:
                     self.failure = error, time.monotonic()
                     raise
+                finally:
+                    overrun.cancel()
+                    self._report_running()
                 self.failure = None
                 self._backoff.reset()
         finally:

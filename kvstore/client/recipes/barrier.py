@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import functools
+from collections import deque
 from collections.abc import Sequence
 from typing import Self
 
 from kvstore.client.arguments import to_bytes
 from kvstore.client.compare import Compare, Op
 from kvstore.client.errors import ClientError, LeaseLost
-from kvstore.client.recipes.holds import Hold, Holds
+from kvstore.client.recipes.holds import Hold
 from kvstore.client.recipes.own_keys import wait_event, write_own
 from kvstore.client.results import KeyValue
 from kvstore.client.rpc.repeat import until_known
@@ -54,25 +55,24 @@ class DoubleBarrier:
         self._ready = to_bytes(name) + b"/ready"
         self._count = count
         self._ttl_s = ttl_s
-        self._holds = Holds()
+        self._holds: deque[Hold] = deque()  # Those who are inside are interchangeable.
 
     async def __aenter__(self) -> Self:
         hold = Hold(self._client.lease(self._ttl_s))
         await hold.session.__aenter__()
         try:
             await hold.wait_for(self._enter(hold))
+            await hold.session._wait_until_renewed()
         except BaseException:
             await hold.session.__aexit__(None, None, None)
             raise
-        hold.is_granted = True
-        self._holds.add(hold)
+        self._holds.append(hold)
         return self
 
     async def __aexit__(self, kind: object, error: object, trace: object) -> None:
-        hold = self._holds.of_block(None)
-        if hold is None:
+        if not self._holds:
             return
-        self._holds.remove(hold)
+        hold = self._holds.pop()  # The newest comes first, so a forked process exits its own blocks first.
         try:
             if error is None and not hold.is_inherited:
                 await self._leave(hold)

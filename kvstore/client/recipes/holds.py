@@ -1,164 +1,181 @@
-"""Records who holds a lock or has entered a barrier, for recipe objects that threads or tasks share. A hold is one
-caller's attempt to acquire the lock or enter the barrier, from the request until the release. The caller is a thread,
-task or greenlet.
+"""The local state of a lock object: who waits at its gate, who holds it, and which `with` blocks are open.
 
-A hold from a `with` statement belongs to that block. The block is identified by its frame, because a generator can
-enter it in one thread and exit it in another. A hold from acquire() belongs to the object, so any caller may end it.
+Callers that share an object pass its gate in order. Only a caller inside the gate has a lease and a key in the store.
+Any thread may use these classes. They need no mutex, which a fork could leave locked, because each change is one atomic
+operation on a list.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
-import sys
-import weakref
+from collections import deque
 from collections.abc import Coroutine
+from dataclasses import dataclass
 from types import FrameType
-from typing import Any
+from typing import Any, NamedTuple
 
 from kvstore.client.errors import ClientClosed, LeaseLost
 from kvstore.client.lease import LeaseSession
-from kvstore.client.threads import _shutdown
 from kvstore.client.threads.cancellation import race
-from kvstore.client.threads.owners import current_owner
+from kvstore.client.threads.flag import Flag
+from kvstore.client.threads.owners import stack_of
 
 
 class Hold:
-    """One caller's request for a lock, or its place in a barrier. Each has its own lease and key."""
+    """One acquisition, from the request until the release. Each has its own lease and key."""
 
-    def __init__(self, session: LeaseSession, block: FrameType | None = None) -> None:
+    def __init__(self, session: LeaseSession) -> None:
         self.session = session
         self.key = b""
         self.token = 0  # the create revision of the key
-        self.is_granted = False
-        self.guard: asyncio.Task[None] | None = None  # the task that watches for the deletion of the key
-        self.owner = current_owner()
-        self.block = block  # the frame of the `with` statement, if there is one
-        self.frame = block  # the frame of that statement, or of the call of acquire()
         self.loop = asyncio.get_running_loop()
-        self.is_released = False
-        self.is_taken = False  # whether another caller ended the hold, which its holder sees as a loss
-        self.has_left = False  # whether the requests of the release have ended
-        self.ending: _shutdown.Ending | None = None
-        self.refused: weakref.WeakSet[Any] = weakref.WeakSet()
-        """The callers whose own request failed while this hold existed. They do not see this hold as theirs."""
-        self.outsiders: weakref.WeakKeyDictionary[Any, FrameType | None] = weakref.WeakKeyDictionary()
-        """The callers whose own hold ended while this hold existed, with the frame of their hold. Their release() does
-        not break into a block, and from that frame it does nothing."""
-        self._ended = asyncio.Event()
         self._pid = os.getpid()
+        self.guard: asyncio.Task[None] | None = None  # the task that detects a loss, from the grant onward
+        self.is_released = False
+        self.admitted = Flag()
+        self.interrupted = Flag()  # set when a holder is told of a loss, or a waiter is told to give up
 
     @property
     def is_inherited(self) -> bool:
-        """Whether the hold belongs to the parent of this process."""
+        """Whether the acquisition belongs to the parent of this process, which alone sees its renewals."""
         return self._pid != os.getpid()
 
     @property
+    def has_expired(self) -> bool:
+        return not self.is_released and not self.is_inherited and self.session.is_lost
+
+    @property
     def is_lost(self) -> bool:
-        return self.is_taken or (not self.is_released and self.session.is_lost)
-
-    def wake(self, *, is_taken: bool) -> None:
-        """Tells the holder that the hold is ending. Any thread may call this method."""
-        self.is_taken |= is_taken
-        _shutdown.call_on(self.loop, self._ended.set)
-
-    async def wait_ended(self) -> None:
-        """Waits until the hold is lost or released."""
-        await race(self.session.lost.wait(), self._ended.wait())
+        return self.interrupted.is_set or self.has_expired
 
     async def wait_for(self, waiting: Coroutine[Any, Any, None]) -> None:
         """Awaits the coroutine. Raises LeaseLost if the lease is lost first, or ClientClosed."""
 
         async def fail_on_loss() -> None:
-            await self.wait_ended()
-            if self.is_taken:
+            await race(self.session.lost.wait(), self.interrupted.wait())
+            if self.interrupted.is_set:
                 raise ClientClosed("the client is closed")
             raise LeaseLost("the lease ended while waiting")
 
         await race(waiting, fail_on_loss())
 
 
+@dataclass(eq=False)
+class Block:
+    """An open `with` block. Its frame identifies it, because a generator can exit it in another thread."""
+
+    frame: FrameType | None
+    hold: Hold
+
+
+class CallSite(NamedTuple):
+    """The frame and instruction of a call, and the blocks of the lock that enclose it."""
+
+    frame: FrameType | None = None
+    instruction: int = 0
+    blocks: tuple[Block, ...] = ()
+
+
+NO_SITE = CallSite()
+
+
 class Holds:
-    """The holds of one recipe object, oldest first. Only the event loop changes them, but any thread may read them.
-    The hold of a block stays here until the block exits, even if it is released earlier."""
+    """The acquisitions of one object, of which `places` can be inside the gate. None admits all of them."""
 
-    def __init__(self) -> None:
-        self._holds: tuple[Hold, ...] = ()
+    def __init__(self, places: int | None) -> None:
+        self._places = places
+        self._queues: dict[int, list[Hold]] = {}  # by process ID, so that a forked process has an open gate
+        self._failures: deque[CallSite] = deque(
+            maxlen=256
+        )  # bounded, because a frame keeps its variables alive
+        self.blocks: list[Block] = []
+        self.last_released: Hold | None = None
+        self.ended = Flag()
+        """A flag that is set and replaced when the lock is lost, or when its last holder releases it."""
 
-    def add(self, hold: Hold) -> None:
-        self._holds = (*self._holds, hold)
+    @property
+    def _queue(self) -> list[Hold]:
+        return self._queues.setdefault(os.getpid(), [])
 
-    def remove(self, hold: Hold) -> None:
-        self._holds = tuple(other for other in self._holds if other is not hold)
-        frame, hold.frame, hold.block = hold.frame, None, None  # A frame keeps its variables alive.
-        if hold.owner is current_owner():
-            for other in self._holds:
-                if other.owner is not hold.owner or other.is_inherited:
-                    other.outsiders[hold.owner] = frame
-                    if not hold.is_granted:
-                        other.refused.add(hold.owner)
+    def granted(self) -> list[Hold]:
+        """Returns the acquisitions of this process that were granted and not released, oldest first."""
+        return [hold for hold in self._queue[: self._places] if hold.guard is not None]
 
-    def grant(self, hold: Hold) -> None:
-        """Marks the hold as granted. A block that released the lock and acquires it again adopts the new hold."""
-        hold.is_granted = True
-        for old in self._granted():
-            if hold.block is None and old.is_released and not old.is_taken and old.owner is hold.owner:
-                hold.block = old.block
-                self.remove(old)
+    def described(self) -> list[Hold]:
+        """Returns the acquisitions that the lock's properties describe. A lost acquisition counts until its block
+        exits, so that the block cannot pass the fence with the token of a successor."""
+        lost = [block.hold for block in self.open_blocks() if block.hold.is_released and block.hold.is_lost]
+        inherited = (hold for queue in list(self._queues.values()) for hold in queue.copy() if hold.guard)
+        return lost + self.granted() or list(inherited)
 
-    def with_token(self, token: int) -> Hold | None:
-        return next((hold for hold in self._granted() if hold.token == token), None)
+    def open_blocks(self) -> list[Block]:
+        return [block for block in self.blocks.copy() if not block.hold.is_inherited]
 
-    def count_enclosing(self) -> int:
-        """Returns the number of blocks that hold the lock and are on the caller's stack."""
-        blocks = [hold.block for hold in self._granted() if not hold.is_released and not hold.is_inherited]
-        count = 0
-        frame: FrameType | None = sys._getframe()
-        while blocks and frame is not None:
-            count, frame = count + blocks.count(frame), frame.f_back
-        return count
+    def is_held(self) -> bool:
+        holds = self.described()
+        return bool(holds) and not any(hold.is_inherited or hold.is_lost for hold in holds)
 
-    def of_block(self, block: FrameType | None) -> Hold | None:
-        """Returns the hold of the block that is exiting. A wrapper such as ExitStack enters and exits in different
-        frames, so it gets the caller's innermost block, or else the oldest hold."""
-        holds, owner = self._granted(), current_owner()
-        blocks = [hold for hold in holds if hold.block is not None]
-        matches = (
-            [hold for hold in blocks if hold.block is block]
-            or [hold for hold in blocks if hold.owner is owner]
-            or [hold for hold in holds if hold.owner is owner]
-        )
-        return matches[-1] if matches else next(iter(blocks or holds), None)
+    def site(self, frame: FrameType | None) -> CallSite:
+        """Describes the call that `frame` is making. Only the thread that runs the frame may call this method."""
+        blocks = self.open_blocks()
+        stack = stack_of(frame) if blocks else []
+        return CallSite(frame, frame.f_lasti if frame else 0, tuple(b for b in blocks if b.frame in stack))
 
-    def to_release(self, frame: FrameType | None = None) -> Hold | None:
-        """Returns the hold that a release() in this frame ends. Another caller's block is the last choice."""
-        owner = current_owner()
-        return self._closest(
-            [
-                hold
-                for hold in self._granted()
-                if owner not in hold.outsiders or (hold.block is None and hold.outsiders[owner] is not frame)
-            ]
-        )
+    def enqueue(self, hold: Hold) -> None:
+        self._queue.append(hold)
+        self._admit()
 
-    def current(self) -> Hold | None:
-        """Returns the hold that the lock's properties describe to the caller."""
-        owner = current_owner()
-        return self._closest([hold for hold in self._granted() if owner not in hold.refused])
+    def remove(self, hold: Hold) -> bool:
+        """Marks the acquisition as released, and opens the gate. Returns False if another caller was faster."""
+        try:
+            self._queue.remove(hold)
+        except ValueError:
+            return False
+        hold.is_released = True
+        if hold.guard is not None:
+            self.last_released = hold
+        if not self._queue:
+            self._failures.clear()
+        self._wake_sleepers()
+        self._admit()
+        return True
 
-    def _granted(self) -> list[Hold]:
-        return [hold for hold in self._holds if hold.is_granted]
+    def _admit(self) -> None:
+        for hold in self._queue[: self._places]:
+            hold.admitted.set()
 
-    @staticmethod
-    def _closest(holds: list[Hold]) -> Hold | None:
-        owner = current_owner()
-        return min(
-            holds,
-            key=lambda hold: (
-                hold.is_inherited,
-                hold.owner is not owner,
-                hold.is_released,
-                hold.block is not None,
-            ),
-            default=None,
-        )
+    def interrupt(self, hold: Hold) -> None:
+        """Tells a holder that the lock is lost, or a waiter that it must give up."""
+        hold.interrupted.set()
+        hold.admitted.set()
+        self._wake_sleepers()
+
+    def _wake_sleepers(self) -> None:
+        if not self.is_held():
+            ended, self.ended = self.ended, Flag()
+            ended.set()
+
+    def exit_block(self, frame: FrameType | None) -> Hold | None:
+        """Closes the innermost block of this frame or else, as for an ExitStack, the oldest. Returns its hold."""
+        blocks = self.blocks.copy()
+        for block in [b for b in reversed(blocks) if b.frame is frame] + self.open_blocks() + blocks:
+            try:
+                self.blocks.remove(block)
+            except ValueError:  # Another thread has just closed it.
+                continue
+            return block.hold
+        return None
+
+    def record_failure(self, site: CallSite) -> None:
+        if self._queue:
+            self._failures.append(site)
+
+    def take_failure(self, frame: FrameType | None) -> CallSite | None:
+        """Returns the acquire() that last failed in this frame, if there is one, and forgets it."""
+        failures = [site for site in self._failures.copy() if site.frame is frame]
+        for site in failures:
+            with contextlib.suppress(ValueError):
+                self._failures.remove(site)
+        return failures[-1] if failures else None

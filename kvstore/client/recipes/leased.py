@@ -1,60 +1,47 @@
-"""The common part of locks, semaphores and elections: a queue of keys, each attached to a lease.
-
-Each client writes its own key, which is deleted when its lease ends. The key's create revision is the position in the
-queue, and the fencing token. A client holds the lock if fewer than `limit` keys in the queue are older than its own.
-Other keys with the same prefix are ignored (see kvstore/shared/lock_keys.py).
-"""
+"""The common part of locks, semaphores and elections: the life of an acquisition. It passes the object's local gate
+(holds.py), takes a lease, and waits for its turn in the store (_lock_queue.py)."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import functools
+import logging
 import sys
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from types import EllipsisType, FrameType
 from typing import Self
 
-from kvstore.client import lease
 from kvstore.client.arguments import to_bytes, to_text
-from kvstore.client.compare import Compare, Op
-from kvstore.client.errors import ClientClosed, ClientError, LeaseLost, OutcomeUnknown
-from kvstore.client.recipes.holds import Hold, Holds
-from kvstore.client.recipes.own_keys import first_matching, wait_event, write_own
-from kvstore.client.results import KeyValue, RangeResult
-from kvstore.client.rpc.repeat import until_known
+from kvstore.client.compare import Compare, all_of
+from kvstore.client.errors import ClientClosed, ClientError, LeaseLost, RequestTimeout
+from kvstore.client.recipes._lock_queue import GUARD_DELAY_S, LockQueue, exists
+from kvstore.client.recipes.holds import Block, CallSite, Hold, Holds
 from kvstore.client.threads import _shutdown
-from kvstore.client.threads.cancellation import finish, spawn
-from kvstore.client.threads.owners import current_owner
+from kvstore.client.threads.cancellation import GRACE_S, cancel_from_any_thread, finish, race, spawn
 from kvstore.client.values import ValueClient
-from kvstore.shared.lock_keys import is_holder, key_of
+from kvstore.shared.lock_keys import key_of
 
-GUARD_DELAY_S = 0.1
-"""Seconds after which a holder starts to watch its own key. A client that holds the lock for less time avoids the
-requests for that watch, and learns of a deletion when it releases the lock."""
-GUARD_RETRY_S = 1.0
+log = logging.getLogger("kvstore.client.locks")
 
 
 class Leased:
     """The base class of locks, semaphores and leadership, which a client holds through a lease. `async with` acquires
     the lock on entry and releases it on exit. The lease is renewed three times per `ttl_s`.
 
-    Threads or tasks that share this object take turns, as with `threading.Lock`, and any of them may call `release()`.
-    Exiting a block ends only the acquisition of that block, and raises `LeaseLost` if another thread or task released
-    it. A lock stays with the process that acquired it: a forked process can use `held` and `token`, but never releases
-    the lock. Closing the client or exiting the process releases it; see `Client.close()`.
+    Threads or tasks that share this object take turns, as with `threading.Lock`, and its properties are the same for
+    all of them. If it has several holders, as a semaphore can, a loss is reported to all. A block that another caller
+    releases has lost the lock, and the object reports that loss until the block exits. A forked process can use `held`
+    and `token`, but never releases its parent's lock. Closing the client or exiting the process releases the lock.
 
-    A holder loses the lock if it cannot reach the store for `ttl_s` seconds, or if its key is deleted. `is_held` then
-    becomes false, another client may acquire the lock, and exiting the block raises `LeaseLost`. Two clients may
-    therefore briefly both believe that they hold it. To protect a write to the store, add `held` to the conditions of a
-    transaction. To protect another system, send it the fencing token, `token`, and have that system reject lower
-    tokens.
+    A holder loses the lock if it cannot reach the store for `ttl_s` seconds, or if its key is deleted. The loss is
+    logged, `is_held` becomes false, another client may acquire the lock, and exiting the block raises `LeaseLost`. Two
+    clients may therefore briefly both believe that they hold it. To protect a write to the store, add `held` to the
+    conditions of a transaction. To protect another system, send it the fencing token, `token`, and have that system
+    reject lower tokens.
     """
 
-    # Key prefixes, relative to the lock's name. This client writes its key under _own, and looks under _queue for older
-    # keys to wait for. _subqueues lists the prefixes, relative to _queue, that directly contain such keys. For example,
-    # the writer of a read-write lock waits for both readers and writers: its _queue is empty, and its _subqueues are
-    # read/ and write/.
+    # Key prefixes, relative to the lock's name: this client writes under _own, and waits for older keys under _queue.
     _own, _queue = b"", b""
     _subqueues: tuple[bytes, ...] = (b"",)
     _limit = 1  # maximum number of holders
@@ -66,16 +53,14 @@ class Leased:
         self._name = to_bytes(name)
         self._ttl_s = ttl_s
         self._timeout_s = timeout_s
-        self._holds = Holds()
         self._on_queued: Callable[[], None] = lambda: None
-        self._last_key = b""
-        self._value = b""
-        self._own_prefix = self._name + b"/" + self._own
-        self._queue_prefix = self._name + b"/" + self._queue
+        self._last_key = self._value = b""
+        self._keys = LockQueue(client, self._name + b"/" + self._queue, self._subqueues, self._limit)
+        # Readers do not wait for the keys of other readers, so their gate has no limit.
+        self._holds = Holds(self._limit if self._own.startswith(self._queue) else None)
 
     async def __aenter__(self) -> Self:
-        self._reject_nesting()
-        await self._acquire(..., sys._getframe().f_back)
+        await self._enter(self._holds.site(sys._getframe().f_back))
         return self
 
     async def __aexit__(self, kind: object, error: object, trace: object) -> None:
@@ -86,261 +71,232 @@ class Leased:
         lock was created with, and None waits indefinitely.
 
         Raises `TimeoutError` if others still hold the lock after `timeout_s` (0 does not wait), `LeaseLost` if the
-        lease expires during the wait, and `ClientError` if a request fails. The lock is not reentrant: a caller that
-        would wait for its own `with` block gets `RuntimeError`, and a second `acquire()` waits for a `release()`."""
-        self._reject_nesting()
-        return await self._acquire(timeout_s, sys._getframe().f_back, is_block=False)
+        lease expires first, and `ClientError` if a request fails. A slow store extends `timeout_s` by at most the
+        client's `timeout_s`. The lock is not reentrant: a caller that would wait for its own `with` block gets
+        `RuntimeError`, and a second `acquire()` waits for a `release()`, even if the lock was lost."""
+        return await self._acquire(timeout_s, self._holds.site(sys._getframe().f_back))
 
-    async def release(self) -> None:
-        """Releases the lock, even if another thread or task acquired it through this object. It does nothing if the
-        object does not hold the lock, or if the calling function's own `acquire()` has just failed or been released, as
-        in a `finally` clause. If the store is unreachable, other clients can acquire the lock when the lease expires,
-        after at most `ttl_s`."""
-        await self._release_from(sys._getframe().f_back)
+    async def release(self, token: int | None = None) -> None:
+        """Ends the acquisition with this fencing token, if the object still has it. `is_lost` then tells whether the
+        lock had been lost. If the store does not respond within the client's `timeout_s`, the lease is left to expire.
 
-    async def _release_from(self, frame: FrameType | None) -> None:
-        hold = self._holds.to_release(frame)
-        if hold is None or hold.block is None or hold.is_inherited:
-            await self._end(hold)
-        else:
-            await self._release(hold, is_taken=hold.owner is not current_owner())
+        Without a token, this method ends the acquisition of any thread or task, as with `threading.Lock`. It does
+        nothing if the calling function's own `acquire()` has just failed, as in a `finally` clause."""
+        await self._release(token, self._holds.site(sys._getframe().f_back))
 
     @property
     def key(self) -> bytes:
         """The key that represents this holder. It is deleted on release."""
-        hold = self._holds.current()
-        return self._last_key if hold is None else hold.key
+        return next((hold.key for hold in self._holds.described()), self._last_key)
 
     @property
     def token(self) -> int:
         """The fencing token, which increases with each new holder. It is 0 while the lock is not held."""
-        hold = self._holds.current()
-        return 0 if hold is None or hold.is_released else hold.token
+        return min((0 if hold.is_released else hold.token for hold in self._holds.described()), default=0)
 
     @property
     def is_held(self) -> bool:
         """Whether the lock was acquired, and has been neither released nor lost."""
-        hold = self._holds.current()
-        return hold is not None and not (hold.is_inherited or hold.is_released or hold.is_lost)
+        return self._holds.is_held()
 
     @property
     def is_lost(self) -> bool:
-        """Whether the lock was lost while it was held. A lock that was never acquired is not lost; see `is_held`."""
-        hold = self._holds.current()
-        return hold is not None and hold.is_lost
+        """Whether the lock was lost while it was held. After a release, it keeps its value until the next acquisition.
+        A lock that was never acquired is not lost; see `is_held`."""
+        holds = self._holds.described() or [self._holds.last_released]
+        return any(hold is not None and hold.is_lost for hold in holds)
 
     @property
     def held(self) -> Compare:
         """A condition for `txn()` that is true only while this object holds the lock."""
-        hold = self._holds.current()
-        never = -1  # No key has this revision, whereas 0 would match a missing key.
-        return Compare.create_revision(self._name) == never if hold is None else _exists(hold)
+        holds = self._holds.described()
+        if holds and not any(hold.is_released or hold.has_expired for hold in holds):
+            return all_of([exists(hold) for hold in holds])
+        return (
+            Compare.create_revision(self._name) == -1
+        )  # No key has this revision; 0 would match a missing key.
+
+    @property
+    def _remaining_s(self) -> float:
+        return min((hold.session._remaining_s for hold in self._holds.granted()), default=0.0)
 
     async def wait_lost(self) -> None:
         """Waits until the lock is lost or released, or the client is closed. Raises `RuntimeError` if the lock was
         not acquired."""
-        await self._acquired().wait_ended()
+        ended = self._holds.ended
+        if self.is_held:
+            await ended.wait()
+        elif not self.is_lost and not self._holds.open_blocks():
+            raise RuntimeError(f"{to_text(self._name)!r} is not held")
 
     async def sleep(self, seconds: float) -> None:
         """Sleeps while the lock is held. Raises `LeaseLost` as soon as it is lost or released, or the client is
         closed."""
-        hold = self._acquired()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
-                await hold.wait_ended()
-        if hold.is_lost or hold.is_released:
+                await self.wait_lost()
+            raise self._loss()
+        if not self.is_held:
             raise self._loss()
 
-    def _acquired(self) -> Hold:
-        hold = self._holds.current()
-        if hold is None or hold.is_inherited:
-            raise RuntimeError(f"{to_text(self._name)!r} is not held")
-        return hold
+    async def _enter(self, site: CallSite) -> Block:
+        block = Block(site.frame, await self._take(..., site))
+        self._holds.blocks.append(block)
+        return block
 
-    def _reject_nesting(self) -> None:
-        if self._holds.count_enclosing() >= self._limit:
+    async def _undo_enter(self, block: Block) -> None:
+        self._holds.blocks.remove(block)
+        await self._end(block.hold)
+
+    async def _exit(self, frame: FrameType | None, error: object) -> None:
+        if hold := self._holds.exit_block(frame):
+            await self._end(hold)
+            if hold.is_lost and not hold.is_inherited and error is None:
+                raise self._loss()
+
+    async def _acquire(self, timeout_s: float | EllipsisType | None, site: CallSite) -> int:
+        try:
+            hold = await self._take(timeout_s, site)
+        except BaseException:
+            self._holds.record_failure(site)
+            raise
+        self._holds.take_failure(site.frame)
+        # A block that has released the lock and acquires it again releases the new acquisition when it exits.
+        for block in [block for block in site.blocks if block.hold.is_released and not block.hold.is_lost][
+            -1:
+        ]:
+            block.hold = hold
+        return hold.token
+
+    async def _release(self, token: int | None, site: CallSite) -> None:
+        failure = self._holds.take_failure(site.frame)
+        # A pool's worker makes the calls of unrelated callers from one frame, but also from one instruction.
+        if token is None and failure is not None and failure.instruction != site.instruction:
+            return
+        granted = [hold for hold in self._holds.granted() if token in (None, hold.token)]
+        in_blocks = [block.hold for block in self._holds.open_blocks()]
+        own = [block.hold for block in site.blocks if block.hold in granted]
+        for hold in [hold for hold in granted if hold not in in_blocks] + own + granted:
+            if hold in in_blocks and hold not in own:
+                self._lose(hold, "another caller released it")
+            if await self._end(hold):
+                return
+
+    async def _take(self, timeout_s: float | EllipsisType | None, site: CallSite) -> Hold:
+        """Returns a granted acquisition whose lease is alive, or raises an exception and leaves nothing behind."""
+        if sum(not block.hold.is_released for block in site.blocks) >= self._limit:
             raise RuntimeError(
                 f"{to_text(self._name)!r} is held by this object already, and it is not reentrant"
             )
-
-    async def _acquire(
-        self, timeout_s: float | EllipsisType | None, frame: FrameType | None, *, is_block: bool = True
-    ) -> int:
-        hold = Hold(self._client.lease(self._ttl_s), frame if is_block else None)
-        hold.frame = frame
-        self._holds.add(hold)
-        hold.ending = functools.partial(self._shut_down, hold)
-        _shutdown.register(hold.ending, self._client)
+        wait_s = self._timeout_s if isinstance(timeout_s, EllipsisType) else timeout_s
+        limit_s = None if wait_s is None else max(wait_s, 0) + self._client.caller.settings.timeout_s
+        hold = Hold(self._client.lease(self._ttl_s))
+        self._holds.enqueue(hold)
+        _shutdown.register(functools.partial(self._shut_down, hold), self._client, key=hold)
+        limit = asyncio.timeout(limit_s)
         try:
-            self._require_open(hold)
-            await hold.session.__aenter__()
-            is_first = await self._join(hold)
-            self._on_queued()
-            if not is_first and (ahead := await self._ahead(hold)):
-                await self._wait(
-                    hold, ahead, self._timeout_s if isinstance(timeout_s, EllipsisType) else timeout_s
-                )
-            self._require_open(hold)
+            async with limit:
+                await self._wait_for_turn(hold, wait_s)
         except BaseException as error:
             is_exiting = _shutdown.is_exiting()
-            await self._end(hold)
+            # The cleanup must not add its own time limit to the caller's.
+            deadline = limit.when() if isinstance(error, Exception) else None
+            await self._end(hold, max((deadline or 0) - hold.loop.time(), GRACE_S))
             if is_exiting and isinstance(error, ClientClosed):
                 # Only daemon threads still wait. They should end with the process instead of printing a traceback.
                 await asyncio.sleep(2 * _shutdown.TOTAL_WAIT_S)
+            if limit.expired() and isinstance(error, TimeoutError):
+                raise RequestTimeout(
+                    f"the store did not grant {to_text(self._name)!r} in {limit_s:g} s"
+                ) from None
             raise
-        self._holds.grant(hold)
         hold.guard = spawn(self._guard(hold), f"guard of {hold.key!r}")
-        return hold.token
+        return hold
+
+    async def _wait_for_turn(self, hold: Hold, wait_s: float | None) -> None:
+        deadline = None if wait_s is None else hold.loop.time() + wait_s
+
+        async def wait_for_others(waiting: Awaitable[None]) -> None:
+            try:
+                async with asyncio.timeout_at(deadline):
+                    await waiting
+            except TimeoutError:
+                raise TimeoutError(f"the lock is still held by another client after {wait_s:g} s") from None
+
+        if not hold.admitted.is_set:
+            if any(holder.is_lost for holder in self._holds.granted()):
+                log.warning("waiting for the release() of %r, which was lost", to_text(self._name))
+            await wait_for_others(hold.admitted.wait())
+        self._require_open(hold)
+        await hold.session._open()
+        hold.key = self._last_key = key_of(self._name + b"/" + self._own, hold.session.id)
+        is_first = await self._keys.join(hold, self._value)
+        self._on_queued()
+        if not is_first and (ahead := await self._keys.ahead(hold)):
+            await wait_for_others(hold.wait_for(self._keys.advance(hold, ahead)))
+        await hold.session._wait_until_renewed()
+        self._require_open(hold)
 
     def _require_open(self, hold: Hold) -> None:
-        if hold.is_taken or _shutdown.is_closing(self._client):
+        if hold.interrupted.is_set or _shutdown.is_closing(self._client):
             raise ClientClosed("the client is closed")
 
-    async def _undo(self, token: int) -> None:
-        await self._end(self._holds.with_token(token))
+    async def _guard(self, hold: Hold) -> None:
+        """Reports the loss of the lease or of the key. A lease without a key is left to expire."""
+        await asyncio.sleep(GUARD_DELAY_S)
+        await race(hold.session.lost.wait(), self._keys.wait_deleted(hold))
+        self._lose(hold, "its lease expired" if hold.session.is_lost else "its key was deleted")
+        hold.session.lost.set()
 
-    async def _exit(self, block: FrameType | None, error: object) -> None:
-        if await self._end(self._holds.of_block(block)) and error is None:
-            raise self._loss()
+    def _lose(self, hold: Hold, cause: str) -> None:
+        if not hold.interrupted.is_set:
+            log.warning("the lock %r was lost: %s", to_text(self._name), cause)
+        self._holds.interrupt(hold)
 
     def _interrupt(self) -> None:
         """Tells the holder that the lock is lost, but keeps other clients out until the block exits."""
-        if hold := self._holds.current():
-            hold.wake(is_taken=True)
-
-    async def _shut_down(self, hold: Hold, closer: object) -> None:
-        """Ends the hold because `closer`, a thread or task, is closing the client or exiting the process."""
-        is_in_use = not hold.is_granted or (hold.block is not None and hold.owner is not closer)
-        if hold.loop.is_running() and (is_in_use or hold.is_released):
-            hold.wake(is_taken=not hold.is_released)
-            await _shutdown.wait_until(lambda: hold.has_left)
-        elif hold.loop is asyncio.get_running_loop():
-            await self._release(hold, is_taken=hold.block is None)
-        else:
-            hold.wake(is_taken=True)
-            await self._client.lease_revoke(hold.session.id)
+        for hold in self._holds.granted():
+            self._holds.interrupt(hold)
 
     def _loss(self) -> LeaseLost:
         return LeaseLost(
             f"the lease of {to_text(self._name)!r} was lost: another client may have held the lock"
         )
 
-    async def _join(self, hold: Hold) -> bool:
-        """Writes the key. Returns True if this client has certainly acquired the lock. False is inconclusive, so the
-        caller must check the queue."""
-        hold.key = self._last_key = key_of(self._own_prefix, hold.session.id)
-        queue = Op.get(
-            self._queue_prefix,
-            prefix=True,
-            sort_target="create",
-            sort_order="ascend",
-            limit=self._limit,
-            keys_only=True,
-        )
-        hold.token, first = await write_own(self._client, hold.key, self._value, hold.session.id, queue)
-        return sum(kv.create_revision < hold.token for kv in first.kvs) < self._limit
-
-    async def _ahead(self, hold: Hold) -> RangeResult | None:
-        """Returns the `limit` keys that directly precede the hold in the queue, or None if fewer keys precede it, which
-        means that the hold has the lock."""
-        older = await first_matching(
-            self._client,
-            self._queue_prefix,
-            self._is_holder_or_waiter,
-            count=self._limit,
-            sort_order="descend",
-            max_create_revision=hold.token - 1,
-            keys_only=True,
-        )
-        return older if len(older.kvs) == self._limit else None
-
-    def _is_holder_or_waiter(self, kv: KeyValue) -> bool:
-        return any(is_holder(self._queue_prefix + queue, kv.key, kv.lease) for queue in self._subqueues)
-
-    async def _wait(self, hold: Hold, ahead: RangeResult, timeout_s: float | None) -> None:
-        """Waits until the hold has the lock. Raises TimeoutError or LeaseLost."""
-        try:
-            async with asyncio.timeout(timeout_s):
-                await hold.wait_for(self._advance(hold, ahead))
-        except TimeoutError:
-            raise TimeoutError(f"the lock is still held by another client after {timeout_s:g} s") from None
-
-    async def _advance(self, hold: Hold, ahead: RangeResult | None) -> None:
-        """Waits until the hold reaches the front of the queue. A waiter reads the queue again only when a key directly
-        before its own is deleted, so the requests for one release do not grow with the number of waiters."""
-        while ahead is not None:
-            keys = {kv.key for kv in ahead.kvs}
-            watched = ahead.kvs[0].key if len(keys) == 1 else self._queue_prefix
-            await wait_event(
-                self._client, "DELETE", watched, ahead.revision + 1, prefix=len(keys) > 1, among=keys
-            )
-            ahead = await self._ahead(hold)
-        if not (await self._client.txn([_exists(hold)])).succeeded:
-            raise LeaseLost("the lease ended while waiting")
-
-    async def _guard(self, hold: Hold) -> None:
-        """Marks the hold as lost when its key disappears. The lease then has no keys, and is left to expire."""
-        await asyncio.sleep(GUARD_DELAY_S)
-        while not hold.session.is_lost:
-            try:
-                result = await self._client.txn([_exists(hold)])
-                if not result.succeeded:
-                    hold.session.lost.set()
-                    return
-                await wait_event(self._client, "DELETE", hold.key, result.revision + 1)
-            except ClientClosed:
-                return
-            except ClientError:
-                await asyncio.sleep(GUARD_RETRY_S)
-
-    async def _end(self, hold: Hold | None) -> bool:
-        """Releases the lock or leaves the queue, even if the caller is canceled. Returns whether the lock was lost."""
-        if hold is None:
+    async def _end(self, hold: Hold, wait_s: float | None = None) -> bool:
+        """Releases the lock or leaves the queue. The requests continue in the background after a cancellation, or after
+        `wait_s`, which defaults to the client's `timeout_s`. Returns False if the acquisition had ended already."""
+        if hold.guard is not None and hold.has_expired:
+            self._lose(hold, "its lease expired")
+        if not self._holds.remove(hold):
             return False
-        self._holds.remove(hold)
-        return not hold.is_inherited and (await self._release(hold) or hold.is_taken)
+        if hold.guard is not None:
+            cancel_from_any_thread(hold.guard)
+        hold.session._stop_renewing()
+        await finish(self._leave(hold), wait_s or self._client.caller.settings.timeout_s)
+        return True
 
-    async def _release(self, hold: Hold, *, is_taken: bool = False) -> bool:
-        """Wakes the holder and leaves the queue, at most once. Returns whether the store had ended the hold already."""
-        if hold.is_released:
-            return False
-        hold.is_released = True
-        hold.wake(is_taken=is_taken)
-        return await finish(self._leave(hold))
-
-    async def _leave(self, hold: Hold) -> bool:
-        """Deletes the key and revokes the lease. Returns whether the lock was lost. The revocation alone is not
-        enough: if the store is unreachable, the revocation gives up sooner than the deletion does, and the key would
-        then stay until the lease expires."""
-        try:
-            if hold.guard is not None:
-                hold.guard.cancel()
-            return hold.session.is_lost or (hold.token > 0 and await self._delete_key(hold))
-        finally:
-            await hold.session.__aexit__(None, None, None)
-            hold.has_left = True
-            if hold.ending is not None:
-                _shutdown.unregister(hold.ending)
-                hold.ending = None
-
-    async def _delete_key(self, hold: Hold) -> bool:
-        """Deletes the key, if the store is reachable. Returns True if the key was certainly already missing, which
-        means that the lock had been lost."""
-        request = [_exists(hold)], [Op.delete(hold.key)]
+    async def _leave(self, hold: Hold) -> None:
+        """Deletes the key and revokes the lease. Only the deletion reveals a loss that the guard has not seen yet."""
         with contextlib.suppress(ClientError, TimeoutError):
             async with asyncio.timeout(self._ttl_s):  # After that, the lease has expired anyway.
-                try:
-                    return not (await self._client.txn(*request)).succeeded
-                except OutcomeUnknown:
-                    await until_known(lambda: self._client.txn(*request))
-        return False
+                if (
+                    hold.token
+                    and not hold.session.is_lost
+                    and not await self._keys.leave(hold)
+                    and hold.guard
+                ):
+                    self._lose(hold, "its key was deleted")
+        await hold.session._revoke_with(self._client.caller)
+        _shutdown.unregister(hold)
 
-    @property
-    def _remaining_s(self) -> float:
-        """The seconds until the lease may expire unless it is renewed, or 0.0 if the lock is not held."""
-        hold = self._holds.current()
-        return hold.session._expires_at - lease._now() if hold is not None and self.is_held else 0.0
-
-
-def _exists(hold: Hold) -> Compare:
-    return Compare.create_revision(hold.key) == hold.token
+    async def _shut_down(self, hold: Hold, closer: _shutdown.Closer) -> None:
+        """Ends the acquisition because the client is being closed or the process is exiting."""
+        blocks = [block for block in self._holds.open_blocks() if block.hold is hold]
+        is_in_use = hold.guard is None or any(closer.may_run_beside(block.frame) for block in blocks)
+        if not hold.is_released and (is_in_use or not blocks):
+            self._holds.interrupt(hold)
+        if hold.loop.is_running() and (is_in_use or hold.is_released):
+            await _shutdown.wait_until(lambda: not _shutdown.is_registered(hold))
+        elif not await self._end(hold):  # Its event loop stopped in the middle of the release.
+            await self._leave(hold)

@@ -40,5 +40,5 @@ class Semaphore(Leased):
     ) -> None:
         if limit < 1:
             raise ValueError(f"a semaphore needs a limit of at least 1, not {limit}")
-        super().__init__(client, name, ttl_s=ttl_s, timeout_s=timeout_s)
         self._limit = limit
+        super().__init__(client, name, ttl_s=ttl_s, timeout_s=timeout_s)

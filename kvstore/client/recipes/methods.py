@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from typing import Any, ParamSpec, TypeVar
 
@@ -17,6 +18,7 @@ from kvstore.client.recipes.view import View
 from kvstore.client.requests import Key
 from kvstore.client.threads import _shutdown
 from kvstore.client.threads.cancellation import Resumable
+from kvstore.client.threads.owners import stack_of
 from kvstore.client.values import ValueClient
 
 T = TypeVar("T")
@@ -33,11 +35,14 @@ class RecipeMethods(ValueClient):
         process exit also stops jobs and releases locks, but `os._exit()` and an unhandled signal do not. Call
         this method in a `multiprocessing` worker, which ends with `os._exit()`.
 
-        A job's function, or a `with` block in another thread or task, is first told that its lock is lost, and has 3
+        A job's function, or a `with` block other than the caller's, is first told that its lock is lost, and has 3
         seconds to end. If it is still running then, or if the store is unreachable, the lock expires after its `ttl_s`
         instead. The whole wait is limited to 4 seconds."""
+        await self._close(_shutdown.Closer(stack_of(sys._getframe())))
+
+    async def _close(self, closer: _shutdown.Closer) -> None:
         try:
-            await _shutdown.shut_down(self)
+            await _shutdown.shut_down(self, closer)
         finally:
             await super().close()
 
@@ -162,7 +167,8 @@ class RecipeMethods(ValueClient):
         - If the function raises an exception, or its process stops or dies, the run is not repeated. The job resumes in
           a later period. Errors are logged, and pass the leadership on, as in `leader_job()`.
         - A run that outlasts its period delays the next run. Runs overlap only if a function continues after it has
-          lost the leadership. Periods that pass during a run or an outage are skipped.
+          lost the leadership. Periods that pass during a run or an outage are skipped. A run that takes longer than
+          `period_s` is logged, and `status` reports it.
         - The leader's clock determines the period. Clock skew can make a run early or late by that skew, but never
           repeats a period. If the recorded period is more than 10 seconds in the future, the job logs an error until
           that time has come or the key is deleted."""

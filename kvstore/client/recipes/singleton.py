@@ -14,7 +14,7 @@ from kvstore.client.errors import ClientError, LeaseLost, LeaseNotFound, Outcome
 from kvstore.client.recipes.election import Leadership
 from kvstore.client.recipes.leased import Leased
 from kvstore.client.recipes.lock import Lock
-from kvstore.client.threads.cancellation import race
+from kvstore.client.threads.cancellation import spawn
 from kvstore.shared.backoff import Backoff
 
 T = TypeVar("T")
@@ -93,17 +93,21 @@ def exclusive(
 
 
 async def _while_held(lock: Leased, work: Callable[[], Awaitable[T]]) -> T:
-    """Awaits the work. If the lock is lost first, cancels the work, waits for it to end, and raises LeaseLost."""
+    """Awaits the work. If the lock is lost first, cancels the work, waits for it to end, and raises LeaseLost. The work
+    runs in the caller's task, and therefore inside the caller's `with` block."""
 
-    async def run() -> T:
-        if hold := lock._holds.current():
-            hold.owner = asyncio.current_task()  # This task is the body of the caller's block.
-        return await work()
-
-    async def fail_on_loss() -> T:
+    async def cancel_on_loss() -> None:
         await lock.wait_lost()
-        if not lock.is_lost:  # The work released the lock itself, and may finish.
-            await asyncio.Event().wait()
-        raise lock._loss()
+        if lock.is_lost:  # Otherwise the work released the lock itself, and may finish.
+            scope.reschedule(0)
 
-    return await race(run(), fail_on_loss())
+    scope, watcher = asyncio.timeout(None), spawn(cancel_on_loss())
+    try:
+        async with scope:
+            return await work()
+    except Exception:
+        if scope.expired():
+            raise lock._loss() from None
+        raise
+    finally:
+        watcher.cancel()

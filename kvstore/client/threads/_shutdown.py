@@ -10,31 +10,51 @@ import asyncio
 import atexit
 import contextlib
 import os
-from collections.abc import Callable, Coroutine
-from typing import Any
+import sys
+import threading
+from collections.abc import Callable, Coroutine, Hashable, Sequence
+from types import FrameType
+from typing import Any, NamedTuple
 
 from kvstore.client.threads.cancellation import spawn
-from kvstore.client.threads.owners import current_owner
 
 END_WAIT_S = 3.0
 """Seconds for which a function or block is awaited after it was told to end."""
 TOTAL_WAIT_S = 4.0
 """The limit in seconds for a whole shutdown, well below the 10 s after which Docker kills a container."""
 _POLL_S = 0.01
+LOOP_THREAD_NAME = "kvstore client"
 
-Ending = Callable[[object], Coroutine[Any, Any, None]]
-"""Ends one lock or job from any event loop. The argument is the thread or task that asked for the shutdown."""
 
-_endings: dict[Ending, tuple[int, object]] = {}  # with the process ID and the client
+class Closer(NamedTuple):
+    """The code that waits for a shutdown: its call stack, and whether the process has no other thread."""
+
+    stack: Sequence[FrameType] = ()
+    is_alone: bool = False
+
+    def may_run_beside(self, block: FrameType | None) -> bool:
+        """Returns whether the `with` block in this frame can be running during the shutdown."""
+        return not self.is_alone and block not in self.stack
+
+
+Ending = Callable[[Closer], Coroutine[Any, Any, None]]
+"""Ends one lock or job from any event loop."""
+
+_endings: dict[Hashable, tuple[Ending, int, object]] = {}  # with the process ID and the client
 _in_progress: list[tuple[int, object]] = []
 
 
-def register(ending: Ending, client: object) -> None:
-    _endings[ending] = os.getpid(), client
+def register(ending: Ending, client: object, *, key: Hashable = None) -> None:
+    """Runs `ending` at the shutdown of `client`. `key` identifies the registration, and defaults to the ending."""
+    _endings[key or ending] = ending, os.getpid(), client
 
 
-def unregister(ending: Ending) -> None:
-    _endings.pop(ending, None)
+def unregister(key: Hashable) -> None:
+    _endings.pop(key, None)
+
+
+def is_registered(key: Hashable) -> bool:
+    return key in _endings
 
 
 def is_exiting() -> bool:
@@ -45,22 +65,25 @@ def is_closing(client: object) -> bool:
     return is_exiting() or (os.getpid(), client) in _in_progress
 
 
-def _endings_of(client: object) -> list[Ending]:
-    pid = os.getpid()
-    return [end for end, of in _endings.copy().items() if of[0] == pid and client in (None, of[1])]
+def _endings_of(client: object) -> dict[Hashable, Ending]:
+    return {
+        key: ending
+        for key, (ending, pid, owner) in _endings.copy().items()
+        if pid == os.getpid() and client in (None, owner)
+    }
 
 
-async def shut_down(client: object) -> None:
+async def shut_down(client: object, closer: Closer) -> None:
     """Ends the locks and jobs that this process has with `client`, or with any client if that is None."""
     if endings := _endings_of(client):
         _in_progress.append(entry := (os.getpid(), client))
-        tasks = [spawn(ending(current_owner())) for ending in endings]
+        tasks = [spawn(ending(closer)) for ending in endings.values()]
         try:
             await asyncio.wait(tasks, timeout=TOTAL_WAIT_S)
         finally:
             _in_progress.remove(entry)
-            for ending, task in zip(endings, tasks, strict=True):
-                unregister(ending)
+            for key, task in zip(endings, tasks, strict=True):
+                unregister(key)
                 task.cancel()
 
 
@@ -68,7 +91,9 @@ async def shut_down(client: object) -> None:
 def at_exit(run: Callable[[Coroutine[Any, Any, None]], None] = asyncio.run) -> None:
     """Ends all locks and jobs of this process. `run` provides the event loop."""
     if _endings_of(None):
-        run(shut_down(None))
+        threads = [thread for thread in threading.enumerate() if thread.name != LOOP_THREAD_NAME]
+        may_have_greenlets = "gevent" in sys.modules
+        run(shut_down(None, Closer(is_alone=len(threads) == 1 and not may_have_greenlets)))
 
 
 async def wait_until(has_ended: Callable[[], bool]) -> bool:

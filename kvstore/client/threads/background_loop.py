@@ -21,7 +21,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Itera
 from typing import Any, Generic, TypeVar
 
 from kvstore.client.errors import ClientClosed
-from kvstore.client.threads import _shutdown, forks, greenlets, owners
+from kvstore.client.threads import _shutdown, forks, greenlets
 from kvstore.client.threads.cancellation import Resumable, spawn
 from kvstore.client.threads.event_loop import EventLoop
 
@@ -52,7 +52,9 @@ def loop() -> asyncio.AbstractEventLoop:
                 greenlets.start_thread(new_loop.run_forever)
             else:
                 new_loop = EventLoop()
-                _thread = threading.Thread(target=new_loop.run_forever, name="kvstore client", daemon=True)
+                _thread = threading.Thread(
+                    target=new_loop.run_forever, name=_shutdown.LOOP_THREAD_NAME, daemon=True
+                )
                 _thread.start()
             _loop = new_loop
         return _loop
@@ -96,7 +98,7 @@ class _Call(Generic[T]):
     """One coroutine on the loop, and the thread that waits for it. This class replaces concurrent.futures, which would
     take two more iterations of the loop per call."""
 
-    __slots__ = ("_coroutine", "_done", "_loop", "_owner", "_task", "error", "result")
+    __slots__ = ("_coroutine", "_done", "_loop", "_task", "error", "result")
 
     def __init__(self, coroutine: Coroutine[Any, Any, T]) -> None:
         """Raises ClientClosed or RuntimeError if this thread cannot use the background loop."""
@@ -106,7 +108,6 @@ class _Call(Generic[T]):
                 "a synchronous call from within the client's own event loop would wait for itself"
             )
         self._coroutine = coroutine
-        self._owner = owners.current_thread()
         self._done = _signal()
         self._task: asyncio.Task[None] | None = None
         self.result: T
@@ -126,7 +127,6 @@ class _Call(Generic[T]):
                 task.cancel()
                 await asyncio.wait((task,))
                 if self.error is None and undo is not None:
-                    owners.synchronous_caller.set(self._owner)
                     await undo(self.result)
             finally:
                 cleaned_up.release()
@@ -142,7 +142,6 @@ class _Call(Generic[T]):
         return self._task
 
     async def _run(self) -> None:
-        owners.synchronous_caller.set(self._owner)
         try:
             self.result = await self._coroutine
         except BaseException as error:

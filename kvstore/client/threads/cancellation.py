@@ -41,7 +41,9 @@ def _forget(task: asyncio.Task[Any]) -> None:
 
 def cancel_from_any_thread(task: asyncio.Task[Any]) -> None:
     """Requests the cancellation of a task, unless its event loop is closed."""
-    if not task.get_loop().is_closed():
+    if task.get_loop() is asyncio._get_running_loop():
+        task.cancel()
+    elif not task.get_loop().is_closed():
         task.get_loop().call_soon_threadsafe(task.cancel)
 
 
@@ -71,14 +73,16 @@ async def race(*coroutines: Coroutine[Any, Any, T]) -> T:
     return next(task for task in tasks if task in done).result()
 
 
-async def finish(cleanup: Coroutine[Any, Any, T]) -> T:
-    """Runs the coroutine to its end, even if the caller is canceled meanwhile."""
+async def finish(cleanup: Coroutine[Any, Any, None], wait_s: float | None = None) -> None:
+    """Runs the coroutine to its end, even if the caller is canceled meanwhile or stops waiting after `wait_s`."""
     task = spawn(cleanup)
     try:
-        return await asyncio.shield(task)
+        await asyncio.wait((task,), timeout=wait_s)
     except asyncio.CancelledError:
         await asyncio.wait((task,), timeout=GRACE_S)
         raise
+    if task.done():
+        task.result()
 
 
 async def take(operation: Coroutine[Any, Any, T], undo: Callable[[T], Awaitable[object]]) -> T:

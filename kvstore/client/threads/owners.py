@@ -1,26 +1,18 @@
-"""Identifies the caller of a method, so that an object which threads or tasks share can tell its users apart."""
+"""Tells from the call stack whether a caller is inside a `with` block.
+
+Threads and tasks do not identify a caller: pools reuse threads, generators move between them, and wait_for() creates
+tasks. A frame belongs to exactly one call of one function.
+"""
 
 from __future__ import annotations
 
-import asyncio
-import sys
-import threading
-from contextvars import ContextVar
-
-from kvstore.client.threads import greenlets
-
-synchronous_caller: ContextVar[object] = ContextVar("synchronous_caller")
-"""On the background loop, the thread or greenlet on whose behalf a coroutine runs."""
+from types import FrameType
 
 
-def current_thread() -> object:
-    """Returns the running thread or, if gevent has patched threads, the running greenlet."""
-    return sys.modules["gevent"].getcurrent() if greenlets.are_threads() else threading.current_thread()
-
-
-def current_owner() -> object:
-    """Returns the task, thread or greenlet that called the client."""
-    owner = synchronous_caller.get(None)
-    if owner is None and asyncio._get_running_loop() is not None:
-        owner = asyncio.current_task()
-    return current_thread() if owner is None else owner
+def stack_of(frame: FrameType | None) -> list[FrameType]:
+    """Returns the frame and the frames of its callers. Only the thread that runs the frame may call this function."""
+    frames = []
+    while frame is not None:
+        frames.append(frame)
+        frame = frame.f_back
+    return frames
