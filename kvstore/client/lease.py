@@ -234,6 +234,13 @@ class LeaseSession(Resource):
         self._stop_renewing()
         await self._revoke_with(self._caller)
 
+    async def _shut_down(self, closer: object) -> None:
+        await super()._shut_down(closer)
+        if not self._is_part:
+            self._expires_at = (
+                -math.inf
+            )  # A block that is still open, in a daemon thread, has lost the lease.
+
     def _stop_renewing(self) -> None:
         """Stops the renewals, after which `is_lost` keeps its value. Any thread may call this method."""
         if self._task is not None:

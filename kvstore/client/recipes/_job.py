@@ -103,6 +103,8 @@ class Runner:
     async def stop(self, closer: _shutdown.Closer | None = None) -> None:
         if not self.is_stopping:
             self.is_stopping = True
+            if closer is not None and not _shutdown.is_exiting():
+                log.info("stopping the job %r, because its client is being closed", self._name)
             _shutdown.call_on(self._loop, self.task.cancel)
         if not await _shutdown.wait_until(lambda: self.task.done() or not self._loop.is_running()):
             log.warning("the job %r is still waiting for its function or for the store", self._name)

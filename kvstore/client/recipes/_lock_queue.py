@@ -42,16 +42,11 @@ class LockQueue:
     async def join(self, hold: Hold, value: bytes) -> bool:
         """Writes the key. Returns True if this client has certainly acquired the lock. False is inconclusive, so the
         caller must check the queue."""
-        oldest = Op.get(
-            self.prefix,
-            prefix=True,
-            sort_target="create",
-            sort_order="ascend",
-            limit=self.limit,
-            keys_only=True,
-        )
-        hold.token, first = await write_own(self.client, hold.key, value, hold.session.id, oldest)
-        return sum(kv.create_revision < hold.token for kv in first.kvs) < self.limit
+        # Unlike a read of the oldest key, a count does not slow down as the deleted keys of past holders pile up.
+        count = Op.get(self.prefix, prefix=True, count_only=True)
+        hold.token, queue = await write_own(self.client, hold.key, value, hold.session.id, count)
+        others = queue.count - hold.key.startswith(self.prefix)
+        return others < self.limit
 
     async def ahead(self, hold: Hold) -> RangeResult | None:
         """Returns the `limit` keys that directly precede the hold in the queue, or None if fewer keys precede it, which

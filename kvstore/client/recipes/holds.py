@@ -91,7 +91,7 @@ class Holds:
             maxlen=256
         )  # bounded, because a frame keeps its variables alive
         self.blocks: list[Block] = []
-        self.last_released: Hold | None = None
+        self.last_released: list[Hold] = []  # at most one
         self.ended = Flag()
         """A flag that is set and replaced when the lock is lost, or when its last holder releases it."""
 
@@ -135,7 +135,7 @@ class Holds:
             return False
         hold.is_released = True
         if hold.guard is not None:
-            self.last_released = hold
+            self.last_released = [hold]
         if not self._queue:
             self._failures.clear()
         self._wake_sleepers()

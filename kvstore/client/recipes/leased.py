@@ -103,8 +103,7 @@ class Leased:
     def is_lost(self) -> bool:
         """Whether the lock was lost while it was held. After a release, it keeps its value until the next acquisition.
         A lock that was never acquired is not lost; see `is_held`."""
-        holds = self._holds.described() or [self._holds.last_released]
-        return any(hold is not None and hold.is_lost for hold in holds)
+        return any(hold.is_lost for hold in self._holds.described() or self._holds.last_released)
 
     @property
     def held(self) -> Compare:

@@ -14,6 +14,7 @@ class Store:
     """A fake client that also acts as its own lease. Each transaction returns or raises the next of `answers`."""
 
     id, is_lost, has_ended = 7, False, False
+    caller = SimpleNamespace(settings=SimpleNamespace(timeout_s=5))
 
     def __init__(self, *answers):
         self.answers = list(answers)
@@ -22,10 +23,15 @@ class Store:
     def lease(self, ttl_s):
         return self
 
-    async def __aenter__(self):
-        return self
+    async def _open(self):
+        pass
 
-    async def __aexit__(self, *_):
+    _wait_until_renewed = _open
+
+    def _stop_renewing(self):
+        pass
+
+    async def _revoke_with(self, caller):
         self.has_ended = True
 
     async def txn(self, compare, *_):
@@ -60,13 +66,12 @@ async def test_failed_release_does_not_raise():
 
 
 @pytest.mark.parametrize("error", [TimeoutError, KeyError])
-async def test_exclusive_propagates_the_error_of_its_function(error, monkeypatch):
+async def test_exclusive_propagates_the_error_of_its_function(error):
     """A TimeoutError of the function must not be mistaken for a lock that another caller holds."""
 
     async def job():
         raise error
 
-    monkeypatch.setattr(Lock, "wait_lost", lambda lock: store.lost.wait())  # The fake store has no watches.
     store = Store(ACQUIRED, ACQUIRED)
     with pytest.raises(error):
         await exclusive(lambda: Lock(store, "job"), job)()

@@ -128,13 +128,14 @@ async def take_turns(workers, client, kind):
 
     async def fail_to_acquire(number):
         with contextlib.suppress(TimeoutError):
-            await resolve(lock.acquire(0))
-        assert (lock.is_held, lock.token) == (False, 0)
-        await resolve(lock.release())
+            await lock.acquire(0) if workers.is_async else lock.acquire(0)
+        assert (lock.is_held, lock.token) == (workers.mode != "fork", token)
+        await lock.release() if workers.is_async else lock.release()
 
     await workers.run(work)
     assert await resolve(client.value("calls")) == b"12"
     async with workers.block(lock):
+        token = lock.token
         await workers.run(fail_to_acquire)
         await workers.exit_in_children(lock)
         assert lock.is_held

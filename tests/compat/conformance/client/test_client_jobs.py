@@ -104,16 +104,19 @@ async def test_sleepers_and_waiters_wake(client, cluster, ending):
         return len(await client.values("job/")) == 2
 
     async with Client(cluster.endpoints) as worker, asyncio.timeout(20):
-        lock = worker.lock("job", ttl_s=600)
+        lock, other = worker.lock("job", ttl_s=600), worker.lock("job", ttl_s=600)
         await lock.acquire()
-        waits = asyncio.gather(lock.sleep(600), lock.wait_lost(), lock.acquire(), return_exceptions=True)
+        at_gate, in_store = lock.acquire(), other.acquire()
+        waits = asyncio.gather(lock.sleep(600), lock.wait_lost(), at_gate, in_store, return_exceptions=True)
         await until(is_queued)
-        await (lock.release() if ending == "release" else worker.close())
-        assert list(map(type, await waits)) == [
-            LeaseLost,
-            type(None),
-            int if ending == "release" else ClientClosed,
-        ]
+        if ending == "release":
+            await lock.release()
+            await until(lambda: other.is_held)
+            await other.release()
+        else:
+            await worker.close()
+        outcome = int if ending == "release" else ClientClosed
+        assert list(map(type, await waits)) == [LeaseLost, type(None), outcome, outcome]
     assert await client.values("job/") == {}
 
 
@@ -148,7 +151,27 @@ async def main(client):
         await asyncio.sleep(0.01)
 asyncio.run(main(Client(sys.argv[1])))
 """
+UNCLOSED_BLOCK = """
+import contextlib, sys
+from kvstore.client.sync import Client
+stack = contextlib.ExitStack()
+stack.enter_context(Client(sys.argv[1]).lock("job/lock", ttl_s=600))
+"""
+BLOCK_IN_DAEMON_THREAD = """
+import sys, threading, time
+from kvstore.client.sync import Client
+from kvstore.client.threads import _shutdown
+_shutdown.END_WAIT_S = 0.1
+lock = Client(sys.argv[1]).lock("job/lock", ttl_s=600)
+def work():
+    with lock:
+        time.sleep(600)
+threading.Thread(target=work, daemon=True).start()
+while not lock.is_held:
+    time.sleep(0.01)
+"""
 PROGRAMS = {
+    "unclosed block": UNCLOSED_BLOCK,
     "threads": SYNCHRONOUS + FORK,
     "gevent": "from gevent import monkey; monkey.patch_all()" + SYNCHRONOUS,
     "asyncio": ASYNCIO,
@@ -161,6 +184,43 @@ def test_process_exit_releases_everything(blocking, cluster, kind):
     result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert (result.returncode, result.stderr) == (0, "")
     assert blocking.values("job/") == {}
+
+
+def test_process_exit_keeps_the_lock_of_a_block_that_still_runs(blocking):
+    subprocess.run(
+        [sys.executable, "-c", BLOCK_IN_DAEMON_THREAD, blocking.endpoints[0]], timeout=60, check=True
+    )
+    assert len(blocking.values("job/")) == 1
+
+
+async def test_a_run_that_outlasts_its_period_is_reported(client, caplog):
+    may_end = asyncio.Event()
+
+    async with client.periodic_job("job", lambda leadership: may_end.wait(), period_s=0.2) as job:
+        await until(lambda: isinstance(job.status.error, TimeoutError))
+        assert job.status.state == "retrying" and "outlasted the period of 0.2 s" in caplog.text
+        may_end.set()
+        await until(lambda: job.status == ("running", None))
+
+
+async def test_a_period_whose_run_cannot_start_is_not_recorded(client, monkeypatch):
+    runs, txn = [], client.txn
+
+    async def lose_the_leadership_during_the_first_claim(conditions, success=(), *rest):
+        result = await txn(conditions, success, *rest)
+        if success and success[0].message.request_put.key == b"job/last-period":
+            monkeypatch.undo()
+            job._runner._leadership._holds.granted()[0].session.lost.set()
+            await client.delete(job._runner._leadership.key)
+        return result
+
+    async def work(leadership):
+        runs.append(leadership.token)
+
+    monkeypatch.setattr(client, "txn", lose_the_leadership_during_the_first_claim)
+    async with client.periodic_job("job", work, period_s=10**9) as job:
+        await until(lambda: runs)
+    assert (await client.value("job/last-period")).split()[1] == b"%d" % runs[0]
 
 
 @pytest.mark.slow
