@@ -59,6 +59,7 @@ __all__ = [
     "Watch",
     "WriteLock",
 ]
+__all__ += ["Given", "T"]  # Releases without __all__ exported these type variables.
 
 T = TypeVar("T")
 # The parameters of a wrapped function.

@@ -7,6 +7,7 @@ This file imports no test code, so that it also runs in an environment that has 
 """
 
 import ast
+import contextlib
 import re
 import sys
 from pathlib import Path
@@ -30,6 +31,13 @@ def run(page, endpoint, not_run=NOT_RUN, already_run=()):
     """Runs the examples, and returns how many ran. An exception in an example propagates.
 
     The examples in `already_run` contribute only their imports and definitions, which later examples may need."""
+    with (
+        contextlib.ExitStack() as clients
+    ):  # Closing them stops the views and jobs that the examples started.
+        return _run(page, endpoint, not_run, already_run, clients)
+
+
+def _run(page, endpoint, not_run, already_run, clients):
     namespace, count = {"__name__": "__main__"}, 0
     for example in examples(page.read_text()):
         source = example.replace("127.0.0.1:2379", endpoint)
@@ -40,7 +48,8 @@ def run(page, endpoint, not_run=NOT_RUN, already_run=()):
             module.body = [statement for statement in module.body if isinstance(statement, definitions)]
         code = compile(module, page, "exec")
         if not any(text in example for text in not_run):
-            namespace["client"] = Client(endpoint)  # an earlier example may have closed the client
+            # An earlier example may have closed the client.
+            namespace["client"] = clients.enter_context(Client(endpoint))
             exec(code, namespace)
             count += example not in already_run
     return count

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import os
 from collections.abc import AsyncIterator
 from dataclasses import asdict
@@ -133,6 +134,8 @@ def elect(settings: Settings, arguments: tuple[str, ...], listen: bool) -> None:
 @contextlib.asynccontextmanager
 async def _acquired(lock: aio.Leased, stop: asyncio.Event) -> AsyncIterator[aio.Leased]:
     """Waits until the lock is acquired or the election won. Fails if kvctl is stopped or the lease expires first."""
+    # The commands report a loss themselves, in the words of etcdctl.
+    logging.getLogger("kvstore.client.locks").setLevel(logging.ERROR)
     try:
         if not await until_any(lock.acquire(), stop):
             raise CommandFailed("stopped while waiting")
