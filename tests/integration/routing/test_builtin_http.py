@@ -135,6 +135,7 @@ async def test_hop_by_hop_headers_are_removed_and_forwarded_headers_added():
             "Host": "web.example",
             "X-Forwarded-For": "127.0.0.1",
             "X-Forwarded-Proto": "http",
+            "CDN-Loop": "kvstore",
             "X-Forwarded-Host": "web.example",
             "X-Kept": "1",
         }

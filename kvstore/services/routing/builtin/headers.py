@@ -5,7 +5,7 @@ connections.
 
 X-Forwarded-For, -Proto and -Host tell an instance about the client. Clients can forge them, so all headers of this kind
 are removed unless the client is a trusted proxy. No Via header is added, because nginx and others then disable
-compression.
+compression. Instead, each pass through a built-in proxy adds an entry to CDN-Loop (RFC 8586), which limits loops.
 """
 
 from __future__ import annotations
@@ -40,6 +40,10 @@ _PRIVATE: Final = re.compile(rb"(?i)\b(?:private|no-store)(?!=)")
 WEBSOCKET: Final = b"websocket"
 CHUNKED: Final = b"Transfer-Encoding: chunked\r\n"
 _SERVER: Final = b"Server: kvstore\r\n"
+_PASS: Final = b"CDN-Loop: kvstore\r\n"
+MAX_PASSES: Final = 8
+"""How often a request may pass through built-in proxies. A second pass does not prove a loop: proxies may be chained,
+and an application may copy a request's headers when it calls another site."""
 
 
 class TrustedProxies:
@@ -94,6 +98,7 @@ def request_head(request: Request, peer: Peer, address: str, *, upgrade: bytes, 
     lines += _kept_lines(request, removed_names)
     earlier_hops = request.headers[b"x-forwarded-for"] + b", " if b"x-forwarded-for" in trusted_names else b""
     lines.append(b"X-Forwarded-For: %b%b\r\n" % (earlier_hops, peer.ip.encode()))
+    lines.append(_PASS)
     if b"x-forwarded-proto" not in trusted_names:
         lines.append(b"X-Forwarded-Proto: %b\r\n" % peer.scheme)
     if b"x-forwarded-host" not in trusted_names:
@@ -105,6 +110,12 @@ def request_head(request: Request, peer: Peer, address: str, *, upgrade: bytes, 
     elif request.method in ("POST", "PUT", "PATCH") and b"content-length" not in request.headers:
         lines.append(b"Content-Length: 0\r\n")  # some servers respond with 411 otherwise
     return b"".join(lines) + b"\r\n"
+
+
+def pass_count(request: Request) -> int:
+    """Returns how often the request has already passed through a built-in proxy."""
+    entries = request.headers.get(b"cdn-loop")
+    return 0 if entries is None else [entry.strip() for entry in entries.split(b",")].count(b"kvstore")
 
 
 def response_head(request: Request, response: Response, framing: bytes) -> bytes:

@@ -73,6 +73,8 @@ class Listener:
         self.address, *others = (
             join_address(*sock.getsockname()[:2]) for sock in (*sockets, *plain_sockets[1:])
         )
+        for sock in (*sockets, *plain_sockets):
+            self.proxy.options.own_ports.add(sock)
         if defer:
             for sock in sockets:
                 sock.listen(BACKLOG)

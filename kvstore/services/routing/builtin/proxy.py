@@ -30,11 +30,12 @@ from kvstore.services.routing.builtin.access_log import AccessLog
 from kvstore.services.routing.builtin.clients import Client, Clients
 from kvstore.services.routing.builtin.connection import Connection
 from kvstore.services.routing.builtin.exchange import Exchange
+from kvstore.services.routing.builtin.headers import MAX_PASSES, pass_count
 from kvstore.services.routing.builtin.holding import Gap, HeldRequests, MovedRoutes
 from kvstore.services.routing.builtin.messages import Request, text
 from kvstore.services.routing.builtin.pool import idle_connections
 from kvstore.services.routing.builtin.service import Options, ServiceProxy
-from kvstore.services.routing.builtin.upstreams import Upstream
+from kvstore.services.routing.builtin.upstreams import LOOP_DETECTED, Upstream
 from kvstore.services.routing.directory import Directory
 from kvstore.shared.routes import Route, RouteTable, request_host
 
@@ -150,6 +151,10 @@ class BuiltinProxy:
         try:
             if request.method == "CONNECT":
                 exchange.reject(501, "CONNECT is not supported")
+            elif pass_count(request) >= MAX_PASSES:
+                problem = f"the request is in a loop: it has passed through the proxy {MAX_PASSES} times"
+                self.clients.warn(f"508: {problem} (service {service or 'unknown'}, from {client.name})")
+                exchange.reject(LOOP_DETECTED, problem)
             elif self._is_over_limit(client):
                 self.clients.warn(f"503: {client.name} has too many open connections")
                 exchange.reject(503, "this client has too many open connections")

@@ -33,9 +33,10 @@ from kvstore.services.routing.builtin.headers import NO_PROXIES, TrustedProxies
 from kvstore.services.routing.builtin.holding import Gap
 from kvstore.services.routing.builtin.retry import Fault, RetryBudget, may_retry
 from kvstore.services.routing.builtin.route_options import RouteOptions, slash_location
-from kvstore.services.routing.builtin.upstreams import Timeouts, Upstream
+from kvstore.services.routing.builtin.upstreams import LOOP_DETECTED, Timeouts, Upstream
 from kvstore.shared.instance import Instance
 from kvstore.shared.routes import RouteTable
+from kvstore.shared.system.own_ports import OwnPorts
 
 MAX_RESETS: Final = 2
 RECONNECT_S: Final = 1.0
@@ -62,6 +63,7 @@ class Options:
     retry_budget: RetryBudget = field(default_factory=RetryBudget)  # each service gets its own copy
     trusted: TrustedProxies = NO_PROXIES
     hold_s: float = 0.0  # how long requests are held after a route has lost its last usable instance
+    own_ports: OwnPorts = field(default_factory=OwnPorts)  # filled in by the listener
 
 
 class ServiceProxy:
@@ -76,7 +78,7 @@ class ServiceProxy:
         self._holds_requests = options.hold_s > 0
         self._retired_upstreams: set[Upstream] = set()  # removed instances with requests in progress
         self.balancer = LoadBalancer(
-            lambda instance: Upstream(instance, options.timeouts),
+            lambda instance: Upstream(instance, options.timeouts, options.own_ports),
             options.ejection,
             algorithm=options.algorithm,
             zone=options.zone,
@@ -251,6 +253,7 @@ class ServiceProxy:
 
         def on_status(status: int) -> None:
             upstream.answers[status // 100] += 1
+            upstream.is_looping = status == LOOP_DETECTED
             self._refusing_since = math.inf
             if status in GATEWAY_ERRORS:
                 self._record_failure(upstream, f"status {status}", is_connected=True)

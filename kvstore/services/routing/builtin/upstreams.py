@@ -8,15 +8,23 @@ Timeouts.drain_s, and are then closed.
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import Final
 
 from kvstore.services.routing.builtin.balance import Candidate
 from kvstore.services.routing.builtin.pool import InstanceConnection, Pool
 from kvstore.services.routing.builtin.retry import Fault
 from kvstore.services.routing.builtin.tunnel import Tunnel
-from kvstore.shared.instance import Instance
+from kvstore.shared.instance import Instance, split_address
 from kvstore.shared.system import address_guard
+from kvstore.shared.system.own_ports import OwnPorts
+
+LOOP_DETECTED: Final = 508
+_IS_PROXY: Final = "the proxy itself listens on this address"
+
+log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,12 +40,17 @@ class Upstream(Candidate):
     Once retired, it gets no new requests. Its pool is closed as soon as in_flight_count is 0.
     """
 
-    def __init__(self, instance: Instance, timeouts: Timeouts) -> None:
+    def __init__(self, instance: Instance, timeouts: Timeouts, own_ports: OwnPorts) -> None:
         super().__init__(instance)
         self.answers = [0] * 10  # the number of responses, by the first digit of the status
         self.faults = dict.fromkeys(Fault, 0)
         self.websockets: set[Tunnel] = set()  # add to this set with add_websocket()
         self._timeouts = timeouts
+        self.is_looping = False  # whether the latest response had the status LOOP_DETECTED
+        self._own_ports = own_ports
+        self._is_proxy: bool | None = (
+            None  # whether the address is the proxy's own; None until that is needed
+        )
         self._is_retired = False
         self._drain_timer: asyncio.TimerHandle | None = None
         self.pool = Pool(instance.address, timeouts.connect_s)
@@ -45,10 +58,34 @@ class Upstream(Candidate):
     def is_listed_as_ready(self) -> bool:
         return not self._is_retired and self.instance.is_ready
 
+    def loop_problem(self) -> str:
+        """Returns how the instance leads back to the proxy and what to do, or ""."""
+        if self._is_proxy is None:
+            self._check_address(*split_address(self.instance.address))
+        if self._is_proxy:
+            remedy = "set the label kvstore.port to" if self.instance.name else "announce"
+            return f"{_IS_PROXY} ({self.instance.address}); {remedy} the application's port"
+        if self.is_looping:
+            return "its latest request ended in a loop (508); check that it does not forward requests to the proxy"
+        return ""
+
+    def _check_address(self, host: str, port: int) -> None:
+        was_proxy, self._is_proxy = self._is_proxy, self._own_ports.include(host, port)
+        if self._is_proxy and not was_proxy:
+            log.warning(
+                "%s/%s gets no requests: %s", self.instance.service, self.instance.id, self.loop_problem()
+            )
+
     async def connect(self, may_wait: Callable[[float], bool] | None = None) -> InstanceConnection:
-        """Opens a new connection. Raises OSError, which includes an address that another container may have taken."""
+        """Opens a new connection. Raises OSError, which includes the proxy's own address, and an address that another
+        container may have taken."""
         if not address_guard.is_stale(self.instance):
             connection = await self.pool.connect(may_wait)
+            if peer := connection.transport.get_extra_info("peername"):  # A host name is resolved by now.
+                self._check_address(peer[0], peer[1])
+            if self._is_proxy:
+                connection.abort()
+                raise ConnectionRefusedError(_IS_PROXY)
             if not address_guard.is_stale(self.instance):  # The address may have changed hands meanwhile.
                 return connection
             connection.abort()

@@ -106,7 +106,7 @@ class ProxyServer:
 
     async def start(self) -> None:
         """Returns once the proxy accepts connections. Raises StartFailed."""
-        heartbeat = Heartbeat(self.problem, lambda: {"https": self._config.https is not None})
+        heartbeat = Heartbeat(self.problem, self._details)
         self._spawn("heartbeat", heartbeat.run)
         if sd_notify.watchdog_s():
             self._spawn("store check", self._store_check.run)
@@ -142,6 +142,16 @@ class ProxyServer:
         disk_problem = next((file.problem for file in files if file and file.problem), "")
         file_problem = self._certificates.file_problem if self._certificates else ""
         return resource_problem(self.proxy) or self._store_check.problem or disk_problem or file_problem
+
+    def _details(self) -> dict[str, object]:
+        """Returns the data for `kvctl status`. "loops" describes each instance that leads back to the proxy."""
+        upstreams = self.proxy.upstreams if self._listener.address else []
+        loops = {
+            upstream.instance.key.decode(): problem
+            for upstream in upstreams
+            if (problem := upstream.loop_problem())
+        }
+        return {"https": self._config.https is not None, "loops": loops}
 
     async def _follow_store(self) -> None:
         """Starts following the directory, and waits for the store's first responses."""
