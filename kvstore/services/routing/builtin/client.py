@@ -35,6 +35,7 @@ class ClientConnection(Connection):
     def __init__(self, proxy: BuiltinProxy, max_header_bytes: int) -> None:
         super().__init__()
         self.scheme = b"http"
+        self.accepted_at = self._loop.time()
         self.head_timeout_s = KEEPALIVE_S
         self._proxy = proxy
         self._max_header_bytes = max_header_bytes

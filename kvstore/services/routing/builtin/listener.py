@@ -3,7 +3,7 @@
 A standalone proxy closes its ports first, because another proxy or a load balancer takes the new connections:
 
 stop() ─► no new connections ─► idle_grace_s: an idle connection may send one more request, and is then closed
-       ─► idle connections are closed ─► requests and websockets finish
+       ─► idle connections are closed, except new ones (FIRST_REQUEST_S) ─► requests and websockets finish
        ─► stop_timeout_s after stop() was called: websockets get close code 1001, requests are cut off
 
 With a supervisor's sockets, no process accepts until this one has exited, so the proxy closes its ports last:
@@ -21,7 +21,7 @@ import logging
 import resource
 import socket
 import ssl
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Sequence, Set
 from dataclasses import dataclass, field
 
 from kvstore.services.routing.builtin.client import ClientConnection
@@ -34,10 +34,17 @@ from kvstore.shared.system.listening import BACKLOG
 
 POLL_S = 0.01
 IDLE_GRACE_S = 0.25
+FIRST_REQUEST_S = 3.0
+"""The seconds from its acceptance for which a stopping proxy awaits a connection's first request, which clients do not
+retry. A TLS handshake takes up to two round trips, and a lost packet adds about a second."""
 FLUSH_S = 0.5  # time allowed for flushing completed responses
 LAST_REQUESTS_S = 1.0  # the end of the stop timeout, which is reserved for the connections accepted last
 LARGE_BLOCK_BYTES = 2 << 20  # glibc then keeps up to twice this much freed memory
 RESERVED_FILES = 32  # descriptors for the store's connections, the status port, the log and the event loop
+ACCEPTS_PER_ITERATION = 16
+"""The connections per socket that one iteration of the event loop can accept. libuv accepts one per descriptor, so the
+socket is duplicated. Otherwise, a busy proxy with iterations of 5 ms would admit only 200 clients per second."""
+FILES_PER_DUPLICATE = 256  # With a low limit on open files, connections need the descriptors more.
 
 log = logging.getLogger(__name__)
 
@@ -99,9 +106,11 @@ class Listener:
             connection.awaits_delivery = self.proxy.is_stopping
             return connection
 
-        self._servers.append(
-            await asyncio.get_running_loop().create_server(accept, sock=sock, backlog=BACKLOG)
-        )
+        loop = asyncio.get_running_loop()
+        duplicate_count = min(ACCEPTS_PER_ITERATION - 1, self.proxy.max_descriptors // FILES_PER_DUPLICATE)
+        self.proxy.max_descriptors -= max(duplicate_count, 0)
+        for descriptor in (sock, *(sock.dup() for _ in range(duplicate_count))):
+            self._servers.append(await loop.create_server(accept, sock=descriptor, backlog=BACKLOG))
 
     async def stop(self) -> None:
         """Shuts down gracefully, and closes the proxy. May be called again."""
@@ -117,8 +126,8 @@ class Listener:
         self.proxy.close()
         await asyncio.sleep(0)  # lets the event loop finish the closed transports
 
-    def _close_idle(self) -> None:
-        for connection in self.proxy.connections - self.proxy.busy_connections:
+    def _close_idle(self, spared: Set[Connection] = frozenset()) -> None:
+        for connection in self.proxy.connections - self.proxy.busy_connections - spared:
             if connection.streams() or (connection.awaits_delivery and connection.is_delivering()):
                 connection.retire()
             else:
@@ -182,13 +191,14 @@ class Listener:
             server.close()
         deadline = asyncio.get_running_loop().time() + self.stop_timeout_s
         await _wait_until(lambda: not self.proxy.connections, min(self.idle_grace_s, self.stop_timeout_s))
-        self._close_idle()
+        new_connections = set(filter(_is_new, proxy.connections))
+        self._close_idle(spared=new_connections)
         left_s = deadline - asyncio.get_running_loop().time()
 
         def is_finished() -> bool:
-            return not proxy.busy_connections and not any(
-                connection.is_delivering() for connection in proxy.connections
-            )
+            if proxy.busy_connections or any(map(_is_new, new_connections & proxy.connections)):
+                return False
+            return not any(connection.is_delivering() for connection in proxy.connections)
 
         if not await _wait_until(is_finished, left_s):
             proxy.held.close()
@@ -200,6 +210,15 @@ class Listener:
             )
         self._close_idle()
         await _wait_until(lambda: not proxy.connections, FLUSH_S)
+
+
+def _is_new(connection: Connection) -> bool:
+    """Returns whether a connection's first request may be on its way."""
+    return (
+        isinstance(connection, ClientConnection)
+        and not connection.has_responded
+        and asyncio.get_running_loop().time() < connection.accepted_at + FIRST_REQUEST_S
+    )
 
 
 async def _wait_until(condition: Callable[[], bool], timeout_s: float) -> bool:
