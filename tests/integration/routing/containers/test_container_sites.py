@@ -207,7 +207,7 @@ async def test_every_unserved_container_is_reported_and_blocks_no_other(host):
     await host.until_reported(host.engine.containers["broken"]["Id"][:12], "cannot inspect")
     host.engine.broken = set()
     host.engine.remove("deaf")
-    host.engine.send("die", "good", exitCode="3")
+    host.engine.exit("good", 3)
     await host.until_reported("good", "exited with status 3")
 
     async def are_stored():
