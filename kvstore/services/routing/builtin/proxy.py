@@ -183,6 +183,12 @@ class BuiltinProxy:
             if self._access_log is not None:
                 self._access_log.write(exchange, time.monotonic() - started_at, service)
 
+    def reject(self, exchange: Exchange, status: int, reason: str) -> None:
+        """Rejects and logs a request that is not passed to handle()."""
+        exchange.reject(status, reason)
+        if self._access_log is not None:
+            self._access_log.write(exchange, 0.0, "")
+
     def _unrouted(self, request: Request) -> Gap:
         # 404 would tell clients and caches that the site does not exist.
         if self.routes is None:
