@@ -152,6 +152,10 @@ class Instance:
         return self.state is State.READY
 
     @property
+    def is_https(self) -> bool:
+        return self.protocol.lower() == "https"
+
+    @property
     def is_http2(self) -> bool:
         """Whether the instance's protocol is HTTP/2 without TLS."""
         return self.protocol.lower() in ("h2c", "h2", "http2", "grpc")

@@ -71,7 +71,7 @@ def _settings(instances: Sequence[Instance]) -> Iterator[Setting]:
             yield setting
     if len({instance.weight for instance in routed_instances}) > 1:
         yield Setting.WEIGHTS
-    if any(instance.protocol.lower() == "https" for instance in routed_instances):
+    if any(instance.is_https for instance in routed_instances):
         yield Setting.TLS
     if any(instance.is_http2 for instance in routed_instances):
         yield Setting.HTTP2

@@ -86,7 +86,7 @@ def test_misspelled_labels_are_reported():
     [
         ({"Health": {"Status": "starting"}}, State.STARTING),
         ({"Health": {"Status": "healthy"}}, State.READY),
-        ({"Health": {"Status": "unhealthy"}}, State.FAILED),
+        ({"Health": {"Status": "unhealthy", "FailingStreak": 3}}, State.FAILED),
         ({"Running": False}, None),
         ({"Paused": True}, None),
         ({"Restarting": True}, None),
@@ -113,8 +113,8 @@ UNLABELLED_CONTAINER_EVENT = {
 @pytest.mark.parametrize(
     ("events", "state", "is_inspected"),
     [
-        *(([event(end)], None, False) for end in END_ACTIONS),
-        *(([event("kill", signal=number)], None, False) for number in ("9", "15", "28")),
+        *(([event(end)], None, end not in ("destroy", "remove")) for end in END_ACTIONS),
+        *(([event("kill", signal=number)], None, True) for number in ("9", "15", "28")),
         # Java prints a thread dump on SIGQUIT (3) and keeps running. Podman's events name no signal.
         *(([event("kill", signal=number)], State.READY, True) for number in ("1", "3", "")),
         ([event("health_status: unhealthy")], State.FAILED, False),

@@ -5,10 +5,13 @@ import ssl
 
 import pytest
 
+from kvstore.services.readiness.docker import engine as engine_module
 from kvstore.services.readiness.docker.address import Site
 from kvstore.services.readiness.docker.containers import Containers
 from kvstore.services.readiness.docker.engine import Engine
-from tests.support.fixtures.docker_engine import SilentEngine
+from kvstore.services.readiness.docker.healthcheck import Verdict
+from tests.support.fixtures.docker import document, healthcheck
+from tests.support.fixtures.docker_engine import ChangingEngine, SilentEngine
 from tests.support.routing.instances import close_immediately
 from tests.support.tcp_server import tcp_server
 from tools.launcher.certificates import Authority
@@ -46,3 +49,32 @@ async def test_request_to_a_silent_engine_is_repeated(caplog):
         await asyncio.wait((engine_task,))
     assert len(containers.desired()[0]) == 1
     assert "cannot watch the Docker engine" not in caplog.text
+
+
+async def test_what_causes_no_event_is_found_by_polling_and_listing(monkeypatch):
+    monkeypatch.setattr(engine_module, "POLL_S", 0.01)
+    docker, containers = ChangingEngine(), Containers(Site("10.0.0.5"))
+    docker.start(document("a", healthcheck=healthcheck(start_period_s=300)))
+    docker.start(document("b"))
+    docker.exit("b", 3)
+
+    async def until_verdict(verdict):
+        await until(lambda: [container.verdict for container in containers.running()] == [verdict])
+
+    async with http_server(docker.handle) as address:
+        engine_task = asyncio.create_task(Engine(f"tcp://{address}", containers, lambda: None).run())
+        await until_verdict(Verdict.NO_RESULT)
+        await until(lambda: [container.name for container, _ in containers.outages()] == ["b"])
+        docker.probe("a", False)
+        await until_verdict(Verdict.ONLY_FAILURES)
+        docker.probe("a", True)
+        docker.pause("a")
+        await until(lambda: not containers.running())
+        docker.unpause("a")
+        await until_verdict(Verdict.HEALTHY)
+        for _ in range(3):
+            docker.probe("a", False)
+        await until_verdict(Verdict.UNHEALTHY)
+        engine_task.cancel()
+        await asyncio.wait((engine_task,))
+        docker.set_down(True)

@@ -207,7 +207,8 @@ def test_bridge_address_is_used_if_the_store_is_local(site, is_ready):
     ],
 )
 def test_check_decides_until_the_healthcheck_has_a_result(health, check, ports, state):
-    description = document(state={"Health": {"Status": health}}, ports=ports, **labelled(check=check))
+    observed = {"Health": {"Status": health, "FailingStreak": 3 * (health == "unhealthy")}}
+    description = document(state=observed, ports=ports, **labelled(check=check))
     assert list(states(containers_with(description)).values()) == [state]
 
 

@@ -1,6 +1,9 @@
 """Builds the report that `kvctl status` prints and the console shows. Pure.
 
-Invariant: every route, instance and rejected container appears in the report, and a site that is not served says why.
+Invariant: every route, every instance and every labeled container that should be running appears in the report, as
+served or with the reason why it is not. An error of the store is reported once, and never as a site's error: while the
+store cannot be read or updated, this host's proxy tells which sites are served.
+
 A *problem* makes the report fail, and a *warning* does not.
 """
 
@@ -11,6 +14,7 @@ import shlex
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass, field
+from itertools import chain
 from typing import Any
 
 from kvstore.cli.commands.services.certificates import error_lines, https_hosts, is_in_use
@@ -37,6 +41,7 @@ class Facts:
     instances: list[Instance] = field(default_factory=list)
     unreadable_services: set[str] = field(default_factory=set)
     certificates: Records | None = None
+    is_outdated: bool = False  # whether the store has failed to confirm that the data above is current
     alarms: set[str] = field(default_factory=set)  # the kinds of the active ones
     problems: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
@@ -44,6 +49,16 @@ class Facts:
     def part(self, name: str) -> dict[str, Any]:
         """Returns a part's state together with its details, or {} if the part is unknown."""
         return next((part["details"] | part for part in self.parts if part["name"] == name), {})
+
+    @property
+    def is_store_working(self) -> bool:
+        """Whether the store can be read, and can be expected to have the latest changes of this host."""
+        has_failing_part = any(self.part(name).get("problem") for name in ("member", "announcer"))
+        return not (self.is_outdated or self.alarms or has_failing_part)
+
+    @property
+    def is_proxy_down(self) -> bool:
+        return self.is_stopped or self.part("proxy").get("state") not in (None, "ready", "failing")
 
 
 @dataclass
@@ -69,16 +84,19 @@ def build(facts: Facts, now_ms: int) -> dict[str, Any]:
         by_service[instance.service].append(instance)
         for route in _valid(instance.routes):
             by_route[route].append(instance)
-    sites, shown_services = {}, set()
+    sites, shown_services, certified = {}, set(), set()
     if facts.routes is not None:
-        certified = set(https_hosts(facts.routes, facts.instances))
-        for route in sorted({*facts.routes.owners, *by_route}, key=str):
+        hosts = set(https_hosts(facts.routes, facts.instances))
+        certified = {route for route in facts.routes.owners if route.host in hosts}
+        for route in {*facts.routes.owners, *by_route}:
             owner = facts.routes.owners.get(route, "")
-            sites[route] = site = _site(route, owner, by_service.get(owner, []), by_route[route], facts)
+            sites[route] = _site(route, owner, by_service.get(owner, []), by_route[route], facts)
             shown_services.add(owner)
-            if owner and site.state != REMOVED and route.host in certified:
-                _add_certificate(site, route, facts, now_ms)
-    containers = list(_add_containers(facts.part("announcer").get("containers", ()), sites))
+    containers = [] if facts.is_store_working else _correct_by_proxy(sites, facts)
+    for route in certified:
+        if sites[route].state != REMOVED:
+            _add_certificate(sites[route], route, facts, now_ms)
+    containers += _add_containers(facts.part("announcer").get("containers", ()), sites)
     rejected = {entry.name for entry in containers if entry.problems}
 
     def is_shown(instance: Instance) -> bool:
@@ -90,7 +108,8 @@ def build(facts: Facts, now_ms: int) -> dict[str, Any]:
         for name, instances in sorted(by_service.items())
         if name not in shown_services and not all(map(is_shown, instances))
     ]
-    sections = [[*map(_part, facts.parts)], [*sites.values()], services, containers]
+    site_entries = sorted(sites.values(), key=lambda site: site.name)
+    sections = [[*map(_part, facts.parts)], site_entries, services, containers]
     problems = [*facts.problems, *_alarm_problems(facts)]
     return {
         "ok": not problems and not any(entry.problems for entries in sections for entry in entries),
@@ -137,8 +156,10 @@ def _site(route: Route, owner: str, owned: list[Instance], listing: list[Instanc
         )
     elif not _add_instances(site, owned):
         site.state = NOT_SERVED
-    elif facts.is_stopped or facts.part("proxy").get("state") not in (None, "ready", "failing"):
+    elif facts.is_proxy_down:
         site.fail("the proxy of this host is not ready")
+    if proxy := facts.part("proxy"):
+        _add_unusable(site, [instance for instance in owned if not _why_idle(instance)], proxy)
     for other in (instance for instance in listing if instance.service != owner):
         if reason := _why_idle(other):
             _add_reason(site, other, reason, is_needed=site.state == NOT_SERVED)
@@ -150,6 +171,47 @@ def _site(route: Route, owner: str, owned: list[Instance], listing: list[Instanc
         else:
             site.fail(f"{_name(other)} has not claimed the route; if this lasts, see its announcer's log")
     return site
+
+
+def _add_unusable(site: Entry, ready: list[Instance], proxy: dict[str, Any]) -> None:
+    """Adds the ready instances that lead back to the built-in proxy, or whose protocol that proxy does not speak."""
+    unusable_count = 0
+    for instance in ready:
+        mismatch = (
+            f"its protocol is {instance.protocol}, but the built-in proxy uses only plain HTTP/1.1 toward instances; "
+            "announce a port that accepts plain HTTP/1.1"
+        )
+        problem = mismatch if instance.is_https else proxy.get("loops", {}).get(instance.key.decode())
+        if problem:
+            site.problems.append(f"{_name(instance)}: {problem}")
+            unusable_count += 1
+        elif instance.is_http2:  # Many HTTP/2 servers accept HTTP/1.1 too.
+            site.warnings.append(f"{_name(instance)}: {mismatch}")
+    if ready and unusable_count == len(ready):
+        site.state = NOT_SERVED
+
+
+def _correct_by_proxy(sites: dict[Route, Entry], facts: Facts) -> list[Entry]:
+    """Replaces what an outdated store says about the sites with what the proxy serves. Returns an entry for each ready
+    container that no site names."""
+    ready: dict[str, list[str]] = facts.part("announcer").get("ready", {})
+    served: dict[str, list[str]] | None = None if facts.is_proxy_down else facts.part("proxy").get("sites")
+    if served is not None:
+        wanted = set(_valid([*chain(*ready.values())]))
+        for route in {*sites, *wanted, *_valid([*served])}:
+            site = sites.setdefault(route, Entry(str(route), SERVED))
+            names = served.get(site.name, [])
+            site.problems = [
+                f"{text} (according to the store, which may be out of date)" for text in site.problems
+            ]
+            if names and site.state != SERVED:
+                site = sites[route] = Entry(site.name, SERVED)
+            elif not names and (site.state == SERVED or (site.state == REMOVED and route in wanted)):
+                site.warnings = []
+                site.fail("the proxy of this host has no usable instance for it")
+            site.summary = ", ".join(names)
+    named = set(chain(*(served or {}).values()))
+    return [Entry(name, "running", ", ".join(ready[name])) for name in sorted(ready.keys() - named)]
 
 
 def _service(name: str, instances: list[Instance]) -> Entry:
@@ -218,17 +280,23 @@ def _add_containers(containers: Sequence[dict[str, Any]], sites: dict[Route, Ent
     """Adds the announcer's findings to the sites. Yields an entry for each container that has no known site."""
     for container in containers:
         prefix, problem = f"{container['name']}: ", container["problem"]
+        absence = container.get("absence", "")
         own_sites = [sites[route] for route in _valid(container["routes"]) if route in sites]
         for site in own_sites:
-            if problem:
+            if absence and site.state in (SERVED, UNKNOWN):
+                site.warnings.append(prefix + absence)
+            elif problem or absence:
                 if site.state == REMOVED:
                     site.state, site.warnings = NOT_SERVED, []
                 # The announcer's explanation replaces the one that was derived from the stored instance.
                 site.problems = [text for text in site.problems if not text.startswith(prefix)]
-                site.problems.append(prefix + problem)
+                site.problems.append(prefix + (problem or absence))
             site.warnings += [prefix + text for text in container["warnings"]]
         if not own_sites:
-            state, problems = (NOT_SERVED, [problem]) if problem else ("running", [])
             yield Entry(
-                container["name"], state, ", ".join(container["routes"]), problems, container["warnings"]
+                container["name"],
+                NOT_SERVED if problem or absence else "running",
+                ", ".join(container["routes"]),
+                [problem] if problem else [],
+                [absence] if absence else container["warnings"],
             )

@@ -116,13 +116,14 @@ async def _ask_store(settings: Settings, directory: str, facts: Facts) -> None:
             settings, certs_dir=os.path.join(clients, "proxy"), endpoints=(*settings.endpoints,)
         )
     timeout_s = settings.command_timeout_s if "command_timeout" in settings.sources else status.TIMEOUT_S
-    effect = "cannot read the sites from the store"
+    effect, facts.is_outdated = "cannot read the sites from the store", True
     try:
         async with asyncio.timeout(timeout_s), settings.client() as client:
             await _read_store(client, facts)
             effect = "the sites may be out of date"
             if facts.routes is not None:
                 await client.get(ROUTES_ROOT)  # Unlike the other reads, this one needs a quorum.
+            facts.is_outdated = False
             with contextlib.suppress(PermissionDenied, aio.Unimplemented):
                 facts.alarms = {alarm.kind for alarm in await client.alarms()}
     except aio.ClientError as error:

@@ -6,7 +6,7 @@ the same default ID.
 
 The input is the engine's JSON: events (GET /events) and descriptions of containers (GET /containers/ID/json).
 
-An event that stops a container takes effect immediately. For other events, apply_event() returns the ID of the
+An event that stops a container takes effect immediately. If more has to be known, apply_event() returns the ID of the
 container to inspect. An event may arrive while a description is being requested, and make that description stale. Each
 container therefore has a version(), which is the number of its events, and a description for an earlier version is
 ignored.
@@ -14,8 +14,9 @@ ignored.
     container                                  instance
     running, healthy or without health check   ready while the announcer's check passes
     running, no result of the check yet        starting, with the exceptions in checking.py
+    running, only failed results so far        starting
     running, unhealthy                         failed
-    stopping, paused, not running              none
+    stopping, paused, not running              none; outages.py gives the reason
 
 A container has one instance for each of its services.
 
@@ -30,7 +31,8 @@ from typing import Any
 
 from kvstore.services.readiness.docker.address import Site
 from kvstore.services.readiness.docker.checking import check_replaces_healthcheck, with_check
-from kvstore.services.readiness.docker.description import HEALTH, Container, read_container
+from kvstore.services.readiness.docker.description import Container, Phase, read_container
+from kvstore.services.readiness.docker.healthcheck import EVENT_VERDICTS, Verdict
 from kvstore.services.readiness.docker.host_ports import port_conflict
 from kvstore.services.readiness.docker.labels import (
     PREFIX,
@@ -45,23 +47,24 @@ from kvstore.services.readiness.docker.labels import (
     unknown_label_lines,
 )
 from kvstore.services.readiness.docker.lineage import Listing, Origin
-from kvstore.services.readiness.docker.outages import Outages
+from kvstore.services.readiness.docker.outages import Outage, outage_of
 from kvstore.services.readiness.docker.projects import services_by_project
 from kvstore.shared.instance import Instance, InvalidInstance, State, at_host, check, default_id
 
 # SIGINT, SIGKILL and SIGTERM. Other signals count only if they are the container's StopSignal, because
 # their effect depends on the program: SIGQUIT, for example, does not stop Java.
 STOP_SIGNALS = {"2", "9", "15"}
-END_EVENTS = {"die", "stop", "pause", "destroy"}
-INSPECT_EVENTS = {"start", "unpause", "restart", "rename", "update", "kill"}
+PHASE_AFTER = {"die": Phase.EXITED, "stop": Phase.EXITED, "pause": Phase.PAUSED}
+INSPECT_EVENTS = {"start", "unpause", "restart", "rename", "update", "kill", "health_status", *PHASE_AFTER}
 PODMAN_EVENTS = {"died": "die", "cleanup": "die", "remove": "destroy"}  # Podman's names -> Docker's
 MAX_VERSIONS = 4096  # number of containers, current and former, whose version is remembered
 NO_ADDRESS = "unknown.invalid:1"  # An instance needs an address. This one never resolves (RFC 6761).
 UNCONFIRMED = "the Docker engine does not confirm the container's address: check that Docker is running"
-HEALTHCHECK_REASONS = {
-    State.STARTING: "the container's HEALTHCHECK has not passed yet",
-    State.FAILED: "the container's HEALTHCHECK fails",
-}
+
+
+def subject_of(name: str, prefix: str) -> str:
+    """Returns how messages refer to the service with this label prefix of the container with this name."""
+    return name if prefix == PREFIX else f"{name} (labels {prefix}*)"
 
 
 @dataclass(slots=True)
@@ -77,6 +80,8 @@ class Containers:
     _invalid: dict[str, str] = field(default_factory=dict)
     # The signals that each container has received since it started. Its stop signal may not be known yet.
     _signals: dict[str, set[str]] = field(default_factory=dict)
+    # For each container whose exit was seen, whether a user stopped the container.
+    _was_stopped: dict[str, bool] = field(default_factory=dict)
     # Containers that have not been inspected since the event stream was interrupted.
     _missed_events: set[str] = field(default_factory=set)
     # Containers whose description may be out of date, because the engine or their inspection has failed.
@@ -86,17 +91,29 @@ class Containers:
     _healthy_services: set[str] = field(default_factory=set)  # the services that have a healthy container
     # Returns the route claims of a service in the store, oldest first.
     claims_of: Callable[[str], list[Listing]] = field(default=lambda service: [])
-    outages: Outages = field(default_factory=Outages)
 
     def running(self) -> list[Container]:
         """Returns the containers that may have instances, oldest first."""
         running = (container for container in self._containers.values() if container.state is not None)
         return sorted(running, key=lambda container: (container.created, container.id))
 
+    def outages(self) -> list[tuple[Container, Outage]]:
+        """Returns the servers that should be running and are not, each with the reason, the last one started first."""
+        found = [
+            (container, outage)
+            for container in self._containers.values()
+            if not container.exclusion and service_prefixes(container.labels)
+            if (outage := outage_of(container, self._was_stopped.get(container.id)))
+        ]
+        return sorted(found, key=lambda pair: pair[0].started_at, reverse=True)
+
+    def has_exited(self, container_id: str) -> bool:
+        container = self._containers.get(container_id)
+        return container is not None and container.phase is Phase.EXITED
+
     def lose_engine(self) -> None:
         """Records that containers may change unnoticed until they are inspected again."""
         self._unconfirmed = set(self._containers)
-        self.outages.clear()  # The events that end them may be missed.
 
     def fail_inspection(self, container_id: str, reason: str) -> None:
         """Records that the engine has not described a container."""
@@ -113,7 +130,7 @@ class Containers:
             if container.id in self._unconfirmed and not all(
                 map(has_interface, container.interfaces.values())
             ):
-                container.state = None
+                container.phase = Phase.EXITED
 
     def version(self, container_id: str) -> int:
         """Returns the number of events received for this container."""
@@ -132,35 +149,31 @@ class Containers:
         kind, _, health = action.partition(": ")
         kind = PODMAN_EVENTS.get(kind, kind)
         container = self._containers.get(container_id)
-        was_stopped = container is not None and self._is_stopping(container)
-        self.outages.apply_event(container_id, kind, attributes, was_stopped=was_stopped)
-        # The signal's number as text. Podman does not report the signal.
-        signal_number = str(attributes.get("signal", "")) if kind == "kill" else ""
-        if signal_number and service_prefixes(attributes):
-            self._signals.setdefault(container_id, set()).add(signal_number)
-        elif kind in ("die", "start", "destroy"):
+        if container is None and not is_labeled(attributes):
+            return ""
+        if kind == "destroy":
+            self._new_version(container_id)
+            self._forget(container_id)
+            return ""
+        if kind == "start":
+            self._forget_run(container_id)
+        elif kind == "kill" and attributes.get("signal"):  # Podman does not report the signal.
+            self._signals.setdefault(container_id, set()).add(str(attributes["signal"]))
+        elif kind == "die":
+            self._was_stopped.setdefault(container_id, self._has_stop_signal(container_id))
             self._signals.pop(container_id, None)
-        is_stopping = signal_number in STOP_SIGNALS or (
-            container is not None and signal_number == container.stop_signal != ""
-        )
-        if kind in END_EVENTS or is_stopping:
-            self._new_version(container_id)
-            if container is not None:
-                container.state = None
-                container.has_process &= kind in ("kill", "pause")
-            if kind == "destroy":
-                self._forget(container_id)
-        elif (
-            kind == "health_status"
-            and health in HEALTH
-            and container is not None
-            and container.state is not None
-        ):
-            self._new_version(container_id)
-            container.state = HEALTH[health]
-        elif (kind in INSPECT_EVENTS or kind == "health_status") and is_labeled(attributes):
-            return self._new_version(container_id)
-        return ""
+        elif kind == "stop":
+            self._was_stopped[container_id] = True
+        if container is not None:
+            container.phase = PHASE_AFTER.get(kind, container.phase)
+            if kind == "die" and str(attributes.get("exitCode")).isdecimal():
+                container.exit_code = int(attributes["exitCode"])
+            self._apply_signals(container)
+            if kind == "health_status" and health in EVENT_VERDICTS and container.phase is Phase.RUNNING:
+                container.verdict, container.needs_polling = EVENT_VERDICTS[health], False
+                self._new_version(container_id)
+                return ""
+        return self._new_version(container_id) if kind in INSPECT_EVENTS else ""
 
     def sharing_network(self, event: Mapping[str, Any]) -> list[str]:
         """Returns the IDs of containers to inspect because the network that they share has changed or disappeared."""
@@ -211,13 +224,11 @@ class Containers:
             and previous.started_at != container.started_at
             and container_id in self._missed_events
         ):
-            self._signals.pop(container_id, None)  # the signals were sent before the container restarted
+            self._forget_run(container_id)
         self._missed_events.discard(container_id)
-        if self._is_stopping(container):
-            container.state = None
         if is_labeled(container.labels):
-            self.outages.apply_state(container, document["State"])
             self._containers[container_id] = container
+            self._apply_signals(container)
         else:
             self._containers.pop(container_id, None)
         return True
@@ -245,7 +256,7 @@ class Containers:
         holders: dict[tuple[str, str], str] = {}  # container names by service and address
         problems: dict[str, str] = {cid[:12]: problem for cid, problem in self._invalid.items()}
         for container, prefix in self._declared():
-            subject = container.name + ("" if prefix == PREFIX else f" (labels {prefix}*)")
+            subject = subject_of(container.name, prefix)
             try:
                 labels = self._desired_instance(container, prefix)
             except (InvalidLabel, InvalidInstance) as error:
@@ -375,7 +386,7 @@ class Containers:
         service = self._service(container, labels.instance)
         state, guard = container.state, self.site.guard_of(container, labels)
         assert state is not None, "only running containers have instances"
-        if state is State.STARTING and check_replaces_healthcheck(
+        if container.verdict is Verdict.NO_RESULT and check_replaces_healthcheck(
             container, labels, has_healthy_replica=service in self._healthy_services
         ):
             state = State.READY  # the announcer still waits until the check passes
@@ -390,7 +401,7 @@ class Containers:
             id=labels.instance.id or instance_id,
             address=address,
             state=state,
-            answer=HEALTHCHECK_REASONS.get(state, ""),
+            answer="" if state is State.READY else container.verdict.reason,
             host=self.site.name,
             name=container.name,
         )
@@ -398,8 +409,19 @@ class Containers:
         needs_engine = not (container.shares_host or (guard and guard.interface))
         return labels._replace(instance=instance, origin=self._origin(container), needs_engine=needs_engine)
 
-    def _is_stopping(self, container: Container) -> bool:
-        return not self._signals.get(container.id, set()).isdisjoint({*STOP_SIGNALS, container.stop_signal})
+    def _has_stop_signal(self, container_id: str) -> bool:
+        container = self._containers.get(container_id)
+        stop_signals = {*STOP_SIGNALS, container.stop_signal} if container else STOP_SIGNALS
+        return not self._signals.get(container_id, set()).isdisjoint(stop_signals)
+
+    def _apply_signals(self, container: Container) -> None:
+        if container.phase is Phase.RUNNING and self._has_stop_signal(container.id):
+            container.phase = Phase.STOPPING
+
+    def _forget_run(self, container_id: str) -> None:
+        """Discards what events have shown about the container's previous run."""
+        self._signals.pop(container_id, None)
+        self._was_stopped.pop(container_id, None)
 
     def _new_version(self, container_id: str) -> str:
         if container_id:
@@ -413,5 +435,5 @@ class Containers:
         Container IDs are never reused."""
         self._containers.pop(container_id, None)
         self._invalid.pop(container_id, None)
-        self._signals.pop(container_id, None)
+        self._forget_run(container_id)
         self._unconfirmed.discard(container_id)

@@ -7,14 +7,25 @@ import signal
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
+from enum import Enum, auto
 from typing import Any
 
+from kvstore.services.readiness.docker.healthcheck import Verdict, may_change_silently, read_verdict
 from kvstore.services.readiness.docker.kinds import doubtful_services, exclusion
 from kvstore.shared.instance import State
 
 REALTIME_SIGNALS = {"MIN": 34, "MAX": 64}  # SIGRTMIN and SIGRTMAX, as Docker numbers them
-HEALTH = {"healthy": State.READY, "unhealthy": State.FAILED, "starting": State.STARTING}
 HEALTHCHECK_INTERVAL_NS = 30 * 10**9  # Docker's default
+
+
+class Phase(Enum):
+    """A container's place in its life cycle."""
+
+    RUNNING = auto()
+    STOPPING = auto()  # It has received a stop signal, and has not exited.
+    PAUSED = auto()
+    RESTARTING = auto()  # It has exited, and its restart policy will start it again.
+    EXITED = auto()  # also if it has never started
 
 
 @dataclass(slots=True)
@@ -25,8 +36,13 @@ class Container:
     name: str
     created: str
     labels: Mapping[str, str]
-    state: State | None  # None if the container has no instance
-    has_process: bool  # also true while the container is stopping or paused
+    phase: Phase
+    verdict: Verdict
+    needs_polling: bool  # whether `verdict` can change without an event
+    exit_code: int
+    start_error: str  # why the engine could not start the container, or ""
+    restart_count: int  # how often the restart policy has restarted the container
+    always_restarts: bool  # whether the restart policy applies to every exit
     stop_signal: str  # number, as text
     shares_host: bool  # whether the container uses the host's network
     exposed: tuple[int, ...]  # TCP ports, sorted
@@ -42,6 +58,15 @@ class Container:
     first_network: str  # the network with which the container was created
     healthcheck_interval_s: float
     interfaces: Mapping[str, str] = field(default_factory=dict)  # network name -> the host's veth interface
+
+    @property
+    def state(self) -> State | None:
+        """The state of the container's instances according to the engine, or None if it has no instances."""
+        return self.verdict.state if self.phase is Phase.RUNNING else None
+
+    @property
+    def has_process(self) -> bool:
+        return self.phase in (Phase.RUNNING, Phase.STOPPING, Phase.PAUSED)
 
     @property
     def project(self) -> str:
@@ -79,13 +104,19 @@ def read_container(
             exposed |= published.keys()
         mode = str(network["HostConfig"].get("NetworkMode"))
         interval_ns = (document["Config"].get("Healthcheck") or {}).get("Interval") or HEALTHCHECK_INTERVAL_NS
+        restart_policy = (document["HostConfig"].get("RestartPolicy") or {}).get("Name")
         return Container(
             id=document["Id"],
             name=document["Name"].lstrip("/"),
             created=document.get("Created", ""),
             labels=document["Config"].get("Labels") or {},
-            state=_state(state),
-            has_process=state["Running"] and not state.get("Restarting"),
+            phase=_phase(state),
+            verdict=read_verdict(document),
+            needs_polling=may_change_silently(document),
+            exit_code=int(state.get("ExitCode") or 0),
+            start_error=str(state.get("Error") or ""),
+            restart_count=int(document.get("RestartCount") or 0),
+            always_restarts=restart_policy in ("always", "unless-stopped"),
             stop_signal=_signal_number(document["Config"].get("StopSignal") or ""),
             shares_host=mode == "host",
             exposed=tuple(sorted(exposed)),
@@ -127,7 +158,9 @@ def _signal_number(name: str) -> str:
     return str(int(signal.Signals[full_name])) if full_name in signal.Signals.__members__ else name
 
 
-def _state(state: Mapping[str, Any]) -> State | None:
-    if not state["Running"] or state.get("Paused") or state.get("Restarting") or state.get("Dead"):
-        return None
-    return HEALTH.get((state.get("Health") or {}).get("Status", ""), State.READY)
+def _phase(state: Mapping[str, Any]) -> Phase:
+    if state.get("Restarting"):
+        return Phase.RESTARTING
+    if state.get("Paused"):
+        return Phase.PAUSED
+    return Phase.RUNNING if state["Running"] and not state.get("Dead") else Phase.EXITED

@@ -8,6 +8,7 @@ without the engine. Containers decides on the exceptions.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import logging
 import os
@@ -21,7 +22,8 @@ import aiohttp
 from aiodocker import Docker, DockerError
 
 from kvstore.services.readiness.docker.containers import Containers
-from kvstore.services.readiness.docker.description import network_container
+from kvstore.services.readiness.docker.description import Container, network_container
+from kvstore.services.readiness.docker.healthcheck import read_verdict
 from kvstore.services.readiness.docker.labels import is_labeled, service_prefixes
 from kvstore.services.readiness.docker.veth import find_interface
 from kvstore.services.readiness.own_address import is_own_address, resolve
@@ -35,6 +37,8 @@ STABLE_S = 5.0  # a connection that lasted this long resets the retry backoff
 MAX_INSPECTIONS = 8  # the maximum number of concurrent container inspections
 REQUEST_TIMEOUT_S = 10.0
 FIRST_LIST_S = 2.0  # how long the containers of the first list wait for a slow inspection
+POLL_S = 0.5  # between requests for the HEALTHCHECK results that cause no event
+POLL_TIMEOUT_S = 2.0  # how long a slow response may delay the next poll of the other containers
 SILENCE_S = 25.0  # shorter than the idle timeouts of usual proxies and firewalls
 _EXPECTED_ERRORS = (DockerError, aiohttp.ClientError, OSError, TimeoutError, ValueError)
 _REMEDY = (
@@ -64,12 +68,14 @@ class Engine:
         self.problem = ""  # why the engine cannot be watched now, with the remedy
         self.listed = asyncio.Event()  # set once the first list has been inspected, or after FIRST_LIST_S
         self._inspecting: dict[str, asyncio.Task[None]] = {}  # by container ID
+        self._exited_ids: set[str] = set()  # the containers of the last list that had exited
         self._interfaces: dict[str, str] = {}  # the veth interfaces found so far, by Docker's endpoint ID
         self._is_rootless = False
 
     @property
     def is_inspecting(self) -> bool:
-        return bool(self._inspecting)
+        """Whether a container that may be running awaits its inspection."""
+        return not self._exited_ids.issuperset(self._inspecting)
 
     async def run(self) -> None:
         clock = asyncio.get_running_loop().time
@@ -123,6 +129,7 @@ class Engine:
         try:
             async with asyncio.TaskGroup() as inspecting:
                 await self._list(docker, inspecting)
+                polling = inspecting.create_task(self._keep_polling(docker, inspecting))
                 try:
                     while True:
                         async with asyncio.timeout(self._silence_s):
@@ -133,6 +140,7 @@ class Engine:
                 except TimeoutError:
                     return ""
                 finally:
+                    polling.cancel()
                     for inspection in self._inspecting.values():  # The next list repeats them.
                         inspection.cancel()
             await event_task  # raises the error that ended the event stream
@@ -150,8 +158,26 @@ class Engine:
         for affected_id in [container_id, *self._containers.sharing_network(event)]:
             if affected_id:
                 self._start_inspection(docker, affected_id, inspecting)
-        if not container_id:
+        if not str(event.get("Action")).startswith("exec_"):  # Every probe causes three such events.
             self._changed()
+
+    async def _keep_polling(self, docker: Docker, inspecting: asyncio.TaskGroup) -> None:
+        """Inspects the containers whose HEALTHCHECK has a new verdict that no event reports. The event exec_die cannot
+        replace polling, because Docker sends that event before it records the result."""
+
+        async def poll(container: Container) -> None:
+            with contextlib.suppress(*_EXPECTED_ERRORS):  # The next poll tries again.
+                async with self._inspections, asyncio.timeout(POLL_TIMEOUT_S):
+                    document = await _describe(docker, container.id)
+                if document and read_verdict(document) is not container.verdict:
+                    self._start_inspection(docker, container.id, inspecting)
+
+        while True:
+            await asyncio.sleep(POLL_S)
+            async with asyncio.TaskGroup() as polls:
+                for container in self._containers.running():
+                    if container.needs_polling:
+                        polls.create_task(poll(container))
 
     async def _locate(self, docker: Docker, info: Mapping[str, Any]) -> None:
         """Finds out where the announcer runs: on the engine's host, in one of its containers, or on another machine."""
@@ -179,15 +205,20 @@ class Engine:
     async def _list(self, docker: Docker, inspecting: asyncio.TaskGroup) -> None:
         await self._read_networks(docker)
         async with asyncio.timeout(REQUEST_TIMEOUT_S):
-            running = await docker.containers.list()  # the engine cannot filter by the prefix of a label
-        ids = [container.id for container in running if _may_be_labeled(container)]
-        self._containers.remove_all_but(ids)
+            # The engine cannot filter by the prefix of a label.
+            listed = list(filter(_may_be_labeled, await docker.containers.list(all=True)))
+        ids = [container.id for container in listed if not _has_exited(container)]
+        self._exited_ids = {container.id for container in listed if _has_exited(container)}
+        unchanged_ids = set(filter(self._containers.has_exited, self._exited_ids))
+        self._containers.remove_all_but([*ids, *unchanged_ids])
         self.problem = ""
         if len(ids) != self._logged_count:
             self._logged_count = len(ids)
             log.info("the Docker engine runs %d labelled containers", len(ids))
         inspections = [self._start_inspection(docker, container_id, inspecting) for container_id in ids]
         inspecting.create_task(self._finish_list(inspections))
+        for container_id in self._exited_ids - unchanged_ids:
+            self._start_inspection(docker, container_id, inspecting)
         self._changed()
 
     async def _finish_list(self, inspections: list[asyncio.Task[None]]) -> None:
@@ -299,6 +330,14 @@ def _may_be_labeled(listed: Any) -> bool:
         return is_labeled(listed["Labels"] or {})
     except KeyError:
         return True
+
+
+def _has_exited(listed: Any) -> bool:
+    """Returns whether a container in the engine's list has exited or has never started."""
+    try:
+        return listed["State"] in ("exited", "created", "dead")
+    except KeyError:
+        return False
 
 
 def _addresses(listed: Any) -> list[str]:

@@ -1,53 +1,41 @@
-"""Remembers the labeled containers that have crashed or are paused, which have no instance to show the reason. Pure."""
+"""Explains why a labeled container that should be running has no instance. Pure."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from kvstore.services.readiness.docker.description import Container
-from kvstore.services.readiness.docker.labels import routes_of, service_prefixes
+from kvstore.services.readiness.docker.description import Container, Phase
 
-OUTAGES_MAX = 100
+STOP_STATUSES = {0, 130, 137, 143}
+"""The usual exit statuses after `docker stop`: success, and death by SIGINT, SIGKILL or SIGTERM."""
 
 
 class Outage(NamedTuple):
-    name: str
-    routes: list[str]
-    problem: str
+    reason: str
+    may_be_intended: bool = False  # If so, the outage is a problem only while a site is not served.
 
 
-class Outages(dict[str, Outage]):
-    """The latest outages, by container ID."""
-
-    def apply_state(self, container: Container, state: Mapping[str, Any]) -> None:
-        """Applies the State of a container's description, because an outage may have begun before the first event."""
-        if state.get("Paused") or state.get("Restarting"):
-            attributes = {
-                **container.labels,
-                "name": container.name,
-                "exitCode": str(state.get("ExitCode", 0)),
-            }
-            self.apply_event(
-                container.id, "pause" if state.get("Paused") else "die", attributes, was_stopped=False
-            )
-
-    def apply_event(
-        self, container_id: str, kind: str, attributes: Mapping[str, str], *, was_stopped: bool
-    ) -> None:
-        """Applies an event, whose attributes include the labels. `was_stopped` tells of an earlier stop signal."""
-        if kind not in ("start", "stop", "unpause", "destroy", "die", "pause"):
-            return
-        self.pop(container_id, None)
-        if not service_prefixes(attributes) or attributes.get("com.docker.compose.oneoff") == "True":
-            return
-        name, status = attributes.get("name", container_id[:12]), attributes.get("exitCode", "0")
-        if kind == "pause":
-            problem = f"it is paused: run `docker unpause {name}`"
-        elif kind == "die" and status != "0" and not was_stopped:
-            problem = f"it exited with status {status}: see `docker logs {name}`, then start or remove it"
-        else:
-            return
-        self[container_id] = Outage(name, routes_of(attributes), problem)
-        if len(self) > OUTAGES_MAX:
-            del self[next(iter(self))]
+def outage_of(container: Container, was_stopped: bool | None) -> Outage | None:
+    """Returns None if the container is running, or has ended as it was meant to. `was_stopped` tells whether a user
+    caused the container's exit, and is None if the announcer did not see the exit."""
+    name, status = container.name, container.exit_code
+    if container.phase is Phase.RUNNING:
+        return None
+    if container.phase is Phase.PAUSED:
+        return Outage(f"it is paused: run `docker unpause {name}`")
+    if container.phase is Phase.STOPPING:
+        reason = f"it has received a stop signal; unless it is stopping, run `docker restart {name}`"
+        return Outage(reason, may_be_intended=True)
+    if container.phase is Phase.RESTARTING:
+        return Outage(
+            f"it exited with status {status}, and Docker is restarting it: see `docker logs {name}`"
+        )
+    if container.start_error:
+        reason = f"Docker cannot start it ({container.start_error}): start or remove it"
+        return Outage(reason, may_be_intended=not container.always_restarts)
+    if was_stopped or status == 0:
+        return None
+    if was_stopped is None and (container.always_restarts or status in STOP_STATUSES):
+        return None
+    reason = f"it exited with status {status}: see `docker logs {name}`, then start or remove it"
+    return Outage(reason, may_be_intended=was_stopped is None)

@@ -10,8 +10,16 @@ from typing import Any
 
 from kvstore.services.readiness.announcer import Plan, validate
 from kvstore.services.readiness.checks.probe import InvalidCheck
-from kvstore.services.readiness.docker.containers import Containers
-from kvstore.services.readiness.docker.labels import Labels, opt_out, routes_of, service_prefixes
+from kvstore.services.readiness.docker.containers import Containers, subject_of
+from kvstore.services.readiness.docker.description import Container
+from kvstore.services.readiness.docker.labels import (
+    PREFIX,
+    Labels,
+    opt_out,
+    read_identity,
+    routes_of,
+    service_prefixes,
+)
 from kvstore.services.readiness.docker.lineage import Listing
 from kvstore.shared.instance import State
 
@@ -20,6 +28,8 @@ ONLY_HOST_TTL_MS = 60_000
 Expiring sooner would gain nothing, because no other host can take the requests."""
 RETRY_S = 0.5
 """The longest pause in seconds after a failed check."""
+OUTAGES_MAX = 100
+"""The number of outages that `kvctl status` shows at most, because the details must fit into one datagram."""
 
 log = logging.getLogger(__name__)
 
@@ -60,34 +70,39 @@ class ContainerPlans:
         return [listing for labels in self._desired.values() for listing in labels.listings]
 
     def details(self, problem_of: Callable[[bytes], str]) -> dict[str, Any]:
-        """Returns the containers that have a problem or a warning, for `kvctl status`. `problem_of` returns why the
-        instance with a key gets no traffic."""
+        """Returns the state of the containers for `kvctl status`. `problem_of` returns why the instance with a key gets
+        no traffic.
+
+        "containers" has an entry for each service of a container about which there is something to say. An entry's
+        "absence" is a problem only while the site is not served. "ready" has the routes of the other containers.
+        """
+        running = {container.name: container for container in self._containers.running()}
         problems = {
-            labels.instance.name: _with_remedy(text, labels)
+            subject_of(labels.instance.name, labels.prefix): _with_remedy(text, labels, container)
             for key, labels in self._desired.items()
-            if (text := problem_of(key))
+            if (container := running.get(labels.instance.name)) and (text := problem_of(key))
         }
-        problems |= {subject.partition(" ")[0]: text for subject, text in self._problems.items()}
-        warnings, routes = dict(self._warnings), {}
-        for container in self._containers.running():
-            routes[container.name] = routes_of(container.labels)
-            if container.exclusion and problems.pop(container.name, ""):  # Such a container needs no remedy.
-                warnings[container.name] = [f"not announced: {container.exclusion}"]
-        for container_id, outage in self._containers.outages.items():
-            routes[outage.name] = outage.routes
-            problems[outage.name] = "; ".join(
-                [*self._containers.port_conflicts(container_id), outage.problem]
-            )
-        entries = [
-            {
-                "name": name,
-                "routes": routes.get(name, []),
-                "problem": problems.get(name, ""),
-                "warnings": warnings.get(name, []),
-            }
-            for name in sorted({*problems, *warnings})
-        ]
-        return {"containers": entries}
+        problems |= self._problems
+        entries: list[dict[str, Any]] = []
+        ready: dict[str, list[str]] = defaultdict(list)
+        for name, container in running.items():
+            for prefix in service_prefixes(container.labels) or [PREFIX]:
+                problem, warnings = problems.pop(subject_of(name, prefix), ""), self._warnings.get(name, [])
+                if container.exclusion and problem:  # Such a container needs no remedy.
+                    problem, warnings = "", [f"not announced: {container.exclusion}"]
+                identity = read_identity(container.labels, prefix)
+                routes = list(identity.routes) if identity else []
+                if not (problem or warnings):
+                    ready[name] += routes
+                elif (entry := _entry(name, routes, problem, warnings)) not in entries[-1:]:
+                    entries.append(entry)
+        # The remaining problems belong to containers that the engine has not described.
+        entries += [_entry(name, [], problem, []) for name, problem in problems.items()]
+        for container, outage in self._containers.outages()[:OUTAGES_MAX]:
+            reason = "; ".join([*self._containers.port_conflicts(container.id), outage.reason])
+            entry = _entry(container.name, routes_of(container.labels), "", [])
+            entries.append(entry | {"absence" if outage.may_be_intended else "problem": reason})
+        return {"containers": sorted(entries, key=lambda entry: entry["name"]), "ready": ready}
 
     def _plan(self, labels: Labels) -> Plan:
         instance = labels.instance
@@ -106,7 +121,7 @@ class ContainerPlans:
         try:
             validate(plan)
         except InvalidCheck as error:
-            reason = self._problems[instance.name] = f"{labels.prefix}{error}"
+            reason = self._problems[subject_of(instance.name, labels.prefix)] = f"{labels.prefix}{error}"
             return replace(plan, check="", instance=replace(instance, state=State.FAILED, answer=reason))
         return plan
 
@@ -167,8 +182,14 @@ class ContainerPlans:
         self._warnings.setdefault(name, []).append(text)
 
 
-def _with_remedy(problem: str, labels: Labels) -> str:
-    """Adds the remedy to the result of a check that found no listener."""
+def _entry(name: str, routes: list[str], problem: str, warnings: list[str]) -> dict[str, Any]:
+    return {"name": name, "routes": routes, "problem": problem, "warnings": warnings}
+
+
+def _with_remedy(problem: str, labels: Labels, container: Container) -> str:
+    """Adds the likely remedy to the reason why a running container is not ready."""
+    if count := container.restart_count:
+        return f"{problem}; Docker has restarted it (restarts: {count}): see `docker logs {container.name}`"
     if "nothing listens" not in problem:
         return problem
     return (
