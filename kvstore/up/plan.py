@@ -55,7 +55,7 @@ class Program:
         self.name, self.command, self.environment = name, command, environment
         self._read_at_start = read_at_start
         self.user_id: int | None = None  # the user and group, unless they are those of the supervisor
-        self.sockets: list[int] = []  # the listening sockets that it inherits
+        self.sockets: list[int] = []  # the sockets that it inherits
         self.paths: dict[int, str] = {}  # the path that each other inherited descriptor stands for
         self.copies: list[int] = []  # those of `paths` that are in-memory copies
         self.appended: dict[int, str] = {}  # the pipes whose output the supervisor appends to a file

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import os
 
-from kvstore.shared.system import listening
+from kvstore.shared.system import listening, local_instances
 from kvstore.up import confinement
-from kvstore.up.decisions import PROXY
+from kvstore.up.decisions import ANNOUNCER, PROXY
 from kvstore.up.parts import INPUTS, Parts
 from kvstore.up.plan import Launch, Program
 
@@ -22,6 +22,9 @@ class Planner:
         self._stamps: list[object] = []
         self._definitions: dict[str, object] = {}
         self.warnings: list[str] = []
+        self._channel_ends: dict[str, int] = {}  # by part
+        if launch.engine and launch.proxy_flags:
+            self._channel_ends[ANNOUNCER], self._channel_ends[PROXY] = local_instances.create()
 
     def changes(self) -> dict[str, Program | None]:
         """Returns the new program of each changed part, or None for a part that must stop. Raises OSError, after which
@@ -44,6 +47,10 @@ class Planner:
             self._give_sockets(proxy, parts.host.needs_https or launch.has_https_flag)
             if launch.confined_state:
                 confinement.confine(proxy, launch.confined_state)
+        for name, descriptor in self._channel_ends.items():
+            if program := changes.get(name):
+                program.sockets.append(descriptor)
+                program.environment[local_instances.VARIABLE] = str(descriptor)
         self._stamps, self._definitions, self.warnings = stamps, definitions, parts.host.warnings()
         return changes
 

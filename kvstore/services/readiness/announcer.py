@@ -72,6 +72,7 @@ class Plan:
     host: str = field(default=LOOPBACK, compare=False)
     check_target: CheckTarget = AS_ANNOUNCED
     keeps_last_instance: bool = False  # see checks/last_instance.py
+    is_provisional: bool = False  # whether the instance is only checked, and not stored
 
 
 def validate(plan: Plan) -> None:
@@ -139,6 +140,10 @@ class Announcer:
         self._published_instance: Instance | None = None  # the value last passed to the registration
         self._state = State.STARTING
         self._answer = ""  # the reason for the state
+
+    @property
+    def registration(self) -> Registration | None:
+        return self._registration
 
     @property
     def error(self) -> Exception | None:
@@ -216,7 +221,8 @@ class Announcer:
             try:
                 async with asyncio.TaskGroup() as self._group:
                     self._start_checking(probe)
-                    registration_task = self._group.create_task(registration.run(), name="registration")
+                    register = asyncio.Event().wait if plan.is_provisional else registration.run
+                    registration_task = self._group.create_task(register(), name="registration")
                     reason = await self._shutdown.reason
                     if not registration.is_lingering:
                         log.info("%s: withdrawing", reason)

@@ -21,6 +21,7 @@ from kvstore.shared.backoff import Backoff
 
 if TYPE_CHECKING:
     from kvstore.client import Client
+    from kvstore.services.readiness.registration import Registration
 
 FIRST_RESTART_S, MAX_RESTART_S = 1.0, 60.0  # backoff before restarting a command that has exited
 
@@ -87,6 +88,10 @@ class AnnouncerPool:
     def problem(self, key: bytes) -> str:
         """Returns why the instance with this key gets no traffic, or ""."""
         return self._services[key][0].announcer.problem if key in self._services else ""
+
+    def registrations(self) -> list[Registration]:
+        registrations = (service.announcer.registration for service, _ in self._services.values())
+        return [registration for registration in registrations if registration is not None]
 
     def store_error(self) -> Exception | None:
         """Returns an error that currently keeps an instance from being stored, other than a conflict of names."""

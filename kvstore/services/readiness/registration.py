@@ -15,7 +15,7 @@ from collections.abc import Callable
 
 from kvstore.client import Client
 from kvstore.client.endpoints import Endpoint
-from kvstore.client.errors import PermissionDenied, Unimplemented
+from kvstore.client.errors import InstanceTaken, PermissionDenied, Unimplemented
 from kvstore.client.rpc.methods import MEMBER_LIST
 from kvstore.pb.etcdserverpb_pb2 import MemberListRequest
 from kvstore.services.readiness.leased import LeaseRegistration
@@ -83,6 +83,27 @@ class Registration:
     def error(self) -> Exception | None:
         """The error that currently keeps the instance from being stored."""
         return self._backend.error or self._backoff.error
+
+    @property
+    def offered(self) -> Instance | None:
+        """The instance if it is ready, and the store has not forbidden its name to this announcer."""
+        instance = self._submitted_instance
+        if (
+            instance is None
+            or not instance.is_ready
+            or isinstance(self.error, InstanceTaken | PermissionDenied)
+        ):
+            return None
+        return instance
+
+    @property
+    def is_confirmed(self) -> bool:
+        """Whether the store is known to hold the instance in its present form."""
+        return self.error is None and self.announced == self._submitted_instance
+
+    def keep_routes(self) -> None:
+        """Renews the claims of an instance that gets requests although it is not stored. A full store allows that."""
+        self._claims.set_instance(self._submitted_instance)
 
     @property
     def is_lingering(self) -> bool:

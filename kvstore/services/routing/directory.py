@@ -10,6 +10,8 @@ instance or a route costs the same however many other services exist.
 from __future__ import annotations
 
 import asyncio
+import socket
+import time
 from collections.abc import Callable, Sequence, Set
 from dataclasses import dataclass, field
 from functools import partial
@@ -19,7 +21,9 @@ from kvstore.services.routing.route_feed import RouteFeed
 from kvstore.services.routing.service_feed import ServicesFollower, Update
 from kvstore.services.routing.view import DEFAULT_KEEP_S
 from kvstore.shared.instance import ROOT, Instance, prefix
+from kvstore.shared.instance_table import Item
 from kvstore.shared.routes import Route, RouteTable
+from kvstore.shared.system import local_instances
 
 
 @dataclass(slots=True)
@@ -58,13 +62,16 @@ class DirectoryWatcher:
         *,
         keep_s: float = DEFAULT_KEEP_S,
         filtered: Filter = lambda update: update,
+        before_listed: Callable[[str, Sequence[Instance]], None] = lambda service, instances: None,
     ) -> None:
-        """`only` restricts the directory to these services. See View and RouteFeed for `keep_s`."""
+        """`only` restricts the directory to these services. See View and RouteFeed for `keep_s`. Until the directory is
+        complete, `before_listed` gets each change to the instances that are known of a service."""
         self.listed = asyncio.Event()  # set once the first complete directory has been passed on
         self._directory = Directory(is_restricted=bool(only))
         self._pass_on = pass_on
         self._only = only
         self._filter = filtered
+        self._before_listed = before_listed
         # Services whose filter has not delivered their latest instances.
         self._delayed_services: set[str] = set()
         self._unread_prefixes = {prefix(service) for service in only} or {ROOT.encode()}
@@ -89,6 +96,17 @@ class DirectoryWatcher:
             if self._routes is not None:
                 group.create_task(self._routes.run(), name="routes")
 
+    async def follow_announcer(self, channel: socket.socket) -> None:
+        """Adds the instances that this host's announcer cannot store, until it is canceled."""
+        loop = asyncio.get_running_loop()
+        while True:
+            datagram = await loop.sock_recv(channel, local_instances.DATAGRAM_BYTES_MAX)
+            expires_at, key, value = local_instances.unpack(datagram)
+            ttl_s = expires_at - time.monotonic()
+            for follower in self._followers:
+                if key.startswith(follower.prefix):
+                    follower.set_local(Item(key, value if ttl_s > 0 else None), ttl_s)
+
     def _update_for(self, service: str) -> Update:
         filtered_update = self._filter(partial(self._set_instances, service))
 
@@ -108,6 +126,8 @@ class DirectoryWatcher:
             self._directory.services[service] = instances
         else:
             self._directory.services.pop(service, None)
+        if not self.listed.is_set():
+            self._before_listed(service, instances)
         self._report({service})
         if self._routes is not None:
             self._routes.service_changed(service)

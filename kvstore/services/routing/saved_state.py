@@ -18,6 +18,7 @@ import os
 import socket
 import threading
 from collections.abc import Callable, Mapping, Sequence, Set
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -170,13 +171,18 @@ class SavedDirectory:
         self._unsaved_services: set[str] = set()
         self._pass_on = pass_on
         self._current: Directory | None = None
-        self._restored_services: Set[str] = frozenset()  # the services that came from the file
+        self._restored_services: set[str] = set()  # the services that came from the file
+        # Until the store responds: the restored directory, all instances of the file, and its usable ones.
+        self._restored: Directory | None = None
+        self._from_file: dict[bytes, instance.Instance] = {}
+        self._restored_instances: dict[str, list[instance.Instance]] = {}
 
     def update(self, directory: Directory, changed: Set[str]) -> None:
         if directory is not self._current:  # A new watcher does not name the services that are gone.
             self._unsaved_services.update(self._saved.services)
         self._pass_on(directory, changed | self._restored_services if self._restored_services else changed)
-        self._current, self._restored_services = directory, frozenset()
+        self._current, self._restored_services = directory, set()
+        self._restored, self._from_file, self._restored_instances = None, {}, {}
         self._unsaved_services.update(changed)
         self.file.changed()
 
@@ -184,6 +190,22 @@ class SavedDirectory:
         """Passes the saved directory on, unless the store has provided one."""
         if self._current is None:
             self.file.restore(self._load)
+
+    def amend(self, service: str, known: Sequence[instance.Instance]) -> None:
+        """Adds instances that are known without the store to the restored directory, in place of those of the previous
+        call for the service. Only the file knows about drains and traffic splits, so its state and weight apply."""
+        if self._restored is None:
+            return
+        by_id = {restored.id: restored for restored in self._restored_instances.get(service, ())}
+        for current in known:
+            saved = self._from_file.get(current.key, current)
+            state = saved.state if current.is_ready else current.state
+            by_id[current.id] = replace(current, state=state, weight=saved.weight)
+        self._restored.services[service] = [by_id[instance_id] for instance_id in sorted(by_id)]
+        if not by_id:
+            del self._restored.services[service]
+        self._restored_services.add(service)
+        self._pass_on(self._restored, {service})
 
     def _snapshot(self) -> tuple[RouteTable, list[instance.Instance]]:
         assert self._current is not None
@@ -218,13 +240,15 @@ class SavedDirectory:
         stale_host = None if saved["boot"] == _boot_id() else socket.gethostname()
         services: dict[str, list[instance.Instance]] = {}
         for key, value in saved["instances"].items():
-            if (decoded := instance.decode(key.encode(), value.encode())).host != stale_host:
+            decoded = self._from_file[key.encode()] = instance.decode(key.encode(), value.encode())
+            if decoded.host != stale_host:
                 services.setdefault(decoded.service, []).append(decoded)
         for instances in services.values():
             instances.sort(key=lambda restored: restored.id)  # Patches add instances at the end.
         routes = RouteTable(Claim(owner, parse_route(route), 0) for route, owner in saved["routes"].items())
-        self._restored_services = frozenset(services)
-        self._pass_on(Directory({**services}, routes), self._restored_services)
+        self._restored_services = set(services)
+        self._restored, self._restored_instances = Directory({**services}, routes), services
+        self._pass_on(self._restored, set(services))
         log.warning(
             "the store has not responded; using the %d saved routes until it does", len(saved["routes"])
         )

@@ -79,6 +79,10 @@ class ServicesFollower(PrefixFollower):
         for feed in self._feeds.values():
             feed.close()
 
+    def set_local(self, item: Item, ttl_s: float) -> None:
+        """See View.set_local()."""
+        self._feed(service_from_key(item.key)).set_local(item, ttl_s)
+
     def _on_hint(self, hint: Hint) -> None:
         self._feed(service_from_key(hint.key)).on_hint(hint)
 
@@ -130,6 +134,10 @@ class ServiceFeed:
         else:
             value = hint.value if hint.kind == Hint.ANNOUNCING else None
             self._view.add_hint(Item(hint.key, value), hint.revision, self._now())
+        self._update()
+
+    def set_local(self, item: Item, ttl_s: float) -> None:
+        self._view.set_local(item, self._now() + ttl_s)
         self._update()
 
     def _update(self) -> None:

@@ -13,6 +13,9 @@ have been replaced or restored, an instance's absence says nothing about its hea
 Hints. A member sends a hint as soon as it receives an announcement or withdrawal, before the change is committed
 (kvstore/member/api/services/hints.py). The hint applies until a later event for its key confirms or replaces it, and
 for HINT_TTL_S at most.
+
+Local instances. The announcer on the proxy's host reports the ready instances that it cannot store
+(kvstore/services/readiness/local_proxy.py). Such an instance applies until the next event for its key, or its expiry.
 """
 
 from __future__ import annotations
@@ -38,7 +41,7 @@ class PendingHint(NamedTuple):
 
 @dataclass(slots=True)
 class View:
-    """The known instances of one service. A hint takes precedence over the stored instance and the kept one.
+    """The known instances of one service. The order of precedence is: hinted, local, and stored or kept.
 
     Invariant: no key is both in _stored and in _kept.
     """
@@ -49,6 +52,7 @@ class View:
     _kept: dict[bytes, Instance] = field(default_factory=dict)  # vanished in a mass loss
     _kept_until: float = 0.0
     _hints: dict[bytes, PendingHint] = field(default_factory=dict)
+    _local: dict[bytes, PendingHint] = field(default_factory=dict)
 
     def serving(self) -> Sequence[Instance]:
         """Returns the instances that are ready or draining, ordered by id, so that all routers have the same order."""
@@ -61,7 +65,7 @@ class View:
         return next(iter(self._stored.shares.values()), None)
 
     def _instances(self) -> Iterator[Instance]:
-        hints, drained = self._hints, self._stored.drained
+        hints, drained = self._local | self._hints, self._stored.drained
         for entries in (self._stored, self._kept.items()):
             for key, instance in entries:
                 if key not in hints:
@@ -78,8 +82,8 @@ class View:
 
     @property
     def is_empty(self) -> bool:
-        """Whether the view holds no key, kept instance or hint."""
-        return self._stored.is_empty and not self._kept and not self._hints
+        """Whether the view holds no key, kept instance, local instance or hint."""
+        return self._stored.is_empty and not self._kept and not self._hints and not self._local
 
     @property
     def kept_count(self) -> int:
@@ -89,7 +93,7 @@ class View:
     @property
     def next_deadline(self) -> float | None:
         """When to call expire(); None if nothing will expire."""
-        deadlines = [hint.expires_at for hint in self._hints.values()]
+        deadlines = [hint.expires_at for hint in (*self._hints.values(), *self._local.values())]
         return min([self._kept_until, *deadlines] if self._kept else deadlines, default=None)
 
     def load(self, items: Iterable[Item], revision: int, now: float, *, is_replaced: bool = False) -> None:
@@ -112,6 +116,7 @@ class View:
             key: instance for key, instance in previous.items() if instance is not None and instance.is_ready
         }
         for item in changes:
+            self._local.pop(item.key, None)
             hint = self._hints.get(item.key)
             if hint is not None and hint.revision < revision:
                 del self._hints[item.key]
@@ -138,12 +143,20 @@ class View:
         """Removes a hint because the store has rejected the hinted change."""
         self._hints.pop(key, None)
 
+    def set_local(self, item: Item, expires_at: float) -> None:
+        """Applies a report of this host's announcer. An item without a value retracts the previous report."""
+        self._local.pop(item.key, None)
+        if item.value is not None:
+            self._local[item.key] = PendingHint(decode(item.key, item.value), self.revision, expires_at)
+
     def expire(self, now: float) -> None:
-        """Drops kept instances and hints whose time is over."""
+        """Drops kept instances, local instances and hints whose time is over."""
         if self._kept and now >= self._kept_until:
             self._kept.clear()
         if self._hints:
             self._hints = {key: hint for key, hint in self._hints.items() if now < hint.expires_at}
+        if self._local:
+            self._local = {key: local for key, local in self._local.items() if now < local.expires_at}
 
     def _keep_after_mass_loss(
         self, before: dict[bytes, Instance], step: Iterable[Item], now: float, *, is_replaced: bool = False

@@ -6,7 +6,9 @@ import asyncio
 import contextlib
 import logging
 import signal
+import socket
 from collections.abc import Callable
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from kvstore.client import ClientError
@@ -20,15 +22,19 @@ from kvstore.services.readiness.docker.lineage import Listing
 from kvstore.services.readiness.docker.plans import ONLY_HOST_TTL_MS, ContainerPlans
 from kvstore.services.readiness.docker.store_contact import StoreContact
 from kvstore.services.readiness.docker.succession import Succession
+from kvstore.services.readiness.local_proxy import LocalProxy
 from kvstore.services.readiness.own_address import own_host, store_addresses
 from kvstore.services.readiness.registration import advertised_urls
 from kvstore.services.readiness.retry_backoff import RetryBackoff
 from kvstore.shared.instance import ROOT
-from kvstore.shared.system import sd_notify
+from kvstore.shared.system import local_instances, sd_notify
 from kvstore.shared.system.heartbeat import Heartbeat
 
 if TYPE_CHECKING:
     from kvstore.client import Client
+
+STORE_WAIT_S = 2.0
+"""The seconds after which a starting announcer offers the containers to this host's proxy without the store."""
 
 log = logging.getLogger(__name__)
 
@@ -67,12 +73,23 @@ async def _follow(
     url: str, containers: Containers, make_plan: Callable[..., Plan], pool: AnnouncerPool
 ) -> None:
     plans = ContainerPlans(containers, make_plan)
-    is_prepared = False
+    is_prepared = is_provisional = False
 
     def announce() -> None:
         if is_prepared:
             pool.announce(plans())
             succession.set_listed(plans.listed)
+        elif is_provisional:  # Names and addresses may still change, so nothing may be stored yet.
+            pool.announce({key: replace(plan, is_provisional=True) for key, plan in plans().items()})
+
+    async def serve_local_proxy(channel: socket.socket) -> None:
+        nonlocal is_provisional
+        with channel:
+            await asyncio.sleep(STORE_WAIT_S)
+            if not is_prepared:
+                is_provisional = True
+                announce()
+            await LocalProxy(channel, pool.registrations).run()
 
     def claims_changed(changed: list[Listing]) -> None:
         services = {listing.service for listing in plans.listed}
@@ -97,8 +114,11 @@ async def _follow(
             group.create_task(contact.run())
         group.create_task(engine.run())
         await engine.listed.wait()
+        if (channel := local_instances.inherited()) is not None:
+            group.create_task(serve_local_proxy(channel))
         group.create_task(succession.run())
         await succession.loaded.wait()
+        containers.forget_services()
         await _prepare(pool.client, containers, engine)
         is_prepared = True
         announce()

@@ -111,6 +111,10 @@ class Containers:
         container = self._containers.get(container_id)
         return container is not None and container.phase is Phase.EXITED
 
+    def forget_services(self) -> None:
+        """Discards the projects' service names, which must be chosen again once the route claims are known."""
+        self._services = {}
+
     def lose_engine(self) -> None:
         """Records that containers may change unnoticed until they are inspected again."""
         self._unconfirmed = set(self._containers)

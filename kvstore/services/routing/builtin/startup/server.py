@@ -7,7 +7,7 @@ import contextlib
 import gc
 import logging
 import socket
-from collections.abc import Awaitable, Callable, Set
+from collections.abc import Awaitable, Callable, Sequence, Set
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -27,7 +27,7 @@ from kvstore.services.routing.saved_state import SavedDirectory, SavedFile
 from kvstore.services.routing.setting_warnings import Setting, SettingWarnings
 from kvstore.shared import instance
 from kvstore.shared.routes import ROUTES_ROOT
-from kvstore.shared.system import listening, sd_notify
+from kvstore.shared.system import listening, local_instances, sd_notify
 from kvstore.shared.system.heartbeat import Heartbeat
 
 if TYPE_CHECKING:
@@ -115,10 +115,13 @@ class ProxyServer:
             self._spawn("saved certificates", self._saved_certificates.run)
         if self._certificates is not None:
             self._certificate_job = self._spawn("certificates", partial(self._certificates.run, self._client))
-        await self._follow_store()
+        watcher = await self._follow_store()
         if self._saved_directory is not None:
             self._saved_directory.restore()
             self._spawn("saved routes", self._saved_directory.file.run)
+        if (channel := local_instances.inherited()) is not None:
+            self._cleanup.enter_context(channel)
+            self._spawn("local instances", partial(watcher.follow_announcer, channel))
         # A full collection would pause all requests to visit every site. No connection exists yet, so none is frozen.
         gc.freeze()
         await self._serve_status()
@@ -153,11 +156,13 @@ class ProxyServer:
         }
         return {"https": self._config.https is not None, "loops": loops}
 
-    async def _follow_store(self) -> None:
+    async def _follow_store(self) -> DirectoryWatcher:
         """Starts following the directory, and waits for the store's first responses."""
         config = self._config
         only = [config.only_service] if config.only_service else []
-        watcher = DirectoryWatcher(self._client, self._update, only, keep_s=config.keep_empty_s)
+        watcher = DirectoryWatcher(
+            self._client, self._update, only, keep_s=config.keep_empty_s, before_listed=self._amend
+        )
         self._spawn("directory", watcher.run)
         await _wait_briefly(watcher.listed)
         if config.takes_over and not watcher.listed.is_set():
@@ -168,6 +173,11 @@ class ProxyServer:
             await _wait_briefly(self._certificates.mirror.listed)
             if self._certificates.has_wrong_secret:
                 raise StartFailed("cannot serve HTTPS with this proxy's secret")
+        return watcher
+
+    def _amend(self, service: str, instances: Sequence[instance.Instance]) -> None:
+        if self._saved_directory is not None:
+            self._saved_directory.amend(service, instances)
 
     def _update(self, directory: Directory, changed: Set[str]) -> None:
         (self._saved_directory.update if self._saved_directory else self._route)(directory, changed)
