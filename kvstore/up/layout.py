@@ -3,6 +3,7 @@
 Every host:
     member.etcd/     the member's data
     proxy/           the proxy's saved state
+    proxy-root/      the same, while the proxy runs as root and cannot use proxy/
     kvctl.yaml       a context for kvctl on this host
     endpoints        the members' client URLs, which the agent keeps up to date
     up.lock          locked while `kvctl up` runs; contains a summary of its state
@@ -48,6 +49,7 @@ ID_KEY, PENDING_JOIN = "id.key", "join.json"
 ARCHIVE, ARCHIVE_KEY, ARCHIVE_SEEN = "archive.json", "archive.key", "archive.seen"
 RECORDS_COPY, REGISTRAR = "hosts-copy.json", "registrar.sock"
 MEMBER_DATA, PROXY_STATE, CONTEXT = "member.etcd", "proxy", "kvctl.yaml"
+UNCONFINED_PROXY_STATE = "proxy-root"
 SETUP_MARKER, FORCED_MARKER = "setup-pending", "cluster-forced"
 CERTS, LOCK = "certs", "up.lock"
 RECOVERY_MARKER, LAST_PEER_URLS = f"{MEMBER_DATA}/recovery-pending", f"{MEMBER_DATA}/member/peer-urls"

@@ -10,9 +10,9 @@ from typing import Any
 
 from kvstore.hosts.records import HostsError
 from kvstore.shared.system.address_guard import RUN_VARIABLE
-from kvstore.up import confinement, introduction, membership, ports
+from kvstore.up import confinement, introduction, layout, membership, ports
 from kvstore.up.directory import HostDirectory
-from kvstore.up.kinds import identify
+from kvstore.up.kinds import Host, identify
 from kvstore.up.plan import Launch
 
 
@@ -37,9 +37,29 @@ def prepare(
         proxy_state = proxy_options["state_dir"] or str(directory.proxy_state)
         if warning := confinement.prepare(proxy_state):
             launch.warnings.append(warning)
+            _avoid_unusable_state(proxy_state, host, launch, proxy_options)
         else:
             launch.confined_state = proxy_state
     introduction.introduce(directory, host, launch, proxy_options)
+
+
+def _avoid_unusable_state(path: str, host: Host, launch: Launch, proxy_options: Mapping[str, Any]) -> None:
+    """Gives an unconfined proxy another state directory if it cannot use the one that a confined proxy has left. Root
+    cannot without CAP_DAC_OVERRIDE."""
+    if (
+        not os.path.isdir(path)
+        or os.stat(path).st_uid != confinement.USER_ID
+        or os.access(path, os.W_OK | os.X_OK)
+    ):
+        return
+    problem = f"{path} belongs to user {confinement.USER_ID}, as whom the proxy can no longer run"
+    remedy = f"add the capabilities CHOWN, KILL, SETGID and SETUID, or run `chown -R {os.geteuid()} {path}`"
+    has_secret_file = proxy_options["secret_file"] or host.proxy_options()["secret_file"]
+    if launch.sockets.get("listen_https") and not has_secret_file:
+        raise HostsError(f"{problem}, and it contains the secret of the sites' keys: {remedy}")
+    substitute = host.path(layout.UNCONFINED_PROXY_STATE)
+    launch.proxy_flags.append(f"--state-dir={substitute}")
+    launch.warnings.append(f"{problem}, so the proxy saves its state in {substitute}: {remedy}")
 
 
 def _listen(addresses: ports.Addresses, takes_over: bool) -> dict[str, list[socket.socket]]:

@@ -2,6 +2,7 @@
 
 The "parts" of `kvctl up` are the child processes that it supervises: the member, the announcer and the proxy."""
 
+import asyncio
 import contextlib
 import os
 import random
@@ -23,12 +24,16 @@ from kvstore.up.directory import HostDirectory
 from kvstore.up.status import query
 from kvstore.up.unmanaged.certificates import Certificates
 from tests.integration.kvctl.up_host import READY, Host, pids
+from tests.support.fixtures.docker import document
+from tests.support.fixtures.docker_engine import ChangingEngine
 from tests.support.programs import run_kvctl
+from tests.support.routing.instances import name_responder
 from tools.launcher.certificates import Authority
 from tools.launcher.cluster import running_cluster
 from tools.launcher.ports import free_ports
-from tools.launcher.programs import KVCTL, clean_environment
-from tools.launcher.waiting import wait_for
+from tools.launcher.programs import KVCTL, clean_environment, require_root
+from tools.launcher.routing import http_server
+from tools.launcher.waiting import until, wait_for
 
 
 @pytest.fixture
@@ -208,6 +213,44 @@ def test_the_proxy_is_unprivileged_but_follows_files_that_only_root_can_use(host
     host.is_served()
     wait_for(lambda: access_log.exists() and "shop.example" in access_log.read_text(), up.log_tail)
     assert "/proc/" not in up.log_tail(10**6)
+
+
+@pytest.mark.slow
+@pytest.mark.root
+def test_a_host_starts_after_it_has_lost_the_capabilities_to_confine_its_proxy(host):
+    require_root("give a directory to another user")
+    host.directory.mkdir()
+    (state := host.directory / "proxy").mkdir(0o700)
+    os.chown(state, USER_ID, USER_ID)
+    host.drop_capabilities()
+    secure = f"--listen-https=127.0.0.1:{free_ports(1)[0]}"
+    assert "contains the secret" in wait_for_failure(host.up("--endpoints=127.0.0.1:1", secure))
+    up = host.up()
+    up.wait_output(READY, 60)
+    assert f"chown -R 0 {state}" in query(host.directory)["warnings"][-1]
+
+
+@pytest.mark.deep
+async def test_containers_are_served_after_a_restart_with_a_member_that_cannot_start(host):
+    """A restart invalidates the saved instance of a container with host networking, as a reboot does for all."""
+    engine = ChangingEngine()
+    async with http_server(engine.handle) as engine_address, http_server(name_responder("shop\n")) as address:
+        port = address.rpartition(":")[2]
+        container = document("shop", mode="host", networks={}, exposed={f"{port}/tcp": {}}, ports={})
+        container["Config"]["Labels"] = {"kvstore.route": "shop.example"}
+        engine.start(container)
+        up = host.up(f"--engine=tcp://{engine_address}")
+        saved_state = host.directory / "proxy/directory.json"
+        await until(
+            lambda: saved_state.exists() and '"shop.example":' in saved_state.read_text(), up.log_tail, 60
+        )
+        assert await asyncio.to_thread(up.stop) == 0 and "telling this host's proxy" not in up.log_tail(10**6)
+        with socket.create_server(("127.0.0.1", host.peer_port)):
+            up = host.up(f"--engine=tcp://{engine_address}")
+            await until(lambda: asyncio.to_thread(host.is_served), up.log_tail, 60)
+        await asyncio.to_thread(up.wait_output, READY, 60)
+        assert await asyncio.to_thread(host.is_served)
+        assert await asyncio.to_thread(up.stop) == 0 and "Traceback" not in up.log_tail(10**6)
 
 
 @pytest.mark.slow

@@ -16,7 +16,7 @@ from tests.support.programs import run_kvctl
 from tools.launcher.hosts import require_namespaces
 from tools.launcher.ports import free_ports
 from tools.launcher.process import Process
-from tools.launcher.programs import KVCTL, clean_environment
+from tools.launcher.programs import KVCTL, clean_environment, require_program
 from tools.launcher.waiting import wait_for
 
 READY = "all parts are ready"
@@ -57,6 +57,10 @@ class Host:
             "-m",
             "kvstore.cli",
         ]
+
+    def drop_capabilities(self):
+        """Makes start() run programs as `docker run --cap-drop ALL` does."""
+        self._kvctl = [require_program("setpriv"), "--bounding-set=-all", "--inh-caps=-all", *KVCTL]
 
     def up(self, *flags, **variables):
         base_flags = [f"--dir={self.directory}", "--engine=none", f"--listen=127.0.0.1:{self.http_port}"]
