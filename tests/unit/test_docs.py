@@ -24,12 +24,14 @@ MANUAL = [*ROOT.glob("*.md"), INDEX, *MANUAL_PAGES]
 FLAGS_OF_OTHER_PROGRAMS = {
     "--commit": "the operations walk's",
     "--enable-optimizations": "CPython's",
+    "--health-retries": "Docker's",
     "--network": "Docker's",
     "--no-build-isolation": "pip's",
     "--preload": "gunicorn's",
     "--providers": "Traefik's",
     "--set": "Helm's",
     "--time": "Docker's",
+    "--userns": "Docker's",
 }
 
 OS_ERRORS = (
