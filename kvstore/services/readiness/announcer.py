@@ -72,6 +72,8 @@ class Plan:
     host: str = field(default=LOOPBACK, compare=False)
     check_target: CheckTarget = AS_ANNOUNCED
     keeps_last_instance: bool = False  # see checks/last_instance.py
+    # Whether an earlier announcer left the instance ready. If so, the instance stays ready until checks fail.
+    was_ready: bool = field(default=False, compare=False)
     is_provisional: bool = False  # whether the instance is only checked, and not stored
 
 
@@ -152,10 +154,12 @@ class Announcer:
 
     @property
     def problem(self) -> str:
-        """Why the instance gets no traffic, or ""."""
+        """Why the instance gets no traffic, or "". An error of the store is not the instance's problem."""
+        from kvstore.client.errors import InstanceTaken
+
         if self._state is not State.READY:
             return self._answer or "its first check has not finished yet"
-        return str(self.error or "")
+        return str(self.error) if isinstance(self.error, InstanceTaken) else ""
 
     async def run(
         self, on_child: Callable[[Child], None] = lambda child: None, stdin: int | None = None
@@ -217,7 +221,8 @@ class Announcer:
             )
             registration.on_host = self._on_host_changed
             self._shutdown.on_reason = registration.withdraw_now
-            self._published_instance, self._state = None, State.STARTING
+            self._published_instance = None
+            self._state = State.READY if plan.was_ready else State.STARTING
             try:
                 async with asyncio.TaskGroup() as self._group:
                     self._start_checking(probe)
@@ -289,7 +294,7 @@ class Announcer:
             self._on_state_changed(plan.instance.state, plan.instance.answer)
             return
         if self._published_instance is None and plan.show_unready:
-            self._publish(State.STARTING)
+            self._publish(self._state)
         assert self._group is not None, "the announcer is not announcing"
         on_timeout = self._excuse_slowness if plan.keeps_last_instance else None
         check_loop = keep_checking(probe, plan.policy, self._on_state_changed, self._state, on_timeout)

@@ -6,10 +6,14 @@ or not the store works.
 """
 
 import random
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import pytest
 
+from kvstore.client import Client
+from kvstore.services.readiness.announcer import Plan
+from kvstore.services.readiness.announcer_pool import AnnouncerPool
+from kvstore.services.readiness.process import Children
 from kvstore.services.routing.builtin.proxy import BuiltinProxy
 from kvstore.services.routing.builtin.service import Options
 from kvstore.services.routing.builtin.startup.details import ENTRIES_MAX, served_sites
@@ -20,6 +24,9 @@ from kvstore.shared.system.address_guard import own_guard
 from tests.support.depth import scaled
 from tests.support.fixtures.docker import document, healthcheck, labelled
 from tests.support.fixtures.docker_host import DockerHost
+from tests.support.routing.instances import close_immediately
+from tests.support.tcp_server import tcp_server
+from tools.launcher.waiting import until
 
 NAMES = "abc"
 RETRIES, START_PERIOD_S = 2, 100
@@ -199,3 +206,31 @@ def test_the_proxy_reports_neither_a_stale_address_nor_a_part_of_its_sites():
     assert sites_of_proxy(ROUTES, [Instance("a", "a", "172.18.0.2:80", guard=guard)])["a.example"] == []
     many = RouteTable(Claim("a", parse_route(f"{number}.example"), 1) for number in range(ENTRIES_MAX + 1))
     assert sites_of_proxy(many, []) is None
+
+
+async def test_an_error_of_the_store_is_not_the_problem_of_an_instance():
+    instance = Instance("a", "a", "127.0.0.1:80")
+    async with (
+        tcp_server(close_immediately) as endpoint,
+        Client(endpoint, wait_for_endpoints=False) as client,
+        Children() as children,
+        AnnouncerPool(client, children) as pool,
+    ):
+        pool.announce({instance.key: Plan(instance, check="")})
+        await until(pool.store_error)
+        assert pool.problem(instance.key) == ""
+
+
+@pytest.mark.parametrize("has_restarted", [False, True])
+def test_an_instance_resumes_once_and_only_in_the_same_run_of_its_container(has_restarted):
+    host = DockerHost()
+    host.engine.start(document())
+    host.engine.advance(1)
+    (instance,) = host.settle()
+    left_ready = replace(instance, since_ms=round(host.engine.now.timestamp() * 1000))
+    if has_restarted:
+        host.engine.stop("a")
+        host.engine.start_again("a")
+    host.restart_announcer()
+    host.containers.left_ready = [left_ready]
+    assert [host.plans()[instance.key].was_ready for _ in range(2)] == [not has_restarted, False]

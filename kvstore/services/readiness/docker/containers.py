@@ -25,6 +25,7 @@ A container that has received a stop signal has no instance until it is restarte
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -74,6 +75,8 @@ class Containers:
     site: Site
     # The (name, address) pairs of containers that keep an address-based instance ID from an earlier release of kvctl.
     named_by_address: set[tuple[str, str]] = field(default_factory=set)
+    # The ready instances that an earlier announcer has left in the store at their present addresses.
+    left_ready: list[Instance] = field(default_factory=list)
     _containers: dict[str, Container] = field(default_factory=dict)
     _versions: dict[str, int] = field(default_factory=dict)
     # Containers whose description cannot be parsed, and why.
@@ -106,6 +109,12 @@ class Containers:
             if (outage := outage_of(container, self._was_stopped.get(container.id)))
         ]
         return sorted(found, key=lambda pair: pair[0].started_at, reverse=True)
+
+    def take_resumed(self) -> set[bytes]:
+        """Returns, only once, the keys of the instances in `left_ready` whose containers have not restarted since."""
+        left_ready, self.left_ready = self.left_ready, []
+        started_ms = {container.name: container.started_at.timestamp() * 1000 for container in self.running()}
+        return {each.key for each in left_ready if started_ms.get(each.name, math.inf) < each.since_ms}
 
     def has_exited(self, container_id: str) -> bool:
         container = self._containers.get(container_id)

@@ -59,6 +59,11 @@ async def take_over(client: Client, containers: Containers, own_host: str, *, is
 
     wanted = [at_host(labels.instance, own_host) for labels in containers.desired()[0].values()]
     serving = {(instance.key, instance.address) for instance in wanted if instance.is_ready}
+    containers.left_ready = [
+        instance
+        for key, instance in instances.items()
+        if instance.is_ready and (key, instance.address) in serving
+    ]
     for key, instance in instances.items():
         if not _is_left_behind(instance, containers.site) or (key, instance.address) in serving:
             continue

@@ -49,6 +49,8 @@ class ContainerPlans:
         self._desired, self._problems = self._containers.desired()
         plans = {instance.key: self._make_plan(instance, "") for instance in self._containers.rejected()}
         plans |= {key: self._plan(labels) for key, labels in self._desired.items()}
+        for key in self._containers.take_resumed() & plans.keys():
+            plans[key] = replace(plans[key], was_ready=True)
         self._warnings = self._containers.unknown_labels()
         self._explain_undeclared()
         self._warn_of_shared_traffic()

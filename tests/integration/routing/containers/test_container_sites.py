@@ -190,6 +190,22 @@ async def test_slowness_removes_an_instance_only_while_another_one_serves(host):
     assert (last.answer, last.since_ms) == (SLOW, since_ms)
 
 
+async def test_a_slow_instance_stays_ready_when_the_announcer_restarts(host):
+    await host.run("a", {"route": "a.example", "check": "/", "check-timeout": "300ms"}, mode="host")
+    announcer = await host.announcer()
+    await host.until_served({"a.example": "a"})
+    os.kill(announcer.pid, signal.SIGKILL)
+    host.hung.add("a")
+    await host.announcer()
+
+    async def is_slow():
+        instance = (await host.instances())["a"]
+        assert instance.is_ready
+        return instance.answer == SLOW
+
+    await until(is_slow)
+
+
 async def test_every_unserved_container_is_reported_and_blocks_no_other(host):
     forwarder = await host.stack.enter_async_context(tcp_server(close_immediately))
     await host.run("deaf", {"route": "deaf.example"}, address=forwarder)

@@ -20,6 +20,7 @@ from kvstore.services.routing.builtin.certificates import Certificates
 from kvstore.services.routing.builtin.listener import Listener
 from kvstore.services.routing.builtin.proxy import BuiltinProxy
 from kvstore.services.routing.builtin.startup.config import Ports, ProxyConfig
+from kvstore.services.routing.builtin.startup.details import served_sites
 from kvstore.services.routing.builtin.startup.health import StoreCheck, resource_problem
 from kvstore.services.routing.directory import Directory, DirectoryWatcher
 from kvstore.services.routing.routed_reporter import RoutedReporter
@@ -154,7 +155,8 @@ class ProxyServer:
             for upstream in upstreams
             if (problem := upstream.loop_problem())
         }
-        return {"https": self._config.https is not None, "loops": loops}
+        sites = served_sites(self.proxy) if self._listener.address else None
+        return {"https": self._config.https is not None, "loops": loops, "sites": sites}
 
     async def _follow_store(self) -> DirectoryWatcher:
         """Starts following the directory, and waits for the store's first responses."""
