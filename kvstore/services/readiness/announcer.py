@@ -140,7 +140,7 @@ class Announcer:
         self._group: asyncio.TaskGroup | None = None
         self._check_task: asyncio.Task[None] | None = None
         self._published_instance: Instance | None = None  # the value last passed to the registration
-        self._state = State.STARTING
+        self._state = State.READY if plan.was_ready else State.STARTING
         self._answer = ""  # the reason for the state
 
     @property

@@ -172,6 +172,16 @@ def test_each_service_of_a_container_has_its_own_reason():
     assert "kvstore.b.port" in str(second["problems"]) and "kvstore.c.sticky" in str(third["problems"])
 
 
+def test_a_restart_loop_is_also_reported_while_the_container_runs():
+    host = DockerHost()
+    host.engine.start(
+        document(healthcheck=healthcheck(interval_s=1), **labelled(service="a", route="a.example"))
+    )
+    host.engine.exit("a", 1, restarts=True)
+    host.engine.start_again("a")
+    assert "Docker has restarted it" in host.status(ROUTES, host.settle())["sites"][0]["problems"][0]
+
+
 def test_a_stopping_replica_is_only_a_warning():
     host = DockerHost()
     for name in "xy":
