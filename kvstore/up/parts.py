@@ -91,4 +91,5 @@ def _environment(connection: Mapping[str, str]) -> dict[str, str]:
     """Returns this process's variables, with the given connection settings. The settings are not passed as flags,
     because every user can read a command line."""
     inherited = {name: value for name, value in os.environ.items() if name not in _NOT_INHERITED}
+    inherited.setdefault("PYTHONNODEBUGRANGES", "1")  # Column markers in tracebacks take 0.3 MB per process.
     return inherited | {f"KVCTL_{key.upper().replace('-', '_')}": value for key, value in connection.items()}

@@ -99,8 +99,13 @@ assert main(['--endpoints=127.0.0.1:1', 'get', 'a']) == 1
             "aiohttp google.protobuf.json_format kvstore.member.http.gateway kvstore.member.http.openapi "
             "kvstore.transport.tls.acceptor kvstore.transport.tls.contexts difflib",
         ),
+        (
+            "import kvstore.cli.commands.route.builtin, kvstore.services.routing.builtin.startup.server",
+            "kvstore.services.routing.builtin.access_log",
+            "aiohttp email logging.handlers",
+        ),
     ],
-    ids=["client", "short command", "every command", "member"],
+    ids=["client", "short command", "every command", "member", "proxy"],
 )
 def test_modules_that_are_loaded_only_when_they_are_needed(program, loaded, left_out):
     command = [sys.executable, "-c", f"{program}\nimport sys\nprint(*sys.modules)"]

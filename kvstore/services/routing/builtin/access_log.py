@@ -7,11 +7,14 @@ import json
 import logging
 import sys
 import time
-from logging.handlers import WatchedFileHandler
+from typing import TYPE_CHECKING
 
 from kvstore.services.routing.builtin.exchange import Exchange
 from kvstore.services.routing.builtin.messages import text
 from kvstore.shared.instance import format_time
+
+if TYPE_CHECKING:
+    from logging.handlers import WatchedFileHandler
 
 log = logging.getLogger(__name__)
 
@@ -22,7 +25,7 @@ class AccessLog:
     def __init__(self, path: str) -> None:
         """`path` is "-" for standard output. Raises OSError if the file cannot be opened."""
         self._path = path
-        self._file = None if path == "-" else WatchedFileHandler(path, encoding="ascii")
+        self._file = None if path == "-" else _open(path)
         self._is_failing = False
 
     def write(self, exchange: Exchange, took_s: float, service: str) -> None:
@@ -42,7 +45,7 @@ class AccessLog:
         try:
             if self._file is not None:
                 if self._file.stream is None:  # The handler gives up after one failure to reopen the file.
-                    self._file = WatchedFileHandler(self._path, encoding="ascii")
+                    self._file = _open(self._path)
                 self._file.reopenIfNeeded()
             stream = sys.stdout if self._file is None else self._file.stream
             print(json.dumps(entry, separators=(",", ":")), file=stream, flush=True)
@@ -57,3 +60,9 @@ class AccessLog:
         if self._file is not None:
             with contextlib.suppress(OSError):  # write() has reported it
                 self._file.close()
+
+
+def _open(path: str) -> WatchedFileHandler:
+    from logging import handlers  # imported late, because it takes 0.5 MB that most proxies do not need
+
+    return handlers.WatchedFileHandler(path, encoding="ascii")

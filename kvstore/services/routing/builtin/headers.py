@@ -16,7 +16,6 @@ import re
 import time
 from collections.abc import Iterable
 from dataclasses import dataclass
-from email.utils import formatdate
 from http import HTTPStatus
 from typing import Final
 
@@ -238,4 +237,6 @@ def _kept_lines(message: Message, removed: frozenset[bytes]) -> list[bytes]:
 
 @functools.lru_cache(maxsize=1)
 def _date_header(second: int) -> bytes:
-    return b"Date: %b\r\n" % formatdate(second, usegmt=True).encode()
+    # Importing email.utils for this would take 0.4 MB. Unlike strftime(), asctime() ignores the locale.
+    weekday, month, day, clock, year = time.asctime(time.gmtime(second)).split()
+    return f"Date: {weekday}, {day.zfill(2)} {month} {year} {clock} GMT\r\n".encode()
