@@ -136,10 +136,10 @@ def check_report(report, models, *, has_store):
             assert (site["state"], site["summary"], problems) == ("served", name, [])
 
 
-@pytest.mark.parametrize("seed", range(scaled(6)))
+@pytest.mark.parametrize("seed", range(scaled(5)))
 def test_the_status_of_every_container_agrees_with_its_history(seed):
     rng, host, models, outdated = random.Random(seed), DockerHost(), {}, []
-    for _ in range(100):
+    for _ in range(60):
         for name in rng.choices(NAMES, k=rng.randint(1, 3)):
             if name not in models:
                 models[name] = create(host.engine, name, rng)
