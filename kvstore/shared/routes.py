@@ -10,6 +10,9 @@ Value:  {"version":1}
 This key is the service's claim to the route. If several services claim a route, the key with the lowest create revision
 wins. The store assigns that revision, so every router picks the same owner and no client can forge an earlier claim.
 
+A claim with a lease is an announcer's. Its route is *announced*, and leads only to the instances that list it. A claim
+without a lease is an operator's, and its route leads to all instances of the service.
+
 A container's announcer adds the field "origin" (services/readiness/docker/lineage.py). Routers ignore the value.
 
 Any client may have written a key, so readers validate it with the same rules as announcers. A valid route contains only
@@ -21,7 +24,7 @@ from __future__ import annotations
 import re
 import unicodedata
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping, Set
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Generic, NamedTuple, TypeVar
@@ -154,6 +157,7 @@ class Claim(NamedTuple):
     service: str
     route: Route
     revision: int
+    is_announced: bool = False  # whether its key has a lease
 
 
 def claims_prefix(service: str) -> bytes:
@@ -165,7 +169,7 @@ def claim_key(service: str, route: Route) -> bytes:
     return claims_prefix(service) + f"{route}/".encode()
 
 
-def parse_claim(key: bytes, create_revision: int) -> Claim:
+def parse_claim(key: bytes, create_revision: int, lease: int = 0) -> Claim:
     """Returns the claim that a key represents. Raises ValueError if the key is invalid or not in canonical form."""
     service, _, text = key.decode(errors="replace").removeprefix(ROUTES_ROOT).partition("/")
     if not NAME.fullmatch(service):
@@ -173,7 +177,7 @@ def parse_claim(key: bytes, create_revision: int) -> Claim:
     route = parse_route(text)
     if key != claim_key(service, route):
         raise ValueError(f"expected the key {claim_key(service, route).decode()}")
-    return Claim(service, route, create_revision)
+    return Claim(service, route, create_revision, lease != 0)
 
 
 K = TypeVar("K")
@@ -230,7 +234,8 @@ class _PersistentMap(Generic[K, V]):
 
 
 class RouteChange(NamedTuple):
-    """A route with its previous and its new owner. "" stands for no owner."""
+    """A route with its previous and its new owner. "" stands for no owner. The two are the same if the route has
+    only started or ceased to be announced."""
 
     route: Route
     before: str
@@ -245,7 +250,10 @@ class RouteTable:
 
     def __init__(self, claims: Iterable[Claim] = ()) -> None:
         claimants: dict[Route, list[str]] = {}
+        announced = set()
         for claim in sorted(claims, key=lambda claim: (claim.revision, claim.service)):
+            if claim.is_announced and claim.route not in claimants:
+                announced.add(claim.route)
             claimants.setdefault(claim.route, []).append(claim.service)
         self.conflicts: Mapping[Route, list[str]] = {
             route: services[1:] for route, services in claimants.items() if len(services) > 1
@@ -256,16 +264,19 @@ class RouteTable:
             _PersistentMap()
         )  # in order of precedence
         self._route_counts: _PersistentMap[str, int] = _PersistentMap()  # by owner
+        self._announced: _PersistentMap[Route, bool] = _PersistentMap()
         if claimants:
-            self._derive_from(self, {route: services[0] for route, services in claimants.items()})
+            self._derive_from(self, {route: services[0] for route, services in claimants.items()}, announced)
 
-    def with_owners(self, owners: Mapping[Route, str]) -> RouteTable:
-        """Returns a table in which these routes have new owners. "" removes a route. The table has no `conflicts`."""
+    def with_owners(self, owners: Mapping[Route, str], announced: Set[Route] = frozenset()) -> RouteTable:
+        """Returns a table in which these routes have new owners. "" removes a route. `announced` has those of the
+        routes that are announced. The table has no `conflicts`."""
         table = RouteTable()
-        table._derive_from(self, owners)
+        table._derive_from(self, owners, announced)
         return table
 
-    def _derive_from(self, base: RouteTable, owners: Mapping[Route, str]) -> None:
+    def _derive_from(self, base: RouteTable, owners: Mapping[Route, str], announced: Set[Route]) -> None:
+        self._announced = base._announced.updated({route: route in announced or None for route in owners})
         by_host: dict[str, list[tuple[Route, str]]] = {}
         counts: dict[str, int] = {}
         for route, owner in owners.items():
@@ -286,14 +297,24 @@ class RouteTable:
         )
 
     def changes_since(self, old: RouteTable) -> list[RouteChange]:
-        """Returns the routes whose owners differ, in no particular order. The cost is proportional to their number if
-        this table descends from `old` through with_owners()."""
-        routes = () if old is self else self._owners.differing_keys(old._owners)
+        """Returns the routes that differ, in no particular order. The cost is proportional to their number if this
+        table descends from `old` through with_owners()."""
+        if old is self:
+            return []
+        routes = {*self._owners.differing_keys(old._owners), *self._announced.differing_keys(old._announced)}
         return [RouteChange(route, old.owner(route), self.owner(route)) for route in routes]
 
     def owner(self, route: Route) -> str:
         """Returns the service that receives a route's requests, or ""."""
         return self._owners.get(route) or ""
+
+    def is_announced(self, route: Route) -> bool:
+        """Returns whether a route leads only to the instances that list it."""
+        return self._announced.get(route) is not None
+
+    def leads_to(self, route: Route, listed: Container[str]) -> bool:
+        """Returns whether a route's requests may go to an instance of its owner that lists these routes."""
+        return str(route) in listed or not self.is_announced(route)
 
     def route_count(self, service: str) -> int:
         """Returns the number of routes that a service owns."""
@@ -326,21 +347,28 @@ class RouteTable:
 
     def match(self, authority: str, path: str) -> str | None:
         """Returns the service for a request's Host header and path (without the query), or None if no route matches."""
+        entry = self.match_route(authority, path)
+        return None if entry is None else entry[1]
+
+    def match_route(self, authority: str, path: str) -> tuple[Route, str] | None:
+        """Returns the route that match() selects, with its owner."""
         host = request_host(authority)
         exact = self._by_host.get(host)
         # A route without a path matches every request, so most requests need no lookup of a wildcard.
-        for route, service in exact if exact and not exact[-1][0].path else self.for_host(host):
-            if route.matches_path(path):
-                return service
+        for entry in exact if exact and not exact[-1][0].path else self.for_host(host):
+            if entry[0].matches_path(path):
+                return entry
         return None
 
 
-def read_table(keys: Iterable[tuple[bytes, int]]) -> tuple[RouteTable, dict[bytes, str]]:
-    """Builds the table from (key, create revision) pairs. Also returns the invalid keys, each with the reason."""
+def read_table(
+    keys: Iterable[tuple[bytes, int] | tuple[bytes, int, int]],
+) -> tuple[RouteTable, dict[bytes, str]]:
+    """Builds the table from the arguments of parse_claim(). Also returns the invalid keys, each with the reason."""
     claims, invalid = [], {}
-    for key, create_revision in keys:
+    for stored in keys:
         try:
-            claims.append(parse_claim(key, create_revision))
+            claims.append(parse_claim(*stored))
         except ValueError as error:
-            invalid[key] = str(error)
+            invalid[stored[0]] = str(error)
     return RouteTable(claims), invalid

@@ -37,11 +37,14 @@ class Directory:
     `conflicts`. A route's owner need not be in `services`."""
     is_restricted: bool = False
     """Whether the directory holds only the services that were named on the command line."""
+    pools: dict[str, str] = field(default_factory=dict)
+    """The names that stand for a part of a service, each with that service. Only route_pools.py adds them."""
 
     @property
     def instances(self) -> list[Instance]:
         """The instances of all services."""
-        return [instance for instances in self.services.values() for instance in instances]
+        services = (instances for name, instances in self.services.items() if name not in self.pools)
+        return [instance for instances in services for instance in instances]
 
 
 DirectoryUpdate = Callable[[Directory, Set[str]], None]

@@ -1,6 +1,6 @@
 """The DNS zone of a directory. It has the names that dns_zone.py describes, and without --service also these:
 
-    IDENTIFIER._id.zone      SRV, A, AAAA    one service, whatever its name; see host_names.identifier()
+    IDENTIFIER._id.zone      SRV, A, AAAA    one service or pool (route_pools.py); see host_names.identifier()
     ns._id.zone              A, AAAA         this server, because a service may be named ns
 
 Not every service name is valid in DNS or accepted by every resolver, and two names may differ only in case. The name
@@ -53,15 +53,19 @@ class DirectoryZone(Zone):
         for service in changed:
             if (instances := directory.services.get(service, ())) or self._only:
                 if service not in self._updates:
-                    self._add_service(service)
+                    self._add_service(service, is_pool=service in directory.pools)
                 self._updates[service](instances)
             elif service in self._updates:
                 self._remove_service(service)
         self.is_known = True
 
-    def _add_service(self, service: str) -> None:
-        self._updates[service] = with_resolved(partial(self._set_instances, service))
+    def _add_service(self, service: str, *, is_pool: bool) -> None:
+        self._updates[service] = with_resolved(
+            partial(self._set_pool if is_pool else self._set_instances, service)
+        )
         self.add(identifier(service) + ID_SUFFIX)
+        if is_pool:
+            return
         name, problem = service.lower(), ""
         spellings = self._spellings.setdefault(name, {})
         if name.endswith(ID_SUFFIX):
@@ -81,6 +85,8 @@ class DirectoryZone(Zone):
         self._updates.pop(service)(())  # stops the lookups of its host names
         self.remove(identifier(service) + ID_SUFFIX)
         name = service.lower()
+        if service not in self._spellings.get(name, ()):  # A pool has no other name.
+            return
         del self._spellings[name][service]
         if self._spellings[name]:
             self._publish(name)
@@ -89,15 +95,18 @@ class DirectoryZone(Zone):
             if not name.endswith(ID_SUFFIX):
                 self.remove(name)
 
-    def _set_instances(
-        self, service: str, instances: Sequence[Instance], resolved: Mapping[str, str]
-    ) -> None:
+    def _set_pool(self, name: str, instances: Sequence[Instance], resolved: Mapping[str, str]) -> None:
         addresses = (
             (instance, numeric(instance.address) or resolved.get(instance.address)) for instance in instances
         )
-        self.services[identifier(service) + ID_SUFFIX].update(
+        self.services[identifier(name) + ID_SUFFIX].update(
             [replace(instance, address=address) for instance, address in addresses if address]
         )
+
+    def _set_instances(
+        self, service: str, instances: Sequence[Instance], resolved: Mapping[str, str]
+    ) -> None:
+        self._set_pool(service, instances, resolved)
         self._spellings[service.lower()][service] = instances, resolved
         self._publish(service.lower())
 

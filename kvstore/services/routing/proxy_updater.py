@@ -22,11 +22,19 @@ def in_zone(instances: Sequence[Instance], zone: str) -> list[Instance]:
     """Returns the zone's instances if one of them is ready with a weight above 0, and otherwise all instances.
 
     The zone's total weight is ignored, so its last instance gets all of the zone's traffic. Draining instances are
-    always included, because they get no new requests.
+    always included, because they get no new requests. So are instances that list a route which the zone does not serve.
     """
-    if not any(instance.zone == zone and instance.is_ready and instance.weight for instance in instances):
+    local = [
+        instance for instance in instances if instance.zone == zone and instance.is_ready and instance.weight
+    ]
+    if not local:
         return list(instances)
-    return [instance for instance in instances if instance.zone == zone or not instance.is_ready]
+    served = {route for instance in local for route in instance.routes}
+    return [
+        instance
+        for instance in instances
+        if instance.zone == zone or not instance.is_ready or not served.issuperset(instance.routes)
+    ]
 
 
 class ProxyError(Exception):

@@ -47,16 +47,11 @@ class RouteFeed(PrefixFollower):
         self._has_passed_on = False
 
     def load(self, kvs: Sequence[KeyValue], revision: int) -> None:
-        revisions: dict[bytes, int | None] = dict.fromkeys(self._claims)
-        revisions.update((kv.key, kv.create_revision) for kv in kvs)
-        self._update(self._store(revisions.items()))
+        self._update(self._store((dict.fromkeys(self._claims) | {kv.key: kv for kv in kvs}).items()))
 
     def apply(self, events: Sequence[Event], revision: int) -> None:
         self._update(
-            self._store(
-                (event.kv.key, None if event.type == "DELETE" else event.kv.create_revision)
-                for event in events
-            )
+            self._store((event.kv.key, event.kv if event.type == "PUT" else None) for event in events)
         )
 
     def service_changed(self, service: str) -> None:
@@ -69,21 +64,21 @@ class RouteFeed(PrefixFollower):
             for timer in timers.values():
                 timer.cancel()
 
-    def _store(self, revisions: Iterable[tuple[bytes, int | None]]) -> list[Route]:
-        """Takes keys with their create revisions, or with None if they are gone. Returns the affected routes."""
+    def _store(self, entries: Iterable[tuple[bytes, KeyValue | None]]) -> list[Route]:
+        """Takes keys with their entries, or with None if they are gone. Returns the affected routes."""
         routes = []
-        for key, revision in revisions:
+        for key, kv in entries:
             if (old := self._claims.get(key)) is not None:
-                if old.revision == revision:
+                if kv is not None and (old.revision, old.is_announced) == (kv.create_revision, kv.lease != 0):
                     continue
                 del self._claims[key]
                 self._claimants[old.route].remove(old)
                 if not self._claimants[old.route]:
                     del self._claimants[old.route]
                 routes.append(old.route)
-            if revision is not None:
+            if kv is not None:
                 try:
-                    claim = self._claims[key] = parse_claim(key, revision)
+                    claim = self._claims[key] = parse_claim(key, kv.create_revision, kv.lease)
                 except ValueError as error:
                     log.warning("ignoring the key %r: %s", key.decode(errors="replace"), error)
                     continue
@@ -93,18 +88,21 @@ class RouteFeed(PrefixFollower):
 
     def _update(self, routes: Iterable[Route], may_keep: bool = True) -> None:
         """Determines the owners of these routes, and passes the table on if one has changed."""
-        changes = {}
+        changes, announced = {}, set()
         for route in routes:
-            previous, owner = self._table.owner(route), self._oldest_claimant(route)
+            previous, oldest = self._table.owner(route), self._oldest_claim(route)
+            owner, is_announced = oldest.service, oldest.is_announced
             if previous and not owner and may_keep and self._keep_s and self._is_listed_by(route, previous):
                 self._keep(route, previous)
                 continue
             self._stop_keeping(route, previous)
-            if owner != previous:
+            if (owner, is_announced) != (previous, self._table.is_announced(route)):
                 changes[route] = owner
+            if is_announced:
+                announced.add(route)
         if self._has_passed_on and not changes:
             return
-        self._table = self._table.with_owners(changes)
+        self._table = self._table.with_owners(changes, announced)
         # If passing the table on raises an exception, the next list repeats it.
         should_log, self._has_passed_on = self._has_passed_on, False
         self._pass_on(self._table)
@@ -113,8 +111,8 @@ class RouteFeed(PrefixFollower):
             for route, owner in changes.items():
                 log.info("route %s %s", route, f"-> {owner}" if owner else "removed")
 
-    def _oldest_claimant(self, route: Route) -> str:
-        """Returns the service with the oldest claim to a route, or "". Logs a new conflict."""
+    def _oldest_claim(self, route: Route) -> Claim:
+        """Returns the oldest claim to a route, or one of the service "" if there is none. Logs a new conflict."""
         claims = sorted(self._claimants.get(route, ()), key=lambda claim: (claim.revision, claim.service))
         owner, *losers = [claim.service for claim in claims] or [""]
         if not losers:
@@ -122,7 +120,7 @@ class RouteFeed(PrefixFollower):
         elif losers != self._losers.get(route):
             self._losers[route] = losers
             log.warning("the route %s stays with %s; also claimed by %s", route, owner, ", ".join(losers))
-        return owner
+        return claims[0] if claims else Claim("", route, 0)
 
     def _keep(self, route: Route, service: str) -> None:
         timers = self._kept_claims.setdefault(service, {})

@@ -216,7 +216,9 @@ class SavedDirectory:
     def _take_patch(self) -> dict[str, Any]:
         assert self._current is not None
         current, saved = self._current, self._saved
-        routes = {str(route): owner or None for route, _, owner in current.routes.changes_since(saved.routes)}
+        changes = current.routes.changes_since(saved.routes)
+        routes = {str(route): owner or None for route, _, owner in changes}
+        announced = {str(route): current.routes.is_announced(route) or None for route, _, _ in changes}
         saved.routes = current.routes
         instances: dict[str, str | None] = {}
         for service in self._unsaved_services:
@@ -224,7 +226,7 @@ class SavedDirectory:
             if service in current.services:
                 saved.services[service] = current.services[service]
         self._unsaved_services.clear()
-        return {"routes": routes, "instances": instances}
+        return {"routes": routes, "announced": announced, "instances": instances}
 
     @staticmethod
     def _dump(snapshot: tuple[RouteTable, list[instance.Instance]]) -> dict[str, Any]:
@@ -232,6 +234,7 @@ class SavedDirectory:
         return {
             "boot": _boot_id(),
             "routes": {str(route): owner for route, owner in routes.items()},
+            "announced": {str(route): True for route, _ in routes.items() if routes.is_announced(route)},
             "instances": {current.key.decode(): instance.encode(current).decode() for current in instances},
         }
 
@@ -245,7 +248,11 @@ class SavedDirectory:
                 services.setdefault(decoded.service, []).append(decoded)
         for instances in services.values():
             instances.sort(key=lambda restored: restored.id)  # Patches add instances at the end.
-        routes = RouteTable(Claim(owner, parse_route(route), 0) for route, owner in saved["routes"].items())
+        announced = saved.get("announced", {})  # Version 0.3.0 neither writes nor reads this field.
+        routes = RouteTable(
+            Claim(owner, parse_route(route), 0, route in announced)
+            for route, owner in saved["routes"].items()
+        )
         self._restored_services = set(services)
         self._restored, self._restored_instances = Directory({**services}, routes), services
         self._pass_on(self._restored, set(services))

@@ -54,9 +54,10 @@ class SettingWarnings:
         else:
             changed = changed | {change.after for change in directory.routes.changes_since(self._routes)}
         self._routes = directory.routes
-        for service in changed:
-            if self.limitations and (directory.is_restricted or self._routes.route_count(service)):
-                for setting in _settings(directory.services.get(service, ())):
+        for name in changed:
+            if self.limitations and (directory.is_restricted or self._routes.route_count(name)):
+                service = directory.pools.get(name, name)
+                for setting in _settings(directory.services.get(name, ())):
                     if setting in self.limitations and (service, setting) not in self._warned:
                         self._warned.add((service, setting))
                         log.warning(

@@ -14,6 +14,7 @@ from jinja2 import nodes
 
 from kvstore.services.routing.directory import Directory
 from kvstore.services.routing.host_names import identifier, with_ip_addresses
+from kvstore.services.routing.route_pools import pool_name
 from kvstore.services.routing.service_feed import Update
 from kvstore.shared.instance import Instance, split_address
 from kvstore.shared.routes import Route
@@ -35,9 +36,12 @@ class TemplateInstance(Instance):
 
 @dataclass(frozen=True, slots=True)
 class TemplateRoute(Route):
-    """A route as it is passed to templates, with the service that owns it."""
+    """A route as it is passed to templates, with two names for the instances that may receive its requests."""
 
-    service: str = ""
+    service: str = (
+        ""  # a key of `services`: the owner, or a pool while some of its instances do not list the route
+    )
+    pool: str = ""  # a name in `kvctl route dns`, which does not depend on the instances
 
 
 def as_template_instances(pass_on: Update) -> Update:
@@ -123,14 +127,12 @@ def variables(directory: Directory, only: Sequence[str]) -> dict[str, Any]:
         name: [instance for instance in members if instance.is_ready]
         for name, members in serving_by_service.items()
     }
+    serving = [
+        instance for name in names if name not in directory.pools for instance in serving_by_service[name]
+    ]
     common_variables = {
-        "instances": [instance for members in ready_by_service.values() for instance in members],
-        "draining": [
-            instance
-            for members in serving_by_service.values()
-            for instance in members
-            if not instance.is_ready
-        ],
+        "instances": [instance for instance in serving if instance.is_ready],
+        "draining": [instance for instance in serving if not instance.is_ready],
     }
     if directory.is_restricted:
         hint = "is defined only for all services: omit --service, and add --all-services to --keys"
@@ -145,6 +147,12 @@ def variables(directory: Directory, only: Sequence[str]) -> dict[str, Any]:
         **common_variables,
         "services": _Services(ready_by_service),
         "service": jinja2.StrictUndefined("'service' is defined only with --service"),
-        "routes": [TemplateRoute(route.host, route.path, owner) for route, owner in owners.items()],
+        "routes": [_template_route(directory, route, owner) for route, owner in owners.items()],
         "hosts": directory.routes.hosts,
     }
+
+
+def _template_route(directory: Directory, route: Route, target: str) -> TemplateRoute:
+    service = directory.pools.get(target, target)
+    pool = pool_name(service, route) if directory.routes.is_announced(route) else service
+    return TemplateRoute(route.host, route.path, target, pool)

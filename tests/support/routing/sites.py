@@ -28,6 +28,9 @@ SITES = {
     "admin:ui": ["admin.apps.example/ui", "admin.apps.example/assets"],
     "intruder": ["shop.example", "intruder.example"],  # announced last, so it loses shop.example
 }
+# The instances of one service, which list different routes.
+FIRM = {"landing": ["firm.example", "*.firm.example"], "app": ["app.firm.example"], "worker": []}
+RESERVED_ROUTE = "reserved.test"  # An operator sets it for the service "shop"; its instance does not list it
 IDLE_ROUTES = ["idle.example", "shop.example/idle"]  # the routes of a service without instances
 CASES = [  # (Host header, request target, the service that responds or the proxy's status)
     ("shop.example", "/", "shop"),
@@ -60,6 +63,10 @@ CASES = [  # (Host header, request target, the service that responds or the prox
     ("shop.example.evil.test", "/", 404),
     ("myshop.example", "/", 404),
     ("unknown.example", "/api", 404),
+    *[("firm.example", "/", "landing")] * 3,  # Round robin would reach each instance once.
+    *[("app.firm.example", "/", "app")] * 3,
+    *[("eu.firm.example", "/", "landing")] * 3,
+    (RESERVED_ROUTE, "/", "shop"),
     ("idle.example", "/", 503),
     ("shop.example", "/idle/x", 503),
 ]
@@ -67,12 +74,12 @@ SETTLE_S = 20.0
 
 
 @contextlib.asynccontextmanager
-async def site(client, service, routes, **options):
-    """Runs a web server that responds with its service's name and the request's target. Yields once the server is
-    announced and its service has claimed the routes."""
+async def site(client, service, routes, text=None, **options):
+    """Runs a web server that responds with `text` or else its service's name, and with the request's target. Yields
+    once the server is announced and its service has claimed the routes."""
 
     async def respond(request):
-        return web.Response(text=f"{service} {request.raw_path}")
+        return web.Response(text=f"{text or service} {request.raw_path}")
 
     async with (
         http_server(respond) as address,
@@ -87,10 +94,13 @@ async def site(client, service, routes, **options):
 
 @contextlib.asynccontextmanager
 async def all_sites(endpoint):
-    """Announces SITES and IDLE_ROUTES, and yields a client. Use a store without other routes."""
+    """Announces the sites and routes above, and yields a client. Use a store without other routes."""
     async with Client(endpoint) as client, contextlib.AsyncExitStack() as stack:
         for service, routes in SITES.items():
             await stack.enter_async_context(site(client, service, routes))
+        for text, routes in FIRM.items():
+            await stack.enter_async_context(site(client, "firm", routes, text))
+        await client.put(claim_key("shop", parse_route(RESERVED_ROUTE)), CLAIM_VALUE)
         for route in IDLE_ROUTES:
             await client.put(claim_key("idle", parse_route(route)), CLAIM_VALUE)
         yield client
@@ -127,7 +137,8 @@ async def check_matching(url, cases=CASES, session=None):
 
 
 async def check_adding_a_site(client, url, *, keep_alive=True):
-    """Adds three sites while clients send POST requests to an existing one, and fails if any request fails."""
+    """Adds three sites while clients send POST requests to an existing one, and fails if any request fails. The last
+    site joins the service of the existing one, and must not receive its requests."""
     outcomes = Counter()
 
     async def load():
@@ -139,8 +150,8 @@ async def check_adding_a_site(client, url, *, keep_alive=True):
 
     async with asyncio.TaskGroup() as group, contextlib.AsyncExitStack() as stack:
         clients = [group.create_task(load()) for _ in range(4)]
-        for number in range(3):
-            await stack.enter_async_context(site(client, f"new-{number}", [f"new-{number}.example"]))
+        for number, service in enumerate(("new-0", "new-1", "api")):
+            await stack.enter_async_context(site(client, service, [f"new-{number}.example"], f"new-{number}"))
             await check_matching(url, [(f"new-{number}.example", "/", f"new-{number}")])
             await asyncio.sleep(0.1)  # keeps the load running while a reload completes
         for task in clients:

@@ -53,6 +53,9 @@ class Host:
         self.plans()
         claims = list({claim[:2]: claim for claim in self.claims + self.plans.listed}.values())
         released = superseded(claims, self.plans.listed)
+        # Each announcer also deletes those claims of its own service that no instance lists.
+        listed = {listing[:2] for listing in self.plans.listed}
+        released += [claim for claim in claims if claim[:2] not in listed and claim.service in dict(listed)]
         self.claims = [claim for claim in claims if claim not in released]
 
 

@@ -50,6 +50,7 @@ async def dns(
     """
     from kvstore.services.routing.dns_directory import DirectoryZone
     from kvstore.services.routing.dns_server import DnsServer
+    from kvstore.services.routing.route_pools import RoutePools
     from kvstore.services.routing.setting_warnings import NO_ROUTE_OPTIONS, SettingWarnings
 
     host, port = listen_address("--listen", listen)
@@ -58,7 +59,7 @@ async def dns(
     except ValueError as error:
         raise click.UsageError(str(error)) from None
     server = DnsServer(dns_zone.answer, host, port)
-    updates = [dns_zone.update, SettingWarnings(NO_ROUTE_OPTIONS).update]
+    updates = [RoutePools(dns_zone.update, always=True).update, SettingWarnings(NO_ROUTE_OPTIONS).update]
     try:
         async with following(settings, updates, service=service, keep_empty=keep_empty) as stopped:
             await start_server(server, listen)

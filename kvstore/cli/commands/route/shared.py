@@ -150,11 +150,12 @@ async def start_server(server: Server, where: str, label: str = "listening on") 
 
 async def run_updater(settings: Settings, updater: ProxyUpdater, *others: Work, **options: Any) -> int:
     """Keeps a proxy up to date until a signal arrives. See following() for the arguments."""
+    from kvstore.services.routing.route_pools import RoutePools
     from kvstore.services.routing.routed_reporter import RoutedReporter
 
     reporter = RoutedReporter()
     updater.on_settled = reporter.settled
-    updates = (updater.update, reporter.update)
+    updates = (RoutePools(updater.update).update, reporter.update)
     async with following(settings, updates, reporter.run, *others, **options) as stopped:
         await until_any(_keep_updating(updater), stopped)
     return 0

@@ -116,6 +116,7 @@ async def template(
     except ImportError:
         raise CommandFailed("templates need Jinja2: pip install Jinja2") from None
     from kvstore.services.readiness.retry_backoff import RetryBackoff
+    from kvstore.services.routing.route_pools import RoutePools
 
     path = os.path.realpath(output)
     directory = os.path.dirname(path)
@@ -154,7 +155,9 @@ async def template(
     }
     if not once:
         return await run_updater(settings, updater, *key_followers, **follow_options)
-    async with following(settings, [updater.update], *key_followers, **follow_options) as stopped:
+    async with following(
+        settings, [RoutePools(updater.update).update], *key_followers, **follow_options
+    ) as stopped:
         write_task = asyncio.create_task(updater.write_once())
         return 0 if await until_any(write_task, stopped) and write_task.result() else 1
 

@@ -22,6 +22,7 @@ from kvstore.cli.options import Settings, flag, switch
 from kvstore.shared.routes import NAME
 
 if TYPE_CHECKING:
+    from kvstore.services.routing.route_pools import RoutePools
     from kvstore.services.routing.xds.resources import EnvoyListener
 
 MISSING = "this command requires xds-protos: pip install grpcio xds-protos"
@@ -92,7 +93,7 @@ async def xds(settings: Settings, /, **options: Any) -> int:
     try:
         async with following(
             settings,
-            (catalogue.update, warnings.update),
+            (RoutePools(catalogue.update, always=True).update, warnings.update),
             service=names,
             keep_empty=options["keep_empty"],
             resolve=with_ip_addresses,

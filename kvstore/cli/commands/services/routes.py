@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import json
 import time
-from collections import Counter
+from collections import defaultdict
 from typing import Any
 
 import click
@@ -28,7 +28,7 @@ from kvstore.services.certificates.status import Status
 from kvstore.services.readiness.route_claims import YIELD_S
 from kvstore.services.readiness.stored import load
 from kvstore.shared.instance import ROOT, prefix
-from kvstore.shared.routes import NAME, ROUTES_ROOT, Route, claim_key, parse_route, read_table
+from kvstore.shared.routes import NAME, ROUTES_ROOT, Route, RouteTable, claim_key, parse_route, read_table
 
 GRANT_READ = "grant it with `kvctl user add USER --no-password --preset router`"
 
@@ -40,7 +40,7 @@ GRANT_READ = "grant it with `kvctl user add USER --no-password --preset router`"
 )
 @click.pass_obj
 def routes(settings: Settings) -> None:
-    """List every route with its owner, the owner's ready instances, competing services and certificate.
+    """List every route with its owner, the ready instances that serve it, competing services and certificate.
 
     Competing services claim the route too, but receive none of its requests. They are listed in the order in which
     they would take it over. The number of ready instances is ? if the user may not read all services.
@@ -51,13 +51,16 @@ def routes(settings: Settings) -> None:
     form, now_ms = output_format(settings), time.time_ns() // 1_000_000
 
     async def read(client: aio.Client) -> tuple[list[dict[str, Any]], dict[str, Status] | None]:
-        table, invalid = read_table((await _read_claims(client)).items())
+        table, invalid = _table_of(await _read_claims(client))
         for key, reason in invalid.items():
             click.echo(f"{key.decode(errors='replace')!r} is ignored: {reason}", err=True)
-        ready_counts, instances = None, []
+        ready, instances = None, []
         with contextlib.suppress(PermissionDenied):
             instances = [instance for _, instance in (await load(client, ROOT.encode()))[0]]
-            ready_counts = Counter(instance.service for instance in instances if instance.is_ready)
+            ready = defaultdict(list)
+            for instance in instances:
+                if instance.is_ready:
+                    ready[instance.service].append(instance)
         statuses = await certificates.read_statuses(
             client, certificates.https_hosts(table, instances), now_ms
         )
@@ -65,7 +68,9 @@ def routes(settings: Settings) -> None:
             {
                 "route": str(route),
                 "service": owner,
-                "ready": None if ready_counts is None else ready_counts[owner],
+                "ready": None
+                if ready is None
+                else sum(table.leads_to(route, one.routes) for one in ready[owner]),
                 "competing": table.conflicts.get(route, []),
                 **(
                     {}
@@ -127,7 +132,7 @@ def release(settings: Settings, route: Route, target: str) -> None:
         if target:
             await _wait_for_claim(client, route, target)
         claims = await _read_claims(client)
-        table = read_table(claims.items())[0]
+        table = _table_of(claims)[0]
         if (owner := table.owners.get(route)) is None:
             raise CommandFailed(
                 f"no service claims the route {route}; kvctl services routes lists the routes"
@@ -147,7 +152,7 @@ def release(settings: Settings, route: Route, target: str) -> None:
                 str(route) in instance.routes for _, instance in (await load(client, prefix(owner)))[0]
             )
         try:
-            guards = [Compare.create_revision(key) == claims[key] for key in guarded_keys]
+            guards = [Compare.create_revision(key) == claims[key].create_revision for key in guarded_keys]
             result = await client.txn(guards, [Op.delete(key) for key in keys])
         except PermissionDenied:
             needed = " and ".join(key.decode() for key in keys)
@@ -206,12 +211,16 @@ def _reclaim_warning(owner: str, successor: str | None, *, is_certain: bool) -> 
     return f"{who} will claim it again{behind}; to prevent this, stop them or announce them without the route"
 
 
-async def _read_claims(client: aio.Client) -> dict[bytes, int]:
-    """Returns the create revision of each claim, by key. Raises CommandFailed if the user may not read the claims."""
+async def _read_claims(client: aio.Client) -> dict[bytes, aio.KeyValue]:
+    """Returns the claims by key. Raises CommandFailed if the user may not read the claims."""
     try:
         result = await client.get(ROUTES_ROOT, prefix=True, keys_only=True)
     except PermissionDenied:
         raise CommandFailed(
             f"cannot read the routes: this user needs read permission on {ROUTES_ROOT}; {GRANT_READ}"
         ) from None
-    return {kv.key: kv.create_revision for kv in result.kvs}
+    return {kv.key: kv for kv in result.kvs}
+
+
+def _table_of(claims: dict[bytes, aio.KeyValue]) -> tuple[RouteTable, dict[bytes, str]]:
+    return read_table((kv.key, kv.create_revision, kv.lease) for kv in claims.values())

@@ -1,4 +1,4 @@
-"""Relates containers to the route claims of their predecessors and of other Compose projects. Pure.
+"""Relates containers to the route claims of their predecessors. Pure.
 
 A container's *origin* is what stays the same when the container is recreated: its host, and its Compose project and
 service or else its name. The announcer records the origin in each claim that one of its containers lists.
@@ -46,7 +46,6 @@ def superseded(claims: Sequence[Listing], listed: Sequence[Listing]) -> list[Lis
     """Returns the claims that predecessors of the running containers, which list `listed`, have left behind.
 
     A claim is superseded only when the successor has claims to all its own routes, so that no route disappears briefly.
-    The claim of a stopped project needs no successor if it would lead to the containers of another project.
     """
     claimed = {(claim.service, claim.route) for claim in claims}
     wanted = {(listing.service, listing.route) for listing in listed}
@@ -55,22 +54,11 @@ def superseded(claims: Sequence[Listing], listed: Sequence[Listing]) -> list[Lis
     # Adding or removing www. renames the service but not the site, even if the new container has another name.
     sites = {(service.removeprefix("www."), route) for service, route in wanted & claimed}
 
-    def leads_to_other_project(claim: Listing) -> bool:
-        return bool(claim.origin.project) and any(
-            (listing.service, listing.origin.host) == (claim.service, claim.origin.host)
-            and listing.origin.project not in ("", claim.origin.project)
-            for listing in listed
-        )
-
     return [
         claim
         for claim in claims
         if (claim.service, claim.route) not in wanted
-        and (
-            claim.origin in successors
-            or (claim.service.removeprefix("www."), claim.route) in sites
-            or leads_to_other_project(claim)
-        )
+        and (claim.origin in successors or (claim.service.removeprefix("www."), claim.route) in sites)
     ]
 
 

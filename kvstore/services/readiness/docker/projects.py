@@ -1,5 +1,8 @@
 """Decides which of the Compose projects that use one service name get a separate service, NAME.PROJECT. Pure.
 
+Requests do not depend on this choice, because they go only to instances that list their route. It keeps the projects
+apart wherever a service is used by name: in DNS, in discovery, in drains and in an operator's routes.
+
 Invariant: the projects of a host share a service only while the routes in their present labels connect them.
 """
 

@@ -111,7 +111,7 @@ class LoadBalancer(Generic[AnyCandidate]):
         return not self._preferred
 
     def pick(self, now: float, exclude: Collection[str] = ()) -> AnyCandidate | None:
-        """Returns the instance for the next request, or None. `exclude` holds the IDs of instances already tried."""
+        """Returns the instance for the next request, or None. `exclude` holds the IDs of instances to skip."""
         if now >= self._cached_until:
             self._filter(now)
         pool = self._preferred
@@ -132,13 +132,14 @@ class LoadBalancer(Generic[AnyCandidate]):
             self._filter(now)
         return any(candidate.instance.id not in exclude for candidate in self._ready + self._standby)
 
-    def all_refuse(self, now: float) -> bool:
+    def all_refuse(self, now: float, exclude: Collection[str] = ()) -> bool:
         """Returns whether every instance that pick() could return is ejected for refusing connections."""
         if now >= self._cached_until:
             self._filter(now)
         return all(
             candidate.is_refusing and self.ejection_left_s(candidate.instance.id, now) > 0
             for candidate in self._ready + self._standby
+            if candidate.instance.id not in exclude
         )
 
     def usable(self, instance_id: str, now: float) -> AnyCandidate | None:

@@ -46,13 +46,13 @@ class MovedRoutes:
         ] = []  # a heap of times, each with a route's host and path
 
     def update(
-        self, old: RouteTable, new: RouteTable, empty_since: Callable[[str], float], now: float
+        self, old: RouteTable, new: RouteTable, empty_since: Callable[[str, Route], float], now: float
     ) -> None:
-        """`empty_since` returns when a service lost its last ready instance, or math.inf if it has one."""
+        """`empty_since` returns when a service lost its last ready instance for a route, or math.inf if it has one."""
         moved: dict[Route, str] = {}
         for route, before, after in new.changes_since(old):
-            if before:
-                since = max(empty_since(before), self.since.pop(route, -math.inf))
+            if before and before != after:
+                since = max(empty_since(before, route), self.since.pop(route, -math.inf))
                 # A route that a working service gives up, and that no other takes, was removed on purpose.
                 if since != math.inf or after:
                     self.since[route] = min(since, now)

@@ -24,6 +24,7 @@ import logging
 import math
 import time
 from collections.abc import Awaitable, Callable, Set
+from functools import partial
 from typing import Final
 
 from kvstore.services.routing.builtin.access_log import AccessLog
@@ -145,7 +146,7 @@ class BuiltinProxy:
     async def handle(self, exchange: Exchange, client: Client) -> None:
         """Responds to one request."""
         request, started_at = exchange.request, time.monotonic()
-        service = self.only_service or self._match(request)
+        route, service = self._match(request)
         self.busy_connections.add(request.connection)
         client.request_count += 1
         try:
@@ -170,13 +171,13 @@ class BuiltinProxy:
                     if service:
                         routes = None if self.only_service else self.routes
                         gap = await self._service(service).respond(
-                            exchange, self._descriptor_limit(client), routes
+                            exchange, self._descriptor_limit(client), routes, route
                         )
                     else:
                         gap = self._unrouted(request)
                     if gap is None or not await self._hold(exchange, client, service, gap):
                         break
-                    service = self.only_service or self._match(request)
+                    route, service = self._match(request)
         finally:
             self.busy_connections.discard(request.connection)
             client.request_count -= 1
@@ -221,8 +222,8 @@ class BuiltinProxy:
         host, path = request_host(text(request.authority)), text(request.target).partition("?")[0]
         return self._moved_routes.match(self.routes, host, path, time.monotonic())
 
-    def _empty_since(self, service: str) -> float:
-        return self.services[service].empty_since if service in self.services else self._started_at
+    def _empty_since(self, service: str, route: Route) -> float:
+        return self.services[service].gap_since(route) if service in self.services else self._started_at
 
     def may_idle(self, client: Client) -> bool:
         """Returns whether a client's connection may stay open without a request in progress."""
@@ -245,16 +246,27 @@ class BuiltinProxy:
         used_count = len(self.connections) + len(self.busy_connections) + len(idle_connections)
         return self.max_descriptors - used_count if used_count < self.max_descriptors else 0
 
-    def _match(self, request: Request) -> str:
-        """Returns the service that owns the request's route, or "" if there is none."""
-        if self._moved_routes.since and self.routes is not None:
+    def _match(self, request: Request) -> tuple[Route | None, str]:
+        """Returns the request's route, if it has one, and its service, or "" if there is none."""
+        if self.only_service or self.routes is None:
+            return None, self.only_service
+        if self._moved_routes.since:
             moved = self._moved_route(request)
             if moved is not None:  # During its gap, a route's requests must not go to a less specific route.
-                return self.routes.owner(moved)
+                return moved, self.routes.owner(moved)
         path = text(request.target).partition("?")[0]
-        return (self.routes and self.routes.match(text(request.authority), path)) or ""
+        return self.routes.match_route(text(request.authority), path) or (None, "")
 
     def _service(self, name: str) -> ServiceProxy:
         if name not in self.services:
-            self.services[name] = ServiceProxy(name, self.options, self._started_at)
+            self.services[name] = ServiceProxy(
+                name, self.options, self._started_at, partial(self._is_for_all, name)
+            )
         return self.services[name]
+
+    def _is_for_all(self, service: str, route: Route) -> bool:
+        return (
+            self.routes is not None
+            and self.routes.owner(route) == service
+            and not self.routes.is_announced(route)
+        )

@@ -2,6 +2,7 @@
 
 What happens to a request:
 
+- Only an instance that lists the request's route is tried, unless the route is an operator's (listings.py).
 - No connection to an instance: the next one is tried, whatever the method, because nothing was sent.
 - Connection reset before the response began: another instance is tried, at most MAX_RESETS times, if the method is
   idempotent and the body can be sent again.
@@ -22,7 +23,7 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -31,11 +32,12 @@ from kvstore.services.routing.builtin.ejection import EjectionPolicy
 from kvstore.services.routing.builtin.exchange import Exchange, RequestFailed, UpstreamFailed
 from kvstore.services.routing.builtin.headers import NO_PROXIES, TrustedProxies
 from kvstore.services.routing.builtin.holding import Gap
+from kvstore.services.routing.builtin.listings import Listings
 from kvstore.services.routing.builtin.retry import Fault, RetryBudget, may_retry
-from kvstore.services.routing.builtin.route_options import RouteOptions, slash_location
+from kvstore.services.routing.builtin.route_options import slash_location
 from kvstore.services.routing.builtin.upstreams import LOOP_DETECTED, Timeouts, Upstream
 from kvstore.shared.instance import Instance
-from kvstore.shared.routes import RouteTable
+from kvstore.shared.routes import Route, RouteTable
 from kvstore.shared.system.own_ports import OwnPorts
 
 MAX_RESETS: Final = 2
@@ -69,8 +71,16 @@ class Options:
 class ServiceProxy:
     """Proxies the requests of one service. update() may be called at any time and takes effect before it returns."""
 
-    def __init__(self, service: str, options: Options, empty_since: float) -> None:
+    def __init__(
+        self,
+        service: str,
+        options: Options,
+        empty_since: float,
+        is_for_all: Callable[[Route], bool] = lambda route: True,
+    ) -> None:
+        """`is_for_all` returns whether a route leads to all instances of this service, whatever they list."""
         self.service = service
+        self.listings = Listings(service, is_for_all, options.hold_s, empty_since)
         self.empty_since = empty_since  # when the last ready instance left; math.inf while there is one
         self._refusing_since = math.inf  # since when no ready instance has accepted a connection
         self._update_count = 0
@@ -86,7 +96,6 @@ class ServiceProxy:
         self.retry_budget = RetryBudget(options.retry_budget.share, options.retry_budget.min_per_s)
         self.request_count = 0  # since the start
         self._in_flight_count = 0
-        self._route_options: RouteOptions | None = None  # None unless an instance has an option
 
     def update(self, instances: Sequence[Instance]) -> None:
         removed = self.balancer.set_instances(instances)
@@ -101,14 +110,12 @@ class ServiceProxy:
         self._retired_upstreams = {
             upstream for upstream in (*self._retired_upstreams, *removed) if upstream.in_flight_count
         }
-        was_disputed = self._route_options is not None and self._route_options.is_redirect_disputed
-        self._route_options = None
-        if any(instance.has_route_options for instance in instances):
-            self._route_options = RouteOptions(self.service, instances)
-            if self._route_options.is_redirect_disputed and not was_disputed:
-                log.warning(
-                    "%s is not redirected until all its ready instances name the same host", self.service
-                )
+        self.listings.update(instances, now)
+
+    def gap_since(self, route: Route | None) -> float:
+        """Returns when a route lost its last ready instance, or math.inf if it has one."""
+        since = self.listings.unlisted_since(route)
+        return self.empty_since if since is None else since
 
     @property
     def upstreams(self) -> list[Upstream]:
@@ -123,10 +130,14 @@ class ServiceProxy:
         )
 
     async def respond(
-        self, exchange: Exchange, max_descriptors: int, routes: RouteTable | None = None
+        self,
+        exchange: Exchange,
+        max_descriptors: int,
+        routes: RouteTable | None = None,
+        route: Route | None = None,
     ) -> Gap | None:
         """Responds to one request. The request is rejected if the requests in progress hold more than `max_descriptors`
-        file descriptors, at two per request. `routes` is the table that selected this service, if any.
+        file descriptors, at two per request. `routes` is the table in which `route` selected this service, if any.
 
         Returns a Gap instead of responding if no instance can take the request. The call may then be repeated.
         """
@@ -135,14 +146,15 @@ class ServiceProxy:
             exchange.counted_service = self.service
             self.request_count += 1
             self.retry_budget.deposit(now)
-        options = self._route_options
-        if options is not None and (route := options.route(exchange.request, routes)) is not None:
+        audience = self.listings.audience(route)
+        options = audience.options
+        if options is not None and (matched := options.route(exchange.request, routes)) is not None:
             if url := options.redirect_url(exchange.request, exchange.peer):
                 exchange.redirect(url)
                 return None
-            exchange.route_path = route.path.encode()
+            exchange.route_path = matched.path.encode()
         if self.balancer.is_empty(now):
-            return Gap(503, f"no instance of {self.service} is ready", self.empty_since)
+            return self._no_instance(route)
         if 2 * self._in_flight_count > max_descriptors:
             log.warning("503: %s has too many open connections; raise the limit on open files", self.service)
             exchange.reject(503, f"{self.service} has too many open connections")
@@ -150,22 +162,36 @@ class ServiceProxy:
         self._in_flight_count += 1
         try:
             await exchange.buffer_body()
-            return await self._try_instances(exchange)
+            return await self._try_instances(exchange, route)
         except RequestFailed as error:
             exchange.reject(error.status, str(error))
             return None
         finally:
             self._in_flight_count -= 1
 
-    async def _try_instances(self, exchange: Exchange) -> Gap | None:
+    def _no_instance(self, route: Route | None) -> Gap:
+        is_empty = self.balancer.is_empty(time.monotonic())
+        text = (
+            f"no instance of {self.service} is ready"
+            if is_empty
+            else f"no ready instance of {self.service} lists this route"
+        )
+        return Gap(503, text, self.gap_since(route))
+
+    def _skipped(self, route: Route | None, tried: list[str]) -> Collection[str]:
+        """Returns the IDs of the instances that must not get a request now, which may change between attempts."""
+        excluded = self.listings.audience(route).excluded_ids
+        return excluded.union(tried) if excluded else tried
+
+    async def _try_instances(self, exchange: Exchange, route: Route | None) -> Gap | None:
         """Tries one instance after another until one answers or no retry is allowed. Raises RequestFailed."""
         tried: list[str] = []
         update_count, may_hold = self._update_count, False
         reset_upstreams: list[Upstream] = []
         fault, detail = Fault.CONNECT_FAILED, ""
-        session_id = self._session_id(exchange)
+        session_id = self._session_id(exchange, route)
         slow_id = ""  # an instance that did not accept in time while there were others to try
-        while (upstream := self._pick(exchange, tried, session_id)) is not None:
+        while (upstream := self._pick(exchange, route, tried, session_id)) is not None:
             if upstream.instance.strip_prefix and (
                 location := slash_location(exchange.request, exchange.route_path)
             ):
@@ -174,7 +200,7 @@ class ServiceProxy:
             tried.append(upstream.instance.id)
             is_session = upstream.instance.id == session_id
             try:
-                await self._try(exchange, upstream, tried, is_session)
+                await self._try(exchange, route, upstream, tried, is_session)
                 return None
             except UpstreamFailed as error:
                 detail = f"{upstream.instance.id}: {error.fault}: {error}"
@@ -189,7 +215,7 @@ class ServiceProxy:
                     or exchange.reset_count > MAX_RESETS
                 ):
                     break
-                has_other = self.balancer.has_other(time.monotonic(), tried)
+                has_other = self.balancer.has_other(time.monotonic(), self._skipped(route, tried))
                 if error.fault is Fault.CONNECT_FAILED and isinstance(error.__cause__, TimeoutError):
                     slow_id = upstream.instance.id if has_other else ""
                 elif not has_other and self.balancer.usable(slow_id, time.monotonic()) is not None:
@@ -204,11 +230,12 @@ class ServiceProxy:
                 if not self.retry_budget.try_withdraw(time.monotonic()):
                     detail += "; the retry budget is used up"
                     may_hold = self._holds_requests and (
-                        update_count != self._update_count or self.balancer.all_refuse(time.monotonic())
+                        update_count != self._update_count
+                        or self.balancer.all_refuse(time.monotonic(), self._skipped(route, []))
                     )
                     break
         if not tried:
-            return Gap(503, f"no instance of {self.service} is ready", self.empty_since)
+            return self._no_instance(route)
         status, problem = FAILURES[fault]
         text, detail = f"{self.service} {problem}", f"(instances tried: {len(tried)}); {detail}"
         for reset_upstream in reset_upstreams:
@@ -224,30 +251,35 @@ class ServiceProxy:
         self._refusing_since = min(self._refusing_since, time.monotonic())
         return Gap(status, text, self._refusing_since, RECONNECT_S, detail)
 
-    def _session_id(self, exchange: Exchange) -> str:
+    def _session_id(self, exchange: Exchange, route: Route | None) -> str:
         """Returns the ID of the instance that holds the client's sticky session or logged-in connection, or ""."""
-        options, client = self._route_options, exchange.request.connection
+        options, client = self.listings.audience(route).options, exchange.request.connection
         sticky_id = "" if options is None else options.sticky_id(exchange.request)
         return sticky_id or ("" if client.private_connection is None else client.private_instance_id)
 
-    def _pick(self, exchange: Exchange, tried: list[str], session_id: str) -> Upstream | None:
+    def _pick(
+        self, exchange: Exchange, route: Route | None, tried: list[str], session_id: str
+    ) -> Upstream | None:
         """Returns the next instance to try. If it starts a sticky session, the exchange gets the cookie."""
-        options, now = self._route_options, time.monotonic()
+        audience, now = self.listings.audience(route), time.monotonic()
+        options, skipped = audience.options, self._skipped(route, tried) if audience.excluded_ids else tried
         exchange.cookie_header = b""
         if (
             session_id
-            and session_id not in tried
+            and session_id not in skipped
             and (own := self.balancer.usable(session_id, now)) is not None
         ):
             return own
-        upstream = self.balancer.pick(now, tried)
+        upstream = self.balancer.pick(now, skipped)
         if upstream is not None and options is not None:
             exchange.cookie_header = options.cookie_header(
                 upstream.instance.id, exchange.request, exchange.peer
             )
         return upstream
 
-    async def _try(self, exchange: Exchange, upstream: Upstream, tried: list[str], is_session: bool) -> None:
+    async def _try(
+        self, exchange: Exchange, route: Route | None, upstream: Upstream, tried: list[str], is_session: bool
+    ) -> None:
         """Sends the request to one instance, and records the result. Raises UpstreamFailed and RequestFailed."""
         sent_at, instance = time.monotonic(), upstream.instance
 
@@ -262,10 +294,15 @@ class ServiceProxy:
 
         def may_wait(waited_s: float) -> bool:
             timeout_s = instance.response_timeout_ms / 1000 or self._timeout_s
-            if waited_s >= timeout_s or not upstream.is_listed_as_ready():
+            # A successor with the same ID and address may list other routes.
+            if (
+                waited_s >= timeout_s
+                or not upstream.is_listed_as_ready()
+                or instance.id in self._skipped(route, [])
+            ):
                 return False
             now = time.monotonic()
-            can_fail_over = self.balancer.has_other(now, tried) and (
+            can_fail_over = self.balancer.has_other(now, self._skipped(route, tried)) and (
                 is_session or self.retry_budget.has_retry(now)
             )
             return not can_fail_over or (is_session and waited_s < SESSION_CONNECT_S)

@@ -4,13 +4,14 @@ If only instances have changed, only the backends of their services are compared
 changes, when HAProxy has restarted, and every interval_s seconds. To save time, update() compares the backend of a
 single changed service, and sends the resulting *early* commands before it returns (_send_early).
 
-Three rules keep requests from reaching the wrong service:
+Four rules keep requests from reaching the wrong service:
 
 - A comparison uses one connection, so commands reach the process whose state they were planned from, even during a
   reload.
 - A comparison holds a lock, so two kvctl processes cannot give one backend to different services.
 - A backend is assigned only if it is not in the map, and has no enabled server and no request in progress. HAProxy's
   configuration rejects a request that reaches a backend after the backend has been unassigned.
+- A backend that loses a route gets new servers only afterward, because they may not list that route.
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ from kvstore.services.routing.haproxy.pool_plan import (
     RELEASE_WAITING,
     assignments,
     backend_key,
+    losing_routes,
     needing_backends,
     parse_idle,
     parse_map,
@@ -139,13 +141,14 @@ class PoolUpdater(HaproxyUpdater):
         return self._compare_all_at - loop.time()
 
     async def _compare_services(self, haproxy: Connection, directory: Directory, services: Set[str]) -> bool:
-        """Updates the servers of some services. Returns False if a service does not have its expected backend."""
+        """Updates the servers of some services. Returns False if everything must be compared instead."""
+        routes = directory.routes
         if not services <= self._backends.keys():
             return False
         for service in services:
             backend = self._backends[service]
             entry, state = await haproxy.ask(_queries(service, backend))
-            if not _is_assigned(entry, service, backend):
+            if directory.routes is not routes or not _is_assigned(entry, service, backend):
                 return False
             instances = directory.services.get(service, ())
             await self._set_servers(haproxy, {backend: parse_state(state, NO_SLOTS)}, {backend: instances})
@@ -180,8 +183,16 @@ class PoolUpdater(HaproxyUpdater):
             backends.update(zip(unassigned_services, free_backends))
         # A backend gets its servers before the map leads to it, and loses them only afterwards.
         instances = {backend: services.get(service, ()) for service, backend in backends.items()}
-        await self._set_servers(haproxy, servers, instances)
+        late_backends = [
+            backends[service] for service in losing_routes(entries, routes) if service in backends
+        ]
+        known_instances = {name: _known(instances[name], servers[name]) for name in late_backends}
+        await self._set_servers(haproxy, servers, instances | known_instances)
         await self._change_map(haproxy, plan_map(entries, routes, backends))
+        if late_backends:
+            late_states = await haproxy.ask([f"show servers state {name}" for name in late_backends])
+            servers |= {name: parse_state(text, NO_SLOTS) for name, text in zip(late_backends, late_states)}
+            await self._set_servers(haproxy, servers, {name: instances[name] for name in late_backends})
         if READY_KEY not in entries:
             await self._change_map(haproxy, [f"add map {MAP} {READY_KEY} yes"])
         await haproxy.ask([RELEASE_WAITING])  # repeated, in case another kvctl exited just before this step
@@ -255,6 +266,12 @@ def _is_assigned(entry: str, service: str, backend: str) -> bool:
 def _lock_path(socket_path: str) -> str:
     """Returns the socket's directory, because a socket cannot be locked."""
     return os.path.dirname(os.path.realpath(socket_path))
+
+
+def _known(instances: Sequence[Instance], servers: Mapping[str, Server]) -> list[Instance]:
+    """Returns the instances whose servers receive requests already."""
+    names = {server.name for server in servers.values() if server.is_enabled}
+    return [instance for instance in instances if targets([instance], with_protocols=True).keys() <= names]
 
 
 def _has_enabled(servers: Mapping[str, Server]) -> bool:

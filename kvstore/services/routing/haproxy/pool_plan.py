@@ -83,6 +83,12 @@ def needing_backends(routes: RouteTable, running: Collection[str], pool_size: in
     return sorted(wanted_services, key=lambda service: (service not in running, service))
 
 
+def losing_routes(entries: Mapping[str, str], routes: RouteTable) -> set[str]:
+    """Returns the services to which a route leads in the map, but no longer in `routes`."""
+    desired = {f"{route}/": service for route, service in routes.items()}
+    return {service for key, service in entries.items() if key.endswith("/") and desired.get(key) != service}
+
+
 def plan_map(entries: Mapping[str, str], routes: RouteTable, backends: Mapping[str, str]) -> list[str]:
     """Returns the commands that bring the map to the desired state. `backends` has the backend of each service.
 

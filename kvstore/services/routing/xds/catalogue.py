@@ -69,7 +69,7 @@ class Catalogue:
             )
             self._set(Kind.ROUTE, all_routes(directory.routes))
         for service in changed:
-            self._put(service, directory.services.get(service, ()))
+            self._put(service, directory.services.get(service, ()), directory.pools.get(service, ""))
         while len(self._unused_services) > MAX_UNUSED:
             self._remove(next(iter(self._unused_services)))
         for notify in self.listeners:
@@ -82,7 +82,8 @@ class Catalogue:
         assignments = _Assignments(self._instances, self._assignments, zone if self._prefers_zone else "")
         return {**self._resources, Kind.ENDPOINTS: assignments}
 
-    def _put(self, service: str, instances: Sequence[Instance]) -> None:
+    def _put(self, service: str, instances: Sequence[Instance], pool_of: str) -> None:
+        """Sets the instances of a service, or of a pool of the service `pool_of`."""
         is_used = bool(instances) or service in self._referenced_services
         if service not in self._instances:
             if not is_used:
@@ -93,7 +94,7 @@ class Catalogue:
         is_http2 = all(instance.is_http2 for instance in instances) if instances else bool(was_http2)
         if is_http2 != was_http2:
             self._is_http2[service] = is_http2
-            self._set(Kind.CLUSTER, cluster(service, is_http2=is_http2))
+            self._set(Kind.CLUSTER, cluster(service, is_http2=is_http2, stat_name=pool_of))
         self._instances[service], self._assignments[service] = instances, {}
         self.journals[Kind.ENDPOINTS].add(service)
         self._unused_services.pop(service, None)

@@ -88,8 +88,9 @@ def parse_listener(text: str, *, has_routes: bool = False) -> EnvoyListener:
     return EnvoyListener(service, ip, int(port), is_tcp)
 
 
-def cluster(service: str, *, is_http2: bool) -> Resource:
-    config = cluster_pb2.Cluster(name=service, type=cluster_pb2.Cluster.EDS)
+def cluster(service: str, *, is_http2: bool, stat_name: str = "") -> Resource:
+    """Returns a cluster. `stat_name` replaces its name in Envoy's statistics and logs."""
+    config = cluster_pb2.Cluster(name=service, alt_stat_name=stat_name, type=cluster_pb2.Cluster.EDS)
     config.connect_timeout.FromMilliseconds(1000)
     config.lb_policy = cluster_pb2.Cluster.ROUND_ROBIN
     config.eds_cluster_config.eds_config.CopyFrom(_ads())

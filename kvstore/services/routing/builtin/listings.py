@@ -1,0 +1,95 @@
+"""Decides which instances of a service may receive the requests of a route. Pure.
+
+Invariant: a request goes only to an instance that lists its route, unless an operator has set the route for the whole
+service. The route options of other instances do not apply to the request either.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable, Sequence
+
+from kvstore.services.routing.builtin.route_options import RouteOptions
+from kvstore.shared.instance import Instance
+from kvstore.shared.routes import Route
+from kvstore.shared.shares import Standby
+
+log = logging.getLogger(__name__)
+
+
+class Audience:
+    """The instances that may receive a request: all but `excluded_ids`. `options` is None unless they have some."""
+
+    def __init__(self, service: str, instances: Sequence[Instance], excluded_ids: frozenset[str]) -> None:
+        members = [instance for instance in instances if instance.id not in excluded_ids]
+        self.excluded_ids = excluded_ids
+        self.options = (
+            RouteOptions(service, members) if any(one.has_route_options for one in members) else None
+        )
+
+    @property
+    def is_redirect_disputed(self) -> bool:
+        return self.options is not None and self.options.is_redirect_disputed
+
+
+class Listings:
+    """The routes that the instances of one service list. Times are in seconds."""
+
+    def __init__(
+        self, service: str, is_for_all: Callable[[Route], bool], hold_s: float, started_at: float
+    ) -> None:
+        self._service = service
+        self._is_for_all = is_for_all
+        self._hold_s = hold_s
+        self._started_at = started_at
+        self._instances: Sequence[Instance] = ()
+        self._everyone = Audience(service, (), frozenset())
+        self._audiences: dict[str, Audience] = {}  # by route; computed on demand
+        self._is_disputed = False
+        self._served: set[str] = set()  # the routes that a usable instance lists
+        self._lost_at: dict[str, float] = {}  # when the routes of the last hold_s seconds ceased to be served
+
+    def update(self, instances: Sequence[Instance], now: float) -> None:
+        self._instances, self._audiences = instances, {}
+        self._everyone = Audience(self._service, instances, frozenset())
+        usable = [one for one in instances if (one.is_ready and one.weight) or isinstance(one, Standby)]
+        served = {route for instance in usable for route in instance.routes}
+        self._lost_at = {route: at for route, at in self._lost_at.items() if now - at < self._hold_s}
+        for route in self._served - served:
+            self._lost_at[route] = now
+        self._served = served
+        is_disputed = self._everyone.is_redirect_disputed and (
+            not served or any(self._listers(route).is_redirect_disputed for route in served)
+        )
+        if is_disputed and not self._is_disputed:
+            log.warning(
+                "%s is not redirected until all its ready instances name the same host", self._service
+            )
+        self._is_disputed = is_disputed
+
+    def audience(self, route: Route | None) -> Audience:
+        """Returns the audience of a route. A request without a route may go to every instance."""
+        if route is None:
+            return self._everyone
+        listers = self._listers(route.host + route.path)
+        return self._everyone if listers is self._everyone or self._is_for_all(route) else listers
+
+    def _listers(self, route: str) -> Audience:
+        audience = self._audiences.get(route)
+        if audience is None:
+            excluded_ids = frozenset(
+                instance.id for instance in self._instances if route not in instance.routes
+            )
+            audience = (
+                Audience(self._service, self._instances, excluded_ids) if excluded_ids else self._everyone
+            )
+            self._audiences[route] = audience
+        return audience
+
+    def unlisted_since(self, route: Route | None) -> float | None:
+        """Returns since when no usable instance has listed a route, or math.inf if one does. Returns None if the
+        route does not depend on what the instances list."""
+        if route is None or self._is_for_all(route):
+            return None
+        return math.inf if str(route) in self._served else self._lost_at.get(str(route), self._started_at)
