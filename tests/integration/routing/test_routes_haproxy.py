@@ -66,12 +66,12 @@ async def test_restarts_and_reloads_fail_no_request_with_two_routers(env, client
             await proxy.reload()
             await sites.check_matching(proxy.url)
         before = await proxy.backends()
-        assert len(before) == len({backend for _, backend in before}) == len(sites.SITES) + 1
+        assert len(before) == len({backend for _, backend in before}) == len(sites.SITES) + 3  # idle, 2 pools
         for router in routers:
             await router.kill()
         await proxy.route()
         await sites.check_adding_a_site(client, proxy.url)
-        assert set(before) < set(await proxy.backends())
+        assert {entry for entry in before if entry[0] != "api@backend"} < set(await proxy.backends())
         load_task.cancel()
     assert outcomes == set(cases)
 

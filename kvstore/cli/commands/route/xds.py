@@ -22,7 +22,6 @@ from kvstore.cli.options import Settings, flag, switch
 from kvstore.shared.routes import NAME
 
 if TYPE_CHECKING:
-    from kvstore.services.routing.route_pools import RoutePools
     from kvstore.services.routing.xds.resources import EnvoyListener
 
 MISSING = "this command requires xds-protos: pip install grpcio xds-protos"
@@ -72,6 +71,7 @@ async def xds(settings: Settings, /, **options: Any) -> int:
     except ImportError:
         raise CommandFailed(MISSING) from None
     from kvstore.services.routing.host_names import with_ip_addresses
+    from kvstore.services.routing.route_pools import RoutePools
     from kvstore.services.routing.setting_warnings import NO_ROUTE_OPTIONS, Setting, SettingWarnings
     from kvstore.services.routing.xds.server import Tls, XdsServer
 
