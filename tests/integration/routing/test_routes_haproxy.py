@@ -71,7 +71,7 @@ async def test_restarts_and_reloads_fail_no_request_with_two_routers(env, client
             await router.kill()
         await proxy.route()
         await sites.check_adding_a_site(client, proxy.url)
-        assert {entry for entry in before if entry[0] != "api@backend"} < set(await proxy.backends())
+        assert {entry for entry in before if entry[0] != "api"} < set(await proxy.backends())
         load_task.cancel()
     assert outcomes == set(cases)
 
