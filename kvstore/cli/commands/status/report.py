@@ -90,7 +90,14 @@ def build(facts: Facts, now_ms: int) -> dict[str, Any]:
         certified = {route for route in facts.routes.owners if route.host in hosts}
         for route in {*facts.routes.owners, *by_route}:
             owner = facts.routes.owners.get(route, "")
-            sites[route] = _site(route, owner, by_service.get(owner, []), by_route[route], facts)
+            members = by_service.get(owner, [])
+            owned = [instance for instance in members if facts.routes.leads_to(route, instance.routes)]
+            sites[route] = _site(route, owner, owned, by_route[route], facts)
+            sites[route].warnings += [
+                f"{_name(instance)} gets no requests, because it lists no route; announce it with this route"
+                for instance in members
+                if not facts.routes.leads_to(route, ()) and not instance.routes
+            ]
             shown_services.add(owner)
     containers = [] if facts.is_store_working else _correct_by_proxy(sites, facts)
     for route in certified:
@@ -144,7 +151,7 @@ def _part(part: dict[str, Any]) -> Entry:
 
 
 def _site(route: Route, owner: str, owned: list[Instance], listing: list[Instance], facts: Facts) -> Entry:
-    """Describes a route. `owned` are the instances of its owner, and `listing` are all instances that list it."""
+    """Describes a route. `owned` are the instances that it leads to, and `listing` are all that list it."""
     site = Entry(str(route), SERVED)
     release = f"kvctl services release {shlex.quote(site.name)}"
     if owner in facts.unreadable_services:

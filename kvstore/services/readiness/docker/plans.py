@@ -149,35 +149,27 @@ class ContainerPlans:
                     self._warn(container.name, f"{conflict}; unless that is intended, use another port")
 
     def _warn_of_shared_traffic(self) -> None:
-        """Warns about each container that gets requests for a route that it does not list, or that shares requests with
-        another Compose project."""
+        """Warns about each container that shares the requests of a route with another Compose project."""
         own_host = self._containers.site.name
         services = {labels.instance.service for labels in self._desired.values()}
-        remote = [
-            claim
-            for service in services
-            for claim in self._containers.claims_of(service)
-            if claim.origin.host not in ("", own_host)
-        ]
-        routes: dict[str, set[str]] = defaultdict(set)
-        projects: dict[str, set[str]] = defaultdict(set)
-        for listing in (*self.listed, *remote):
-            routes[listing.service].add(listing.route)
-            projects[listing.service].add(listing.origin.project)
+        claims = [claim for service in services for claim in self._containers.claims_of(service)]
+        projects: dict[tuple[str, str], set[str]] = defaultdict(set)
+        for listing in (
+            *self.listed,
+            *(claim for claim in claims if claim.origin.host not in ("", own_host)),
+        ):
+            projects[listing.service, listing.route].add(listing.origin.project)
         for labels in self._desired.values():
-            name, service, project = labels.instance.name, labels.instance.service, labels.origin.project
-            if unlisted := routes[service].difference(labels.instance.routes):
+            service, project = labels.instance.service, labels.origin.project
+            others = {other for route in labels.instance.routes for other in projects[service, route]} - {
+                "",
+                project,
+            }
+            if project and others:
                 self._warn(
-                    name,
-                    f"it also receives requests for {', '.join(sorted(unlisted))}, because another container uses "
-                    f"the service name {service}; use another name in its labels, or list the same routes",
-                )
-            elif project and (others := projects[service] - {"", project}):
-                self._warn(
-                    name,
+                    labels.instance.name,
                     f"it shares the requests of the service {service} with another Compose project "
-                    f"({', '.join(sorted(others))}); unless that is intended, give each project its own routes and "
-                    "service name",
+                    f"({', '.join(sorted(others))}); unless that is intended, give each project its own routes",
                 )
 
     def _warn(self, name: str, text: str) -> None:

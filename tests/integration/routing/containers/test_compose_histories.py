@@ -50,7 +50,13 @@ class Deployment:
     """Applies each step to the engine and to the model. A step returns False if it is not possible."""
 
     def __init__(self, stack, client, endpoint, rng, state_dir):
-        self.stack, self.client, self.endpoint, self.rng, self.state_dir = stack, client, endpoint, rng, state_dir
+        self.stack, self.client, self.endpoint, self.rng, self.state_dir = (
+            stack,
+            client,
+            endpoint,
+            rng,
+            state_dir,
+        )
         self.engine, self.reported, self.misrouted = ChangingEngine(), {}, []
         self.services = {}  # the Compose file
         self.routes, self.conditions = {}, {}  # by container
@@ -78,7 +84,12 @@ class Deployment:
             "WATCHDOG_USEC": "100000",
             RUN_VARIABLE: "run",
         }
-        words = [f"--endpoints={self.endpoint}", "announce", "docker", f"--engine=tcp://{self.engine_address}"]
+        words = [
+            f"--endpoints={self.endpoint}",
+            "announce",
+            "docker",
+            f"--engine=tcp://{self.engine_address}",
+        ]
         self.reported.clear()
         self.announcer = await self.programs.start("announcer", [*KVCTL, *words], os.environ | variables)
 
@@ -90,7 +101,9 @@ class Deployment:
     async def _post(self, route):
         """Returns the name of the container that responds, or None."""
         with contextlib.suppress(aiohttp.ClientError):
-            async with self.session.post(f"http://127.0.0.1:{self.port}/", headers={"Host": route}) as response:
+            async with self.session.post(
+                f"http://127.0.0.1:{self.port}/", headers={"Host": route}
+            ) as response:
                 return await response.text() if response.status == 200 else None
         return None
 
@@ -107,7 +120,9 @@ class Deployment:
 
         port = (await self.stack.enter_async_context(http_server(respond))).rpartition(":")[2]
         ports, check = published("127.0.0.1", port=port), healthcheck(interval_s=1, retries=1)
-        container = document(name, id=self.rng.randbytes(32).hex(), networks={}, ports=ports, healthcheck=check)
+        container = document(
+            name, id=self.rng.randbytes(32).hex(), networks={}, ports=ports, healthcheck=check
+        )
         container["Config"]["Labels"] = {
             "kvstore.route": ",".join(service.routes),
             "com.docker.compose.project": "firm",
@@ -167,13 +182,17 @@ class Deployment:
         if name is None or len(self.services) < 2:
             return False
         taker = self.rng.choice([other for other in self.services if other != name])
-        await self._up(self._changed(name, rest) | self._changed(taker, [*self.services[taker].routes, route]))
+        await self._up(
+            self._changed(name, rest) | self._changed(taker, [*self.services[taker].routes, route])
+        )
 
     async def swap(self):
         if len(self.services) < 2:
             return False
         one, other = self.rng.sample(list(self.services), 2)
-        await self._up(self._changed(one, self.services[other].routes) | self._changed(other, self.services[one].routes))
+        await self._up(
+            self._changed(one, self.services[other].routes) | self._changed(other, self.services[one].routes)
+        )
 
     async def scale(self):
         name = self.rng.choice(list(self.services))
@@ -220,11 +239,17 @@ class Deployment:
         await self._start_proxy()
 
     def _working(self, route):
-        return {name for name, routes in self.routes.items() if route in routes and self.conditions[name] == "working"}
+        return {
+            name
+            for name, routes in self.routes.items()
+            if route in routes and self.conditions[name] == "working"
+        }
 
     async def _status(self):
         details = json.loads(self.reported.get("X_DETAILS", "{}"))
-        facts = report.Facts([{"name": "announcer", "state": "ready", "problem": "", "restarts": 0, "details": details}])
+        facts = report.Facts(
+            [{"name": "announcer", "state": "ready", "problem": "", "restarts": 0, "details": details}]
+        )
         await sources._read_store(self.client, facts)
         return report.build(facts, now_ms=0)
 
@@ -250,7 +275,9 @@ class Deployment:
                 responders = {await self._post(route) for _ in range(4)}
                 if responders != working:
                     return f"{working} for {route}, not {responders}"
-            elif any(route in routes for routes in self.routes.values()) and (name := await self._post(route)):
+            elif any(route in routes for routes in self.routes.values()) and (
+                name := await self._post(route)
+            ):
                 return f"no response for {route}, not one from {name}"
         return None
 
@@ -288,4 +315,6 @@ async def test_a_short_history(env, tmp_path):
 async def test_generated_history(env, tmp_path, seed):
     rng = random.Random(seed)
     steps = "add split move swap scale disturb disturb recover restart_announcer restart_proxy".split()
-    await play(env, tmp_path, seed, itertools.chain.from_iterable(rng.sample(steps, len(steps)) for _ in range(3)))
+    await play(
+        env, tmp_path, seed, itertools.chain.from_iterable(rng.sample(steps, len(steps)) for _ in range(3))
+    )

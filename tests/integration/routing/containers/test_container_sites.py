@@ -80,14 +80,18 @@ class Host:
         return {instance.name: instance for _, instance in (await load(self.client, ROOT.encode()))[0]}
 
     async def until_served(self, expected):
-        """Waits until exactly these routes exist, each with the names of its owner's ready containers."""
+        """Waits until exactly these routes exist, each with the names of the ready containers that it leads to."""
         served = {}
 
         async def matches():
             ready = [instance for instance in (await self.instances()).values() if instance.is_ready]
             served.clear()
-            for route, owner in (await load_routes(self.client)).owners.items():
-                served[str(route)] = " ".join(sorted(one.name for one in ready if one.service == owner))
+            table = await load_routes(self.client)
+            for route, owner in table.owners.items():
+                names = [
+                    one.name for one in ready if one.service == owner and table.leads_to(route, one.routes)
+                ]
+                served[str(route)] = " ".join(sorted(names))
             return served == expected
 
         await until(matches, lambda: f"{expected}, but found {served}")
@@ -135,7 +139,7 @@ async def test_only_the_successor_inherits_a_route(host):
     await host.until_served({"a.example": "next", "b.example": "next"} | unchanged)
 
 
-async def test_projects_from_one_file_stay_apart_and_other_containers_get_a_warning(host):
+async def test_projects_from_one_file_stay_apart(host):
     await host.run("live", {"web.route": "a.example"}, project="live")
     await host.announcer()
     await host.until_served({"a.example": "live"})
@@ -146,15 +150,15 @@ async def test_projects_from_one_file_stay_apart_and_other_containers_get_a_warn
     await host.run("live", {"web.route": "a.example"}, project="live")
     await host.until_served({"a.example": "live", "b.example": "staging"})
     await host.run("plain", {"web.route": "c.example"})
-    await host.until_reported("plain", "also receives requests for a.example")
+    await host.until_served({"a.example": "live", "b.example": "staging", "c.example": "plain"})
 
 
 async def test_projects_separate_when_they_stop_sharing_a_route(host):
     await host.run("a", {"app.route": "a.example,www.example"}, project="a")
     await host.announcer()
     await host.run("b", {"app.route": "b.example,www.example"}, project="b")
-    await host.until_served(dict.fromkeys(["a.example", "b.example", "www.example"], "a b"))
-    await host.until_reported("b", "also receives requests for a.example")
+    await host.until_served({"a.example": "a", "b.example": "b", "www.example": "a b"})
+    await host.until_reported("b", "with another Compose project (a)")
     await host.until_origins()
     host.engine.remove("b")
     await host.run("b", {"app.route": "b.example"}, project="b")

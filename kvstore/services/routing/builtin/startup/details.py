@@ -22,7 +22,13 @@ def served_sites(proxy: BuiltinProxy) -> dict[str, list[str]] | None:
         if count > ENTRIES_MAX:
             return None
         instances = (upstream.instance for upstream in upstreams if not upstream.loop_problem())
-        sites[str(route)] = sorted(each.name or each.id for each in instances if _is_usable(each))
+        excluded_ids = (
+            proxy.services[owner].listings.audience(route).excluded_ids if upstreams else frozenset()
+        )
+        usable = (
+            instance for instance in instances if instance.id not in excluded_ids and _is_usable(instance)
+        )
+        sites[str(route)] = sorted(instance.name or instance.id for instance in usable)
     return sites if len(json.dumps(sites)) < DETAILS_BYTES_MAX // 2 else None
 
 
