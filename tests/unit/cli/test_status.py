@@ -17,6 +17,8 @@ NOW_MS = 1_800_000_000_000
 SHOP = Instance("shop", "a", "10.0.0.1:80", name="shop-1", routes=("shop.example",))
 RIVAL = replace(SHOP, service="copy", name="copy-1")
 STARTING, FAILED = (replace(SHOP, id="b", state=state) for state in (State.STARTING, State.FAILED))
+UNLISTED = replace(SHOP, routes=())
+ANNOUNCED = RouteTable([Claim("shop", parse_route("shop.example"), 1, is_announced=True)])
 CRASHED = {"name": "shop-1", "routes": ["shop.example"], "problem": "it has crashed", "warnings": []}
 
 
@@ -51,6 +53,8 @@ def certificates(left_ms=0, error=""):
         ({"instances": [replace(SHOP, weight=0)]}, "not served", False, "weight is 0"),
         ({"instances": [SHOP, RIVAL]}, "served", False, "release shop.example --to copy"),
         ({"instances": [RIVAL]}, "not served", False, "release shop.example --to copy"),
+        ({"instances": [UNLISTED]}, "served", True, "shop-1"),
+        ({"routes": ANNOUNCED, "instances": [UNLISTED, STARTING]}, "not served", False, "it lists no route"),
         ({"routes": RouteTable()}, "not served", False, "has not claimed"),
         ({"parts": [part("proxy", "stalled")]}, "not served", False, "stalled"),
         (

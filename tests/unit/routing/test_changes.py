@@ -60,7 +60,8 @@ def rebuilt(stored):
 def change_directory(rng, directory):
     if rng.random() < 0.5:
         owners = {route: rng.choice([*SERVICES, "", "", ""]) for route in rng.sample(ROUTES, 2)}
-        directory.routes = directory.routes.with_owners(owners)
+        announced = {route for route in owners if owners[route] and rng.random() < 0.5}
+        directory.routes = directory.routes.with_owners(owners, announced)
         return set()
     service = rng.choice(SERVICES)
     directory.services.pop(service, None)
@@ -101,6 +102,14 @@ async def test_the_followed_table_equals_a_rebuilt_table(seed):
     feed.close()
 
 
+async def test_an_operator_can_take_over_an_announced_claim():
+    tables, key = [], claim_key(SERVICES[0], ROUTES[0])
+    feed = RouteFeed(None, 0, lambda *listing: False, tables.append)
+    for lease in (7, 7, 0):
+        feed.apply([Event("PUT", KeyValue(key, b"", create_revision=1, lease=lease))], 1)
+    assert [table.is_announced(ROUTES[0]) for table in tables] == [True, False]
+
+
 @seeded
 def test_the_reported_changes_add_up_to_the_hosts_that_need_certificates(seed):
     rng, directory, plain, hosts = random.Random(seed), Directory(), PlainHosts(), set()
@@ -129,13 +138,15 @@ def test_the_related_claims_decide_like_all_claims(seed):
 def test_the_saved_directory_follows_changes_and_survives_truncation(seed, tmp_path, monkeypatch):
     monkeypatch.setattr(saved_state, "MIN_PATCHED_BYTES", 0)
     rng, directory, path = random.Random(seed), Directory(), tmp_path / "directory.json"
-    saved, previous, patched_count = SavedDirectory(path, lambda *_: None), None, 0
+    saved, previous, patched_count, tables = SavedDirectory(path, lambda *_: None), None, 0, []
     for _ in range(60):
         for _ in range(rng.randint(1, 3)):
             saved.update(directory, change_directory(rng, directory))
         save(saved.file)
         current = restored(path)
         assert current == (directory.services, directory.routes.owners)
+        SavedDirectory(path, lambda loaded, _: tables.append(loaded.routes)).restore()
+        assert tables.pop().changes_since(directory.routes) == []
         snapshot, *patches = path.read_bytes().split(b"\n")
         assert sum(map(len, patches[:-1])) < len(snapshot)
         patched_count += bool(patches)

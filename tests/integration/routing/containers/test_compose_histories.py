@@ -62,7 +62,8 @@ class Deployment:
         self.routes, self.conditions = {}, {}  # by container
         (self.port,) = free_ports(1)
 
-    async def start(self):
+    async def start(self, labels):
+        self.labels = labels
         self.programs = await self.stack.enter_async_context(Programs())
         self.engine_address = await self.stack.enter_async_context(http_server(self.engine.handle))
         self.session = await self.stack.enter_async_context(aiohttp.ClientSession())
@@ -72,7 +73,7 @@ class Deployment:
         self.stack.callback(asyncio.get_running_loop().remove_reader, self.notifications)
         await asyncio.gather(self._start_announcer(), self._start_proxy())
         self.stack.push_async_callback(stop, *(asyncio.create_task(self._visit(route)) for route in ROUTES))
-        await self._up({"first": Service(tuple(ROUTES[:2]))})
+        await self._up({"first": Service(tuple(ROUTES[:2]), label=self.rng.choice(labels))})
 
     def _receive(self):
         lines = self.notifications.recv(100_000).decode().splitlines()
@@ -154,7 +155,7 @@ class Deployment:
         return {name: replace(self.services[name], routes=tuple(routes))}
 
     def _new_service(self, route):
-        return {f"new{len(self.services)}": Service((route,), label=self.rng.choice(["", "firm"]))}
+        return {f"new{len(self.services)}": Service((route,), label=self.rng.choice(self.labels))}
 
     def _giver(self):
         names = [name for name, service in self.services.items() if len(service.routes) > 1]
@@ -292,11 +293,11 @@ class Deployment:
         await until(agrees, lambda: f"{last[0]}\n{self.announcer.tail(25)}")
 
 
-async def play(env, tmp_path, seed, steps):
+async def play(env, tmp_path, seed, steps, labels=("", "", "firm")):
     async with Client(env.endpoint) as client, contextlib.AsyncExitStack() as stack:
         await client.delete("/kvstore/", prefix=True)
         deployment = Deployment(stack, client, env.endpoint, random.Random(seed), tmp_path)
-        await deployment.start()
+        await deployment.start(labels)
         await deployment.settle()
         for step in steps:
             if await getattr(deployment, step)() is not False:
@@ -306,7 +307,7 @@ async def play(env, tmp_path, seed, steps):
 
 @pytest.mark.slow
 async def test_a_short_history(env, tmp_path):
-    await play(env, tmp_path, 4, ["split", "disturb", "recover"])
+    await play(env, tmp_path, 0, ["split", "disturb", "recover"], labels=["firm"])
 
 
 @pytest.mark.deep
