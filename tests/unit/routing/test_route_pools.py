@@ -97,11 +97,11 @@ def test_built_in_proxy_excludes_the_other_instances(seed):
             assert {one.key for one in ready if one.id not in excluded_ids} == expected(directory, route)
 
 
-def test_options_and_gaps_follow_the_instances_that_list_the_route(caplog):
+def test_options_and_gaps_follow_the_instances_that_list_the_route():
     landing, app = instance("firm", 1, ROUTES[:1], redirect_to="b.example"), instance("firm", 2, ROUTES[1:2])
     listings = Listings("firm", lambda route: False, 10, 0)
     listings.update([landing, app], 5)
-    assert listings.audience(ROUTES[1]).options is None and not caplog.records
+    assert listings.audience(ROUTES[1]).options is None
     listings.update([landing], 7)
     assert listings.audience(ROUTES[1]).options is None and listings.audience(ROUTES[0]).options is not None
     assert [listings.unlisted_since(route) for route in ROUTES] == [float("inf"), 7, 0]

@@ -28,10 +28,6 @@ class Audience:
             RouteOptions(service, members) if any(one.has_route_options for one in members) else None
         )
 
-    @property
-    def is_redirect_disputed(self) -> bool:
-        return self.options is not None and self.options.is_redirect_disputed
-
 
 class Listings:
     """The routes that the instances of one service list. Times are in seconds."""
@@ -46,7 +42,7 @@ class Listings:
         self._instances: Sequence[Instance] = ()
         self._everyone = Audience(service, (), frozenset())
         self._audiences: dict[str, Audience] = {}  # by route; computed on demand
-        self._is_disputed = False
+        self._has_warned = False
         self._served: set[str] = set()  # the routes that a usable instance lists
         self._lost_at: dict[str, float] = {}  # when the routes of the last hold_s seconds ceased to be served
 
@@ -59,14 +55,16 @@ class Listings:
         for route in self._served - served:
             self._lost_at[route] = now
         self._served = served
-        is_disputed = self._everyone.is_redirect_disputed and (
-            not served or any(self._listers(route).is_redirect_disputed for route in served)
-        )
-        if is_disputed and not self._is_disputed:
+        if self._everyone.options is None or not self._everyone.options.is_redirect_disputed:
+            self._has_warned = False
+
+    def warn_of_dispute(self) -> None:
+        """Logs, once per dispute, that a request was not redirected because its instances disagree."""
+        if not self._has_warned:
+            self._has_warned = True
             log.warning(
                 "%s is not redirected until all its ready instances name the same host", self._service
             )
-        self._is_disputed = is_disputed
 
     def audience(self, route: Route | None) -> Audience:
         """Returns the audience of a route. A request without a route may go to every instance."""

@@ -152,6 +152,8 @@ class ServiceProxy:
             if url := options.redirect_url(exchange.request, exchange.peer):
                 exchange.redirect(url)
                 return None
+            if options.is_redirect_disputed:
+                self.listings.warn_of_dispute()
             exchange.route_path = matched.path.encode()
         if self.balancer.is_empty(now):
             return self._no_instance(route)
