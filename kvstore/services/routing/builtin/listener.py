@@ -17,6 +17,7 @@ In both cases, a request has finished when the client has received the response.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import resource
 import socket
@@ -31,9 +32,11 @@ from kvstore.services.routing.builtin.tls import TlsConnection
 from kvstore.services.routing.builtin.tunnel import CLOSE_TIMEOUT_S
 from kvstore.shared.instance import join_address
 from kvstore.shared.system.listening import BACKLOG
+from kvstore.shared.system.shared_port import SharedPort
 
 POLL_S = 0.01
 IDLE_GRACE_S = 0.25
+ROUND_TRIP_S = 1.0  # how long unfinished TCP handshakes are awaited once new ones go to another proxy
 FIRST_REQUEST_S = 3.0
 """The seconds from its acceptance for which a stopping proxy awaits a connection's first request, which clients do not
 retry. A TLS handshake takes up to two round trips, and a lost packet adds about a second."""
@@ -41,9 +44,10 @@ FLUSH_S = 0.5  # time allowed for flushing completed responses
 LAST_REQUESTS_S = 1.0  # the end of the stop timeout, which is reserved for the connections accepted last
 LARGE_BLOCK_BYTES = 2 << 20  # glibc then keeps up to twice this much freed memory
 RESERVED_FILES = 32  # descriptors for the store's connections, the status port, the log and the event loop
-ACCEPTS_PER_ITERATION = 16
+ACCEPTS_PER_ITERATION = 8
 """The connections per socket that one iteration of the event loop can accept. libuv accepts one per descriptor, so the
-socket is duplicated. Otherwise, a busy proxy with iterations of 5 ms would admit only 200 clients per second."""
+socket is duplicated. Otherwise, a busy proxy with iterations of 5 ms would admit only 200 clients per second.
+The number is small, because a connection that arrives alone costs a failed accept() on each duplicate."""
 FILES_PER_DUPLICATE = 256  # With a low limit on open files, connections need the descriptors more.
 
 log = logging.getLogger(__name__)
@@ -60,8 +64,10 @@ class Listener:
     idle_grace_s: float = IDLE_GRACE_S
     max_memory_bytes: int = 1 << 30  # for all connections together
     is_supervised: bool = False  # whether the sockets belong to a supervisor
+    takes_over: bool = False  # whether another proxy may have been listening on the ports first
     address: str = ""  # HOST:PORT of the first socket, set by start()
     _servers: list[asyncio.Server] = field(default_factory=list)
+    _ports: list[SharedPort] = field(default_factory=list)
 
     async def start(
         self,
@@ -106,6 +112,8 @@ class Listener:
             connection.awaits_delivery = self.proxy.is_stopping
             return connection
 
+        if self.stop_timeout_s:
+            self._ports.append(SharedPort(sock, self.takes_over))
         loop = asyncio.get_running_loop()
         duplicate_count = min(ACCEPTS_PER_ITERATION - 1, self.proxy.max_descriptors // FILES_PER_DUPLICATE)
         self.proxy.max_descriptors -= max(duplicate_count, 0)
@@ -185,11 +193,22 @@ class Listener:
             connection.end_stream is None and not connection.has_responded
         )
 
-    async def _drain(self, servers: Sequence[asyncio.Server]) -> None:
-        proxy = self.proxy
+    async def _close_ports(self, servers: Sequence[asyncio.Server]) -> None:
+        """Stops accepting. If another proxy shares a port, the connections that have chosen this one are accepted."""
+        with contextlib.ExitStack() as diversions:
+            diverted = [port for port in self._ports if diversions.enter_context(port.diverted())]
+            if diverted:
+                has_handshakes = await asyncio.to_thread(any, map(SharedPort.has_handshakes, diverted))
+                await asyncio.sleep(min(ROUND_TRIP_S, self.stop_timeout_s / 2) if has_handshakes else POLL_S)
         for server in servers:
             server.close()
+        if diverted:  # The event loop registers an accepted connection in a later iteration.
+            await asyncio.sleep(POLL_S)
+
+    async def _drain(self, servers: Sequence[asyncio.Server]) -> None:
+        proxy = self.proxy
         deadline = asyncio.get_running_loop().time() + self.stop_timeout_s
+        await self._close_ports(servers)
         await _wait_until(lambda: not self.proxy.connections, min(self.idle_grace_s, self.stop_timeout_s))
         new_connections = set(filter(_is_new, proxy.connections))
         self._close_idle(spared=new_connections)

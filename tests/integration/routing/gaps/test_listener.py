@@ -2,14 +2,19 @@
 
 import asyncio
 import contextlib
+import select
 import socket
 import ssl
+import sys
 
 import pytest
 import uvloop
 
 from kvstore.services.routing.builtin import listener
+from kvstore.services.routing.builtin.proxy import BuiltinProxy
+from kvstore.services.routing.builtin.service import Options
 from kvstore.shared.instance import split_address
+from kvstore.shared.system.listening import listen
 from tests.support.routing.instances import local_proxy, name_responder, read_head
 from tools.launcher.certificates import Authority, client_context
 from tools.launcher.waiting import until
@@ -51,3 +56,38 @@ async def test_a_distant_visitor_finishes_the_handshake_during_a_stop(tmp_path, 
             monkeypatch.setattr(listener, "FIRST_REQUEST_S", 0.1)
             await asyncio.wait_for(stop, 10)
             assert await spare_reader.read() == b""
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux lets a process choose among a port's sockets")
+@pytest.mark.parametrize("is_older", [True, False])
+async def test_an_unfinished_tcp_handshake_survives_a_takeover(is_older, monkeypatch):
+    """TCP_DEFER_ACCEPT keeps a connection half-open until it sends data, as a long round trip would."""
+    monkeypatch.setattr(listener, "ROUND_TRIP_S", 0.5)
+    sockets = listen([("127.0.0.1", 0)])
+    address = sockets[0].getsockname()
+    stopping = listener.Listener(BuiltinProxy("", Options()), idle_grace_s=0.0, takes_over=not is_older)
+    if is_older:
+        await stopping.start(sockets)
+    sockets += listen([address], takes_over=True)
+    own, other = sockets if is_older else reversed(sockets)
+    if not is_older:
+        await stopping.start([own])
+    own.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, 30)
+    with other, contextlib.ExitStack() as stack:
+
+        async def connect():
+            """Returns a new connection's streams, or None if the other socket has got the connection."""
+            reader, writer = await asyncio.open_connection(*address)
+            stack.callback(writer.close)
+            if not select.select([other], [], [], 0)[0]:
+                return reader, writer
+            stack.enter_context(other.accept()[0])
+            return None
+
+        reader, writer = await until(connect)
+        stop = asyncio.create_task(stopping.stop())
+        await asyncio.sleep(0.02)
+        assert not any([await connect() for _ in range(12)])
+        writer.write(b"POST / HTTP/1.1\r\nHost: shop.example\r\n\r\n")
+        assert b" 503 " in await read_head(reader)
+        await stop

@@ -92,6 +92,7 @@ class ProxyServer:
             config.max_header_bytes,
             max_memory_bytes=config.max_memory_bytes,
             is_supervised=bool(config.ports.inherited or (https and https.ports.inherited)),
+            takes_over=config.takes_over,
         )
         self._saved_directory = (
             SavedDirectory(config.state_dir / "directory.json", self._route) if config.state_dir else None
