@@ -122,7 +122,7 @@ def test_moving_a_route_does_not_extend_its_gap():
     moved, route = MovedRoutes(20.0), parse_route("shop.example")
     old, new, none = table({"shop.example": "old"}), table({"shop.example": "new"}), table({})
     moved.update(old, new, lambda *_: 100.0, 110.0)
-    moved.update(new, none, lambda _: -math.inf, 115.0)
+    moved.update(new, none, lambda *_: -math.inf, 115.0)
     assert [moved.match(none, "shop.example", "/", now) for now in (119.0, 120.0)] == [route, None]
     assert not moved.since
 
