@@ -12,7 +12,7 @@ from typing import Final
 from kvstore.services.routing.builtin.clients import Client
 from kvstore.services.routing.builtin.connection import Connection
 from kvstore.services.routing.builtin.exchange import Exchange
-from kvstore.services.routing.builtin.headers import Peer, error_response
+from kvstore.services.routing.builtin.headers import Peer
 from kvstore.services.routing.builtin.messages import InvalidMessage, Request
 from kvstore.services.routing.builtin.proxy import BuiltinProxy
 
@@ -124,8 +124,10 @@ class ClientConnection(Connection):
         try:
             await request.read_head(self._max_header_bytes)
         except InvalidMessage as error:
-            self.write(error_response(request, 400, f"invalid request: {error}", keeps_alive=False))
             request.is_complete = False
+            exchange = Exchange(request, peer, self._proxy.options.timeouts.read_s, may_idle)
+            self._proxy.reject(exchange, 400, f"invalid request: {error}")
+            self.write(exchange.buffered_response)
             return False
         exchange = Exchange(request, peer, self._proxy.options.timeouts.read_s, may_idle)
         await self._proxy.handle(exchange, client)

@@ -2,7 +2,7 @@
 
 Counting every buffered byte would slow each request. Instead, a timer adds up the estimates of all connections. If the
 sum exceeds the limit, the client that holds the most loses its largest connections, so other clients are not affected.
-In HTTP/2, a few bytes of input can allocate far more before the timer fires, so new streams also trigger a check.
+In HTTP/2, a few bytes of input can allocate far more before the timer fires, so its growth also triggers a check.
 """
 
 from __future__ import annotations
@@ -92,12 +92,9 @@ class Clients:
         ):
             self._enforce_limit()
 
-    def could_exhaust_memory(self, client: Client) -> bool:
-        """Returns whether the responses to a client's requests would exceed the limit if they all stalled."""
-        return (
-            not client.is_trusted
-            and client.request_count * (CONNECTION_BYTES + STALLED_BYTES) > self.max_memory_bytes
-        )
+    def could_exhaust_memory(self, request_count: int) -> bool:
+        """Returns whether the responses to this many requests could exceed the limit if they all stalled."""
+        return request_count * (CONNECTION_BYTES + STALLED_BYTES) > self.max_memory_bytes
 
     def warn(self, message: str) -> None:
         """Logs that a limit was reached, unless that was logged recently."""

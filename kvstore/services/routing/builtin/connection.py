@@ -30,6 +30,7 @@ CONNECTION_BYTES: Final = 16 * 1024  # estimated memory of a client's connection
 STALLED_BYTES: Final = READ_AHEAD_BYTES + 256 * 1024  # the most that a paused connection has buffered
 DELIVERY_POLL_S: Final = 0.02  # the time between two checks of a connection that awaits delivery
 ACKNOWLEDGMENT_S: Final = 2.0  # after this time without progress, delivery is left to the kernel
+_READ_BUFFER: Final = memoryview(bytearray(256_000))  # shared, because each read is copied immediately
 _IS_MACOS: Final = os.uname().sysname == "Darwin"
 _SO_NWRITE: Final = 0x1024  # macOS's equivalent of TIOCOUTQ
 
@@ -39,7 +40,7 @@ def progress_check_s(timeout_s: float) -> float:
     return min(timeout_s / 4, 1.0)
 
 
-class Connection(asyncio.Protocol):
+class Connection(asyncio.BufferedProtocol):
     """One task may read while another writes. Readers consume `buffer` and call receive() when they need more."""
 
     transport: asyncio.Transport
@@ -52,6 +53,7 @@ class Connection(asyncio.Protocol):
         self.is_ended = False  # whether nothing more will be added to the buffer
         self.on_end: Callable[[], object] | None = None  # called once, when is_ended becomes true
         self.relay: Callable[[bytes], bool] | None = None  # returns True if it consumed new data
+        self.consumer: Connection | None = None  # the HTTP/2 stream whose budget limits the reads
         self.is_pooled = False  # any data, or the deadline, closes a pooled connection
         # While a client waits, client.py sends the first bytes of the response, which are always the same, to detect a
         # disconnection. The next write() skips this many bytes.
@@ -88,13 +90,23 @@ class Connection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)  # uvloop's transport is not a subclass
 
+    def get_buffer(self, sizehint: int) -> memoryview:
+        return _READ_BUFFER if self.consumer is None else _READ_BUFFER[: self.consumer.read_bytes()]
+
+    def buffer_updated(self, nbytes: int) -> None:
+        self.data_received(_READ_BUFFER[:nbytes].tobytes())
+
     def data_received(self, data: bytes) -> None:
         if self.relay is None or self.buffer or not self.relay(data):
             self.buffer += data
         self.received_bytes += len(data)
+        if self.consumer is None:
+            is_full = len(self.buffer) > READ_AHEAD_BYTES or len(data) > READ_AHEAD_BYTES
+        else:
+            is_full = self.consumer.charge(len(self.buffer))
         if self.is_pooled:
             self.abort()
-        elif max(len(self.buffer), len(data)) > READ_AHEAD_BYTES and not self._is_paused:
+        elif is_full and not self._is_paused:
             self._is_paused = True
             self.transport.pause_reading()
         self._wake()
@@ -265,6 +277,15 @@ class Connection(asyncio.Protocol):
 
     def retire(self) -> None:
         """Asks an HTTP/2 client to send no more requests on this connection."""
+
+    def read_bytes(self) -> int:
+        """Returns how much an HTTP/2 stream's instance may deliver in one read."""
+        raise NotImplementedError
+
+    def charge(self, buffered_bytes: int) -> bool:
+        """Tells an HTTP/2 stream how much the connection to its instance has buffered after a read. Returns whether
+        that connection must pause."""
+        raise NotImplementedError
 
     def memory_bytes(self) -> int:
         """Estimates the memory that a client's connection holds. If either direction is stalled, that includes the

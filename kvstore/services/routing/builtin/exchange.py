@@ -7,6 +7,8 @@ the sender wait. Other bodies are buffered:
 - A buffered response reaches the client completely or not at all. If the instance fails during a streamed response,
   the client's connection is aborted, so that the client notices that the response is incomplete.
 
+HTTP/2 also streams a short body if it does not fit into the memory budget of its connection.
+
 The proxy answers "Expect: 100-continue" itself, once there is an instance that takes the body. Trailers and 1xx
 responses are dropped.
 """
@@ -92,6 +94,7 @@ class Exchange:
         self.counted_service = ""  # the service that has counted the request, which may be routed repeatedly
         self.reset_count = 0  # attempts that ended with a broken connection
         self._client = request.connection
+        self._consumer: Connection | None = None  # the client, if it is an HTTP/2 stream
         self._timeout_s = timeout_s
         self._instance_timeout_s = timeout_s  # for waiting on the current instance, never on the client
         self._may_idle = may_idle
@@ -176,6 +179,7 @@ class Exchange:
         head = request_head(
             request, self.peer, announced_instance.address, upgrade=self._upgrade, strip=strip
         )
+        instance.consumer = self._consumer
         instance.write(head + self._body)
         instance.set_timeout(self._instance_timeout_s)
         self._is_sent = not self._is_streamed
@@ -193,7 +197,7 @@ class Exchange:
                 return
             if self.cookie_header and is_for_shared_caches(request, response):
                 self.cookie_header = b""  # A cached cookie would move other clients' sessions.
-            if response.length is not None and response.length <= BUFFER_BYTES:
+            if response.length is not None and self._may_buffer(response.length):
                 body = bytearray()
                 while not response.is_complete:
                     instance.set_timeout(self._instance_timeout_s)
@@ -213,7 +217,7 @@ class Exchange:
             fault = Fault.CONNECT_FAILED if instance.is_undelivered and self.is_replayable else Fault.RESET
             raise UpstreamFailed(fault, _error_text(error)) from error
         finally:
-            instance.relay = None
+            instance.relay = instance.consumer = None
             if upload is not None:
                 upload.cancel()
                 self._is_waiting_for_client = False
@@ -278,7 +282,7 @@ class Exchange:
                 instance.set_timeout(self._instance_timeout_s)
                 if data:
                     self.is_replayable = False
-                    instance.write(chunk(data) if request.is_chunked else data)
+                    self._write_body(instance, chunk(data) if request.is_chunked else data)
             if request.is_chunked:
                 instance.write(LAST_CHUNK)
             self._is_sent = True
@@ -310,6 +314,7 @@ class Exchange:
             try:
                 if data := await response.read():
                     client.write(chunk(data) if is_chunked else data)
+                    data = b""  # This copy would stay in memory while the client is slow.
             except _StreamEnded:  # The client discards an incomplete event, and reconnects.
                 keeps_alive = False
                 break
@@ -360,6 +365,12 @@ class Exchange:
             self._write_continue()
 
     # HTTP/2 overrides the following methods.
+
+    def _may_buffer(self, response_bytes: int) -> bool:
+        return response_bytes <= BUFFER_BYTES
+
+    def _write_body(self, instance: Connection, data: bytes | bytearray) -> None:
+        instance.write(data)
 
     def _write_continue(self) -> None:
         self._client.write(b"HTTP/1.1 100 Continue\r\n\r\n")

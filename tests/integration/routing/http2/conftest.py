@@ -17,7 +17,7 @@ from tools.launcher.routing import http_server
 def certificate(tmp_path_factory):
     """The CA's certificate, and the proxy's key pair."""
     authority = Authority(tmp_path_factory.mktemp("http2"))
-    return authority.cert, authority.issue("proxy", hosts=[*HOSTS, "127.0.0.1"])
+    return authority.cert, authority.issue("proxy", cn="proxy", hosts=[*HOSTS, "127.0.0.1"])
 
 
 @pytest.fixture

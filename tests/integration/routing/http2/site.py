@@ -74,13 +74,14 @@ class Site:
             "curl", "-s", "--noproxy", "*", "--cacert", self.ca_file, *flags, self.url + path, stdin=stdin
         )
 
-    async def connect(self):
+    async def connect(self, window_bytes=1 << 30):
         context = ssl.create_default_context(cafile=self.ca_file)
         context.set_alpn_protocols(["h2"])
         transport, client = await asyncio.get_running_loop().create_connection(
             Http2Client, "127.0.0.1", self.port, ssl=context, server_hostname=HOSTS[0]
         )
         self._stack.callback(transport.abort)
+        client.codec.set_local_window_size(window_bytes)
         return client
 
 
@@ -105,7 +106,15 @@ class Http2Client(asyncio.Protocol):
         self.transport, self.replies, self.goaways = transport, {}, []
         self.codec = ngh2.Connection(ngh2.Role.CLIENT, ngh2.Configuration(auto_window_update=False))
         self.codec.initiate_connection()
-        self.codec.set_local_window_size(1 << 30)
+        self.data_order = []  # the stream ID of each DATA frame
+
+    def set_initial_window(self, size_bytes):
+        self.codec.update_settings({ngh2.Setting.INITIAL_WINDOW_SIZE: size_bytes})
+        self.flush()
+
+    def open_window(self, reply):
+        self.codec.set_local_window_size(1 << 20, stream_id=reply.id)
+        self.flush()
 
     def request(
         self,
@@ -152,6 +161,7 @@ class Http2Client(asyncio.Protocol):
                 case ngh2.DataReceived(stream_id, part, is_last):
                     reply = self.replies[stream_id]
                     reply.body += part
+                    self.data_order.append(stream_id)
                     reply.is_complete = is_last
                     if not reply.is_paused:
                         with contextlib.suppress(ngh2.ConnectionStateError):

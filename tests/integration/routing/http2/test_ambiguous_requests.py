@@ -49,8 +49,7 @@ async def recording_site(start):
 async def test_an_ambiguous_head_is_rejected(start, head):
     site, received = await recording_site(start)
     client = await site.connect()
-    reply = await client.request(**head).closed()
-    assert reply.status == 400 or reply.error_code == ErrorCode.PROTOCOL_ERROR
+    assert (await client.request(**head).closed()).status == 400
     assert not received
 
 

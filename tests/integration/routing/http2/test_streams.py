@@ -3,8 +3,9 @@
 import asyncio
 
 import pytest
-from ngh2 import ErrorCode
+from ngh2 import ErrorCode, Setting
 
+from kvstore.services.routing.builtin.client import LINGERING_S
 from kvstore.services.routing.builtin.upstreams import Timeouts
 from kvstore.services.routing.directory import Directory
 from kvstore.shared.routes import Claim, RouteTable, parse_route
@@ -65,9 +66,9 @@ async def test_the_limit_on_descriptors_counts_streams(start):
 
 
 async def test_the_limit_on_memory_counts_streams(start):
-    client = await (await start(max_memory_bytes=2 << 20)).connect()
+    client = await (await start(max_memory_bytes=1 << 20)).connect()
     assert (await client.request(f"/bytes/{len(DATA)}").closed()).body == DATA
-    for _ in range(10):
+    for _ in range(20):
         client.request(f"/bytes/{len(DATA)}", is_paused=True)
     await until(client.transport.is_closing)
 
@@ -89,10 +90,45 @@ async def test_a_graceful_stop_finishes_streams(start, is_supervised):
     stop = asyncio.create_task(site.local.listener.stop())
     site.may_finish.set()
     await client.read_slowly(download)
-    await asyncio.wait_for(stop, 10)
+    await asyncio.wait_for(stop, LINGERING_S - 1)  # This client does not close the connection after GOAWAY.
     assert (waiting.status, download.body) == (200, DATA[:130_000])
-    assert client.goaways == [2**31 - 1, download.id]
+    await until(lambda: client.goaways)
+    assert client.goaways == [download.id]
     await until(lambda: idle.goaways[-1:] == [1])
+
+
+async def test_a_supervised_proxy_sends_no_goaway_while_it_accepts_connections(start):
+    site = await start(stop_timeout_s=600.0, is_supervised=True)
+    client, slow = await site.connect(), (await site.connect()).request("/slow")
+    await until(lambda: site.local.proxy.busy_connections)
+    stop = asyncio.create_task(site.local.listener.stop())
+    for _ in range(3):
+        assert (await client.request().closed()).status == 200
+    assert not client.goaways
+    site.may_finish.set()
+    await asyncio.wait_for(stop, 10)
+    assert (await slow.closed()).status == 200
+
+
+async def test_a_connection_that_stays_busy_during_a_stop_gets_goaway(start):
+    site = await start(stop_timeout_s=600.0, idle_grace_s=0.0)
+    client = await site.connect()
+    slow = client.request("/slow")
+    await until(lambda: site.local.proxy.busy_connections)
+    stop = asyncio.create_task(site.local.listener.stop())
+    async with asyncio.timeout(10):
+        while not client.goaways:
+            assert (await client.request().closed()).status == 200
+    site.may_finish.set()
+    await asyncio.wait_for(stop, 10)
+    assert (await slow.closed()).status == 200
+
+
+async def test_a_malformed_request_gets_400_and_leaves_the_connection_usable(start):
+    client = await (await start()).connect()
+    client.codec.update_settings({Setting.HEADER_TABLE_SIZE: 100})
+    for value, status in (("a ", 400), ("a", 200), (" " + "a" * 20_000, 400), ("a", 200)):
+        assert (await client.request("/", [("x", value)]).closed()).status == status
 
 
 async def test_an_event_stream_does_not_delay_a_restart(start):

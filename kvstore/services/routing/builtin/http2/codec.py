@@ -1,7 +1,7 @@
 """Encodes and decodes the frames of one HTTP/2 connection. This is the only module that imports ngh2.
 
-libnghttp2 resets the stream of a malformed request (RFC 9113 8.1.1), and ends a connection that floods it with resets,
-CONTINUATION frames or frames that need an acknowledgment.
+libnghttp2 resets the stream of a malformed request (see malformed.py), and ends a connection that floods it with
+resets, CONTINUATION frames or frames that need an acknowledgment.
 """
 
 from __future__ import annotations
@@ -10,10 +10,18 @@ from typing import Final
 
 import ngh2
 
+from kvstore.services.routing.builtin.http2.malformed import (
+    DEFAULT_TABLE_BYTES,
+    PendingHeads,
+    readable_fields,
+    with_bad_request,
+)
+
 MAX_STREAMS: Final = 128  # concurrent streams per connection, as in nginx
-STREAM_WINDOW_BYTES: Final = 128 * 1024  # how much of a request's body may arrive before the proxy reads it
+STREAM_WINDOW_BYTES: Final = 16 * 1024  # how much of a request's body may arrive before the proxy reads it
 CONNECTION_WINDOW_BYTES: Final = 2**31 - 1
 """The largest possible window, so that a stalled upload never blocks another. The streams' windows limit memory."""
+DEFAULT_WINDOW_BYTES: Final = 65_535  # applies until the peer has acknowledged the settings
 MAX_FIELDS: Final = 1024  # per request, with each cookie as a separate field; more end the connection
 RESET_BURST: Final = 1000  # streams that a client may reset before RESETS_PER_S applies
 RESETS_PER_S: Final = 100
@@ -36,6 +44,10 @@ class Receiver:
     def on_request(self, stream_id: int, fields: tuple[Field, ...], is_last: bool) -> None:
         raise NotImplementedError
 
+    def on_malformed_request(self, fields: tuple[Field, ...]) -> None:
+        """Reports a request to which the codec has responded with 400. Any of its fields may be missing."""
+        raise NotImplementedError
+
     def on_data(self, stream_id: int, data: bytes, is_last: bool) -> None:
         raise NotImplementedError
 
@@ -52,6 +64,9 @@ class Codec:
         self.is_open = True
         self.has_failed = False  # whether the connection has ended with an error
         self.unanswered_pings = 0
+        self.largest_window_bytes = DEFAULT_WINDOW_BYTES  # that the client has granted to the connection
+        self._is_acknowledged = False  # whether the client has acknowledged the settings
+        self._heads = PendingHeads()
         self._library = ngh2.Connection(
             ngh2.Role.SERVER,
             ngh2.Configuration(
@@ -76,13 +91,14 @@ class Codec:
     def decode(self, data: bytes | bytearray, receiver: Receiver) -> None:
         """Processes input. Each byte may expand into a header of 4 KiB, so `data` must be short."""
         if self.is_open:
+            self._heads.scan(data)
             try:
                 self._library.receive_data(data)
             except (ngh2.NGH2Error, ValueError):
                 self.is_open, self.has_failed = False, True
                 self._library.events()  # frees the headers that were decoded before the error
             else:
-                self._dispatch(receiver)
+                self._dispatch(receiver, b"")
 
     def encode(self, max_bytes: int, receiver: Receiver) -> bytes:
         """Returns the next output that flow control allows."""
@@ -93,18 +109,25 @@ class Codec:
         except (ngh2.NGH2Error, ValueError):
             self.is_open, self.has_failed = False, True
             return b""
-        self._dispatch(receiver)
+        is_drained = len(data) < max_bytes
+        data = self._dispatch(receiver, data)
+        if is_drained and self._heads.frames:
+            self._heads.forget_ignored()
         return data
 
-    def _dispatch(self, receiver: Receiver) -> None:
+    def _dispatch(self, receiver: Receiver, output: bytes) -> bytes:
+        """Reports the library's events, and returns its `output` with the responses to malformed requests."""
         events = self._library.events()
         # The library rejects all calls after this event, including those from the callbacks for earlier events.
         if events and isinstance(last := events[-1], ngh2.ConnectionClosed):
             self.is_open, self.has_failed = False, last.error_code != NO_ERROR
         for event in events:
             if isinstance(event, ngh2.StreamClosed):
+                if event.stream_id in self._heads.frames:
+                    output = self._answer_malformed(event.stream_id, output, receiver)
                 receiver.on_stream_closed(event.stream_id)
             elif isinstance(event, ngh2.RequestReceived):
+                self._heads.frames.pop(event.stream_id, None)
                 receiver.on_request(event.stream_id, event.headers, event.end_stream)
             elif isinstance(event, ngh2.DataReceived):
                 receiver.on_data(event.stream_id, event.data, event.end_stream)
@@ -112,6 +135,17 @@ class Codec:
                 receiver.on_data(event.stream_id, b"", True)
             elif isinstance(event, ngh2.PingAcknowledged) and self.unanswered_pings:
                 self.unanswered_pings -= 1
+            elif isinstance(event, ngh2.WindowUpdated) and not event.stream_id:
+                self.largest_window_bytes = max(self.largest_window_bytes, self.window_bytes(0))
+            elif isinstance(event, ngh2.SettingsAcknowledged):
+                self._is_acknowledged = True
+        return output
+
+    def _answer_malformed(self, stream_id: int, output: bytes, receiver: Receiver) -> bytes:
+        frame = self._heads.frames.pop(stream_id)
+        receiver.on_malformed_request(readable_fields(frame))
+        table_bytes = self._library.remote_settings.get(ngh2.Setting.HEADER_TABLE_SIZE, DEFAULT_TABLE_BYTES)
+        return with_bad_request(output, stream_id, frame, table_bytes)
 
     def send_continue(self, stream_id: int) -> None:
         if self.is_open:
@@ -136,9 +170,15 @@ class Codec:
         """Returns how much of a response's body has not been encoded yet."""
         return self._library.queued_body_size(stream_id)
 
-    def is_window_open(self, stream_id: int) -> bool:
-        """Returns whether the client accepts more data on a stream."""
-        return self.is_open and self._library.stream_remote_window_size(stream_id) > 0
+    def window_bytes(self, stream_id: int) -> int:
+        """Returns how much more data the client accepts on a stream, or on the connection if `stream_id` is 0."""
+        if not self.is_open:
+            return 0
+        return (
+            self._library.stream_remote_window_size(stream_id)
+            if stream_id
+            else self._library.remote_window_size
+        )
 
     def consume(self, stream_id: int, size_bytes: int) -> None:
         """Lets the client send more. Every byte from on_data() must be consumed, even if its stream is closed."""
@@ -146,7 +186,12 @@ class Codec:
             self._library.acknowledge_received_data(size_bytes, stream_id)
 
     def set_window(self, stream_id: int, size_bytes: int) -> None:
+        """Enlarges the window of a request's body."""
         if self.is_open:
+            if (
+                not self._is_acknowledged
+            ):  # The library subtracts this difference when the acknowledgment arrives.
+                size_bytes += DEFAULT_WINDOW_BYTES - STREAM_WINDOW_BYTES
             self._library.set_local_window_size(size_bytes, stream_id=stream_id)
 
     def reset(self, stream_id: int, error_code: int) -> None:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from kvstore.services.routing.builtin.exchange import Exchange
+from kvstore.services.routing.builtin.connection import Connection
+from kvstore.services.routing.builtin.exchange import BUFFER_BYTES, Exchange
 from kvstore.services.routing.builtin.headers import Peer, names_connection_login, response_fields
 from kvstore.services.routing.builtin.http2.codec import HTTP_1_1_REQUIRED, Field
 from kvstore.services.routing.builtin.http2.stream import Stream
@@ -19,6 +20,9 @@ class StreamExchange(Exchange):
     ) -> None:
         super().__init__(request, peer, timeout_s, may_idle)
         self._output = stream
+        self._consumer = stream
+        if request.length and not self._is_streamed:
+            self._is_streamed = not stream.reserve_request(request.length)
 
     def finish(self) -> None:
         """Ends the response, after the proxy has handled the request."""
@@ -29,6 +33,16 @@ class StreamExchange(Exchange):
         else:
             self._output.write_eof()
 
+    def _may_buffer(self, response_bytes: int) -> bool:
+        return response_bytes <= BUFFER_BYTES and self._output.reserve_response(response_bytes)
+
+    def _write_body(self, instance: Connection, data: bytes | bytearray) -> None:
+        """Makes drain() wait until the kernel has all the data, which counts toward the stream's window until then."""
+        if not instance.transport.is_closing():
+            instance.transport.set_write_buffer_limits(0)
+        instance.write(data)
+        instance.flush()
+
     def _write_continue(self) -> None:
         self._output.write_continue()
 
@@ -38,7 +52,7 @@ class StreamExchange(Exchange):
 
     def _write_head(self, response: Response, framing: bytes) -> None:
         self._downgrade_login(response)
-        self._output.write_head(self._fields(response))
+        self._output.write_head(self._fields(response), response.length or 0)
 
     def _downgrade_login(self, response: Response) -> None:
         """Makes the client repeat a login over HTTP/1.1 if it takes several requests on one connection, as in NTLM."""

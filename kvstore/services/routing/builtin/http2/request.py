@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import Final
 
 from kvstore.services.routing.builtin.http2.codec import Field
+from kvstore.services.routing.builtin.http2.stream import Stream
 from kvstore.services.routing.builtin.messages import (
     MAX_HEADERS,
     InvalidMessage,
@@ -24,6 +25,18 @@ _COLON: Final = 0x3A
 
 class StreamRequest(Request):
     """A request whose `connection` is a Stream."""
+
+    def __init__(self, stream: Stream) -> None:
+        super().__init__(stream)
+        self._stream = stream
+
+    def describe(self, fields: tuple[Field, ...]) -> None:
+        """Takes what the access log shows of a rejected request, without validating it."""
+        values = dict(fields)
+        self.method = values.get(b":method", b"").decode("latin-1")
+        self.target = values.get(b":path", b"")
+        self.authority = values.get(b":authority", b"")
+        self.headers[b"user-agent"] = values.get(b"user-agent", b"")
 
     def set_head(self, fields: tuple[Field, ...], has_body: bool, max_line_bytes: int) -> None:
         """Takes the decoded headers. Raises InvalidMessage."""
@@ -86,12 +99,15 @@ class StreamRequest(Request):
         while await stream.receive():
             pass
         self.is_complete = True
-        stream.message_bytes += len(stream.buffer)
         return stream.take(len(stream.buffer))
 
     async def read(self) -> bytes | bytearray:
-        stream = self.connection
+        """The caller must have passed on the previous part, because the client may now replace it."""
+        stream = self._stream
+        stream.acknowledge(stream.received_bytes - len(stream.buffer))
+        stream.widen_window(self.length)
         while not stream.buffer or stream.received_bytes == self.length:
+            stream.acknowledge(stream.received_bytes)  # Some clients need an open window to end the stream.
             if not await stream.receive():
                 self.is_complete = True
                 break

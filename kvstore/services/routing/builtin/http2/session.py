@@ -18,10 +18,12 @@ from typing import Final
 from kvstore.services.routing.builtin.client import KEEPALIVE_S, LINGERING_S
 from kvstore.services.routing.builtin.clients import Client
 from kvstore.services.routing.builtin.connection import CONNECTION_BYTES, Connection, progress_check_s
-from kvstore.services.routing.builtin.exchange import MIN_UPLOAD_BYTES
+from kvstore.services.routing.builtin.exchange import MIN_UPLOAD_BYTES, Exchange
 from kvstore.services.routing.builtin.headers import Peer
+from kvstore.services.routing.builtin.http2.admission import Admission
+from kvstore.services.routing.builtin.http2.budget import Budget
 from kvstore.services.routing.builtin.http2.codec import (
-    MAX_STREAMS,
+    DEFAULT_WINDOW_BYTES,
     NO_ERROR,
     REFUSED_STREAM,
     Codec,
@@ -63,6 +65,8 @@ class Http2Session(Receiver):
         self._check_s = progress_check_s(self._timeout_s)
         self._may_idle = functools.partial(proxy.may_idle, client)
         self._codec = Codec(self._max_head_bytes)
+        self._budget = Budget(proxy.clients.report_growth)
+        self._admission = Admission(proxy, self.streams)
         self._loop = asyncio.get_running_loop()
         self._sending: dict[int, Stream] = {}  # the streams that have output, or wait to be closed
         self._head_bytes = 0  # of all open streams
@@ -71,8 +75,11 @@ class Http2Session(Receiver):
         self._has_sent_data = False  # whether a response has advanced in the current flush
         self._last_frame_offset = 0  # the position in the output after the latest data of any stream
         self._delivered_offset = 0  # how much of that had arrived at the latest idle timeout
+        self._probed_at = -math.inf
         self._is_flush_scheduled = False
         self._is_retiring = False
+        self._has_late_request = False  # whether a stream was opened after retire()
+        self._has_sent_goaway = False
         self._is_ended = False
         self._blocked_flush: asyncio.Task[None] | None = None
         self._check_timer: asyncio.TimerHandle | None = None
@@ -105,11 +112,17 @@ class Http2Session(Receiver):
         return self._codec.unanswered_pings > 0 and not self._codec.has_failed
 
     def retire(self) -> None:
-        """Makes the client use another connection for new requests, without failing any (RFC 9113 6.8)."""
+        """Ends the connection after its last open stream. GOAWAY waits until then, because Java 17 and httpx fail all
+        requests in progress when they receive it."""
         if not self._is_retiring:
             self._is_retiring = True
-            self._codec.announce_shutdown()
             self._schedule_flush()
+
+    def _announce_shutdown(self) -> None:
+        """Makes the client use another connection for new requests, without failing any (RFC 9113 6.8)."""
+        if not self._has_sent_goaway:
+            self._has_sent_goaway = True
+            self._codec.announce_shutdown()
             self._loop.call_later(SHUTDOWN_S, self._shut_down)
 
     def close(self) -> None:
@@ -128,23 +141,39 @@ class Http2Session(Receiver):
         head_bytes = 0
         for name, value in fields:
             head_bytes += len(name) + len(value) + _FIELD_OVERHEAD_BYTES
-        if (
-            self._head_bytes + head_bytes > LARGE_HEADS * self._max_head_bytes
-            or self._client.is_over_memory
-            or not self._codec.is_open
-        ):
-            self._codec.reset(stream_id, REFUSED_STREAM)
+        if not self._codec.is_open:
             return
+        if self._head_bytes + head_bytes > LARGE_HEADS * self._max_head_bytes or self._client.is_over_memory:
+            self._codec.reset(stream_id, REFUSED_STREAM)
+            self._log_refusal(fields, 503, "its requests hold too much memory")
+            return
+        if self._is_retiring:
+            self._has_late_request = True
+            if self.streams:  # The connection may never be without streams.
+                self._announce_shutdown()
         if not self.streams:
             self._connection.set_timeout(math.inf)
             self._connection.has_responded = True  # From now on, the streams show what the client waits for.
-        stream = self.streams[stream_id] = Stream(stream_id, self._codec, self._on_output)
+        stream = self.streams[stream_id] = Stream(stream_id, self._codec, self._budget, self._on_output)
         stream.head_bytes, stream.message_bytes = head_bytes, COPIES_OF_HEAD * head_bytes
         stream.is_ended = is_last
         self._head_bytes += head_bytes
         stream.fields = fields
         stream.task = self._loop.create_task(self._serve(stream, not is_last))
         self._proxy.clients.report_growth(CONNECTION_BYTES + stream.message_bytes)
+
+    def on_malformed_request(self, fields: tuple[Field, ...]) -> None:
+        self._log_refusal(
+            fields, 400, "a header is not valid in HTTP/2, such as a value that ends in a blank"
+        )
+
+    def _log_refusal(self, fields: tuple[Field, ...], status: int, reason: str) -> None:
+        """Logs a request that never had a stream. The client cannot be told the reason, so it is also a warning."""
+        stream = Stream(0, self._codec, self._budget, self._on_output)
+        request = StreamRequest(stream)
+        request.describe(fields)
+        self._proxy.reject(Exchange(request, self._peer, self._timeout_s, self._may_idle), status, reason)
+        self._proxy.clients.warn(f"rejecting an HTTP/2 request from {self._client.name}: {reason}")
 
     def on_data(self, stream_id: int, data: bytes, is_last: bool) -> None:
         stream = self.streams.get(stream_id)
@@ -170,9 +199,6 @@ class Http2Session(Receiver):
         self._sending.pop(stream_id, None)
         self._head_bytes -= stream.head_bytes
         self._has_sent_data |= stream.is_finished
-        if stream.awaits_delivery and stream.is_finished:
-            self._codec.ping()  # The reply shows that the client has read the response.
-            self._schedule_flush()
         stream.connection_lost(None if stream.is_ended else ConnectionResetError("the stream is closed"))
         if not self.streams:
             self._connection.set_timeout(KEEPALIVE_S)
@@ -194,6 +220,9 @@ class Http2Session(Receiver):
     async def _serve(self, stream: Stream, has_body: bool) -> None:
         if self._connection.is_ended:  # It may have been aborted for its memory.
             return
+        if self._admission.must_wait(self._busy_count):
+            await self._admission.wait(stream)
+        stream.awaited_since = self._loop.time()
         request, problem = StreamRequest(stream), ""
         self._count_busy(1)
         try:
@@ -201,16 +230,11 @@ class Http2Session(Receiver):
                 request.set_head(stream.fields, has_body, self._max_line_bytes)
             except InvalidMessage as error:
                 problem = f"invalid request: {error}"
+                request.describe(stream.fields)
             stream.fields = ()
             exchange = StreamExchange(stream, request, self._peer, self._timeout_s, self._may_idle)
             if problem:
-                exchange.reject(400, problem)
-            elif self._client.request_count >= MAX_STREAMS and self._proxy.clients.could_exhaust_memory(
-                self._client
-            ):
-                # All responses may arrive within one iteration of the event loop, before any check of the memory.
-                self._proxy.clients.warn(f"503: {self._client.name} has too many requests in progress")
-                exchange.reject(503, "this client has too many requests in progress")
+                self._proxy.reject(exchange, 400, problem)
             else:
                 await self._proxy.handle(exchange, self._client)
             exchange.finish()
@@ -223,7 +247,8 @@ class Http2Session(Receiver):
             request.lines.clear()
             request.headers.clear()
             self._count_busy(-1)
-        if (self._proxy.is_stopping or not self._busy_count) and not self._proxy.may_idle(self._client):
+        # During a stop, the listener retires the connection when a new one can no longer reach this process.
+        if not self._busy_count and not self._proxy.is_stopping and not self._proxy.may_idle(self._client):
             self.retire()
 
     def _count_busy(self, change: int) -> None:
@@ -251,7 +276,17 @@ class Http2Session(Receiver):
             if len(data) < ENCODE_BYTES:
                 break
         self._update_streams()
+        self._admission.admit()
+        if self._is_retiring and not self.streams and not self._has_sent_goaway:
+            # After GOAWAY, the codec can no longer receive the confirmation that the last response was read.
+            if self._has_late_request or not self._is_client_reading():
+                self._has_sent_goaway = True
+                self._shut_down()
         if not self._codec.is_open:
+            if self._codec.has_failed:
+                self._proxy.clients.warn(
+                    f"closing a connection from {self._client.name} after an HTTP/2 error"
+                )
             self._end()
             connection.write_eof()  # run() discards further input, because closing would reset the connection
             connection.set_timeout(LINGERING_S)
@@ -287,18 +322,47 @@ class Http2Session(Receiver):
         self._check_timer = None
         delivered_bytes = self._connection.delivered_bytes()
         for stream in list(self._sending.values()):
-            is_open = self._codec.is_window_open(stream.id)
+            is_open = self._codec.window_bytes(stream.id) > 0
             offset = min(delivered_bytes, self._last_frame_offset if is_open else stream.last_frame_offset)
             is_answered = stream.is_finished and not stream.unsent_bytes() and self._connection.is_writable()
-            if is_answered and is_open and not stream.is_ended and stream.stalled_checks:
-                stream.reset(NO_ERROR)  # The rest of the request is not needed (RFC 9113 8.1).
+            if is_answered and is_open and not stream.is_ended:
+                self._linger(stream)
             elif offset != stream.delivered_offset:
                 stream.delivered_offset, stream.stalled_checks = offset, 1
-            elif stream.stalled_checks * self._check_s >= self._timeout_s:
+            elif stream.stalled_checks * self._check_s >= self._allowed_stall_s(stream):
                 stream.abort()
             else:
                 stream.stalled_checks += 1
+                if stream.stalled_checks * self._check_s > self._timeout_s and self._is_probe_due():
+                    self._codec.ping()  # makes TCP notice a client that has vanished
         self._schedule_flush()
+
+    def _is_probe_due(self) -> bool:
+        now = self._loop.time()
+        if now < self._probed_at + self._timeout_s:
+            return False
+        self._probed_at = now
+        return True
+
+    def _allowed_stall_s(self, stream: Stream) -> float:
+        """Returns how long a response may make no progress. A client may receive a window of many megabytes at once,
+        and stay silent while it reads them, so it gets one timeout for each default window that it may still hold."""
+        unread_bytes = 0
+        if self._codec.window_bytes(0) <= 0:
+            unread_bytes = min(self._connection.sent_bytes, self._codec.largest_window_bytes)
+        elif self._codec.window_bytes(stream.id) <= 0:
+            unread_bytes = stream.max_unread_bytes()
+        return self._timeout_s * max(unread_bytes / DEFAULT_WINDOW_BYTES, 1.0)
+
+    def _linger(self, stream: Stream) -> None:
+        """Lets an answered request's upload continue as long as HTTP/1.1 does, because many clients read the response
+        only after they have sent the entire body."""
+        now = self._loop.time()
+        stream.answered_at = min(stream.answered_at, now)
+        if stream.checked_bytes < 0 or (stream.checked_bytes != stream.received_bytes and self._may_idle()):
+            stream.checked_bytes, stream.discarded_at = stream.received_bytes, now
+        if now >= min(stream.answered_at + self._timeout_s, stream.discarded_at + LINGERING_S):
+            stream.reset(NO_ERROR)  # The rest of the request is not needed (RFC 9113 8.1).
 
     def _shut_down(self) -> None:
         self._codec.shut_down()

@@ -3,47 +3,70 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable
 from typing import Final
 
-from kvstore.services.routing.builtin.connection import CONNECTION_BYTES, STALLED_BYTES, Connection
-from kvstore.services.routing.builtin.http2.codec import INTERNAL_ERROR, Codec, Field
+from kvstore.services.routing.builtin.connection import CONNECTION_BYTES, Connection
+from kvstore.services.routing.builtin.exchange import BUFFER_BYTES
+from kvstore.services.routing.builtin.http2.budget import BUDGET_BYTES, Budget
+from kvstore.services.routing.builtin.http2.codec import INTERNAL_ERROR, STREAM_WINDOW_BYTES, Codec, Field
 
-WRITE_AHEAD_BYTES: Final = 64 * 1024  # a response pauses when more than this waits for the client
-UPLOAD_WINDOW_BYTES: Final = 1 << 20
-"""The window of a body that an instance is reading. It allows 20 MB per second at a round trip of 50 ms."""
+WAITING_BYTES: Final = 6 * 1024  # estimated memory of a stream whose request has not been forwarded yet
 
 
 class Stream(Connection):
     """`buffer` holds the request's body, and write() takes the response's body. There is no `transport`."""
 
-    def __init__(self, stream_id: int, codec: Codec, on_output: Callable[[Stream], None]) -> None:
+    def __init__(
+        self, stream_id: int, codec: Codec, budget: Budget, on_output: Callable[[Stream], None]
+    ) -> None:
         """`on_output` is called whenever the stream has queued a frame."""
         super().__init__()
         self.id = stream_id
         self.task: asyncio.Task[None] | None = None  # None once the request has been handled
         self.fields: tuple[Field, ...] = ()  # the request's headers
         self.head_bytes = 0  # their decoded size
-        self.is_finished = False  # whether the end of the response, or a reset, has been queued
-        self._is_streamed = False  # whether the response is sent in parts
+        self.admission: asyncio.Future[None] | None = None  # set while the request waits to be forwarded
+        self.awaited_since = -math.inf  # when it was forwarded, unless the response may be endless
+        self.is_finished = False  # whether the entire response, or a reset, has been written
         # The session detects a stalled response with these three.
         self.last_frame_offset = 0  # the position in the connection's output after this stream's latest data
         self.delivered_offset = -1
         self.stalled_checks = 0
+        # The session ends the upload of an answered request with these three.
+        self.answered_at = math.inf
+        self.discarded_at = math.inf
+        self.checked_bytes = -1  # `received_bytes` at the latest check
         self._codec = codec
+        self._budget = budget
         self._on_output = on_output
-        self._queued_bytes = 0
-        self._has_upload_window = False
+        self._charged_bytes = 0  # taken from the budget
+        # The request's body:
+        self._window_bytes = STREAM_WINDOW_BYTES
+        self._upload_bytes = 0  # the most that the proxy may hold, if that exceeds the initial window
+        self._acknowledged_bytes = 0
+        # The response's body:
+        self._is_streamed = False  # whether it is sent in parts
+        self._is_interleaved = False
+        self._is_eof_pending = False
+        self._is_backlogged = False  # whether the latest read from the instance was followed by a pause
+        self._reserved_bytes = 0  # for reading it completely
+        self._buffered_bytes = 0  # in the connection to the instance
+        self._queued_bytes = 0  # in the codec
+        self._written_bytes = 0
+        self._largest_window_bytes = 0  # that the client has granted
 
     def data_received(self, data: bytes) -> None:
+        self.received_bytes += len(data)
         if self.is_finished:
-            self._codec.consume(self.id, len(data))
+            self.acknowledge(self.received_bytes)
         else:
             self.buffer += data
-            self.received_bytes += len(data)
             self._wake()
 
     def connection_lost(self, exc: Exception | None) -> None:
+        self._queued_bytes = 0
         self._finish()
         self.fields = ()  # In a flood of resets, many streams wait for the cancellation of their tasks.
         super().connection_lost(exc)
@@ -51,15 +74,63 @@ class Stream(Connection):
             self.task.cancel()
             self.task = None
 
-    def take(self, count: int) -> bytearray:
-        data = super().take(count)
-        self._codec.consume(self.id, len(data))
-        if not self.is_ended:
-            if not self._has_upload_window:
-                self._has_upload_window = True
-                self._codec.set_window(self.id, UPLOAD_WINDOW_BYTES)
+    def reserve_request(self, size_bytes: int) -> bool:
+        """Lets the client send a body that is read completely. Returns False if the budget has no room for it."""
+        if size_bytes > STREAM_WINDOW_BYTES:
+            if size_bytes > self._budget.read_bytes():
+                return False
+            self._upload_bytes = size_bytes
+            self._update_budget()
+        self._set_window(2 * size_bytes)  # leaves room for padding
+        return True
+
+    def widen_window(self, length: int | None) -> None:
+        """Gives a streamed upload as large a window as the budget allows. A window cannot be taken back."""
+        size_bytes = min(self._budget.window_bytes(self._upload_bytes), length or BUDGET_BYTES)
+        if size_bytes > self._window_bytes and not self.is_ended and not self.is_finished:
+            self._upload_bytes = size_bytes
+            self._update_budget()
+            self._set_window(size_bytes)
+
+    def acknowledge(self, offset: int) -> None:
+        """Returns the request's body up to `offset` to the client's window."""
+        if offset > self._acknowledged_bytes:
+            self._codec.consume(self.id, offset - self._acknowledged_bytes)
+            self._acknowledged_bytes = offset
+            if not self.is_ended and not self.is_finished:
+                self._on_output(self)
+
+    def _set_window(self, size_bytes: int) -> None:
+        if size_bytes > self._window_bytes and not self.is_ended:
+            self._window_bytes = size_bytes
+            self._codec.set_window(self.id, size_bytes)
             self._on_output(self)
-        return data
+
+    def read_bytes(self) -> int:
+        return self._budget.read_bytes()
+
+    def charge(self, buffered_bytes: int) -> bool:
+        self._buffered_bytes = buffered_bytes
+        self._update_budget()
+        self._is_backlogged = buffered_bytes + self._queued_bytes >= self._budget.read_bytes()
+        return self._is_backlogged
+
+    def reserve_response(self, size_bytes: int) -> bool:
+        """Returns whether the budget has room to read a response's body completely."""
+        if size_bytes > self._buffered_bytes:
+            if size_bytes > self._budget.read_bytes():
+                return False
+            self._reserved_bytes = size_bytes
+            self._update_budget()
+        return True
+
+    def _update_budget(self) -> None:
+        if self.is_finished:  # The instance may still deliver data until the task has been cancelled.
+            self._upload_bytes = self._reserved_bytes = self._buffered_bytes = 0
+        held_bytes = self._upload_bytes + self._reserved_bytes + self._buffered_bytes + self._queued_bytes
+        if held_bytes != self._charged_bytes:
+            change_bytes, self._charged_bytes = held_bytes - self._charged_bytes, held_bytes
+            self._budget.take(change_bytes)
 
     def write_continue(self) -> None:
         if not self.is_finished and not self._is_streamed:
@@ -73,40 +144,77 @@ class Stream(Connection):
             if body:
                 self._codec.send_data(self.id, body, True)
                 self._queued_bytes = len(body)
-            self._finish()
-            self._on_output(self)
+            self._finish_response()
 
-    def write_head(self, fields: list[Field]) -> None:
-        """Starts a response, which write() continues and write_eof() ends."""
+    def write_head(self, fields: list[Field], length: int) -> None:
+        """Starts a response, which write() continues and write_eof() ends. `length` is 0 if it is unknown."""
         if not self.is_finished:
             self._is_streamed = self.awaits_delivery = True
-            self._codec.interleave(self.id)
+            if not length:
+                self.awaited_since = -math.inf
+            self._interleave_if_long(length)
             self._codec.send_head(self.id, fields, False)
             self._on_output(self)
 
     def write(self, data: bytes | bytearray) -> None:
         if data and not self.is_finished:
+            self._written_bytes += len(data)
+            self._interleave_if_long(self._written_bytes)
+            self._largest_window_bytes = max(self._largest_window_bytes, self._codec.window_bytes(self.id))
             self._codec.send_data(self.id, data, False)
             self._queued_bytes += len(data)
-            if self._queued_bytes > WRITE_AHEAD_BYTES:
+            self._buffered_bytes = max(self._buffered_bytes - len(data), 0)
+            self._update_budget()
+            if not self._has_room():
                 self.pause_writing()
             self._on_output(self)
 
+    def _interleave_if_long(self, size_bytes: int) -> None:
+        if size_bytes > BUFFER_BYTES and not self._is_interleaved:
+            self._is_interleaved = True
+            self._codec.interleave(self.id)
+
+    def _has_room(self) -> bool:
+        return self._queued_bytes <= self._budget.read_bytes() // 2
+
     def write_eof(self) -> None:
         if not self.is_finished:
+            self._is_eof_pending = True
+            self._send_eof_if_due()
+            self._finish_response()
+
+    def _send_eof_if_due(self) -> None:
+        """Sends a PING between the body and the end of the stream. Its reply shows that the client has read the body,
+        and even a client that reads only while it waits for a response sends that reply."""
+        if self._is_eof_pending and not self._queued_bytes:
+            self._is_eof_pending = False
+            if self.awaits_delivery:
+                self._codec.ping()
             self._codec.send_data(self.id, b"", True)
-            self._finish()
             self._on_output(self)
 
     def unsent_bytes(self) -> int:
         return self._queued_bytes
 
+    def is_sending(self) -> bool:
+        """Returns whether more of the response is ready, and waits only for its turn on the connection."""
+        has_data = self._queued_bytes > 0 or self._is_backlogged
+        return has_data and self._codec.window_bytes(self.id) > 0 and self._codec.window_bytes(0) > 0
+
+    def max_unread_bytes(self) -> int:
+        """Returns how much of the response the client may have received without having read it."""
+        return min(self._written_bytes, self._largest_window_bytes)
+
     def update_queue(self) -> bool:
         """Returns whether any of the response's body has been encoded since the last call."""
         before_bytes, self._queued_bytes = self._queued_bytes, self._codec.queued_bytes(self.id)
-        if self._queued_bytes <= WRITE_AHEAD_BYTES < before_bytes:
+        if self._queued_bytes == before_bytes:
+            return False
+        self._update_budget()
+        if self._has_room():
             self.resume_writing()
-        return self._queued_bytes < before_bytes
+        self._send_eof_if_due()
+        return True
 
     async def drain(self, timeout_s: float | None = None) -> None:
         """Waits until the client accepts more data. The session applies the timeout. Raises OSError."""
@@ -121,19 +229,25 @@ class Stream(Connection):
     def reset(self, error_code: int) -> None:
         """Closes the stream, and discards the unsent part of the response."""
         if not self._is_lost:
+            self._is_eof_pending = False
             self._codec.reset(self.id, error_code)
             self._finish()
             self._on_output(self)
 
     def memory_bytes(self) -> int:
-        buffered = len(self.buffer) + self.message_bytes + self._queued_bytes
-        stalled = 0 if self.is_writable() else STALLED_BYTES
-        # If the instance reads slowly, an earlier part of the body waits in the connection to it.
-        uploading = min(self.received_bytes, UPLOAD_WINDOW_BYTES) if self._has_upload_window else 0
-        return CONNECTION_BYTES + buffered + stalled + uploading
+        fixed_bytes = CONNECTION_BYTES if self.admission is None else WAITING_BYTES
+        request_bytes = self.received_bytes - self._acknowledged_bytes
+        response_bytes = self._charged_bytes - self._upload_bytes
+        return fixed_bytes + self.message_bytes + request_bytes + response_bytes
+
+    def _finish_response(self) -> None:
+        self._finish()
+        self._set_window(BUDGET_BYTES)  # The rest of the request is discarded, so it needs no memory.
+        self._on_output(self)
 
     def _finish(self) -> None:
-        self.is_finished = True
-        if self.buffer:
-            self._codec.consume(self.id, len(self.buffer))
+        self.is_finished, self._is_backlogged = True, False
+        self._update_budget()
+        if self.received_bytes:
+            self.acknowledge(self.received_bytes)
             self.buffer.clear()

@@ -1,0 +1,177 @@
+"""A connection's streams share one memory budget, and a slow client or instance is slowed down instead of cut off."""
+
+import asyncio
+
+import pytest
+from ngh2 import ErrorCode
+
+from kvstore.services.routing.builtin.http2 import admission, session
+from kvstore.services.routing.builtin.http2.budget import BUDGET_BYTES, MIN_READ_BYTES
+from kvstore.services.routing.builtin.http2.codec import DEFAULT_WINDOW_BYTES, STREAM_WINDOW_BYTES
+from kvstore.services.routing.builtin.upstreams import Timeouts
+from tests.integration.routing.http2.site import DATA, digest
+from tools.launcher.waiting import until
+
+
+def only_session(site):
+    [connection] = site.local.proxy.connections
+    return connection._http2
+
+
+async def connect_without_windows(site):
+    client = await site.connect()
+    client.set_initial_window(0)
+    return client
+
+
+@pytest.mark.parametrize("size", [60_000, 200_000], ids=["short", "long"])
+async def test_unread_responses_stay_within_the_budget_and_block_no_other(start, size):
+    site = await start(max_memory_bytes=1 << 30)
+    client = await connect_without_windows(site)
+    replies = [client.request(f"/bytes/{size}") for _ in range(60)]
+    await until(lambda: all(reply.status for reply in replies))
+    download = client.request("/bytes/300000")
+    await until(lambda: download.status)
+    client.open_window(download)
+    assert (await download.closed()).body == DATA[:300_000]
+
+    streams = only_session(site).streams.values()
+    instances = [connection for upstream in site.local.proxy.upstreams for connection in upstream.pool._open]
+    held_bytes = sum(stream.unsent_bytes() for stream in streams) + sum(
+        len(each.buffer) for each in instances
+    )
+    assert held_bytes < BUDGET_BYTES + len(replies) * 2 * MIN_READ_BYTES
+
+    for reply in replies[::2]:
+        client.codec.reset_stream(reply.id)
+    client.set_initial_window(1 << 20)
+    assert all([(await reply.closed()).body == DATA[:size] for reply in replies[1::2]])
+    assert only_session(site)._budget.free_bytes == BUDGET_BYTES
+
+
+@pytest.mark.parametrize("size", [60_000, 400_000], ids=["short", "long"])
+async def test_waiting_uploads_stay_within_the_budget_and_block_no_other(start, size):
+    site = await start()
+    client = await site.connect()
+    await client.request().closed()  # The client has the proxy's settings now.
+    headers = [("content-length", str(size))]
+    replies = [client.request("/slow", headers, method="POST", has_body=True) for _ in range(60)]
+    await until(lambda: len(site.local.proxy.busy_connections) == len(replies))
+    upload = client.request("/", has_body=True)
+    client.send(upload, DATA[:size], is_last=True)
+    assert digest(DATA[:size]).encode() in (await upload.closed()).body
+
+    granted_bytes = sum(min(client.codec.stream_remote_window_size(reply.id), size) for reply in replies)
+    assert granted_bytes < BUDGET_BYTES + len(replies) * STREAM_WINDOW_BYTES
+
+    site.may_finish.set()
+    for reply in replies[::4]:
+        client.send(reply, DATA[:size], is_last=True)
+        assert digest(DATA[:size]).encode() in (await reply.closed()).body
+    for reply in replies:
+        if not reply.is_complete:
+            client.codec.reset_stream(reply.id)
+    client.flush()
+    await until(lambda: only_session(site)._budget.free_bytes == BUDGET_BYTES)
+
+
+async def test_an_upload_waits_for_an_instance_that_does_not_read(start):
+    site = await start()
+    client = await site.connect()
+    reply = client.request("/slow", has_body=True)
+    client.send(reply, 8 * DATA, is_last=True)
+    [upstream] = site.local.proxy.upstreams
+    await until(lambda: any(connection.unsent_bytes() for connection in upstream.pool._open))
+    await until(lambda: not client.codec.stream_remote_window_size(reply.id))
+    await client.request("/bytes/1").closed()  # All that the client has sent has arrived.
+    stream = only_session(site).streams[reply.id]
+    assert len(stream.buffer) + sum(each.unsent_bytes() for each in upstream.pool._open) < BUDGET_BYTES
+    site.may_finish.set()
+    assert digest(8 * DATA).encode() in (await reply.closed()).body
+
+
+async def test_a_body_may_start_before_the_client_has_the_settings(start):
+    client = await (await start()).connect()
+    client.transport.pause_reading()
+    reply = client.request("/", [("content-length", "20000")], method="POST", has_body=True)
+    await asyncio.sleep(0.05)  # The proxy enlarges the window before the settings are acknowledged.
+    client.transport.resume_reading()
+    await client.request().closed()
+    client.send(reply, DATA[:20_000], is_last=True)
+    assert (await reply.closed()).status == 200
+
+
+async def test_a_short_chunked_response_does_not_wait_behind_later_ones(start):
+    client = await connect_without_windows(await start())
+    replies = [client.request(path) for path in ("/bytes/200000", "/chunks", "/bytes/30000")]
+    await until(lambda: all(reply.status for reply in replies))
+    client.set_initial_window(1 << 20)
+    await replies[0].closed()
+    assert list(dict.fromkeys(client.data_order)) == [replies[1].id, replies[2].id, replies[0].id]
+
+
+@pytest.mark.parametrize("limit", ["stream", "connection"])
+async def test_a_client_with_a_large_window_gets_time_to_read_it(start, limit):
+    timeout_s, window_bytes = 0.2, 8 * DEFAULT_WINDOW_BYTES
+    site = await start(timeouts=Timeouts(read_s=timeout_s))
+    client = await site.connect(window_bytes if limit == "connection" else 1 << 30)
+    client.set_initial_window(window_bytes if limit == "stream" else 1 << 30)
+    reply = client.request(f"/bytes/{len(DATA)}", is_paused=True)
+    await until(lambda: len(reply.body) == window_bytes)
+    await asyncio.sleep(4 * timeout_s)
+    assert reply.error_code is None
+    assert (await reply.closed()).error_code == ErrorCode.INTERNAL_ERROR
+
+
+async def crowded(start):
+    """Returns a site whose proxy has more requests than its memory allows, and a client."""
+    site = await start()
+    site.local.proxy.clients.could_exhaust_memory = lambda request_count: request_count > 0
+    return site, await site.connect()
+
+
+async def test_a_crowded_proxy_forwards_only_as_many_requests_as_the_client_reads(start, monkeypatch):
+    monkeypatch.setattr(admission, "MAX_PAUSE_S", 600.0)
+    monkeypatch.setattr(admission, "RESPONSE_S", 600.0)
+    site, client = await crowded(start)
+    client.set_initial_window(1 << 30)
+    client.transport.pause_reading()
+    replies = [client.request(f"/bytes/{len(DATA)}") for _ in range(9)]
+    service = site.local.proxy.services["web"]
+    await until(lambda: service.request_count)
+    await asyncio.sleep(3 * admission.CHECK_S)
+    assert service.request_count == admission.PARALLEL_REQUESTS
+
+    client.codec.reset_stream(replies.pop(admission.PARALLEL_REQUESTS).id)
+    monkeypatch.setattr(admission, "MAX_PAUSE_S", 0.0)
+    await until(lambda: service.request_count >= len(replies))
+    client.transport.resume_reading()
+    assert all([(await reply.closed()).body == DATA for reply in replies])
+
+
+@pytest.mark.parametrize("path", ["/slow", "/events", "/bytes/200000"])
+async def test_requests_that_do_not_use_the_connection_delay_no_other(start, path, monkeypatch):
+    monkeypatch.setattr(admission, "MAX_PAUSE_S", 600.0)
+    monkeypatch.setattr(admission, "RESPONSE_S", 600.0 if path == "/events" else 0.05)
+    _, client = await crowded(start)
+    for _ in range(2 * admission.PARALLEL_REQUESTS):
+        client.request(path, is_paused=True)
+    assert (await client.request().closed()).status == 200
+
+
+@pytest.mark.parametrize("is_endless", [False, True])
+async def test_a_rejected_upload_is_discarded_until_it_pauses_or_times_out(start, is_endless, monkeypatch):
+    monkeypatch.setattr(session, "LINGERING_S", 0.5)
+    monkeypatch.setattr(session, "progress_check_s", lambda timeout_s: 0.05)
+    client = await (await start(timeouts=Timeouts(read_s=1.0 if is_endless else 600.0))).connect()
+    reply = client.request("/status/413", has_body=True)
+    await until(lambda: reply.is_complete)
+    for step in range(400 if is_endless else 14):
+        if reply.error_code is not None:
+            assert step >= 10
+            break
+        client.send(reply, bytes(20_000))
+        await asyncio.sleep(0.05)
+    else:
+        assert not is_endless and reply.error_code is None
+    assert ((await reply.closed()).status, reply.error_code) == (413, ErrorCode.NO_ERROR)
