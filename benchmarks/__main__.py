@@ -20,7 +20,7 @@ import uvloop
 from rich.console import Console
 
 from benchmarks.cases import archive, common_requests, fairness, large_store, leases, smoke
-from benchmarks.cases.routed import container, many_sites, new_sites, page_load, ready, request_rate
+from benchmarks.cases.routed import container, many_sites, new_sites, page_load, photos, ready, request_rate
 from benchmarks.cases.watches import rows as watches
 from benchmarks.cases.watches import scaling as watch_scaling
 from benchmarks.cases.workloads import client, compaction, defrag, kubernetes, large_values, restore
@@ -51,6 +51,7 @@ CASES = {
     "many-sites": Case("a new site among 10,000 sites, compared with 100", many_sites.measure, BOTH),
     "proxy": Case("the request rate of the built-in proxy, compared with Caddy", request_rate.measure, BOTH),
     "page": Case("a page with 100 images in Chromium, compared with Caddy", page_load.measure, BOTH),
+    "photos": Case("the proxy's memory with 50 slow visitors, compared with Caddy", photos.measure, BOTH),
     "kubernetes": Case("CPU time for the requests of a Kubernetes control plane", kubernetes.measure, BOTH),
     "watches": Case("watches during a deployment and after a restart", watches.measure, COMPILED_ONLY),
     "requests": Case("puts, gets, transactions and watches on one host", common_requests.one_host, BOTH),

@@ -11,6 +11,7 @@ import asyncio
 import os
 import re
 import shutil
+import sys
 import tempfile
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -35,7 +36,7 @@ ROWS = (  # label, scheme, path, Connection header or HTTP2, target ratio
     ("HTTPS, a new connection per request (resumed TLS session)", "https", "", "close", 1.0),
 )
 NGINX = """daemon off; master_process off; pid nginx.pid; error_log stderr notice;
-events {}
+events { worker_connections 8192; }
 http {
     access_log off; keepalive_requests 100000000; sendfile on; types { text/html html; image/svg+xml svg; }
     client_body_temp_path .; proxy_temp_path .; fastcgi_temp_path .; uwsgi_temp_path .; scgi_temp_path .;
@@ -44,6 +45,14 @@ http {
 """
 CADDYFILE = "{\nadmin off\nauto_https off\nservers {\nprotocols h1 h2\n}\n}\n"
 SITE = "%s://%s:%d {\nbind 127.0.0.1\nreverse_proxy 127.0.0.1:%d\n%s\n}\n"
+# Runs kvctl as if its cgroup had the memory limit in the first argument, in MiB.
+LIMITED_KVCTL = """import sys
+from kvstore.member.settings import memory
+limit_bytes = int(sys.argv.pop(1)) << 20
+memory.available_bytes = lambda: limit_bytes
+from kvstore.cli.start import main
+main()
+"""
 RESOLVE = 'function wrk.resolve(host, port) wrk.addrs = wrk.lookup("127.0.0.1", port) end'
 
 
@@ -58,7 +67,7 @@ async def rate(folder: Path, url: str, connection: str, seconds: int) -> float:
     flags = ["-t1", "-c32", f"-d{seconds}s", f"-s{folder}/resolve.lua", f"-HConnection: {connection}"]
     # With OpenSSL's defaults, wrk offers X25519, as browsers do. If the host's configuration prefers another group,
     # the proxies negotiate different groups, and wrk becomes the bottleneck.
-    command = on_core(0, "env", f"OPENSSL_CONF={os.devnull}", "wrk", *flags, url)
+    command = on_core(0, "env", f"OPENSSL_CONF={os.devnull}", require_program("wrk"), *flags, url)
     wrk = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)
     output = (await wrk.communicate())[0].decode()
     match = re.search(r"Requests/sec:\s+([\d.]+)", output)
@@ -81,11 +90,14 @@ async def http2_rate(url: str, seconds: int) -> float:
     return float(match[1])
 
 
-async def start(programs: Programs, folder: Path) -> dict[tuple[str, str], tuple[int, int]]:
-    """Starts a member, the instance and the proxies. Returns the port and the process ID by proxy and scheme."""
+async def start(
+    programs: Programs, folder: Path, memory_mib: int = 0
+) -> dict[tuple[str, str], tuple[int, int]]:
+    """Starts a member, the instance and the proxies. Returns the port and the process ID by proxy and scheme.
+    `memory_mib` tells the proxies how much memory they have."""
     server = os.environ.get("SERVER_PROGRAM")
     kvctl = [str(Path(shutil.which(server) or server).with_name("kvctl"))] if server else KVCTL
-    if missing := [name for name in ("wrk", "nginx", "caddy", "taskset", kvctl[0]) if not shutil.which(name)]:
+    if missing := [name for name in ("nginx", "caddy", "taskset", kvctl[0]) if not shutil.which(name)]:
         raise ProgramFailed(f"not found: {', '.join(missing)}; install them first")
     web, *ports = free_ports(5)
     pair = Authority(folder).issue("web", hosts=[HOST])
@@ -96,6 +108,11 @@ async def start(programs: Programs, folder: Path) -> dict[tuple[str, str], tuple
     (folder / "Caddyfile").write_text(CADDYFILE + "".join(SITE % site for site in sites))
     [endpoint] = (await new_cluster(folder, 1).start(programs)).endpoints
     environment = {"KVCTL_ENDPOINTS": endpoint, "XDG_CONFIG_HOME": str(folder), "XDG_DATA_HOME": str(folder)}
+    if memory_mib:
+        # `make compiled` puts the compiled packages beside the directory of its programs.
+        path = Path(kvctl[0]).resolve().parents[1] if server else Path(__file__).parents[3]
+        kvctl = ["env", f"PYTHONPATH={path}", sys.executable, "-P", "-c", LIMITED_KVCTL, str(memory_mib)]
+        environment["GOMEMLIMIT"] = f"{memory_mib}MiB"
 
     async def run(name: str, command: list[str], ready: str) -> int:
         program = await programs.start(name, command, environment)
