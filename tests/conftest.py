@@ -1,5 +1,6 @@
 """Settings for all tests."""
 
+import functools
 import os
 import signal
 import tracemalloc  # noqa: F401 - pytest imports it inside a finalizer, where a second finalizer can interrupt that
@@ -105,10 +106,17 @@ ON_WHEEL = (
 """The directories that `make test-wheel` runs."""
 
 
+@functools.cache
+def names_of_file(path):
+    """Returns the path of a test file and of each directory that contains it, relative to this directory."""
+    relative = Path(os.path.relpath(path, Path(__file__).parent))
+    return [str(name) for name in (relative, *relative.parents)]
+
+
 def is_listed(item, names):
     """Returns whether one of the names is the test's function, its file, or a directory that contains it."""
-    listed = {Path(__file__).parent / name for name in names}
-    return bool(listed & {Path(f"{item.path}::{item.originalname}"), item.path, *item.path.parents})
+    own_names = names_of_file(item.path)
+    return any(name in names for name in (f"{own_names[0]}::{item.originalname}", *own_names))
 
 
 @pytest.hookimpl(tryfirst=True)  # -m selects by the markers that this hook adds
