@@ -32,7 +32,7 @@ def find_engine(flag_value: str) -> str:
             f"no permission to use {path}: run as root (`docker run --user 0`) or in the socket's group, "
             f"or pass --engine {NONE}"
         )
-    if importlib.util.find_spec("aiodocker") is None:
+    if path == url and importlib.util.find_spec("aiodocker") is None:
         raise HostsError(
             f"announcing containers needs aiodocker: pip install aiodocker, or pass --engine {NONE}"
         )

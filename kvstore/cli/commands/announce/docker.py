@@ -86,10 +86,13 @@ def docker(settings: Settings, /, **options: Any) -> int:
     """
     console.configure(settings.debug)
     try:
-        _import_aiohttp_without_roots()
-        from kvstore.services.readiness.docker.announcer import run
+        if not options["engine"].startswith("unix://"):
+            _import_aiohttp_without_roots()
+            import aiodocker  # noqa: F401
     except ImportError:
         raise CommandFailed(MISSING) from None
+    from kvstore.services.readiness.docker.announcer import run
+
     if options["engine"] and not options["engine"].startswith(ENGINE_SCHEMES):
         raise click.BadParameter(
             f"{options['engine']!r} is neither unix:///PATH nor tcp://HOST:PORT", param_hint="'--engine'"

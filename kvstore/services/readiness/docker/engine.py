@@ -12,15 +12,13 @@ import contextlib
 import json
 import logging
 import os
-import ssl
 from collections.abc import Awaitable, Callable, Mapping
 from datetime import datetime
 from typing import Any
 from urllib.parse import urlsplit
 
-import aiohttp
-from aiodocker import Docker, DockerError
-
+from kvstore.client.threads.cancellation import spawn, stop
+from kvstore.services.readiness.docker.api import Api, EngineError, connect
 from kvstore.services.readiness.docker.containers import Containers
 from kvstore.services.readiness.docker.description import Container, network_container
 from kvstore.services.readiness.docker.healthcheck import read_verdict
@@ -29,7 +27,6 @@ from kvstore.services.readiness.docker.veth import find_interface
 from kvstore.services.readiness.own_address import is_own_address, resolve
 from kvstore.shared.backoff import Backoff
 from kvstore.shared.system.address_guard import has_interface
-from kvstore.transport.tls.verification import https_context, with_rules_of_go
 
 RETRY_S, MAX_RETRY_S = 0.1, 2.0
 LOG_INTERVAL_S = 30.0  # between log lines about the same failure
@@ -40,7 +37,7 @@ FIRST_LIST_S = 2.0  # how long the containers of the first list wait for a slow 
 POLL_S = 0.5  # between requests for the HEALTHCHECK results that cause no event
 POLL_TIMEOUT_S = 2.0  # how long a slow response may delay the next poll of the other containers
 SILENCE_S = 25.0  # shorter than the idle timeouts of usual proxies and firewalls
-_EXPECTED_ERRORS = (DockerError, aiohttp.ClientError, OSError, TimeoutError, ValueError)
+_EXPECTED_ERRORS = (EngineError, OSError, TimeoutError, ValueError)
 _REMEDY = (
     "check that Docker is running and that this user may use its socket, and if the socket is mounted into this "
     "container, restart the container"
@@ -83,7 +80,7 @@ class Engine:
         while True:
             started_at = clock()
             try:
-                async with self._connect() as docker:
+                async with connect(self._url) as docker:
                     problem = await self._follow(docker)
             except* Exception as caught:  # containers stay announced whatever the engine sends
                 problem = _first_error_message(caught)
@@ -101,31 +98,20 @@ class Engine:
                 log.warning("cannot watch the Docker engine: %s; trying again", problem)
             await asyncio.sleep(backoff.next_s())
 
-    def _connect(self) -> Docker:
-        try:
-            docker = Docker(self._url or None)
-        except AssertionError:  # aiodocker has found no socket
-            raise FileNotFoundError(
-                "found no Docker socket on this machine; is the engine running?"
-            ) from None
-        connector = docker.connector
-        if isinstance(connector, aiohttp.TCPConnector) and docker.docker_host.startswith("https:"):
-            # aiodocker builds the SSL context from Docker's variables and settings, and has no API to change it.
-            context = connector._ssl if isinstance(connector._ssl, ssl.SSLContext) else https_context()
-            connector._ssl = with_rules_of_go(context)
-        return docker
-
-    async def _follow(self, docker: Docker) -> str:
+    async def _follow(self, docker: Api) -> str:
         """Applies events until the connection closes. Returns the reason, or "" if the connection was merely idle.
         Events are requested from a time before the containers are listed, so that none is missed."""
         async with asyncio.timeout(REQUEST_TIMEOUT_S):
-            info = await docker.system.info()
+            await docker.negotiate()
+            info = await docker.get("/info")
         since = datetime.fromisoformat(info["SystemTime"]).timestamp()
         if not self.listed.is_set():
             await self._locate(docker, info)
-        event_stream: Any = docker.events  # aiodocker has no type annotations for events
-        events = event_stream.subscribe(since=f"{since:.6f}", filters=_FILTERS)
-        event_task: asyncio.Task[None] = event_stream.task
+        events: asyncio.Queue[dict[str, Any] | None] = asyncio.Queue()
+        event_task = spawn(
+            docker.stream("/events", events.put_nowait, since=f"{since:.6f}", filters=_FILTERS)
+        )
+        event_task.add_done_callback(lambda _: events.put_nowait(None))
         try:
             async with asyncio.TaskGroup() as inspecting:
                 await self._list(docker, inspecting)
@@ -146,12 +132,10 @@ class Engine:
             await event_task  # raises the error that ended the event stream
         finally:
             self._inspecting.clear()
-            if event_task.done():
-                # Otherwise Docker.close() would raise the error again, and leave connections open.
-                event_stream.task = None
+            await stop(event_task)
         return "the engine closed the connection"
 
-    def _apply(self, event: dict[str, Any], docker: Docker, inspecting: asyncio.TaskGroup) -> None:
+    def _apply(self, event: dict[str, Any], docker: Api, inspecting: asyncio.TaskGroup) -> None:
         if event.get("Type") == "network" and event.get("Action") in ("create", "destroy"):
             inspecting.create_task(self._read_networks(docker))
         container_id = self._containers.apply_event(event)
@@ -161,7 +145,7 @@ class Engine:
         if not str(event.get("Action")).startswith("exec_"):  # Every probe causes three such events.
             self._changed()
 
-    async def _keep_polling(self, docker: Docker, inspecting: asyncio.TaskGroup) -> None:
+    async def _keep_polling(self, docker: Api, inspecting: asyncio.TaskGroup) -> None:
         """Inspects the containers whose HEALTHCHECK has a new verdict that no event reports. The event exec_die cannot
         replace polling, because Docker sends that event before it records the result."""
 
@@ -179,13 +163,13 @@ class Engine:
                     if container.needs_polling:
                         polls.create_task(poll(container))
 
-    async def _locate(self, docker: Docker, info: Mapping[str, Any]) -> None:
+    async def _locate(self, docker: Api, info: Mapping[str, Any]) -> None:
         """Finds out where the announcer runs: on the engine's host, in one of its containers, or on another machine."""
         site = self._containers.site
         if not site.is_managed:
             site.name = info.get("Name") or site.name
         async with asyncio.timeout(REQUEST_TIMEOUT_S):
-            running = await docker.containers.list()
+            running = await docker.get("/containers/json")
         site.is_announcer_in_container = any(
             is_own_address(ip) for container in running for ip in _addresses(container)
         )
@@ -197,18 +181,18 @@ class Engine:
         site.is_local = is_own_host and not site.remote_host and not site.is_announcer_in_container
         self._is_rootless = "name=rootless" in (info.get("SecurityOptions") or ())
 
-    async def _read_networks(self, docker: Docker) -> None:
+    async def _read_networks(self, docker: Api) -> None:
         async with self._networks_lock, asyncio.timeout(REQUEST_TIMEOUT_S):
-            self._containers.site.set_networks(await _optional(docker.networks.list()) or ())
+            self._containers.site.set_networks(await _optional(docker.get("/networks")) or ())
         self._changed()
 
-    async def _list(self, docker: Docker, inspecting: asyncio.TaskGroup) -> None:
+    async def _list(self, docker: Api, inspecting: asyncio.TaskGroup) -> None:
         await self._read_networks(docker)
         async with asyncio.timeout(REQUEST_TIMEOUT_S):
             # The engine cannot filter by the prefix of a label.
-            listed = list(filter(_may_be_labeled, await docker.containers.list(all=True)))
-        ids = [container.id for container in listed if not _has_exited(container)]
-        self._exited_ids = {container.id for container in listed if _has_exited(container)}
+            listed = list(filter(_may_be_labeled, await docker.get("/containers/json", all="1")))
+        ids = [container["Id"] for container in listed if not _has_exited(container)]
+        self._exited_ids = {container["Id"] for container in listed if _has_exited(container)}
         unchanged_ids = set(filter(self._containers.has_exited, self._exited_ids))
         self._containers.remove_all_but([*ids, *unchanged_ids])
         self.problem = ""
@@ -228,14 +212,14 @@ class Engine:
             self.listed.set()
 
     def _start_inspection(
-        self, docker: Docker, container_id: str, group: asyncio.TaskGroup
+        self, docker: Api, container_id: str, group: asyncio.TaskGroup
     ) -> asyncio.Task[None]:
         """Returns the task that inspects the container. A running task notices new events by their version."""
         if container_id not in self._inspecting:
             self._inspecting[container_id] = group.create_task(self._keep_inspecting(docker, container_id))
         return self._inspecting[container_id]
 
-    async def _keep_inspecting(self, docker: Docker, container_id: str) -> None:
+    async def _keep_inspecting(self, docker: Api, container_id: str) -> None:
         """Inspects a container until that succeeds. A failure affects no other container."""
         backoff, is_applied = Backoff(RETRY_S, MAX_RETRY_S), False
         while not is_applied:
@@ -250,14 +234,14 @@ class Engine:
         del self._inspecting[container_id]
         self._changed()
 
-    async def _inspect(self, docker: Docker, container_id: str) -> bool:
+    async def _inspect(self, docker: Api, container_id: str) -> bool:
         """Applies the container's description. Returns False if the container has changed meanwhile."""
         version = self._containers.version(container_id)
         network = document = await _describe(docker, container_id)
         while network is not None and (other := network_container(network)):
             network = await _describe(docker, other)
         image_id = (document or {}).get("Image")
-        image = await _optional(docker.images.inspect(image_id)) if image_id else None
+        image = await _optional(docker.get(f"/images/{image_id}/json")) if image_id else None
         interfaces: dict[str, str] | None = {}
         if document and network and service_prefixes((document.get("Config") or {}).get("Labels") or {}):
             interfaces = await self._find_interfaces(docker, network)
@@ -265,7 +249,7 @@ class Engine:
             container_id, document, version, network, image, interfaces
         )
 
-    async def _find_interfaces(self, docker: Docker, document: Mapping[str, Any]) -> dict[str, str] | None:
+    async def _find_interfaces(self, docker: Api, document: Mapping[str, Any]) -> dict[str, str] | None:
         """Returns a container's veth interfaces by network, or None if its networks have changed meanwhile."""
         site, endpoints, found = self._containers.site, _endpoints(document), {}
         if not site.is_local or self._is_rootless:
@@ -303,11 +287,11 @@ def _endpoints(document: Mapping[str, Any]) -> dict[str, tuple[str, str, str]]:
     return {name: endpoint for name, endpoint in endpoints.items() if all(endpoint)}
 
 
-async def _describe(docker: Docker, container_id: str) -> dict[str, Any] | None:
+async def _describe(docker: Api, container_id: str) -> dict[str, Any] | None:
     """Returns the container's description, or None if the container does not exist."""
     try:
-        description: dict[str, Any] = await docker.containers.container(container_id).show()
-    except DockerError as error:
+        description: dict[str, Any] = await docker.get(f"/containers/{container_id}/json")
+    except EngineError as error:
         if error.status != 404:
             raise
         return None
@@ -318,7 +302,7 @@ async def _optional(request: Awaitable[Any]) -> Any:
     """Returns the response, or None if the object is gone or a proxy in front of the socket forbids the request."""
     try:
         return await request
-    except DockerError as error:
+    except EngineError as error:
         if error.status not in (403, 404):
             raise
         return None
@@ -355,12 +339,8 @@ def _first_error_message(error: BaseException) -> str:
     """Returns the message of an error, or of the first error in a possibly nested group."""
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
-    if isinstance(error, DockerError):
-        return str(error.message)
     if isinstance(error, TimeoutError):
         return f"no response within {REQUEST_TIMEOUT_S:g} s"
-    if isinstance(error, aiohttp.ClientPayloadError):
-        return "the connection broke"
     if not isinstance(error, _EXPECTED_ERRORS):
         return repr(error)
     return " ".join(str(error).split()) or type(error).__name__
