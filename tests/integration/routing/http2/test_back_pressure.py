@@ -5,7 +5,8 @@ import asyncio
 import pytest
 from ngh2 import ErrorCode
 
-from kvstore.services.routing.builtin.http2 import admission, session
+from kvstore.services.routing.builtin.connection import Connection
+from kvstore.services.routing.builtin.http2 import admission
 from kvstore.services.routing.builtin.http2.budget import BUDGET_BYTES, MIN_READ_BYTES
 from kvstore.services.routing.builtin.http2.codec import DEFAULT_WINDOW_BYTES, STREAM_WINDOW_BYTES
 from kvstore.services.routing.builtin.upstreams import Timeouts
@@ -123,55 +124,56 @@ async def test_a_client_with_a_large_window_gets_time_to_read_it(start, limit):
     assert (await reply.closed()).error_code == ErrorCode.INTERNAL_ERROR
 
 
+@pytest.fixture
 async def crowded(start):
-    """Returns a site whose proxy has more requests than its memory allows, and a client."""
-    site = await start()
-    site.local.proxy.clients.could_exhaust_memory = lambda request_count: request_count > 0
-    return site, await site.connect()
+    """A site whose proxy has more requests in progress than its memory allows."""
+    site = await start(max_memory_bytes=16 << 20)
+    others = {Connection() for _ in range(50)}
+    site.local.proxy.busy_connections |= others
+    yield site
+    site.local.proxy.busy_connections -= others
 
 
-async def test_a_crowded_proxy_forwards_only_as_many_requests_as_the_client_reads(start, monkeypatch):
-    monkeypatch.setattr(admission, "MAX_PAUSE_S", 600.0)
-    monkeypatch.setattr(admission, "RESPONSE_S", 600.0)
-    site, client = await crowded(start)
+@pytest.mark.slow
+async def test_a_crowded_proxy_forwards_requests_as_the_client_reads_and_starves_none(crowded):
+    client = await crowded.connect()
     client.set_initial_window(1 << 30)
     client.transport.pause_reading()
-    replies = [client.request(f"/bytes/{len(DATA)}") for _ in range(9)]
-    service = site.local.proxy.services["web"]
+    replies = [client.request(f"/bytes/{len(DATA)}") for _ in range(admission.PARALLEL_REQUESTS + 3)]
+    service = crowded.local.proxy.services["web"]
     await until(lambda: service.request_count)
-    await asyncio.sleep(3 * admission.CHECK_S)
+    await asyncio.sleep(admission.RESPONSE_S + 3 * admission.CHECK_S)
     assert service.request_count == admission.PARALLEL_REQUESTS
 
-    client.codec.reset_stream(replies.pop(admission.PARALLEL_REQUESTS).id)
-    monkeypatch.setattr(admission, "MAX_PAUSE_S", 0.0)
-    await until(lambda: service.request_count >= len(replies))
+    await until(lambda: service.request_count > admission.PARALLEL_REQUESTS)
+    client.codec.reset_stream(replies.pop(-2).id)
     client.transport.resume_reading()
     assert all([(await reply.closed()).body == DATA for reply in replies])
 
 
-@pytest.mark.parametrize("path", ["/slow", "/events", "/bytes/200000"])
-async def test_requests_that_do_not_use_the_connection_delay_no_other(start, path, monkeypatch):
-    monkeypatch.setattr(admission, "MAX_PAUSE_S", 600.0)
-    monkeypatch.setattr(admission, "RESPONSE_S", 600.0 if path == "/events" else 0.05)
-    _, client = await crowded(start)
-    for _ in range(2 * admission.PARALLEL_REQUESTS):
+@pytest.mark.parametrize(("path", "count"), [("/slow", 6), ("/bytes/200000", 6), ("/events", 36)])
+async def test_requests_that_do_not_use_the_connection_delay_no_other(crowded, path, count):
+    client = await crowded.connect()
+    for _ in range(count):
         client.request(path, is_paused=True)
-    assert (await client.request().closed()).status == 200
+    reply = await asyncio.wait_for(client.request().closed(), admission.MAX_PAUSE_S - 0.5)
+    assert reply.status == 200
 
 
-@pytest.mark.parametrize("is_endless", [False, True])
-async def test_a_rejected_upload_is_discarded_until_it_pauses_or_times_out(start, is_endless, monkeypatch):
-    monkeypatch.setattr(session, "LINGERING_S", 0.5)
-    monkeypatch.setattr(session, "progress_check_s", lambda timeout_s: 0.05)
-    client = await (await start(timeouts=Timeouts(read_s=1.0 if is_endless else 600.0))).connect()
-    reply = client.request("/status/413", has_body=True)
-    await until(lambda: reply.is_complete)
-    for step in range(400 if is_endless else 14):
-        if reply.error_code is not None:
-            assert step >= 10
-            break
-        client.send(reply, bytes(20_000))
-        await asyncio.sleep(0.05)
-    else:
-        assert not is_endless and reply.error_code is None
-    assert ((await reply.closed()).status, reply.error_code) == (413, ErrorCode.NO_ERROR)
+async def test_a_rejected_upload_is_discarded_until_the_timeout(start):
+    timeout_s, now = 1.5, asyncio.get_running_loop().time
+    client = await (await start(timeouts=Timeouts(read_s=timeout_s))).connect()
+    started_at, reply = now(), client.request("/status/413", has_body=True)
+    async with asyncio.timeout(20):
+        while reply.error_code is None:
+            client.send(reply, bytes(2000))
+            await asyncio.sleep(0.05)
+    assert (reply.status, reply.is_complete, reply.error_code) == (413, True, ErrorCode.NO_ERROR)
+    assert now() - started_at >= timeout_s
+
+
+@pytest.mark.slow
+async def test_a_rejected_upload_that_pauses_is_reset_before_the_timeout(start):
+    client = await (await start(timeouts=Timeouts(read_s=600.0))).connect()
+    reply = await client.request("/status/413", has_body=True).closed()
+    assert (reply.status, reply.error_code) == (413, ErrorCode.NO_ERROR)

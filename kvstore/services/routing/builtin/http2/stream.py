@@ -66,8 +66,9 @@ class Stream(Connection):
             self._wake()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._queued_bytes = 0
-        self._finish()
+        if self._queued_bytes or not self.is_finished:
+            self._queued_bytes = 0
+            self._finish()
         self.fields = ()  # In a flood of resets, many streams wait for the cancellation of their tasks.
         super().connection_lost(exc)
         if self.task is not None:
@@ -211,9 +212,10 @@ class Stream(Connection):
         if self._queued_bytes == before_bytes:
             return False
         self._update_budget()
-        if self._has_room():
-            self.resume_writing()
-        self._send_eof_if_due()
+        if self._is_streamed:
+            if self._has_room():
+                self.resume_writing()
+            self._send_eof_if_due()
         return True
 
     async def drain(self, timeout_s: float | None = None) -> None:
@@ -242,7 +244,8 @@ class Stream(Connection):
 
     def _finish_response(self) -> None:
         self._finish()
-        self._set_window(BUDGET_BYTES)  # The rest of the request is discarded, so it needs no memory.
+        if not self.is_ended:
+            self._set_window(BUDGET_BYTES)  # The rest of the request is discarded, so it needs no memory.
         self._on_output(self)
 
     def _finish(self) -> None:
