@@ -7,7 +7,7 @@ the sender wait. Other bodies are buffered:
 - A buffered response reaches the client completely or not at all. If the instance fails during a streamed response,
   the client's connection is aborted, so that the client notices that the response is incomplete.
 
-HTTP/2 also streams a short body if it does not fit into the memory budget of its connection.
+HTTP/2 also streams a short response if it does not fit into the memory budget of its connection.
 
 The proxy answers "Expect: 100-continue" itself, once there is an instance that takes the body. Trailers and 1xx
 responses are dropped.

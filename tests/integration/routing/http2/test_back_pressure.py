@@ -8,7 +8,7 @@ from ngh2 import ErrorCode
 from kvstore.services.routing.builtin.connection import Connection
 from kvstore.services.routing.builtin.http2 import admission
 from kvstore.services.routing.builtin.http2.budget import BUDGET_BYTES, MIN_READ_BYTES
-from kvstore.services.routing.builtin.http2.codec import DEFAULT_WINDOW_BYTES, STREAM_WINDOW_BYTES
+from kvstore.services.routing.builtin.http2.codec import STREAM_WINDOW_BYTES
 from kvstore.services.routing.builtin.upstreams import Timeouts
 from tests.integration.routing.http2.site import DATA, digest
 from tools.launcher.waiting import until
@@ -50,9 +50,8 @@ async def test_unread_responses_stay_within_the_budget_and_block_no_other(start,
     assert only_session(site)._budget.free_bytes == BUDGET_BYTES
 
 
-@pytest.mark.parametrize("size", [60_000, 400_000], ids=["short", "long"])
-async def test_waiting_uploads_stay_within_the_budget_and_block_no_other(start, size):
-    site = await start()
+async def test_waiting_uploads_stay_within_the_budget_and_block_no_other(start):
+    site, size = await start(), 400_000
     client = await site.connect()
     await client.request().closed()  # The client has the proxy's settings now.
     headers = [("content-length", str(size))]
@@ -91,17 +90,6 @@ async def test_an_upload_waits_for_an_instance_that_does_not_read(start):
     assert digest(8 * DATA).encode() in (await reply.closed()).body
 
 
-async def test_a_body_may_start_before_the_client_has_the_settings(start):
-    client = await (await start()).connect()
-    client.transport.pause_reading()
-    reply = client.request("/", [("content-length", "20000")], method="POST", has_body=True)
-    await asyncio.sleep(0.05)  # The proxy enlarges the window before the settings are acknowledged.
-    client.transport.resume_reading()
-    await client.request().closed()
-    client.send(reply, DATA[:20_000], is_last=True)
-    assert (await reply.closed()).status == 200
-
-
 async def test_a_short_chunked_response_does_not_wait_behind_later_ones(start):
     client = await connect_without_windows(await start())
     replies = [client.request(path) for path in ("/bytes/200000", "/chunks", "/bytes/30000")]
@@ -113,7 +101,7 @@ async def test_a_short_chunked_response_does_not_wait_behind_later_ones(start):
 
 @pytest.mark.parametrize("limit", ["stream", "connection"])
 async def test_a_client_with_a_large_window_gets_time_to_read_it(start, limit):
-    timeout_s, window_bytes = 0.2, 8 * DEFAULT_WINDOW_BYTES
+    timeout_s, window_bytes = 0.2, 8 * STREAM_WINDOW_BYTES
     site = await start(timeouts=Timeouts(read_s=timeout_s))
     client = await site.connect(window_bytes if limit == "connection" else 1 << 30)
     client.set_initial_window(window_bytes if limit == "stream" else 1 << 30)

@@ -64,7 +64,7 @@ CASES = {
     },
     **{
         f"upload of {n}": Case(post(DATA[:n]), present=(digest(DATA[:n]), f"content-length: {n}\n"))
-        for n in (0, 16_384, 65_536, 65_537, len(DATA))
+        for n in (0, 65_536, 65_537, len(DATA))
     },
     "upload without a length": Case(post(DATA, is_chunked=True), present=(digest(DATA), "chunked")),
     "100-continue": Case(post(b"a", headers=(("Expect", "100-continue"),)), present=(digest(b"a"),)),

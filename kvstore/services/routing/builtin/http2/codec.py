@@ -18,10 +18,11 @@ from kvstore.services.routing.builtin.http2.malformed import (
 )
 
 MAX_STREAMS: Final = 128  # concurrent streams per connection, as in nginx
-STREAM_WINDOW_BYTES: Final = 16 * 1024  # how much of a request's body may arrive before the proxy reads it
+STREAM_WINDOW_BYTES: Final = 65_535
+"""How much of a request's body may arrive before the proxy reads it. This is the protocol's default. A smaller window
+becomes negative for a client that sends before it has read the settings, and httpx then fails."""
 CONNECTION_WINDOW_BYTES: Final = 2**31 - 1
 """The largest possible window, so that a stalled upload never blocks another. The streams' windows limit memory."""
-DEFAULT_WINDOW_BYTES: Final = 65_535  # applies until the peer has acknowledged the settings
 MAX_FIELDS: Final = 1024  # per request, with each cookie as a separate field; more end the connection
 RESET_BURST: Final = 1000  # streams that a client may reset before RESETS_PER_S applies
 RESETS_PER_S: Final = 100
@@ -64,8 +65,7 @@ class Codec:
         self.is_open = True
         self.has_failed = False  # whether the connection has ended with an error
         self.unanswered_pings = 0
-        self.largest_window_bytes = DEFAULT_WINDOW_BYTES  # that the client has granted to the connection
-        self._is_acknowledged = False  # whether the client has acknowledged the settings
+        self.largest_window_bytes = STREAM_WINDOW_BYTES  # that the client has granted to the connection
         self._heads = PendingHeads()
         self._library = ngh2.Connection(
             ngh2.Role.SERVER,
@@ -81,7 +81,6 @@ class Codec:
         self._library.initiate_connection(
             {
                 ngh2.Setting.MAX_CONCURRENT_STREAMS: MAX_STREAMS,
-                ngh2.Setting.INITIAL_WINDOW_SIZE: STREAM_WINDOW_BYTES,
                 ngh2.Setting.MAX_HEADER_LIST_SIZE: 2 * max_head_bytes,
                 ngh2.Setting.NO_RFC7540_PRIORITIES: 1,
             }
@@ -137,8 +136,6 @@ class Codec:
                 self.unanswered_pings -= 1
             elif isinstance(event, ngh2.WindowUpdated) and not event.stream_id:
                 self.largest_window_bytes = max(self.largest_window_bytes, self.window_bytes(0))
-            elif isinstance(event, ngh2.SettingsAcknowledged):
-                self._is_acknowledged = True
         return output
 
     def _answer_malformed(self, stream_id: int, output: bytes, receiver: Receiver) -> bytes:
@@ -188,10 +185,6 @@ class Codec:
     def set_window(self, stream_id: int, size_bytes: int) -> None:
         """Enlarges the window of a request's body."""
         if self.is_open:
-            if (
-                not self._is_acknowledged
-            ):  # The library subtracts this difference when the acknowledgment arrives.
-                size_bytes += DEFAULT_WINDOW_BYTES - STREAM_WINDOW_BYTES
             self._library.set_local_window_size(size_bytes, stream_id=stream_id)
 
     def reset(self, stream_id: int, error_code: int) -> None:

@@ -21,8 +21,6 @@ class StreamExchange(Exchange):
         super().__init__(request, peer, timeout_s, may_idle)
         self._output = stream
         self._consumer = stream
-        if request.length and not self._is_streamed:
-            self._is_streamed = not stream.reserve_request(request.length)
 
     def finish(self) -> None:
         """Ends the response, after the proxy has handled the request."""

@@ -95,7 +95,8 @@ class StreamRequest(Request):
             raise InvalidMessage(f"the headers are larger than {max_bytes} bytes in total")
 
     async def read_all(self) -> bytearray:
-        stream = self.connection
+        stream = self._stream
+        stream.set_window(2 * self._unread_bytes)  # leaves room for padding
         while await stream.receive():
             pass
         self.is_complete = True

@@ -23,9 +23,9 @@ from kvstore.services.routing.builtin.headers import Peer
 from kvstore.services.routing.builtin.http2.admission import Admission
 from kvstore.services.routing.builtin.http2.budget import Budget
 from kvstore.services.routing.builtin.http2.codec import (
-    DEFAULT_WINDOW_BYTES,
     NO_ERROR,
     REFUSED_STREAM,
+    STREAM_WINDOW_BYTES,
     Codec,
     Field,
     Receiver,
@@ -352,7 +352,7 @@ class Http2Session(Receiver):
             unread_bytes = min(self._connection.sent_bytes, self._codec.largest_window_bytes)
         elif self._codec.window_bytes(stream.id) <= 0:
             unread_bytes = stream.max_unread_bytes()
-        return self._timeout_s * max(unread_bytes / DEFAULT_WINDOW_BYTES, 1.0)
+        return self._timeout_s * max(unread_bytes / STREAM_WINDOW_BYTES, 1.0)
 
     def _linger(self, stream: Stream) -> None:
         """Lets an answered request's upload continue as long as HTTP/1.1 does, because many clients read the response

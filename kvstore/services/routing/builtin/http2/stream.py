@@ -75,23 +75,13 @@ class Stream(Connection):
             self.task.cancel()
             self.task = None
 
-    def reserve_request(self, size_bytes: int) -> bool:
-        """Lets the client send a body that is read completely. Returns False if the budget has no room for it."""
-        if size_bytes > STREAM_WINDOW_BYTES:
-            if size_bytes > self._budget.read_bytes():
-                return False
-            self._upload_bytes = size_bytes
-            self._update_budget()
-        self._set_window(2 * size_bytes)  # leaves room for padding
-        return True
-
     def widen_window(self, length: int | None) -> None:
         """Gives a streamed upload as large a window as the budget allows. A window cannot be taken back."""
         size_bytes = min(self._budget.window_bytes(self._upload_bytes), length or BUDGET_BYTES)
         if size_bytes > self._window_bytes and not self.is_ended and not self.is_finished:
             self._upload_bytes = size_bytes
             self._update_budget()
-            self._set_window(size_bytes)
+            self.set_window(size_bytes)
 
     def acknowledge(self, offset: int) -> None:
         """Returns the request's body up to `offset` to the client's window."""
@@ -101,7 +91,8 @@ class Stream(Connection):
             if not self.is_ended and not self.is_finished:
                 self._on_output(self)
 
-    def _set_window(self, size_bytes: int) -> None:
+    def set_window(self, size_bytes: int) -> None:
+        """Enlarges the window of the request's body, without charging the budget."""
         if size_bytes > self._window_bytes and not self.is_ended:
             self._window_bytes = size_bytes
             self._codec.set_window(self.id, size_bytes)
@@ -245,7 +236,7 @@ class Stream(Connection):
     def _finish_response(self) -> None:
         self._finish()
         if not self.is_ended:
-            self._set_window(BUDGET_BYTES)  # The rest of the request is discarded, so it needs no memory.
+            self.set_window(BUDGET_BYTES)  # The rest of the request is discarded, so it needs no memory.
         self._on_output(self)
 
     def _finish(self) -> None:
