@@ -2,7 +2,8 @@
 
 Each visitor has its own address and Chromium's windows, requests all photos at once, and reads 2 MB per second. Each
 proxy is told that it has 256 MiB. The kernel does not enforce that limit, so that a proxy that exceeds it still has a
-figure. The figure is the peak resident size, which excludes socket buffers. A visitor that is cut off fails the case.
+figure. The figure is the peak resident size, which excludes socket buffers. The case fails if the built-in
+proxy cuts off a visitor.
 """
 
 from __future__ import annotations
@@ -84,10 +85,13 @@ async def peak_mib(bench: Bench, name: str) -> float:
             *(visit(port, address, bench.size(PHOTOS, 10)) for address in addresses)
         )
         took_s, status = time.monotonic() - started_at, Path(f"/proc/{pid}/status").read_text()
-    if not all(results):
-        raise ProgramFailed(f"{name} cut off {results.count(False)} of {len(results)} visitors")
     peak = int(re.findall(r"VmHWM:\s+(\d+)", status)[0]) / 1024
-    bench.say(f"{name}: {peak:.0f} MiB, and all photos arrived within {took_s:.0f} s")
+    summary = (
+        f"{name}: {peak:.0f} MiB; {sum(results)} of {len(results)} visitors got all photos in {took_s:.0f} s"
+    )
+    if name == KVSTORE and not all(results):
+        raise ProgramFailed(summary)
+    bench.say(summary)
     return peak
 
 

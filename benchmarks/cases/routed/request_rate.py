@@ -40,7 +40,7 @@ events { worker_connections 8192; }
 http {
     access_log off; keepalive_requests 100000000; sendfile on; types { text/html html; image/svg+xml svg; }
     client_body_temp_path .; proxy_temp_path .; fastcgi_temp_path .; uwsgi_temp_path .; scgi_temp_path .;
-    server { listen 127.0.0.1:%d; root .; location = / { return 200 "hello\\n"; } }
+    server { listen 127.0.0.1:%d backlog=8192; root .; location = / { return 200 "hello\\n"; } }
 }
 """
 CADDYFILE = "{\nadmin off\nauto_https off\nservers {\nprotocols h1 h2\n}\n}\n"
