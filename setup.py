@@ -33,7 +33,17 @@ PATTERNS = {
         f"kvstore/services/routing/builtin/{name}.py"
         for name in (
             *("balance", "client", "clients", "connection", "ejection", "exchange", "headers", "messages"),
-            *("holding", "listings", "pool", "proxy", "retry", "route_options", "service", "tls", "upstreams"),
+            *(
+                "holding",
+                "listings",
+                "pool",
+                "proxy",
+                "retry",
+                "route_options",
+                "service",
+                "tls",
+                "upstreams",
+            ),
             "http2/*",
         )
     ],

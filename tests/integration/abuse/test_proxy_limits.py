@@ -153,7 +153,8 @@ async def test_trusted_proxy_may_use_more_descriptors_than_a_client(start, schem
             last, _ = await proxy.connect(is_raw=True)
         assert await last.read() == b""
         counts.append(proxy.open_files() - before)
-    assert counts == [pytest.approx((FILE_LIMIT - 32) * 8 / 9, abs=1), FILE_LIMIT - 32]
+    available = FILE_LIMIT - 32 - 1  # The listener has one duplicate descriptor at this limit.
+    assert counts == [pytest.approx(available * 8 / 9, abs=1), available]
 
 
 @pytest.mark.deep
