@@ -161,10 +161,9 @@ class Leased:
             raise
         self._holds.take_failure(site.frame)
         # A block that has released the lock and acquires it again releases the new acquisition when it exits.
-        for block in [block for block in site.blocks if block.hold.is_released and not block.hold.is_lost][
-            -1:
-        ]:
-            block.hold = hold
+        vacant = [block for block in site.blocks if block.hold.is_released and not block.hold.is_lost]
+        if vacant:
+            vacant[-1].hold = hold
         return hold.token
 
     async def _release(self, token: int | None, site: CallSite) -> None:
@@ -279,12 +278,8 @@ class Leased:
         """Deletes the key and revokes the lease. Only the deletion reveals a loss that the guard has not seen yet."""
         with contextlib.suppress(ClientError, TimeoutError):
             async with asyncio.timeout(self._ttl_s):  # After that, the lease has expired anyway.
-                if (
-                    hold.token
-                    and not hold.session.is_lost
-                    and not await self._keys.leave(hold)
-                    and hold.guard
-                ):
+                has_key = hold.token > 0 and not hold.session.is_lost
+                if has_key and not await self._keys.leave(hold) and hold.guard is not None:
                     self._lose(hold, "its key was deleted")
         await hold.session._revoke_with(self._client.caller)
         _shutdown.unregister(hold)
