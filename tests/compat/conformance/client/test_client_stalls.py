@@ -92,7 +92,7 @@ async def acquire_with_stall(observer, store, case):
         yield
         if number == stalled_request and moment == "after":
             stall()
-        if number == 2:
+        if call.method.endswith("/Range"):  # Only a waiter reads the queue.
             is_waiting.set()
 
     other, is_waiting = observer.lock(name, ttl_s=600), asyncio.Event()
