@@ -158,7 +158,7 @@ async def _request_by_socket(path: str, target: str) -> AsyncIterator[Response]:
     try:
         reader, writer = await asyncio.open_unix_connection(path)
     except OSError as error:
-        raise ConnectionError(f"cannot connect to {path}: {error.strerror or error}") from None
+        raise ConnectionError(f"Cannot connect to {path}: {error.strerror or error}") from None
     with contextlib.closing(writer):
         writer.write(f"GET {target} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n".encode())
         response = _SocketResponse(reader)
