@@ -18,8 +18,8 @@ from typing import Any, NamedTuple
 
 from kvstore.client.errors import ClientClosed, LeaseLost
 from kvstore.client.lease import LeaseSession
+from kvstore.client.threads._flag import Flag
 from kvstore.client.threads.cancellation import race
-from kvstore.client.threads.flag import Flag
 from kvstore.client.threads.owners import stack_of
 
 
