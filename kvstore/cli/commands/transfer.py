@@ -22,7 +22,7 @@ from kvstore.cli.process import as_bytes
 from kvstore.cli.progress import Advance, progress
 from kvstore.cli.review import counted_keys, list_keys
 from kvstore.cli.run import with_client, write
-from kvstore.cli.system_keys import SystemKeys, include_flag
+from kvstore.cli.system_keys import SystemKeys, include_flag, is_system_key
 from kvstore.client.requests import prefix_end
 from kvstore.client.rpc.paging import PageSize, read_pages
 from kvstore.shared import key_files
@@ -69,7 +69,8 @@ def export(
         file_format == "yaml" if file_format else output.lower().endswith((".yaml", ".yml"))
     )
     skipped_keys: list[bytes] = []
-    system_keys, size = SystemKeys(include_system_keys), 0
+    # An export overwrites nothing, so a prefix that names system keys is explicit enough.
+    system_keys, size = SystemKeys(include_system_keys or is_system_key(key_prefix)), 0
 
     async def read_all(client: aio.Client, emit: Callable[[bytes], object], advance: Advance) -> int:
         nonlocal size

@@ -1,7 +1,8 @@
 """Every command that copies, rewinds or prunes keys in bulk treats the system keys in the same way.
 
 The invariant: a command transfers exactly the selected keys that are not system keys, lists the others on stderr, and
-fails if that leaves nothing. With the flag, it transfers all selected keys.
+fails if that leaves nothing. With the flag, it transfers all selected keys, and so does an export of a prefix that
+names system keys.
 """
 
 import asyncio
@@ -155,10 +156,11 @@ def test_system_keys_are_transferred_only_with_the_flag(stores, tool):
     for prefix in PREFIXES:
         target.fill("new")
         status, err, transferred = tool(target, source, prefix, [])
-        expected = selected(prefix) - SYSTEM
+        skipped = set() if (tool, prefix) == (export, "/kvstore/hosts/") else selected(prefix) & SYSTEM
+        expected = selected(prefix) - skipped
         assert (status, transferred) == (0 if expected else 1, expected), (prefix, err)
-        assert (FLAG in err) == bool(selected(prefix) & SYSTEM), (prefix, err)
-        assert not expected or all(key in err for key in selected(prefix) & SYSTEM), (prefix, err)
+        assert (FLAG in err) == bool(skipped), (prefix, err)
+        assert not expected or all(key in err for key in skipped), (prefix, err)
     for prefix in ("", "/kvstore/hosts/"):
         target.fill("new")
         status, err, transferred = tool(target, source, prefix, [FLAG])
