@@ -6,13 +6,13 @@ Value:  one JSON object, version 1:
     {"version":1,"service":"web","id":"10.0.0.5:8080","address":"10.0.0.5:8080","protocol":"http","weight":100,
      "zone":"","tags":[],"state":"ready","since":"2026-01-31T12:00:00.000Z","host":"machine-7"}
 
-Further fields are informational and optional. `host` is the name of the host on which the announcer runs, and `name` is
-the name of the instance's container. `check` and `answer` are the health check that caused the current state, and the
-result of that check. `held_until` is the time at which a flapping instance (one that keeps changing between ready and
-failed) is checked again.
+Further fields are optional. `host` is the name of the host on which the announcer runs, and `name` is the name of the
+container whose labels describe the instance. `check` and `answer` are the health check that caused the current state,
+and the result of that check. `held_until` is the time at which a flapping instance (one that keeps changing between
+ready and failed) is checked again.
 
-The optional field `routes` lists the routes that the instance's announcer claims for the service. Routers read the
-claims themselves (routes.py), and not this field.
+The optional field `routes` lists the routes that the instance's announcer claims for the service. The claims
+(routes.py) decide which service gets a request, and accepts_route() decides which of its instances may get it.
 
 The optional object `route_options` tells proxies how to treat the instance's requests. Its fields are optional too:
 
@@ -52,7 +52,15 @@ from enum import StrEnum
 from functools import lru_cache
 from typing import Any
 
-from kvstore.shared.routes import MAX_ROUTES, NAME, InvalidRoute, canonical_routes, parse_route
+from kvstore.shared.routes import (
+    MAX_ROUTES,
+    NAME,
+    InvalidRoute,
+    Route,
+    RouteTable,
+    canonical_routes,
+    parse_route,
+)
 
 VERSION = 1
 ROOT = "/kvstore/services/"
@@ -164,6 +172,24 @@ class Instance:
     def is_serving(self) -> bool:
         """Whether the instance receives requests or is finishing requests in progress."""
         return self.state in (State.READY, State.DRAINING)
+
+
+def accepts_every_route(instance: Instance) -> bool:
+    """Returns whether an instance leaves the choice of routes to the other instances of its service.
+
+    An announcer that names a service and no route adds a replica to that service. A container's labels describe it
+    completely, so a container without a route stays private."""
+    return not instance.routes and not instance.name
+
+
+def accepts_route(instance: Instance, route: str) -> bool:
+    """Returns whether an instance may receive the requests of a route that its service has announced."""
+    return route in instance.routes or accepts_every_route(instance)
+
+
+def receives_route(instance: Instance, route: Route, table: RouteTable) -> bool:
+    """Returns whether a route's requests may go to this instance of its owner."""
+    return accepts_route(instance, str(route)) or not table.is_announced(route)
 
 
 def prefix(service: str) -> bytes:

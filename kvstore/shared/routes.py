@@ -10,8 +10,8 @@ Value:  {"version":1}
 This key is the service's claim to the route. If several services claim a route, the key with the lowest create revision
 wins. The store assigns that revision, so every router picks the same owner and no client can forge an earlier claim.
 
-A claim with a lease is an announcer's. Its route is *announced*, and leads only to the instances that list it. A claim
-without a lease is an operator's, and its route leads to all instances of the service.
+A claim with a lease is an announcer's. Its route is *announced*, and leads only to the instances that accept it
+(instance.py). A claim without a lease is an operator's, and its route leads to all instances of the service.
 
 A container's announcer adds the field "origin" (services/readiness/docker/lineage.py). Routers ignore the value.
 
@@ -24,7 +24,7 @@ from __future__ import annotations
 import re
 import unicodedata
 from bisect import bisect_left
-from collections.abc import Container, Iterable, Iterator, Mapping, Set
+from collections.abc import Iterable, Iterator, Mapping, Set
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Generic, NamedTuple, TypeVar
@@ -309,12 +309,8 @@ class RouteTable:
         return self._owners.get(route) or ""
 
     def is_announced(self, route: Route) -> bool:
-        """Returns whether a route leads only to the instances that list it."""
+        """Returns whether a route leads only to the instances that accept it."""
         return self._announced.get(route) is not None
-
-    def leads_to(self, route: Route, listed: Container[str]) -> bool:
-        """Returns whether a route's requests may go to an instance of its owner that lists these routes."""
-        return str(route) in listed or not self.is_announced(route)
 
     def route_count(self, service: str) -> int:
         """Returns the number of routes that a service owns."""

@@ -6,35 +6,15 @@ import asyncio
 import contextlib
 import logging
 import math
-from collections.abc import Callable, Sequence, Set
+from collections.abc import Callable, Set
 
 from kvstore.services.routing.directory import Directory
 from kvstore.services.routing.setting_warnings import NO_ROUTE_OPTIONS, SettingWarnings
 from kvstore.shared.backoff import delay_s
-from kvstore.shared.instance import Instance
 
 FIRST_RETRY_S = 0.1
 
 log = logging.getLogger(__name__)
-
-
-def in_zone(instances: Sequence[Instance], zone: str) -> list[Instance]:
-    """Returns the zone's instances if one of them is ready with a weight above 0, and otherwise all instances.
-
-    The zone's total weight is ignored, so its last instance gets all of the zone's traffic. Draining instances are
-    always included, because they get no new requests. So are instances that list a route which the zone does not serve.
-    """
-    local = [
-        instance for instance in instances if instance.zone == zone and instance.is_ready and instance.weight
-    ]
-    if not local:
-        return list(instances)
-    served = {route for instance in local for route in instance.routes}
-    return [
-        instance
-        for instance in instances
-        if instance.zone == zone or not instance.is_ready or not served.issuperset(instance.routes)
-    ]
 
 
 class ProxyError(Exception):
@@ -48,6 +28,7 @@ class ProxyUpdater:
     the proxy has restarted. Before the first update, the proxy keeps the instances from the previous run.
     """
 
+    has_pool_per_route = False  # see `always` in RoutePools
     retry_max_s = 2.0
     outdated_check_s = math.inf  # seconds between calls of is_outdated() during a pause
     unlogged_failures = 0  # number of consecutive failures that are not logged

@@ -1,20 +1,22 @@
-"""Keeps the requests of an external proxy from instances that do not list their route. Pure.
+"""Keeps the requests of an external proxy from instances that do not accept their route. Pure.
 
     Directory ─► RoutePools ─► Directory in which routes lead to pools ─► HAProxy, Traefik, templates, xDS, DNS
 
-External proxies know only routes and services. A *pool* is a derived service that consists of the instances that list
-one route. An operator's route applies to its whole service, and has no pool. The built-in proxy needs no pools, because
-it checks each request.
+External proxies know only routes and services. A *pool* is a derived service that consists of the instances that
+accept one route. An operator's route applies to its whole service, and has no pool. The preferred zone and the standbys
+of a traffic split are chosen for each pool. The built-in proxy needs no pools, because it checks each request.
 """
 
 from __future__ import annotations
 
 import hashlib
 from collections.abc import Sequence, Set
+from dataclasses import replace
 
 from kvstore.services.routing.directory import Directory, DirectoryUpdate
-from kvstore.shared.instance import Instance
+from kvstore.shared.instance import DEFAULT_WEIGHT, Instance, accepts_route
 from kvstore.shared.routes import Route, RouteTable
+from kvstore.shared.shares import Standby
 
 
 def pool_name(service: str, route: Route) -> str:
@@ -22,15 +24,35 @@ def pool_name(service: str, route: Route) -> str:
     return f"{service}--{hashlib.sha256(str(route).encode()).hexdigest()[:10]}"
 
 
-class RoutePools:
-    """Passes on a directory in which every announced route leads only to instances that list it."""
+def in_zone(instances: Sequence[Instance], zone: str) -> Sequence[Instance]:
+    """Returns the zone's instances if one of them is ready with a weight above 0, and otherwise all instances.
 
-    def __init__(self, pass_on: DirectoryUpdate, *, always: bool = False) -> None:
-        """By default, a route leads to its service while all ready instances list the route, and routes with the same
-        instances share a pool. The proxy must then change the route before it adds an instance to the service. With
-        `always`, each route has its own pool at all times, so the order of changes does not matter."""
+    The zone's total weight is ignored, so its last instance gets all of the zone's traffic. Draining instances are
+    always included, because they get no new requests.
+    """
+    if not zone or not any(one.zone == zone and one.is_ready and one.weight for one in instances):
+        return instances
+    return [instance for instance in instances if instance.zone == zone or not instance.is_ready]
+
+
+def _with_standbys(instances: Sequence[Instance]) -> Sequence[Instance]:
+    """Gives the standbys a weight if no other instance can take requests."""
+    if any(instance.is_ready and instance.weight for instance in instances):
+        return instances
+    return [replace(one, weight=DEFAULT_WEIGHT) if isinstance(one, Standby) else one for one in instances]
+
+
+class RoutePools:
+    """Passes on a directory in which every announced route leads only to instances that accept it."""
+
+    def __init__(self, pass_on: DirectoryUpdate, *, always: bool = False, zone: str = "") -> None:
+        """By default, a route leads to its service while all ready instances accept the route, and routes with the
+        same instances share a pool. The proxy must then change the route before it adds an instance to the service.
+        With `always`, each route has its own pool at all times, so the order of changes does not matter. See in_zone()
+        for `zone`."""
         self._pass_on = pass_on
         self._always = always
+        self._zone = zone
         self._derived = Directory()
         self._table = RouteTable()  # the routes of the last update
         self._routes: dict[str, set[Route]] = {}  # the announced routes of each service
@@ -51,7 +73,8 @@ class RoutePools:
             instances = directory.services.get(service, ())
             pools = self._assign(service, instances, targets)
             gone = self._pools.pop(service, set()) - pools.keys()
-            for name, members in {service: instances, **dict.fromkeys(gone, ()), **pools}.items():
+            preferred = in_zone(instances, self._zone)
+            for name, members in {service: preferred, **dict.fromkeys(gone, ()), **pools}.items():
                 if self._store(name, members):
                     changed_names.add(name)
             for name in gone:
@@ -77,9 +100,11 @@ class RoutePools:
             self._routes.pop(service, None)
             return {}
         pools: dict[str, Sequence[Instance]] = {}
-        names = {} if self._always else {_ready_ids(instances): service}
+        names = {} if self._always else {_ready_ids(in_zone(instances, self._zone)): service}
         for route in sorted(self._routes[service], key=str):
-            members = [instance for instance in instances if str(route) in instance.routes]
+            text = str(route)
+            accepting = [instance for instance in instances if accepts_route(instance, text)]
+            members = in_zone(_with_standbys(accepting), self._zone)
             name = pool_name(service, route)
             targets[route] = name if self._always else names.setdefault(_ready_ids(members), name)
             if targets[route] == name:

@@ -46,6 +46,8 @@ class RoutedReporter:
         is_first = self._since_ms is None  # these instances were ready before this router started
         since_by_service = self._since_ms = self._since_ms or {}
         for service in changed:
+            if service in directory.pools:  # Its instances are reported with their service.
+                continue
             previous_since, instances = since_by_service.pop(service, {}), directory.services.get(service, ())
             if instances:
                 since_by_service[service] = {instance.key: instance.since_ms for instance in instances}

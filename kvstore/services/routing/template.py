@@ -56,6 +56,8 @@ class TemplateUpdater(ProxyUpdater):
     outdated_check_s = 1.0
     recovery_message = "the file is up to date again"
 
+    has_pool_per_route = True
+
     def __init__(
         self,
         template: str,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Callable, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from typing import Any
 
 import jinja2
@@ -14,10 +14,10 @@ from jinja2 import nodes
 
 from kvstore.services.routing.directory import Directory
 from kvstore.services.routing.host_names import identifier, with_ip_addresses
-from kvstore.services.routing.route_pools import pool_name
 from kvstore.services.routing.service_feed import Update
 from kvstore.shared.instance import Instance, split_address
 from kvstore.shared.routes import Route
+from kvstore.shared.shares import Standby
 from kvstore.shared.text_files import InvalidText, decode_text
 
 INSTANCE_VARIABLES = frozenset(("instances", "draining", "services"))
@@ -34,22 +34,30 @@ class TemplateInstance(Instance):
     ip_address: str = ""  # IP:PORT, for proxies that look up host names only when they start
 
 
+class _TemplateStandby(TemplateInstance, Standby):
+    """A standby that RoutePools still recognizes after its conversion."""
+
+    __slots__ = ()
+
+
 @dataclass(frozen=True, slots=True)
 class TemplateRoute(Route):
-    """A route as it is passed to templates, with two names for the instances that may receive its requests."""
+    """A route as it is passed to templates. `service` is always its owner, because templates compare that name."""
 
-    service: str = (
-        ""  # a key of `services`: the owner, or a pool while some of its instances do not list the route
-    )
-    pool: str = ""  # a name in `kvctl route dns`, which does not depend on the instances
+    service: str = ""
+    pool: str = ""  # a constant name for `instances`, which `kvctl route dns` resolves too
+    instances: Sequence[Instance] = field(default=(), compare=False)  # those that are ready and accept it
 
 
 def as_template_instances(pass_on: Update) -> Update:
     """Returns an update function that passes the instances on as TemplateInstances. Instances whose host name cannot be
     resolved are left out, because many proxies reject the entire file for one such name."""
-    return with_ip_addresses(
-        pass_on, convert=lambda instance, ip: TemplateInstance(**asdict(instance), ip_address=ip)
-    )
+
+    def convert(instance: Instance, ip_address: str) -> Instance:
+        kind = _TemplateStandby if isinstance(instance, Standby) else TemplateInstance
+        return kind(**asdict(instance), ip_address=ip_address)
+
+    return with_ip_addresses(pass_on, convert=convert)
 
 
 class _Loader(jinja2.FileSystemLoader):
@@ -120,16 +128,12 @@ class _Services(dict[str, list[Instance]]):
 
 def variables(directory: Directory, only: Sequence[str]) -> dict[str, Any]:
     """Returns the variables other than `keys`. `only` lists the services of a restricted directory."""
-    owners = directory.routes.owners
-    names = only or sorted({*directory.services, *owners.values()})
-    serving_by_service = {name: directory.services.get(name, ()) for name in names}
-    ready_by_service = {
-        name: [instance for instance in members if instance.is_ready]
-        for name, members in serving_by_service.items()
-    }
-    serving = [
-        instance for name in names if name not in directory.pools for instance in serving_by_service[name]
-    ]
+    targets = directory.routes.owners
+    names = only or sorted(
+        {directory.pools.get(name, name) for name in (*directory.services, *targets.values())}
+    )
+    ready_by_service = {name: _ready(directory, name) for name in names}
+    serving = [instance for name in names for instance in directory.services.get(name, ())]
     common_variables = {
         "instances": [instance for instance in serving if instance.is_ready],
         "draining": [instance for instance in serving if not instance.is_ready],
@@ -147,12 +151,15 @@ def variables(directory: Directory, only: Sequence[str]) -> dict[str, Any]:
         **common_variables,
         "services": _Services(ready_by_service),
         "service": jinja2.StrictUndefined("'service' is defined only with --service"),
-        "routes": [_template_route(directory, route, owner) for route, owner in owners.items()],
+        "routes": [_template_route(directory, route, target) for route, target in targets.items()],
         "hosts": directory.routes.hosts,
     }
 
 
+def _ready(directory: Directory, name: str) -> list[Instance]:
+    return [instance for instance in directory.services.get(name, ()) if instance.is_ready]
+
+
 def _template_route(directory: Directory, route: Route, target: str) -> TemplateRoute:
     service = directory.pools.get(target, target)
-    pool = pool_name(service, route) if directory.routes.is_announced(route) else service
-    return TemplateRoute(route.host, route.path, target, pool)
+    return TemplateRoute(route.host, route.path, service, target, _ready(directory, target))

@@ -66,7 +66,8 @@ async def test_restarts_and_reloads_fail_no_request_with_two_routers(env, client
             await proxy.reload()
             await sites.check_matching(proxy.url)
         before = await proxy.backends()
-        assert len(before) == len({backend for _, backend in before}) == len(sites.SITES) + 3  # idle, 2 pools
+        # The other backends serve "idle", "pair" and the two pools of "firm".
+        assert len(before) == len({backend for _, backend in before}) == len(sites.SITES) + 4
         for router in routers:
             await router.kill()
         await proxy.route()

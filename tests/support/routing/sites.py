@@ -29,7 +29,7 @@ SITES = {
     "intruder": ["shop.example", "intruder.example"],  # announced last, so it loses shop.example
 }
 # The instances of one service, which list different routes.
-FIRM = {"landing": ["firm.example", "*.firm.example"], "app": ["app.firm.example"], "worker": []}
+FIRM = {"landing": ["firm.example", "*.firm.example"], "app": ["app.firm.example"]}
 RESERVED_ROUTE = "reserved.test"  # An operator sets it for the service "shop"; its instance does not list it
 IDLE_ROUTES = ["idle.example", "shop.example/idle"]  # the routes of a service without instances
 CASES = [  # (Host header, request target, the service that responds or the proxy's status)
@@ -66,6 +66,7 @@ CASES = [  # (Host header, request target, the service that responds or the prox
     *[("firm.example", "/", "landing")] * 3,  # Round robin would reach each instance once.
     *[("app.firm.example", "/", "app")] * 3,
     *[("eu.firm.example", "/", "landing")] * 3,
+    ("pair.example", "/", "replica"),  # It lists no route, and the instance that lists this one has weight 0.
     (RESERVED_ROUTE, "/", "shop"),
     ("idle.example", "/", 503),
     ("shop.example", "/idle/x", 503),
@@ -100,6 +101,8 @@ async def all_sites(endpoint):
             await stack.enter_async_context(site(client, service, routes))
         for text, routes in FIRM.items():
             await stack.enter_async_context(site(client, "firm", routes, text))
+        await stack.enter_async_context(site(client, "pair", ["pair.example"], weight=0))
+        await stack.enter_async_context(site(client, "pair", [], "replica"))
         await client.put(claim_key("shop", parse_route(RESERVED_ROUTE)), CLAIM_VALUE)
         for route in IDLE_ROUTES:
             await client.put(claim_key("idle", parse_route(route)), CLAIM_VALUE)

@@ -55,6 +55,7 @@ def certificates(left_ms=0, error=""):
         ({"instances": [RIVAL]}, "not served", False, "release shop.example --to copy"),
         ({"instances": [UNLISTED]}, "served", True, "shop-1"),
         ({"routes": ANNOUNCED, "instances": [UNLISTED, STARTING]}, "not served", False, "it lists no route"),
+        ({"routes": ANNOUNCED, "instances": [replace(UNLISTED, name="")]}, "served", True, "shop.example"),
         ({"routes": RouteTable()}, "not served", False, "has not claimed"),
         ({"parts": [part("proxy", "stalled")]}, "not served", False, "stalled"),
         (

@@ -1,16 +1,20 @@
-"""Invariant: in every proxy, an announced route leads to exactly the ready instances that list it, and an operator's
-route leads to all ready instances of its service."""
+"""Invariant: in every proxy, an announced route leads to exactly the ready instances that list it, and to those that
+list no route and are not containers. An operator's route leads to all ready instances of its service."""
 
 import random
+from types import SimpleNamespace
 
 import pytest
 
+from kvstore.services.routing.builtin.headers import Peer
 from kvstore.services.routing.builtin.listings import Listings
 from kvstore.services.routing.directory import Directory
-from kvstore.services.routing.proxy_updater import in_zone
-from kvstore.services.routing.route_pools import RoutePools
+from kvstore.services.routing.route_pools import RoutePools, pool_name
+from kvstore.services.routing.template import TemplateUpdater
+from kvstore.services.routing.template_rendering import as_template_instances, variables
 from kvstore.shared.instance import Instance, State
 from kvstore.shared.routes import parse_route
+from kvstore.shared.shares import TrafficSplit, weighted
 from tests.support.depth import scaled
 
 SERVICES = ("shop", "blog")
@@ -28,7 +32,13 @@ def history(seed):
         service, changed = rng.choice(SERVICES), set()
         if rng.random() < 0.6:
             directory.services[service] = [
-                instance(service, number, rng.sample(ROUTES, rng.choice([0, 1, 2, 3, 3])), state=state)
+                instance(
+                    service,
+                    number,
+                    rng.sample(ROUTES, rng.choice([0, 1, 2, 3, 3])),
+                    state=state,
+                    name=rng.choice(["", "container"]),
+                )
                 for number, state in enumerate(
                     rng.choices([State.READY, State.DRAINING], [4, 1], k=rng.randrange(4))
                 )
@@ -46,7 +56,12 @@ def expected(directory, route):
     return {
         one.key
         for one in directory.services.get(directory.routes.owner(route), ())
-        if one.is_ready and (str(route) in one.routes or not directory.routes.is_announced(route))
+        if one.is_ready
+        and (
+            str(route) in one.routes
+            or not (one.routes or one.name)
+            or not directory.routes.is_announced(route)
+        )
     }
 
 
@@ -107,10 +122,76 @@ def test_options_and_gaps_follow_the_instances_that_list_the_route():
     assert [listings.unlisted_since(route) for route in ROUTES] == [float("inf"), 7, 0]
 
 
-def test_another_zone_serves_a_route_that_the_own_zone_does_not_list():
-    local, replica = (
-        instance("shop", 1, ROUTES[:1], zone="here"),
-        instance("shop", 2, ROUTES[:1], zone="there"),
-    )
-    other = instance("shop", 3, ROUTES[1:], zone="there")
-    assert in_zone([local, replica, other], "here") == [local, other]
+def test_a_route_has_no_gap_while_a_replica_without_routes_is_ready():
+    lister, replica = instance("shop", 1, ROUTES), instance("shop", 2, [])
+    listings, gaps = Listings("shop", lambda route: False, 10, 0), []
+    for now, instances in enumerate([[lister, replica], [replica], []]):
+        listings.update(instances, now)
+        gaps.append(listings.unlisted_since(ROUTES[0]))
+    assert gaps == [float("inf"), float("inf"), 2]
+
+
+def pooled(instances, **options):
+    """Returns the directory that an external proxy gets if the service of these instances announces all routes."""
+    passed, directory = [], Directory({"shop": instances})
+    directory.routes = directory.routes.with_owners(dict.fromkeys(ROUTES, "shop"), set(ROUTES))
+    RoutePools(lambda derived, changed: passed.append(derived), **options).update(directory, {"shop"})
+    return passed[0]
+
+
+def receivers(derived):
+    """Returns the IDs of the instances that get the requests of each route."""
+    members = (derived.services.get(derived.routes.owner(route), ()) for route in ROUTES)
+    return [[one.id for one in instances if one.weight] for instances in members]
+
+
+@pytest.mark.parametrize("always", [False, True])
+def test_another_zone_serves_only_the_routes_that_the_own_zone_does_not_list(always):
+    local, remote = instance("shop", 1, ROUTES[:1], zone="here"), instance("shop", 2, ROUTES, zone="there")
+    derived = pooled([local, remote], always=always, zone="here")
+    assert receivers(derived) == [["i1"], ["i2"], ["i2"]]
+    assert derived.services["shop"] == [local]
+
+
+@pytest.mark.parametrize("always", [False, True])
+async def test_standbys_serve_only_the_routes_that_no_other_instance_can(always):
+    old, new = instance("shop", 1, ROUTES[:1]), instance("shop", 2, ROUTES[:2], tags=("v2",))
+    split = weighted([old, new, instance("shop", 3, ROUTES, weight=0)], TrafficSplit("v2", 0))
+    converted = []
+    as_template_instances(converted.extend)(split)
+    for instances in (split, converted):
+        assert receivers(pooled(instances, always=always)) == [["i1"], ["i2"], []]
+
+
+def test_templates_see_pools_only_through_the_fields_that_name_them():
+    landing, app = instance("shop", 1, ROUTES[:1]), instance("shop", 2, ROUTES[1:2])
+    given = variables(pooled([landing, app], always=TemplateUpdater.has_pool_per_route), ())
+    assert given["services"] == {"shop": [landing, app]} and given["instances"] == [landing, app]
+    assert {str(route): (route.service, route.pool, route.instances) for route in given["routes"]} == {
+        str(route): ("shop", pool_name("shop", route), members)
+        for route, members in zip(ROUTES, [[landing], [app], []])
+    }
+
+
+def test_sessions_on_routes_with_different_instances_do_not_displace_each_other():
+    instances = [instance("shop", number, [ROUTES[number % 2]], sticky=True) for number in range(4)]
+    listings, request, jar = Listings("shop", lambda route: False, 10, 0), SimpleNamespace(headers={}), {}
+
+    def bind(route, instance_id):
+        header = listings.audience(route).options.cookie_header(
+            instance_id, request, Peer("", b"http", False)
+        )
+        name, _, value = header.split()[1].rstrip(b";").partition(b"=")
+        jar[name] = value
+        request.headers[b"cookie"] = b"; ".join(b"%b=%b" % cookie for cookie in jar.items())
+
+    def session(route):
+        return listings.audience(route).options.sticky_id(request)
+
+    listings.update(instances[::2], 0)
+    bind(ROUTES[0], "i0")
+    listings.update(instances, 1)
+    bind(ROUTES[1], "i1")
+    assert (session(ROUTES[0]), session(ROUTES[1])) == ("i0", "i1")
+    bind(ROUTES[0], "i2")
+    assert (session(ROUTES[0]), session(ROUTES[1])) == ("i2", "i1")

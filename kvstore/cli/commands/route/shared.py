@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from kvstore.client import Client
     from kvstore.services.routing.directory import Directory, DirectoryUpdate, Filter
     from kvstore.services.routing.proxy_updater import ProxyUpdater
-    from kvstore.services.routing.service_feed import Update
 
 Work = Callable[["Client"], Coroutine[Any, Any, None]]
 
@@ -148,15 +147,23 @@ async def start_server(server: Server, where: str, label: str = "listening on") 
     click.echo(f"{label} {server.address}")
 
 
-async def run_updater(settings: Settings, updater: ProxyUpdater, *others: Work, **options: Any) -> int:
-    """Keeps a proxy up to date until a signal arrives. See following() for the arguments."""
+async def run_updater(
+    settings: Settings, updater: ProxyUpdater, *others: Work, zone: str = "", **options: Any
+) -> int:
+    """Keeps a proxy up to date until a signal arrives. `zone` is the value of --zone. See following() for the other
+    arguments."""
     from kvstore.services.routing.route_pools import RoutePools
     from kvstore.services.routing.routed_reporter import RoutedReporter
 
     reporter = RoutedReporter()
     updater.on_settled = reporter.settled
-    updates = (RoutePools(updater.update).update, reporter.update)
-    async with following(settings, updates, reporter.run, *others, **options) as stopped:
+
+    def update(directory: Directory, changed: Set[str]) -> None:
+        updater.update(directory, changed)
+        reporter.update(directory, changed)
+
+    pools = RoutePools(update, always=updater.has_pool_per_route, zone=zone)
+    async with following(settings, [pools.update], reporter.run, *others, **options) as stopped:
         await until_any(_keep_updating(updater), stopped)
     return 0
 
@@ -177,23 +184,17 @@ async def following(
     *others: Work,
     service: str | Sequence[str] | None = (),
     keep_empty: float,
-    zone: str = "",
     resolve: Filter = lambda update: update,
 ) -> AsyncIterator[Stop]:
     """Passes every change of the service directory (all services with their instances and routes) to each
     function in `updates` while the block runs. Yields an event that is set by SIGINT or SIGTERM. `others` are
     further tasks that run concurrently with the same client.
 
-    `service`, `keep_empty` and `zone` are the values of the flags; if `service` is None, only `others` run.
+    `service` and `keep_empty` are the values of the flags; if `service` is None, only `others` run.
     `resolve` handles the host names of instances. The block starts when the directory has been read or a
     signal has arrived. It starts after FIRST_SET_TIMEOUT_S at the latest.
     """
     from kvstore.services.routing.directory import DirectoryWatcher
-    from kvstore.services.routing.proxy_updater import in_zone
-
-    def filtered(store_instances: Update) -> Update:
-        resolve_and_store = resolve(store_instances)
-        return (lambda instances: resolve_and_store(in_zone(instances, zone))) if zone else resolve_and_store
 
     def notify(directory: Directory, changed: Set[str]) -> None:
         for update in updates:
@@ -205,7 +206,7 @@ async def following(
                 tasks = [group.create_task(work(client)) for work in others]
                 if service is not None:
                     services = [service] if service and isinstance(service, str) else service
-                    watcher = DirectoryWatcher(client, notify, services, keep_s=keep_empty, filtered=filtered)
+                    watcher = DirectoryWatcher(client, notify, services, keep_s=keep_empty, filtered=resolve)
                     tasks.append(group.create_task(watcher.run(), name="directory"))
                     await until_any(asyncio.sleep(FIRST_SET_TIMEOUT_S), watcher.listed, stopped)
                 yield stopped

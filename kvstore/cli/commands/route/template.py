@@ -150,14 +150,12 @@ async def template(
     follow_options: dict[str, Any] = {
         "service": service if has_services else None,
         "keep_empty": keep_empty,
-        "zone": zone,
         "resolve": as_template_instances,
     }
     if not once:
-        return await run_updater(settings, updater, *key_followers, **follow_options)
-    async with following(
-        settings, [RoutePools(updater.update).update], *key_followers, **follow_options
-    ) as stopped:
+        return await run_updater(settings, updater, *key_followers, zone=zone, **follow_options)
+    pools = RoutePools(updater.update, always=updater.has_pool_per_route, zone=zone)
+    async with following(settings, [pools.update], *key_followers, **follow_options) as stopped:
         write_task = asyncio.create_task(updater.write_once())
         return 0 if await until_any(write_task, stopped) and write_task.result() else 1
 

@@ -27,7 +27,7 @@ from kvstore.client.recipes.own_keys import wait_event
 from kvstore.services.certificates.status import Status
 from kvstore.services.readiness.route_claims import YIELD_S
 from kvstore.services.readiness.stored import load
-from kvstore.shared.instance import ROOT, prefix
+from kvstore.shared.instance import ROOT, prefix, receives_route
 from kvstore.shared.routes import NAME, ROUTES_ROOT, Route, RouteTable, claim_key, parse_route, read_table
 
 GRANT_READ = "grant it with `kvctl user add USER --no-password --preset router`"
@@ -70,7 +70,7 @@ def routes(settings: Settings) -> None:
                 "service": owner,
                 "ready": None
                 if ready is None
-                else sum(table.leads_to(route, one.routes) for one in ready[owner]),
+                else sum(receives_route(one, route, table) for one in ready[owner]),
                 "competing": table.conflicts.get(route, []),
                 **(
                     {}

@@ -21,7 +21,7 @@ from kvstore.cli.commands.services.certificates import error_lines, https_hosts,
 from kvstore.services.certificates.records import Records
 from kvstore.services.certificates.status import status_of
 from kvstore.services.readiness.docker.containers import NO_ADDRESS
-from kvstore.shared.instance import Instance, State, format_time
+from kvstore.shared.instance import Instance, State, format_time, receives_route
 from kvstore.shared.routes import InvalidRoute, Route, RouteTable, parse_route
 
 SERVED, NOT_SERVED, REMOVED, UNKNOWN = "served", "not served", "removed", "unknown"
@@ -91,12 +91,12 @@ def build(facts: Facts, now_ms: int) -> dict[str, Any]:
         for route in {*facts.routes.owners, *by_route}:
             owner = facts.routes.owners.get(route, "")
             members = by_service.get(owner, [])
-            owned = [instance for instance in members if facts.routes.leads_to(route, instance.routes)]
+            owned = [instance for instance in members if receives_route(instance, route, facts.routes)]
             sites[route] = _site(route, owner, owned, by_route[route], facts)
             sites[route].warnings += [
-                f"{_name(instance)} gets no requests, because it lists no route; announce it with this route"
+                f"{_name(instance)} gets no requests, because it lists no route; add this route to its labels"
                 for instance in members
-                if not facts.routes.leads_to(route, ()) and not instance.routes
+                if not instance.routes and not receives_route(instance, route, facts.routes)
             ]
             shown_services.add(owner)
     containers = [] if facts.is_store_working else _correct_by_proxy(sites, facts)

@@ -1,7 +1,7 @@
 """Decides which instances of a service may receive the requests of a route. Pure.
 
-Invariant: a request goes only to an instance that lists its route, unless an operator has set the route for the whole
-service. The route options of other instances do not apply to the request either.
+Invariant: a request goes only to an instance that accepts its route, unless an operator has set the route for the
+whole service. The route options of other instances do not apply to the request either.
 """
 
 from __future__ import annotations
@@ -9,11 +9,15 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable, Sequence
+from typing import Final
 
 from kvstore.services.routing.builtin.route_options import RouteOptions
-from kvstore.shared.instance import Instance
+from kvstore.shared.instance import Instance, accepts_every_route, accepts_route
 from kvstore.shared.routes import Route
 from kvstore.shared.shares import Standby
+
+EVERY_ROUTE: Final = ""
+"""Stands for the routes of an instance that accepts every route."""
 
 log = logging.getLogger(__name__)
 
@@ -21,11 +25,13 @@ log = logging.getLogger(__name__)
 class Audience:
     """The instances that may receive a request: all but `excluded_ids`. `options` is None unless they have some."""
 
-    def __init__(self, service: str, instances: Sequence[Instance], excluded_ids: frozenset[str]) -> None:
+    def __init__(
+        self, service: str, instances: Sequence[Instance], excluded_ids: frozenset[str], route: str = ""
+    ) -> None:
         members = [instance for instance in instances if instance.id not in excluded_ids]
         self.excluded_ids = excluded_ids
         self.options = (
-            RouteOptions(service, members) if any(one.has_route_options for one in members) else None
+            RouteOptions(service, members, route) if any(one.has_route_options for one in members) else None
         )
 
 
@@ -51,6 +57,8 @@ class Listings:
         self._everyone = Audience(self._service, instances, frozenset())
         usable = [one for one in instances if (one.is_ready and one.weight) or isinstance(one, Standby)]
         served = {route for instance in usable for route in instance.routes}
+        if any(accepts_every_route(instance) for instance in usable):
+            served.add(EVERY_ROUTE)
         self._lost_at = {route: at for route, at in self._lost_at.items() if now - at < self._hold_s}
         for route in self._served - served:
             self._lost_at[route] = now
@@ -77,17 +85,22 @@ class Listings:
         audience = self._audiences.get(route)
         if audience is None:
             excluded_ids = frozenset(
-                instance.id for instance in self._instances if route not in instance.routes
+                instance.id for instance in self._instances if not accepts_route(instance, route)
             )
             audience = (
-                Audience(self._service, self._instances, excluded_ids) if excluded_ids else self._everyone
+                Audience(self._service, self._instances, excluded_ids, route)
+                if excluded_ids
+                else self._everyone
             )
             self._audiences[route] = audience
         return audience
 
     def unlisted_since(self, route: Route | None) -> float | None:
-        """Returns since when no usable instance has listed a route, or math.inf if one does. Returns None if the
+        """Returns since when no usable instance has accepted a route, or math.inf if one does. Returns None if the
         route does not depend on what the instances list."""
         if route is None or self._is_for_all(route):
             return None
-        return math.inf if str(route) in self._served else self._lost_at.get(str(route), self._started_at)
+        return max(self._unserved_since(str(route)), self._unserved_since(EVERY_ROUTE))
+
+    def _unserved_since(self, route: str) -> float:
+        return math.inf if route in self._served else self._lost_at.get(route, self._started_at)

@@ -26,7 +26,8 @@ _PORT: Final = re.compile(rb":(?!(?:80|443)$)[0-9]{1,5}$")  # a port other than 
 class RouteOptions:
     """The route options of one set of instances. It is replaced whenever the set changes."""
 
-    def __init__(self, service: str, instances: Sequence[Instance]) -> None:
+    def __init__(self, service: str, instances: Sequence[Instance], route: str = "") -> None:
+        """`route` is given if only these instances of the service accept that route."""
         relevant_instances = [instance for instance in instances if instance.is_ready] or list(instances)
         targets = {instance.redirect_to for instance in relevant_instances}
         self.is_redirect_disputed = len(targets) > 1
@@ -34,8 +35,9 @@ class RouteOptions:
         self._service = service
         self._instances = instances
         self._instance_routes: RouteTable | None = None
-        # Services that share a host name need different cookies.
-        self._cookie_name = b"kvstore-" + _digest(service)[:8]
+        # Services that share a host name need different cookies, and so do routes that lead to different instances.
+        self._cookie_prefix = b"kvstore-" + _digest(service)[:8]
+        self._cookie_name = self._cookie_prefix + (b"-" + _digest(route)[:8] if route else b"")
         self._cookies = {
             instance.id: _digest(f"{instance.sticky_salt}/{service}/{instance.id}")
             for instance in instances
@@ -69,14 +71,18 @@ class RouteOptions:
         )
 
     def sticky_id(self, request: Request) -> str:
-        """Returns the ID of the instance that the request's cookie names, or ""."""
+        """Returns the ID of the instance that the request's cookie names, or "". The service's other cookies are a
+        fallback, so that a session survives when an instance with other routes joins or leaves the service."""
+        fallback_id = ""
         if self._ids:
             # Repeated Cookie headers have been joined by commas.
             for pair in request.headers.get(b"cookie", b"").replace(b",", b";").split(b";"):
                 name, _, value = pair.strip().partition(b"=")
-                if name == self._cookie_name and value in self._ids:
-                    return self._ids[value]
-        return ""
+                if value in self._ids and name.startswith(self._cookie_prefix):
+                    if name == self._cookie_name:
+                        return self._ids[value]
+                    fallback_id = self._ids[value]
+        return fallback_id
 
     def cookie_header(self, instance_id: str, request: Request, peer: Peer) -> bytes:
         """Returns the Set-Cookie line that binds a client to an instance, or b"" if the instance is not sticky."""

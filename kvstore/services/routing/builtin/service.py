@@ -2,7 +2,7 @@
 
 What happens to a request:
 
-- Only an instance that lists the request's route is tried, unless the route is an operator's (listings.py).
+- Only an instance that accepts the request's route is tried, unless the route is an operator's (listings.py).
 - No connection to an instance: the next one is tried, whatever the method, because nothing was sent.
 - Connection reset before the response began: another instance is tried, at most MAX_RESETS times, if the method is
   idempotent and the body can be sent again.

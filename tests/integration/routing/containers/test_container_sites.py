@@ -13,7 +13,7 @@ from aiohttp import web
 from kvstore.client import Client
 from kvstore.services.readiness.checks.probe import SLOW
 from kvstore.services.readiness.stored import load, load_routes
-from kvstore.shared.instance import ROOT
+from kvstore.shared.instance import ROOT, receives_route
 from kvstore.shared.routes import CLAIM_VALUE, ROUTES_ROOT, claim_key, claims_prefix, parse_route
 from kvstore.shared.system.address_guard import RUN_VARIABLE
 from tests.support.fixtures.docker import document, published
@@ -89,7 +89,7 @@ class Host:
             table = await load_routes(self.client)
             for route, owner in table.owners.items():
                 names = [
-                    one.name for one in ready if one.service == owner and table.leads_to(route, one.routes)
+                    one.name for one in ready if one.service == owner and receives_route(one, route, table)
                 ]
                 served[str(route)] = " ".join(sorted(names))
             return served == expected
