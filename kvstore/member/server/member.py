@@ -146,6 +146,15 @@ def freeze_gc_survivors(now: Callable[[], float]) -> None:
     gc.callbacks.append(on_collection)
 
 
+def young_object_count() -> int:
+    """Returns the number of objects in the garbage collector's youngest generation.
+
+    No other thread may run while the list of these objects exists. The list also refers to a tuple that another thread
+    is still building, and CPython raises SystemError if it has to resize a tuple that has a second reference. Threads
+    switch only between bytecodes, so one call into C creates, measures and frees the list."""
+    return sum(map(len, map(gc.get_objects, [0])))
+
+
 class MemberServer:
     """Builds the components of one member in dependency order, ticks them, and shuts them down."""
 
@@ -536,7 +545,7 @@ class MemberServer:
         # allocation. Many young objects can therefore accumulate without a collection, and cause one long pause later.
         # Collecting explicitly prevents that.
         builds_long_lists = self.machine.storage.write_buffer.is_partial or not self.machine.deletions.is_idle
-        if builds_long_lists or len(gc.get_objects(0)) > 2 * GARBAGE_THRESHOLDS[0]:
+        if builds_long_lists or young_object_count() > 2 * GARBAGE_THRESHOLDS[0]:
             gc.collect()
         replica.leaderless.tick()
         self._tokens.tick()

@@ -4,6 +4,9 @@ import asyncio
 import errno
 import gc
 import os
+import queue
+import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -15,7 +18,7 @@ from kvstore.member.commands import FEATURE_VERSION
 from kvstore.member.peers.messages import PeerMessage
 from kvstore.member.replication.snapshots import SnapshotExchange
 from kvstore.member.server import fatal
-from kvstore.member.server.member import THAW_EVERY_S, freeze_gc_survivors
+from kvstore.member.server.member import THAW_EVERY_S, freeze_gc_survivors, young_object_count
 from kvstore.member.server.peer_handshake import PeerHandshake
 from kvstore.member.server.startup import one_time
 from kvstore.member.settings.config import load
@@ -192,3 +195,33 @@ def test_the_garbage_collector_visits_objects_once(monkeypatch):
         gc.callbacks.pop()
         gc.set_threshold(*thresholds)
         real_unfreeze()
+
+
+def test_counting_young_objects_does_not_break_a_tuple_that_another_thread_builds():
+    """The member imports aiohttp in a thread, which builds tuples from generators while the member ticks."""
+    is_building, may_finish, tuples = queue.SimpleQueue(), queue.SimpleQueue(), []
+
+    def items():
+        is_building.put(None)
+        yield may_finish.get()
+
+    def begin_tuple():
+        tuples.append(pool.submit(tuple, items()))
+        is_building.get()
+
+    def switch_threads(*_):
+        may_finish.put("item")
+        tuples[-1].exception()
+        begin_tuple()
+
+    with ThreadPoolExecutor(1) as pool:
+        begin_tuple()
+        gc.disable()  # The tuples must stay in the youngest generation.
+        sys.setprofile(switch_threads)
+        try:
+            count = young_object_count()
+        finally:
+            sys.setprofile(None)
+            gc.enable()
+            may_finish.put("item")
+    assert count > 0 and {each.result() for each in tuples} == {("item",)}
