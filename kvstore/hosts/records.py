@@ -120,6 +120,11 @@ class Host(Record):
     def peer_port(self) -> int:
         return int(self.peer_url.rpartition(":")[2] or 0)
 
+    @property
+    def client_url(self) -> str:
+        """The client URL of a member host."""
+        return f"{self.peer_url.rpartition(':')[0]}:{self.client_port}"
+
 
 @dataclass(frozen=True)
 class HostStatus(Record):

@@ -53,6 +53,7 @@ UNCONFINED_PROXY_STATE = "proxy-root"
 SETUP_MARKER, FORCED_MARKER = "setup-pending", "cluster-forced"
 CERTS, LOCK = "certs", "up.lock"
 RECOVERY_MARKER, LAST_PEER_URLS = f"{MEMBER_DATA}/recovery-pending", f"{MEMBER_DATA}/member/peer-urls"
+LAST_MEMBERS = f"{MEMBER_DATA}/member/members"
 AGENT_VARIABLE = "_KVSTORE_AGENT_DIR"
 """The variable that tells the Docker announcer to run the agent of a directory too."""
 

@@ -21,7 +21,7 @@ from kvstore.up import layout, unit_identities
 from kvstore.up.directory import HostDirectory
 from kvstore.up.flags import with_keys
 from kvstore.up.kinds import External, Host, Joining, Managed, Unmanaged, identify
-from kvstore.up.managed import address, generation, join
+from kvstore.up.managed import address, generation, join, known_members
 from kvstore.up.output import Log
 from kvstore.up.plan import Launch
 from kvstore.up.unmanaged import start as unmanaged
@@ -132,7 +132,7 @@ def _update(directory: HostDirectory, request: Request, launch: Launch) -> None:
     """Applies what has happened while a managed host was stopped: a recovery of its cluster, or a new address."""
     files, state = directory.files, directory.files.state()
     news = generation.follow(files, request.token.generation, request.token.seeds) if request.token else ""
-    if not news and state.member and {*files.endpoints(), *state.seeds} != {state.client_url}:
+    if not news and state.member and known_members.client_urls(files, state) != {state.client_url}:
         # Members that a recovery has left behind could form their old quorum before their agents have noticed it.
         with contextlib.suppress(ValueError):  # The parts report unusable certificate files.
             news = generation.follow_latest(files, asyncio.run(generation.ask_members(files, state)))

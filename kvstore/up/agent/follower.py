@@ -25,7 +25,7 @@ from kvstore.up.agent.health import FOLLOW, Health
 from kvstore.up.agent.presence import Presence
 from kvstore.up.agent.view import View
 from kvstore.up.files import HostFiles
-from kvstore.up.managed import address, generation, settings
+from kvstore.up.managed import address, generation, known_members, settings
 from kvstore.up.managed.state import HostState
 from kvstore.up.status import part_of
 from kvstore.version import VERSION
@@ -59,7 +59,7 @@ class Follower:
         try:
             return await self._read(client, state)
         except (ClientError, Unavailable):
-            known = {*self._files.endpoints(), *self._newcomers, *state.seeds, state.client_url} - {""}
+            known = known_members.client_urls(self._files, state).union(self._newcomers)
             if found := await views.search(
                 self._dialed(known), self._certs, lambda each: self._read(each, state)
             ):

@@ -11,13 +11,15 @@ from dataclasses import replace
 from kvstore.client import Client
 from kvstore.hosts.probe import Description, describe_all
 from kvstore.up.files import HostFiles
+from kvstore.up.managed import known_members
 from kvstore.up.managed.state import HostState
 
 
 async def ask_members(files: HostFiles, state: HostState) -> list[Description]:
     """Returns what the members of the host's cluster say at all addresses that the host knows. They respond even if
-    they do not know this host, as after a restore from a backup that is older than the host. Raises ValueError."""
-    urls = sorted({*files.endpoints(), *state.seeds})
+    they do not know this host, as after a restore from a backup that is older than the host. Raises ValueError and
+    OSError."""
+    urls = sorted(known_members.client_urls(files, state))
     async with Client(urls, certs_dir=files.identity("host"), wait_for_endpoints=False) as client:
         return [each for each in await describe_all(client, urls) if each.cluster_uid == state.cluster]
 

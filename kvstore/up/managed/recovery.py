@@ -16,8 +16,6 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from kvstore.certs.authority import Authority, new_key
-from kvstore.certs.names import Member
-from kvstore.certs.settings import Ports
 from kvstore.hosts import founding, store, users, vault
 from kvstore.hosts.records import MEMBER, Fleet, Host, HostsError, label
 from kvstore.hosts.registrar import Registrar, read_copy
@@ -120,8 +118,7 @@ def _check_ca(fleet: Fleet, request: Request) -> None:
 
 async def _require_stopped(hosts: Iterable[Host], endpoints: Iterable[str]) -> None:
     """Raises HostsError if a member is alive on one of the hosts or at one of the endpoints."""
-    recorded = [Ports(host.client_port, 0).client_url(Member(host.name, (host.address,))) for host in hosts]
-    urls = sorted({*recorded, *endpoints})
+    urls = sorted({*(host.client_url for host in hosts), *endpoints})
     outcomes = await asyncio.gather(*map(is_alive, urls))
     if running := [url for url, outcome in zip(urls, outcomes, strict=True) if outcome]:
         raise HostsError(

@@ -5,6 +5,7 @@ import socket
 
 import pytest
 
+from kvstore.up import layout
 from tests.integration.kvctl.up_host import pids
 from tests.support.programs import run_kvctl
 
@@ -28,13 +29,20 @@ def test_former_members_that_return_together_follow_the_recovered_cluster(hosts)
     for host in (second, third):
         host.launch(KVCTL_JOIN=token)
     first.wait(lambda: len(first.voters()) == 3)
-    for host in (second, third):
-        host.ready().wait(lambda host=host: len(host.files.endpoints()) == 3)
-    first.run("put", "greeting", "hello")
+    second.ready(), third.ready()
+    # Only the member that acknowledges a write is certain to have it.
+    own_member = (
+        f"--endpoints={third.files.state().client_url}",
+        f"--certs-dir={third.files.identity('admin')}",
+    )
+    third.run(*own_member, "put", "greeting", "hello")
     assert "stop it first" in refusal(third)
     assert third.process.stop() == 0
     assert "still running" in refusal(third)
     first.process.stop(), second.process.stop()
+    # These are the files of a host whose agent has not run a round since the others joined.
+    first.files.write_endpoints([first.files.state().client_url])
+    first.files.remove(layout.RECORDS_COPY)
 
     status, text = recover(third)
     assert status == 0 and "no longer have a member: h1, h2" in text, text
