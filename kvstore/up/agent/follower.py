@@ -46,7 +46,11 @@ class Follower:
 
     async def follow(self, client: Client, state: HostState, supervisor: dict[str, Any]) -> None:
         """Runs one round, given the supervisor's report or {}. Raises ClientError, HostsError and OSError."""
-        self._save_endpoints(await self._view(client, state), state)
+        view = await self._view(client, state)
+        with self._files.locked():
+            # `kvctl host adopt` may have moved the member since the round began.
+            if state == self._files.state():
+                self._save_endpoints(view, state)
 
     async def _read(self, client: Client, state: HostState) -> View:
         return View(await client.members(), Fleet(), client.caller.choice.pinned.name)

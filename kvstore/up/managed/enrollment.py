@@ -77,7 +77,6 @@ def install(files: HostFiles, reply: EnrollResponse, applicant: joining.Applican
     files.write(layout.PROXY_SECRET, f"{reply.proxy_secret}\n")
     settings.save(files, reply.settings)
     files.write_identities(applicant.keys, reply.certificates, reply.trusted)
-    files.write_endpoints(reply.endpoints)
     state = replace(
         old,
         cluster=reply.cluster_uid,
@@ -90,8 +89,10 @@ def install(files: HostFiles, reply: EnrollResponse, applicant: joining.Applican
         member_id=reply.member_id,
         issuer=reply.issuer,
     )
-    files.write_state(state)
-    files.write_endpoints(reply.endpoints)  # The context now names the identity of a managed host.
+    with files.locked():  # During an adoption, the agent of the unmanaged host writes the endpoints too.
+        files.write_endpoints(reply.endpoints)
+        files.write_state(state)
+        files.write_endpoints(reply.endpoints)  # The context now names the identity of a managed host.
     files.remove(layout.NEW_KEYS)
     return state
 
