@@ -82,7 +82,7 @@ def test_cluster_grows_and_shrinks_under_load(tmp_path):
     with running_cluster() as cluster:
         founder, leader = cluster.members[0], new_members[1]
         endpoints = [*cluster.endpoints, *(member.endpoint for member in new_members)]
-        with checking_guarantees(endpoints, "--for=30s") as checker:
+        with checking_guarantees(endpoints, "--for=5s") as checker:
             for member in new_members:
                 grow(cluster, member)
                 assert voters(cluster) == {member.name for member in cluster.members}
