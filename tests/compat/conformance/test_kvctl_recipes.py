@@ -4,6 +4,7 @@ etcdctl's, and print the same output."""
 import base64
 import os
 import signal
+import socket
 import subprocess
 
 import pytest
@@ -329,10 +330,12 @@ def test_defrag(endpoint):
     side = Side(endpoint, (), b"\0none")
     for words in (["defrag"], ["defrag", "--cluster"], ["defrag", "-w", "json"]):
         assert run_ours(side, words) == run_etcdctl(side, words)
-    partly_unreachable = Side(f"{endpoint},127.0.0.1:1", (), b"\0none")
-    result = run_ours(partly_unreachable, ["defrag", "--command-timeout=1s"])
+    with socket.socket() as closed_port:  # It does not listen, so a connection is refused immediately.
+        closed_port.bind(("127.0.0.1", 0))
+        unreachable = f"127.0.0.1:{closed_port.getsockname()[1]}"
+        result = run_ours(Side(f"{endpoint},{unreachable}", (), b"\0none"), ["defrag"])
     assert result.stdout == f"Finished defragmenting etcd member[{endpoint}]\n".encode()
-    assert result.stderr.startswith(b"Failed to defragment etcd member[127.0.0.1:1] (")
+    assert result.stderr.startswith(f"Failed to defragment etcd member[{unreachable}] (".encode())
     assert result.status == 1
     assert run_ours(side, ["defrag", "--data-dir=x"]).status == 128
 
