@@ -128,6 +128,11 @@ async def test_any_member_host_administers_and_can_remove_itself(site):
     await site.machine("unstarted", "127.0.0.4").join(token)
     second, third = [await site.machine(f"m{n}", f"127.0.0.{n}").join(token) for n in (2, 3)]
     await asyncio.gather(second.start_member(), third.start_member())
+
+    async def both_vote():
+        return not any(member.isLearner for member in await store.members(site.admin))
+
+    await until(both_vote, "the promotion of m2 and m3")
     await second.start_registrar()
     await first.renew()
     for line in ("host remove unstarted", "user add app --no-password", "certs create-client app"):
