@@ -1,4 +1,4 @@
-"""A cluster of the previous release is upgraded under load, as docs/how-to/upgrade.md describes."""
+"""A cluster of an earlier release is upgraded under load, as docs/how-to/upgrade.md describes."""
 
 import contextlib
 import itertools
@@ -18,7 +18,8 @@ from tools.launcher.process import Process
 from tools.launcher.programs import KVCTL, KVSTORE
 from tools.launcher.waiting import wait_for
 
-RELEASE, RELEASE_VERSION = "59827af6", "0.1.0"
+RELEASES = {"0.1.0": "59827af6", "0.3.0": "040c5237"}
+"""The commits of the first and of the previous release."""
 HOSTS = {"n1": "127.0.0.1", "n2": "127.0.0.2", "n3": "127.0.0.3"}
 REQUESTS_PER_STEP = 100
 """The number of requests that every client completes before the first restart, and after each restart."""
@@ -120,7 +121,7 @@ def version_of(member):
     """Returns the version that a member logged at its last start."""
     [version] = {
         candidate
-        for candidate in (RELEASE_VERSION, VERSION)
+        for candidate in (*RELEASES, VERSION)
         if any(f'"{candidate}"' in line for line in member.lines)
     }
     return version
@@ -128,8 +129,10 @@ def version_of(member):
 
 @pytest.mark.deep  # needs the git history
 @pytest.mark.timeout(400)  # On a busy host, it takes longer than the default limit.
-def test_a_rolling_upgrade_loses_no_write_and_fails_no_request(tmp_path):
-    old, new = Installation(export(RELEASE, tmp_path / "release"), tmp_path), Installation(ROOT, tmp_path)
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_rolling_upgrade_loses_no_write_and_fails_no_request(release, tmp_path):
+    old = Installation(export(RELEASES[release], tmp_path / "release"), tmp_path)
+    new = Installation(ROOT, tmp_path)
     acknowledged = {}
 
     def writer(name, client):
@@ -165,7 +168,7 @@ def test_a_rolling_upgrade_loses_no_write_and_fails_no_request(tmp_path):
             load.wait_progress()
             old.kvctl(*old.login(endpoints[:1]), "snapshot", "save", "before.db")
             old.kvctl(*old.login(endpoints), "endpoint", "health", "--cluster")
-            assert [version_of(member) for member in members] == [RELEASE_VERSION] * 3
+            assert [version_of(member) for member in members] == [release] * 3
             remaining = list(members)
             while remaining:
                 member = min(remaining, key=is_leader)  # The leader is upgraded last.

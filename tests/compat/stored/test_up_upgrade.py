@@ -1,4 +1,4 @@
-"""The hosts of a managed cluster that 0.3.0 has founded are upgraded one at a time, while a client writes to it."""
+"""The hosts of a managed cluster that 0.3.0 has founded are upgraded one at a time under writes, and downgraded."""
 
 import json
 import subprocess
@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.client.sync import Client
+from kvstore.version import VERSION
 from tests.compat.released.secure_cluster import ROOT, Installation, export
 from tests.compat.stored.make_up_founded import ARCHIVE, mount_archive
 from tests.compat.stored.up_hosts import UpHost, join, write_until
@@ -39,6 +40,12 @@ def restart(host, installation, token=""):
 
 def hosts_seen_by(host, field):
     return {row["name"]: row[field] for row in json.loads(host.kvctl("host", "list", "-wjson"))}
+
+
+def are_only_outdated(observer, old_hosts):
+    """Returns whether no host has a problem, except that `old_hosts` run an older release."""
+    details = {name: detail for name, detail in hosts_seen_by(observer, "detail").items() if detail}
+    return details == {host.name: f"a member host runs {VERSION}" for host in old_hosts}
 
 
 def remove_and_rejoin(host, administrator, member_address):
@@ -74,7 +81,7 @@ def check(directory):
             join(late := UpHost(new, 6), expected["token"])
             second.kvctl("host", "settings", "--archive-retention=0")
             second.kvctl("certs", "rotate-ca", "start")
-            wait_for(lambda: set(hosts_seen_by(first, "condition").values()) == {"ok"}, first.up.log_tail)
+            wait_for(lambda: are_only_outdated(first, [first, third]), first.up.log_tail)
             for host in (third, first):
                 restart(host, new)
         finally:
@@ -85,6 +92,12 @@ def check(directory):
     first.kvctl("certs", "revoke", "shop")
     first.kvctl("certs", "rotate-ca")
     wait_for(lambda: set(hosts_seen_by(third, "condition").values()) == {"ok"}, late.up.log_tail)
+    first.kvctl("archive", "verify", f"file://{ARCHIVE}", "--archive-key-file=cluster.secret", "--restore")
+
+    for host in (late, plain, third, second, first):
+        restart(host, old)
+    wait_for(lambda: set(hosts_seen_by(first, "condition").values()) == {"ok"}, first.up.log_tail)
+    assert json.loads(first.kvctl("get", "app/0", "app/9", "-wjson"))["kvs"] == expected["keys"]
     first.kvctl("archive", "verify", f"file://{ARCHIVE}", "--archive-key-file=cluster.secret", "--restore")
 
 
