@@ -326,6 +326,8 @@ def running_cluster(
             yield cluster
         except BaseException as error:
             for member in cluster.members:
+                if member.process is not None and not member.is_running:
+                    error.add_note(f"{member.name} has exited with the status {member.wait_exit()}.")
                 error.add_note(f"The log of {member.name} ends with:\n{member.log_tail(1000)}")
             raise
         finally:

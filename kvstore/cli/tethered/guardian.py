@@ -177,7 +177,9 @@ def _guard(kvctl: int, grace_s: float, has_own_session: bool, command: list[str]
     except OSError as error:
         _report(kvctl, f"{command[0]}: {error.strerror}")
         return
-    os.setpgid(0, 0)  # This process must survive a signal for kvctl's whole group.
+    # This process must survive a signal for kvctl's whole group. In another group of the same session, it would count
+    # as a job-control shell, and the command's exit could make the kernel hang up kvctl's group; see _exit(2).
+    os.setsid()
     _Family(process, kvctl, grace_s).supervise(signals)
 
 

@@ -133,6 +133,13 @@ def test_the_command_has_the_terminal_and_the_open_files(lock, flags):
         os.close(descriptor)
 
 
+def test_the_end_of_the_command_does_not_hang_up_the_callers_other_processes(lock):
+    """The caller is a script without job control, as under cron or systemd, and has a stopped process."""
+    caller = 'sleep 60 & kill -STOP $!; "$@"; kill -TERM $!; kill -CONT $!; wait $!; echo $?'
+    holder = lock("sleep 0.1", prefix=("setsid", "sh", "-c", caller, "sh"))
+    assert holder.communicate(timeout=20)[0] == f"{128 + signal.SIGTERM}\n"
+
+
 def test_every_signal_is_forwarded(lock):
     holder = lock("trap 'echo term' TERM; echo on; for _ in {1..600}; do sleep 0.05; done")
     assert holder.stdout.readline() == "on\n"
