@@ -37,7 +37,7 @@ MIN_KEEPALIVE_S = 10.0  # as in Go clients; servers close connections that ping 
 MAX_MESSAGE_BYTES = 2**31 - 1
 SIZES = ("max_request_bytes", "max_recv_bytes")
 DEFRAG_TIMEOUT_S = 3600.0
-"""The default time to wait for a defragmentation, which copies the whole database."""
+"""The default time to wait for a defragmentation or a physical compaction, which grows with the database."""
 DURATIONS = ("command_timeout", "dial_timeout", "keepalive_time", "keepalive_timeout")
 OFFLINE = (
     *("completion", "context", "help", "host recover", "options", "version"),
@@ -128,6 +128,12 @@ class Settings:
     max_recv_bytes: int = 0
     sources: Mapping[str, str] = field(default_factory=dict, compare=False)
     """The flag or environment variable that gave each setting, by parameter name."""
+
+    @property
+    def maintenance_timeout_s(self) -> float:
+        """The seconds to wait for work on the whole database, for which the default command timeout is too short."""
+        is_default = self.command_timeout_s == Settings().command_timeout_s
+        return DEFRAG_TIMEOUT_S if is_default else self.command_timeout_s
 
     def given(self) -> dict[str, str]:
         """Returns the settings that came from a flag or an environment variable, limited to those that a context can

@@ -14,7 +14,7 @@ from kvstore import client as aio
 from kvstore.cli.commands.member import members_of
 from kvstore.cli.failures import ERROR, CommandFailed, bad_arguments
 from kvstore.cli.lazy import methods, output, pb
-from kvstore.cli.options import DEFRAG_TIMEOUT_S, INT64, Command, CommandGroup, Settings, flag, switch, takes
+from kvstore.cli.options import INT64, Command, CommandGroup, Settings, flag, switch, takes
 from kvstore.cli.run import WRONG_LOGIN, At, ask, read_without_client, with_client, write
 from kvstore.client.endpoints import Endpoint, parse_endpoints
 
@@ -138,8 +138,7 @@ def defrag(settings: Settings, cluster: bool, data_dir: str) -> None:
             "etcdutl defrag"
         )
 
-    is_default = settings.command_timeout_s == Settings().command_timeout_s
-    timeout_s = DEFRAG_TIMEOUT_S if is_default else settings.command_timeout_s
+    timeout_s = settings.maintenance_timeout_s
 
     async def one_by_one(client: aio.Client) -> bool:
         all_succeeded, request = True, pb.DefragmentRequest()

@@ -6,6 +6,7 @@ from typing import Any
 
 import click
 
+from kvstore import client as aio
 from kvstore.cli.failures import BAD_FEATURE, CommandFailed, bad_arguments
 from kvstore.cli.inputs import read_input
 from kvstore.cli.lazy import methods, pb, requests
@@ -126,14 +127,23 @@ def delete(settings: Settings, /, **flags: Any) -> None:
 
 @click.command("compaction", cls=Command, example="compaction 1234")
 @takes("REVISION", "compaction command needs 1 argument")
-@switch("--physical", "Wait until the space has been freed.")
+@switch("--physical", "Wait until the space has been freed, by default for up to an hour.")
 def compaction(settings: Settings, text: str, physical: bool) -> None:
     """Delete the history before REVISION."""
     try:
         revision = parse_int(text)
     except ValueError as error:
         raise CommandFailed(str(error)) from None
-    ask(settings, methods.COMPACT, pb.CompactionRequest(revision=revision, physical=physical))
+    request = pb.CompactionRequest(revision=revision, physical=physical)
+
+    async def compact_and_wait(client: aio.Client) -> None:
+        await client.members()  # A cluster without a leader must still fail within the usual timeout.
+        await client.caller.write(methods.COMPACT, request, timeout_s=settings.maintenance_timeout_s)
+
+    if physical:
+        with_client(settings, compact_and_wait)
+    else:
+        ask(settings, methods.COMPACT, request)
     write(f"compacted revision {revision}\n".encode())
 
 

@@ -1,13 +1,17 @@
-"""kvctl endpoint prints each endpoint's result as it arrives, without waiting for silent endpoints."""
+"""How long kvctl's commands for a cluster wait for its servers."""
 
 import asyncio
 
 import pytest
 
-from tests.unit.client.server import Peer, answers, serving
+from kvstore.cli.options import Settings
+from kvstore.client.rpc.methods import COMPACT
+from tests.support.programs import run_kvctl
+from tests.unit.client.server import Peer, answering, answers, serving
 from tools.launcher.programs import program_path
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["status", "health", "hashkv"])
 async def test_a_silent_server_does_not_delay_the_output_for_others(command):
     async with serving(Peer.until_gone) as silent_server, serving(answers) as healthy_server:
@@ -20,3 +24,21 @@ async def test_a_silent_server_does_not_delay_the_output_for_others(command):
         process.kill()
         await process.wait()
     assert line.startswith(healthy_server.endpoint)
+
+
+@pytest.mark.parametrize(("flags", "is_long"), [((), True), (("--command-timeout=2s",), False)])
+async def test_a_physical_compaction_may_outlast_the_default_timeout(flags, is_long):
+    timeouts_s = {}
+
+    @answering
+    def record_timeout(peer, stream, fields, data):
+        timeout = fields["grpc-timeout"]
+        timeouts_s[fields[":path"]] = int(timeout[:-1]) * {"S": 1, "m": 1e-3, "u": 1e-6}[timeout[-1]]
+        peer.answer(stream)
+
+    async with serving(record_timeout) as server:
+        words = ["compaction", "3", "--physical", f"--endpoints={server.endpoint}", *flags]
+        assert await asyncio.to_thread(run_kvctl, words) == (0, b"compacted revision 3\n", b"")
+    usual_s = Settings().command_timeout_s
+    assert (timeouts_s.pop(COMPACT.path) > usual_s) == is_long
+    assert all(timeout_s <= usual_s for timeout_s in timeouts_s.values())
