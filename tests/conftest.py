@@ -1,6 +1,7 @@
 """Settings for all tests."""
 
 import functools
+import gc
 import os
 import signal
 import tracemalloc  # noqa: F401 - pytest imports it inside a finalizer, where a second finalizer can interrupt that
@@ -13,6 +14,7 @@ from hypothesis import HealthCheck
 from kvstore.version import COMPILED
 from tests.support import skips
 from tests.support.depth import scaled
+from tests.support.forked import fork_ordinary_members
 from tests.support.programs import preserved_logging
 from tools.launcher.programs import NO_SLOW_LEADER_TRANSFER, MissingRequirement
 
@@ -35,6 +37,10 @@ hypothesis.settings.load_profile("seeded")
 os.environ["KVCTL_CONFIG"] = os.devnull
 os.environ.pop("KVCTL_CONTEXT", None)
 os.environ.update(NO_SLOW_LEADER_TRANSFER)  # for programs that inherit the environment
+
+# The long checks start every member as a user does, and coverage.py cannot measure a forked one.
+if not (os.environ.get("REQUIRE_ALL") or os.environ.get("COVERAGE_RUN")):
+    fork_ordinary_members()
 
 # Shells start background commands with SIGINT ignored, and nohup ignores SIGHUP. Child processes would inherit that,
 # and tests could not interrupt them.
@@ -117,6 +123,18 @@ def is_listed(item, names):
     """Returns whether one of the names is the test's function, its file, or a directory that contains it."""
     own_names = names_of_file(item.path)
     return any(name in names for name in (f"{own_names[0]}::{item.originalname}", *own_names))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    """Keeps the garbage collector from visiting the modules and the collected tests, which live until the end."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.collect()
+        gc.freeze()
+        gc.enable()
 
 
 @pytest.hookimpl(tryfirst=True)  # -m selects by the markers that this hook adds

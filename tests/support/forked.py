@@ -1,9 +1,10 @@
 """Starts members from a fork server that has already imported their modules.
 
-The imports take most of a start's CPU time, and fault tests restart members constantly.
+The imports take most of a start's CPU time, and the tests start thousands of members.
 """
 
 import contextlib
+import functools
 import multiprocessing
 import os
 import runpy
@@ -11,15 +12,17 @@ import signal
 import subprocess
 import sys
 
-from tools.launcher.programs import clean_environment
+from tools.launcher.process import Process
+from tools.launcher.programs import BIN, KVSTORE, clean_environment
 
 FORK_SERVER = multiprocessing.get_context("forkserver")
 PRELOADED = [
-    "kvstore.__main__",
+    __name__,
     *(f"kvstore.member.server.{module}" for module in ("fatal", "member", "services")),
 ]
 
 
+@functools.cache
 def preload(library=None):
     """Starts the fork server, and waits for its imports. `library` becomes the LD_PRELOAD library of the members."""
     if library is not None:
@@ -30,7 +33,8 @@ def preload(library=None):
     probe = FORK_SERVER.Process(target=os.getpid)
     probe.start()
     probe.join()
-    os.environ.pop("LD_PRELOAD", None)
+    if library is not None:
+        del os.environ["LD_PRELOAD"]
 
 
 class Forked:
@@ -39,12 +43,17 @@ class Forked:
     def __init__(self, command, log_path, environment, prepare=os.getpid):
         """Starts `command`, which has the form `python -m MODULE ARGUMENTS...`. `environment` has additional variables,
         and the child calls `prepare` before the module runs."""
-        self._process = FORK_SERVER.Process(target=_run, args=(list(command), log_path, environment, prepare))
+        arguments = list(command), log_path, {**clean_environment(), **environment}, prepare
+        self._process = FORK_SERVER.Process(target=_run, args=arguments, daemon=True)
         self._process.start()
         self.pid = self._process.pid
 
-    def poll(self):
+    @property
+    def returncode(self):
         return self._process.exitcode
+
+    def poll(self):
+        return self.returncode
 
     def wait(self, timeout=None):
         self._process.join(timeout)
@@ -71,6 +80,28 @@ def start_forked(member, program, **environment):
     member.start = start
 
 
+def fork_ordinary_members():
+    """Makes every Process that runs `kvstore` with no special options start from the fork server.
+
+    A member named m3 still runs the program. So the tests cover that start too, and the members of a cluster of three
+    do not all have one hash seed, which would hide a state that depends on the order of a set."""
+    spawn, usual_variables = Process.spawn, _interpreter_variables()
+
+    def fork_or_spawn(process, command):
+        is_ordinary = not process.options and _interpreter_variables() == usual_variables
+        if command[0] != str(BIN / "kvstore") or process.name == "m3" or not is_ordinary:
+            return spawn(process, command)
+        preload()
+        return Forked([*KVSTORE, *command[1:]], process.log_path, {})
+
+    Process.spawn = fork_or_spawn
+
+
+def _interpreter_variables():
+    """Returns the variables that take effect only when an interpreter starts."""
+    return {name: value for name, value in os.environ.items() if name.startswith(("PYTHON", "LD_"))}
+
+
 def _run(command, log_path, environment, prepare):
     prepare()
     os.setsid()
@@ -78,9 +109,8 @@ def _run(command, log_path, environment, prepare):
         for descriptor in (1, 2):
             os.dup2(log.fileno(), descriptor)
     signal.signal(signal.SIGINT, signal.default_int_handler)
-    variables = {**clean_environment(), **environment}
     os.environ.clear()
-    os.environ.update(variables)
+    os.environ.update(environment)
     sys.orig_argv = command  # a member may re-execute itself
     sys.argv = command[2:]
     runpy.run_module(sys.argv[0], run_name="__main__")

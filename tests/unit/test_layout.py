@@ -1,6 +1,7 @@
 """The shape of the tree: dependencies point one way, cores stay pure, generated code is fresh."""
 
 import ast
+import functools
 import graphlib
 import re
 import subprocess
@@ -112,10 +113,19 @@ def modules(directory):
     return [path] if path.suffix == ".py" else sorted(path.rglob("*.py"))
 
 
+def statements(node):
+    """Yields the statements in a node at any depth. Unlike ast.walk(), it skips the many expressions."""
+    for field in ("body", "orelse", "finalbody", "handlers", "cases"):
+        for child in getattr(node, field, ()):
+            yield child
+            yield from statements(child)
+
+
+@functools.cache
 def imports(path):
     """Returns every name that a file imports, including imports inside functions."""
     names = []
-    for node in ast.walk(ast.parse(path.read_text())):
+    for node in statements(ast.parse(path.read_text())):
         if isinstance(node, ast.Import):
             names += [alias.name for alias in node.names]
         elif isinstance(node, ast.ImportFrom):

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from tools.launcher.programs import clean_environment
-from tools.launcher.waiting import TIMEOUT_S
+from tools.launcher.waiting import TIMEOUT_S, wait_for
 
 POLL_INTERVAL_S = 0.005
 
@@ -61,10 +61,13 @@ class Process:
         assert not self.is_running, f"{self.name} is already running"
         with self.log_path.open("ab") as log:
             self._lines, self._read_offset = [], log.tell()
-            options: dict[str, Any] = {"env": clean_environment(), **self.options}
-            self.process = subprocess.Popen(
-                [*self.command, *arguments], stdin=subprocess.DEVNULL, stdout=log, stderr=log, **options
-            )
+        self.process = self.spawn([*self.command, *arguments])
+
+    def spawn(self, command: list[str]) -> subprocess.Popen[bytes]:
+        """Creates the process of one start. The tests replace this method to fork members from a server."""
+        options: dict[str, Any] = {"env": clean_environment(), **self.options}
+        with self.log_path.open("ab") as log:
+            return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, **options)
 
     def signal(self, number: int) -> None:
         """Sends a signal, unless the process has exited."""
@@ -87,7 +90,7 @@ class Process:
     def pause(self) -> None:
         """Sends SIGSTOP, and waits until the process has stopped."""
         self.signal(signal.SIGSTOP)
-        os.waitid(os.P_PID, self.pid, os.WSTOPPED | os.WNOWAIT)
+        wait_for(lambda: _thread_states(self.pid) == {"T"}, f"{self.name} to stop")
 
     def resume(self) -> None:
         self.signal(signal.SIGCONT)
@@ -149,6 +152,15 @@ class Process:
     def _started(self) -> subprocess.Popen[bytes]:
         assert self.process is not None, f"{self.name} has not been started"
         return self.process
+
+
+def _thread_states(pid: int) -> set[str]:
+    """Returns the states of a process's threads, as the letters of proc(5)."""
+    states = set()
+    for path in Path(f"/proc/{pid}/task").glob("*/stat"):
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # The thread has exited.
+            states.add(path.read_text().rpartition(") ")[2][0])
+    return states
 
 
 class Program:
