@@ -1,12 +1,10 @@
 """A paused leader resumes after another member has been elected (etcd issue 20418)."""
 
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
 from pathlib import Path
 
 import grpc
 
-from tools.launcher.calls import Calls
 from tools.launcher.cluster import running_cluster
 from tools.launcher.ports import port_of
 from tools.launcher.waiting import wait_for
@@ -18,14 +16,12 @@ READ_BYTES = 26  # minimum size of a read: two frame headers, the message prefix
 def test_paused_leader_returns_no_stale_read():
     """The reads reach the paused leader's socket after the new leader has acknowledged a write. They are the first
     input that the old leader sees when it resumes, before it learns that it has lost its leadership."""
-    with running_cluster(size=3) as cluster, ThreadPoolExecutor(READS) as pool, ExitStack() as stack:
+    with running_cluster(size=3) as cluster, ThreadPoolExecutor(READS) as pool:
         for number in range(3):
             old_leader = cluster.leader()
             others = [member for member in cluster.members if member is not old_leader]
             cluster.members[number].calls.put(b"k", b"old %d" % number)
-            # A new channel cannot report a stale "connection refused" from the member's startup.
-            calls = Calls(old_leader.endpoint, ("grpc.use_local_subchannel_pool", 1))
-            stack.enter_context(closing(calls))
+            calls = old_leader.calls
             assert calls.range(b"k").kvs[0].value == b"old %d" % number  # also opens the connection
             old_leader.pause()
             try:
