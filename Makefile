@@ -155,9 +155,10 @@ quick: $(LIGHT)  ## run the unit tests that need only Python (under a minute)
 		-W error::pytest.PytestUnraisableExceptionWarning
 
 # EXCEPT="wheel unprivileged" omits what test-wheel and test-unprivileged run.
-test: $(STAMP)   ## run the unit, conformance, cluster and proxy tests and a short simulation; SLOW=1 adds the rest of CI's tests, TESTS=… selects some
+test: $(STAMP)   ## run the unit tests, the main path of each feature and a short simulation; SLOW=1 adds the rest of CI's tests, TESTS=… selects some
 	$(if $(TESTS),,PYTHONHASHSEED=1 $(RUN) -m tests.verification simulation --seeds $(or $(SEEDS),300))
-	TEST_SERVERS=kvstore $(PYTEST) -m "not deep$(if $(SLOW),, and not slow)$(EXCEPT:%= and not %)" $(ALL_CORES) $(or $(TESTS),tests)
+	DEPTH=$(or $(DEPTH),$(if $(SLOW),1,0.25)) TEST_SERVERS=kvstore $(PYTEST) -m "not deep$(if $(SLOW),, and not slow)$(EXCEPT:%= and not %)" \
+		$(ALL_CORES) $(or $(TESTS),tests)
 
 test-unprivileged: $(STAMP) ## run the unit tests as an ordinary user, even if root calls make; TESTS=… selects some
 	TEST_SERVERS=kvstore $(BIN)/python -m tests.system.as_user pytest -m "unprivileged and not deep" $(ALL_CORES) $(or $(TESTS),tests/unit)

@@ -8,6 +8,7 @@ import pytest
 from kvstore.rpc import Status, StreamCall, UnaryCall
 from kvstore.transport.wire import frames as h2
 from kvstore.transport.wire.limits import Limits
+from tests.support.depth import scaled
 from tests.unit.wire.invariants import check
 from tests.unit.wire.peer import CHAT, ECHO, HOLD, Peer, framed
 
@@ -178,7 +179,7 @@ class Client:
         check(self.peer.connection)
 
 
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", range(scaled(40)))
 def test_flow_control_windows_are_respected_and_no_data_is_lost(seed):
     client = Client(seed)
     common_actions = (client.open, *(client.respond, client.open_window) * 2, client.change_settings)

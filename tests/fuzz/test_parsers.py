@@ -2,10 +2,13 @@
 
 from random import Random
 
+import pytest
+
 from tests.fuzz.parsers import search
 from tests.fuzz.targets import parsers
 
 
+@pytest.mark.slow
 def test_parsers_accept_or_cleanly_reject_mutated_input(tmp_path):
     bugs = {}
     for parser in parsers(tmp_path):

@@ -258,6 +258,7 @@ async def run_cases(case, count, folder):
     gc.collect()  # A task's unretrieved exception is logged only when the task is freed.
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize(
     ("case", "count"), [(valid_streams, 20), (hostile_fields, 120), (mutated_frames, 120)]

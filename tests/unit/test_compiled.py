@@ -44,6 +44,7 @@ def test_the_proxy_has_a_library_that_members_do_not_load(monkeypatch):
         assert is_proxy == {library == "kvproxy"}
 
 
+@pytest.mark.slow
 def test_except_clauses_of_a_function_use_one_name_per_exception_type(compiled):
     """In compiled code a variable keeps the type of its first use, so the second exception would raise a TypeError."""
     conflicts = []
@@ -99,6 +100,7 @@ def test_nothing_compiled_is_held_by_a_weak_reference(compiled):
     assert violations == []
 
 
+@pytest.mark.slow
 def test_nothing_compiled_reads_the_sockets_of_a_server(compiled):
     """asyncio.Server.sockets is typed as a tuple, but uvloop returns a list, which compiled code rejects. The
     exception is `ports`, which only tests use."""

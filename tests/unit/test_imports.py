@@ -41,6 +41,7 @@ sys.exit(main())
 """
 
 
+@pytest.mark.slow
 def test_modules_that_an_idle_member_has_imported(tmp_path):
     program = tmp_path / "member"
     program.write_text(MEMBER.format(python=sys.executable, directory=tmp_path))
@@ -72,6 +73,7 @@ assert main(['--endpoints=127.0.0.1:1', 'get', 'a']) == 1
 """Loads every command, as `kvctl COMMAND --help` does, and runs a command that contacts a server."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("program", "loaded", "left_out"),
     [

@@ -57,6 +57,7 @@ def test_verify_targets_require_all_programs():
     assert output == b"1\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("variables", "outcome"),
     [({}, "1 skipped"), ({"CI": "true"}, "1 failed"), ({"REQUIRE_ALL": "1"}, "1 failed")],

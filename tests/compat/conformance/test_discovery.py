@@ -42,6 +42,7 @@ async def test_asyncio_discovery_leaves_the_given_client_open(member):
         assert await client.value("missing") is None
 
 
+@pytest.mark.slow
 def test_embedded_member_keeps_its_data_in_the_given_directory(tmp_path):
     for expected in (None, b"1"):
         with running_member(folder=tmp_path / "state") as member, member.client() as client:
@@ -101,6 +102,7 @@ def test_instance_is_withdrawn_before_the_sigterm_handler_runs(start_worker):
     assert (worker.stdout.read(), worker.wait(20)) == ("0\n", 0)
 
 
+@pytest.mark.slow
 def test_instance_stays_until_its_last_worker_exits(endpoint, start_worker):
     old, key = start_worker()
     with sync.Client(endpoint) as client, client.watch(key, no_put=True) as deletions:
@@ -132,6 +134,7 @@ with running_member(folder="state") as member:
 """
 
 
+@pytest.mark.slow
 def test_embedded_member_lives_exactly_as_long_as_its_application(tmp_path):
     (tmp_path / "raft.py").write_text("raise SystemExit('a module of the application')")
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
@@ -142,6 +145,7 @@ def test_embedded_member_lives_exactly_as_long_as_its_application(tmp_path):
     wait_for(lambda: fetch(url)[0] == 0, "the member stops")
 
 
+@pytest.mark.slow
 def test_reset_removes_authentication(member):
     with member.client() as client:
         client.user_add("root", "secret")

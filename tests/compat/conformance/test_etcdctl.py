@@ -82,6 +82,7 @@ def assert_same(sides, commands, write_out):
             assert errors[0] == errors[1], f"{command} -w {write_out}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("write_out", ["", "simple", "json", "fields", "protobuf"])
 def test_kvctl_with_kvstore_prints_the_same_as_etcdctl_with_etcd(sides, write_out):
     assert_same(sides, COMMANDS, write_out)
@@ -96,6 +97,7 @@ def test_kvctl_with_kvstore_prints_the_same_as_etcdctl_with_etcd(sides, write_ou
         assert_same(sides, ["lease revoke abc"], write_out)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("write_out", ["", "simple", "json", "fields", "table"])
 def test_kvctl_prints_the_same_about_members(sides, write_out):
     """Defragmenting commits pending writes, which would otherwise change the size between the two commands."""

@@ -49,6 +49,7 @@ def options_of(path):
     }
 
 
+@pytest.mark.slow
 def test_kvctl_has_every_command_and_flag_of_etcdctl():
     commands = re.findall(r"^\t(\w[\w-]*(?: [\w-]+)?)\t", help_of("etcdctl"), re.MULTILINE)
     assert len(commands) > 40

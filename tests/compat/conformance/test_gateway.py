@@ -269,6 +269,7 @@ def test_version(servers):
         assert body["etcdserver"].startswith("3.5.") and body["etcdcluster"] == "3.5.0"
 
 
+@pytest.mark.slow
 def test_pages_on_the_peer_port(servers):
     """The responses are equal except for IDs, ports and the time."""
 
@@ -283,6 +284,7 @@ def test_pages_on_the_peer_port(servers):
     assert ask(servers[1], "/version")[-1] == re.sub(r"\d+", "0", json.dumps(get(servers[1], "/version")[1]))
 
 
+@pytest.mark.slow
 def test_health_endpoints_without_a_quorum():
     """A member that has lost its quorum is live, but neither ready nor writable. The probes run concurrently, because
     each takes seconds."""

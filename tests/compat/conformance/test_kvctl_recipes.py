@@ -17,6 +17,8 @@ from tests.support.programs import run_kvctl
 from tools.launcher.programs import KVCTL, clean_environment, program_path
 from tools.launcher.waiting import wait_for
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def start(endpoint):

@@ -18,6 +18,8 @@ from tests.support.programs import run_kvctl
 from tools.launcher.cluster import running_cluster
 from tools.launcher.programs import clean_environment, program_path
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def endpoint():

@@ -11,6 +11,8 @@ from tools.launcher.cluster import QUICK_ELECTIONS, running_cluster
 from tools.launcher.ports import free_ports
 from tools.launcher.waiting import wait_for
 
+pytestmark = pytest.mark.slow
+
 # etcd's alerting rules (contrib/mixin) and dashboard (op-guide/grafana.json) use these metrics, but a single member of
 # the reference etcd release does not export them. The dictionary maps label names to the metrics that have exactly
 # those labels.

@@ -76,6 +76,7 @@ def test_kvctl_tutorial(tmp_path):
     run("docs/tutorials/kvctl.md", tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("page", PAGES)
 def test_commands_print_what_the_page_shows(page, tmp_path):
     """A page that starts no member assumes a running cluster, with KVCTL_ENDPOINTS set as in
@@ -86,6 +87,7 @@ def test_commands_print_what_the_page_shows(page, tmp_path):
         run(path, tmp_path, varying=VARYING, replaced=REPLACED.get(page), endpoints=endpoints)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("page", ["backup", pytest.param("recovery", marks=pytest.mark.deep)])
 def test_commands_work_with_tls_and_users(page, tmp_path):
     """The TLS and user settings are environment variables, as in docs/how-to/tls.md and auth.md."""
@@ -118,6 +120,7 @@ case "$*" in *--listen*) exec env -i {program} "$@" ;; *) exec {program} "$@" ;;
 """
 
 
+@pytest.mark.slow
 def test_moving_from_etcd_and_back(tmp_path):
     (tmp_path / "etcdutl").symlink_to(program_path("etcdutl"))
     for name, script in (("etcdctl", ETCDCTL), ("etcd", ETCD)):

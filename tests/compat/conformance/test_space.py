@@ -21,6 +21,7 @@ def exhausted_message(call):
     return str(raised.value.details())
 
 
+@pytest.mark.slow
 def test_space_alarm_is_raised_and_disarmed():
     flags = ["--quota-backend-bytes", str(QUOTA), *QUICK_ELECTIONS]
     with running_cluster("kvstore", flags=flags) as cluster:

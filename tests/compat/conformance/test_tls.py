@@ -28,6 +28,8 @@ from tools.launcher.cluster import new_member
 from tools.launcher.programs import clean_environment, program_path, require_program
 from tools.launcher.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 @dataclass(frozen=True)
 class Attempt:

@@ -34,6 +34,7 @@ def test_generated_calls_are_answered_as_etcd_answers_them(pair):
     assert len(pair.calls) > 20 and len(pair.codes) >= 8, (pair.calls, pair.codes)
 
 
+@pytest.mark.slow
 def test_generated_commands_print_the_same_with_kvctl_as_with_etcdctl(pair):
     programs, seed = Programs(pair), 1
     while programs.ran.total() < COMMANDS:
@@ -68,6 +69,7 @@ def test_several_requests_on_a_stream_of_watches(pair, requests):
     assert results[0] == results[1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ttl", [-3, 0, 1])
 def test_shortest_leases(pair, ttl):
     ours, theirs = (
@@ -104,6 +106,7 @@ DIFFERENT = [
 the methods that etcd lets any user call (CVE-2026-33413, CVE-2026-33343, CVE-2023-32082)."""
 
 
+@pytest.mark.slow
 def test_calls_that_are_answered_differently(pair):
     user_without_password = {
         "name": "certified",

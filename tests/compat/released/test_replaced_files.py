@@ -17,6 +17,7 @@ ROOT = Path(__file__).parents[3]
 PACKAGES = ("kvstore", "raft")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "module",
     [

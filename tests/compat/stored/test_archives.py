@@ -13,6 +13,8 @@ from tests.support.etcd.snapshots import assert_passwords, output_of, run
 from tools.launcher.programs import KVCTL, program_path
 from tools.launcher.waiting import wait_for
 
+pytestmark = pytest.mark.slow
+
 FORMATS = sorted(path.name for path in Path(__file__).parent.glob("archive-*"))
 
 

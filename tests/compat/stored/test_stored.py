@@ -29,6 +29,7 @@ def test_stored_data_is_read_completely(stored, tmp_path):
     assert served_from(restored(snapshot)) == expected["stopped"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stored", FORMATS, ids=lambda path: path.name)
 def test_a_stored_directory_is_saved_without_starting_a_member(stored, tmp_path):
     with tarfile.open(stored / "stopped.tar.xz") as tar:

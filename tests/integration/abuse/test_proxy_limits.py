@@ -22,6 +22,8 @@ from tests.integration.abuse.limited_proxy import (
 from tests.support.routing.instances import read_head
 from tools.launcher.waiting import until
 
+pytestmark = pytest.mark.slow
+
 endpoint, start = limited_proxy.endpoint, limited_proxy.start
 both_schemes = pytest.mark.parametrize("scheme", ["http", "https"])
 
@@ -61,7 +63,6 @@ async def test_idle_connections_slow_headers_and_slow_handshakes_are_closed(star
         assert await close_task == (pytest.approx(limit_s + 1, abs=3), status)
 
 
-@pytest.mark.slow
 @both_schemes
 async def test_slow_bodies_get_408(start, scheme):
     proxy = await start(scheme, "--timeout=1s")
@@ -89,7 +90,6 @@ async def test_chunked_body_may_be_a_slow_stream(start, scheme):
     assert b" 200 " in await read_head(reader)
 
 
-@pytest.mark.slow
 @both_schemes
 @pytest.mark.parametrize("requests", [get("/endless"), get(site="unrouted") * 50_000], ids=["large", "many"])
 async def test_client_that_does_not_read_is_disconnected(start, scheme, requests):
@@ -103,7 +103,6 @@ async def test_client_that_does_not_read_is_disconnected(start, scheme, requests
     assert proxy.peak_mib() - before_mib < 8
 
 
-@pytest.mark.slow
 @both_schemes
 async def test_header_sizes(start, scheme):
     proxy = await start(scheme)
@@ -116,7 +115,6 @@ async def test_header_sizes(start, scheme):
     assert [await proxy.status(request) for request in accepted + rejected] == [200] * 4 + [400] * 4
 
 
-@pytest.mark.slow
 async def test_oversized_handshake_is_rejected(start):
     proxy = await start("https")
     message = b"\x01" + (120_000).to_bytes(3) + bytes(5 * 16384 - 4)
@@ -125,7 +123,6 @@ async def test_oversized_handshake_is_rejected(start):
     assert took_s < 8, "only the timeout has closed the connection"
 
 
-@pytest.mark.slow
 @both_schemes
 @pytest.mark.parametrize("kind", ["silent", "websockets of one site", "websockets of all sites"])
 async def test_one_client_cannot_take_all_descriptors(start, scheme, kind):

@@ -71,6 +71,7 @@ def read_local(member, key):
     return member.calls.range(key, serializable=True).kvs[0].value
 
 
+@pytest.mark.slow
 def test_damaged_databases_are_rebuilt_from_the_logs():
     """The repair works even if the databases of all members are corrupt."""
     with running_cluster(size=3) as cluster:
@@ -111,6 +112,7 @@ def test_damaged_database_is_replaced_by_a_copy_from_another_member():
         assert sum(line["msg"] == COPIED for line in victim.log_lines()) == 2
 
 
+@pytest.mark.slow
 def test_a_snapshot_is_not_sent_again_while_it_is_checked():
     """Starting the process that checks the snapshot takes longer than a heartbeat interval."""
     flags = [
@@ -128,6 +130,7 @@ def test_a_snapshot_is_not_sent_again_while_it_is_checked():
         assert sum(line["msg"] == "received a snapshot" for line in follower.log_lines()) == 1
 
 
+@pytest.mark.slow
 def test_a_missing_truncated_or_stale_database_is_replaced(tmp_path):
     with running_cluster(size=3, flags=["--snapshot-count=50"], prepare=shorten_log) as cluster:
         leader = cluster.leader()
@@ -154,6 +157,7 @@ def test_a_missing_truncated_or_stale_database_is_replaced(tmp_path):
             assert sum(line["msg"] == COPIED for line in victim.log_lines()) == count
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["prefix", "history", "http"])
 def test_every_kind_of_read_starts_a_repair(how):
     with running_cluster() as cluster:
@@ -173,6 +177,7 @@ def test_every_kind_of_read_starts_a_repair(how):
         assert read_local(member, b"k") == b"good value"
 
 
+@pytest.mark.slow
 def test_a_snapshot_comes_from_another_member_if_the_first_is_corrupt(tmp_path):
     backup = tmp_path / "backup.db"
     with running_cluster(size=3) as cluster:
@@ -217,6 +222,7 @@ def with_corrupt_history(cluster):
     return member, revision
 
 
+@pytest.mark.slow
 def test_only_the_operator_discards_a_corrupt_history():
     with running_cluster(prepare=shorten_log) as cluster:
         member, revision = with_corrupt_history(cluster)
@@ -278,6 +284,7 @@ def force_database_copy(cluster, prepare):
     assert read_local(victim, b"k") == b"good value"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("offset", ["16", "8202"], ids=["copy cannot be sent", "corruption is found later"])
 def test_another_copy_is_taken_if_the_first_is_damaged(tmp_path, monkeypatch, offset):
     flip_file = tmp_path / "flip"
@@ -288,6 +295,7 @@ def test_another_copy_is_taken_if_the_first_is_damaged(tmp_path, monkeypatch, of
         assert not flip_file.exists()
 
 
+@pytest.mark.slow
 def test_a_copy_is_fetched_although_the_database_lists_outdated_members():
     def change_other_member_ids(victim):
         (victim.data_dir / "member/members").unlink()  # the file is also missing after an upgrade
@@ -301,6 +309,7 @@ def test_a_copy_is_fetched_although_the_database_lists_outdated_members():
         force_database_copy(cluster, change_other_member_ids)
 
 
+@pytest.mark.slow
 def test_damage_to_a_running_member_is_not_served():
     """The member restarts automatically and repairs its database."""
     with running_cluster(size=3) as cluster:
@@ -322,6 +331,7 @@ def test_damage_to_a_running_member_is_not_served():
         cluster.wait_equal()
 
 
+@pytest.mark.slow
 def test_member_that_differs_takes_a_copy():
     with running_cluster(size=3, prepare=shorten_log) as cluster:
         leader = cluster.leader()
@@ -363,6 +373,7 @@ def alarms(member):
     return member.calls("Maintenance/Alarm", pb.AlarmRequest()).alarms
 
 
+@pytest.mark.slow
 def test_leader_reports_the_corrupt_member_and_the_initial_check_refuses_it():
     with running_cluster(size=3, flags=["--experimental-corrupt-check-time=300ms"]) as cluster:
         leader = cluster.leader()

@@ -15,6 +15,8 @@ from kvstore.pb import etcdserverpb_pb2 as pb
 from tests.unit.state.harness import hash_kv
 from tools.launcher.cluster import QUICK_ELECTIONS, running_cluster
 
+pytestmark = pytest.mark.slow
+
 ROUNDS = 8
 FLAGS = ["--bcrypt-cost", "4", "--log-level", "warn"]
 

@@ -3,6 +3,8 @@
 import asyncio
 from random import Random
 
+import pytest
+
 from kvstore.client import Client, ClientError, Op
 from tests.system.chaos.go_client import call_as_go_does
 from tools.launcher.cluster import QUICK_ELECTIONS, running_cluster
@@ -11,6 +13,7 @@ from tools.launcher.waiting import wait_for
 SIZES = [10**4] * 5 + [10**5, 10**6]
 
 
+@pytest.mark.slow
 async def test_a_write_that_timed_out_without_a_leader_is_not_made_later():
     """If a member fails a write before the client's deadline, etcd's Go client retries the write. The test imitates
     that client, and checks that no attempt is applied."""

@@ -49,6 +49,7 @@ def request_of(path):
     return request
 
 
+@pytest.mark.slow
 def test_calls_that_require_a_leader_fail_without_one(tmp_path):
     with running_cluster(size=3, flags=QUICK_ELECTIONS) as cluster:
         member, *others = cluster.members

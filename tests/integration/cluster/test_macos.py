@@ -13,6 +13,8 @@ from kvstore.client import ClientError
 from kvstore.client.sync import Client
 from kvstore.testing import running_member
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def syncs(tmp_path, monkeypatch):

@@ -55,6 +55,7 @@ def test_single_member_keeps_acknowledged_writes_after_sigkill():
         assert member.stop() == -signal.SIGTERM
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("flags", "status", "text"),
     [
@@ -96,6 +97,7 @@ def test_port_in_use_is_reported(tmp_path):
     assert not (tmp_path / "d").exists()
 
 
+@pytest.mark.slow
 def test_member_restarts_with_other_flags(tmp_path):
     """The member's identity is in its data directory, so flags that differ from those of the first start do not
     matter."""
@@ -170,7 +172,8 @@ def test_separate_http_port():
         (member,) = cluster.members
         member.calls.put(b"k", b"v")
         for path in ("/health", "/version", "/metrics"):
-            assert fetch(f"http://127.0.0.1:{port}{path}")[0] == 200
+            status, text = fetch(f"http://127.0.0.1:{port}{path}")
+            assert status == 200, f"{path}: {text}"
             assert fetch(f"http://{member.endpoint}{path}")[0] == 0  # the gRPC port closes the connection
         _, body = fetch(f"http://127.0.0.1:{port}/v3/kv/range", b'{"key":"aw=="}')
         assert json.loads(body)["kvs"][0]["value"] == "dg=="

@@ -189,6 +189,7 @@ def test_a_member_joins_a_cluster_that_is_slow_to_answer(tmp_path):
         wait_for(lambda: (s := member.status()) is not None and s.leader and s.isLearner, "m2 has joined")
 
 
+@pytest.mark.slow
 def test_force_new_cluster_after_losing_the_majority(tmp_path):
     with running_cluster(size=3) as cluster:
         survivor = cluster.members[0]
@@ -206,6 +207,7 @@ def test_force_new_cluster_after_losing_the_majority(tmp_path):
         assert voters(cluster) == {"m1", "m4"}
 
 
+@pytest.mark.slow
 def test_promotion_of_an_unresponsive_learner_fails_until_it_resumes(tmp_path):
     with running_cluster() as cluster:
         member = new_member("m2", tmp_path)
@@ -239,6 +241,7 @@ def read_local(member, key):
     return [kv.value for kv in member.calls.range(key, serializable=True).kvs]
 
 
+@pytest.mark.slow
 def test_a_read_only_member_shares_the_port_of_another(tmp_path):
     """The read-only member accepts some of the connections, and returns the same results as the voter."""
     with running_cluster(flags=["--socket-reuse-port"]) as cluster:
@@ -259,6 +262,7 @@ def test_a_read_only_member_shares_the_port_of_another(tmp_path):
         assert len(responder_ids) == 2
 
 
+@pytest.mark.slow
 async def test_read_only_members_serve_without_the_cluster(tmp_path):
     with running_cluster() as cluster:
         voter = cluster.members[0]
@@ -285,6 +289,7 @@ async def test_read_only_members_serve_without_the_cluster(tmp_path):
             assert (await watch.next(20)).events[0].kv.value == b"back"
 
 
+@pytest.mark.slow
 def test_founder_that_lost_its_disk_rejoins_with_the_same_flags():
     """In Kubernetes, the flags of a pod cannot be changed for a single start.
 

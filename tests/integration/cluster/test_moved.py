@@ -1,5 +1,7 @@
 """Members that restart at different addresses, as containers do."""
 
+import pytest
+
 from tools.launcher.cluster import QUICK_ELECTIONS, running_cluster
 from tools.launcher.ports import free_ports
 from tools.launcher.waiting import wait_for
@@ -9,6 +11,7 @@ def peer_urls(member):
     return {peer.name: peer.peerURLs[0] for peer in member.calls.members()}
 
 
+@pytest.mark.slow
 def test_cluster_moves_to_new_addresses():
     with running_cluster(size=3, flags=QUICK_ELECTIONS) as cluster:
         first = cluster.members[0]

@@ -42,6 +42,7 @@ def assert_serves_only_probes(member):
         http(member, "/v3/kv/range", {"key": "aw==", "serializable": True})
 
 
+@pytest.mark.slow
 def test_a_member_that_starts_late_waits_for_the_data_and_then_needs_no_quorum(tmp_path):
     members = first, second, late_member = [new_member(name, tmp_path, QUICK_ELECTIONS) for name in "abc"]
     try:

@@ -19,6 +19,8 @@ from tools.launcher.cluster import running_cluster
 from tools.launcher.routing import environment
 from tools.launcher.waiting import wait_for
 
+pytestmark = pytest.mark.slow
+
 WEB = Instance("web", "a", "127.0.0.1:1", zone="z1", tags=("v2", "blue"))
 
 
@@ -91,7 +93,6 @@ def test_permissions_apply(endpoint):
     assert [targets(endpoint, "?service=web", login)[0] for login in ("app:a", "app:b")] == [401, 200]
 
 
-@pytest.mark.slow
 def test_loss_of_quorum_is_an_error_and_not_an_empty_list():
     with running_cluster(size=2) as cluster:
         cluster.members[1].kill()

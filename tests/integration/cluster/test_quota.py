@@ -19,6 +19,7 @@ def quota_at(member):
         return client.quota("p/")
 
 
+@pytest.mark.slow
 def test_members_agree_after_a_crash_and_a_snapshot():
     """A killed member first catches up from the log. The second time, it misses so many writes that it needs a
     snapshot."""
@@ -46,6 +47,7 @@ def test_members_agree_after_a_crash_and_a_snapshot():
         assert quota.used_bytes == sum(len(kv.key) + len(kv.value) for kv in kvs)
 
 
+@pytest.mark.slow
 def test_request_limit_is_divided_among_members():
     with running_cluster(size=3) as cluster:
         member = cluster.members[1]

@@ -20,6 +20,8 @@ from tools.launcher.cluster import running_cluster
 from tools.launcher.ports import free_ports
 from tools.launcher.waiting import until
 
+pytestmark = pytest.mark.slow
+
 LIMIT_S = 30.0
 
 

@@ -90,6 +90,7 @@ def test_members_switch_to_tls_one_by_one(authority):
         assert cluster.members[1].calls.range(b"moved").kvs[0].value == b"all"
 
 
+@pytest.mark.slow
 def test_expiry_is_reported_and_follows_a_renewal_without_a_handshake(tmp_path):
     long_lived_ca, expiring_ca = (
         Authority(tmp_path, "lasting", days=90),
@@ -200,6 +201,7 @@ async def test_a_password_takes_precedence_over_a_certificate(authority):
         assert values == [b"v", b"w"]
 
 
+@pytest.mark.slow
 async def test_auto_tls():
     (metrics,) = free_ports(1)
     flags = ["--auto-tls", f"--listen-metrics-urls=https://127.0.0.1:{metrics}", "--peer-auto-tls"]

@@ -5,6 +5,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from benchmarks.cases.hops import open_watch, tracing_to
 from benchmarks.harness.bench import leader_of
 from benchmarks.harness.load import put_request
@@ -18,6 +20,7 @@ from tools.launcher.process import Programs
 PUTS = 20
 
 
+@pytest.mark.slow
 async def test_trace_has_every_stage_of_every_put(tmp_path):
     with tracing_to(tmp_path):
         async with Programs() as programs:

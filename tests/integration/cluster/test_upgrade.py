@@ -41,6 +41,7 @@ def test_member_stops_at_an_unknown_command_at_every_start():
             assert "traceback" not in last_line
 
 
+@pytest.mark.slow
 def test_new_commands_are_allowed_when_the_last_member_is_upgraded():
     """Until all members are upgraded, each upgraded member rejects new commands and names the older members, and no
     member exits. Afterwards, all members accept new commands and record the author of each change."""

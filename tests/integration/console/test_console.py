@@ -165,6 +165,7 @@ def test_console_shows_versions_side_by_side():
         browser.see("3 of 4 instances ready in 1 service")
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(180)
 def test_console_shows_check_results_and_routing_times(tmp_path):
     web, proxy = free_ports(2)

@@ -15,6 +15,8 @@ from tests.integration.console.browser import chromium
 from tests.support.metrics import scrape
 from tools.launcher.cluster import running_cluster
 
+pytestmark = pytest.mark.slow
+
 WATCH = Method("/kvstore.v1.Overview/Watch", OverviewRequest, OverviewResponse)
 CA = "Q0E="
 SIGNER = records.fingerprint(CA)

@@ -10,6 +10,8 @@ from tests.support.programs import run_kvctl
 from tools.launcher.cluster import running_cluster
 from tools.launcher.waiting import wait_for
 
+pytestmark = pytest.mark.slow
+
 HTML_INJECTION = b"/odd/<img src=x onerror=document.title='run'>"
 ENTER, DOWN, RIGHT = "\ue007", "\ue015", "\ue014"
 

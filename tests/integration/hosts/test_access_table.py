@@ -8,6 +8,8 @@ import socket
 import ssl
 from functools import partial
 
+import pytest
+
 from kvstore import client as aio
 from kvstore.client.endpoints import parse_endpoints
 from kvstore.client.rpc import methods
@@ -160,6 +162,7 @@ class Visitor:
         assert response.startswith(b"HTTP/1.1 200 ")
 
 
+@pytest.mark.slow
 async def test_each_identity_can_do_only_what_it_needs_and_nothing_after_its_removal(site):
     token = await site.token()
     hosts = {

@@ -78,6 +78,7 @@ async def test_hosts_are_admitted_listed_and_removed(site):
         await web.renew()
 
 
+@pytest.mark.slow
 async def test_one_command_rotates_the_ca_and_waits_for_an_absent_host(site):
     first, token = site.first, await site.token()
     web = await site.machine().join(token)

@@ -34,6 +34,8 @@ from kvstore.pb import etcdserverpb_pb2 as pb
 from tests.integration.hosts.conftest import PROXY_SECRET, SECRET
 from tools.launcher.programs import require_program
 
+pytestmark = pytest.mark.slow
+
 
 def tls_of(token, path):
     (path / "ca").write_text(token.trusted)

@@ -15,6 +15,8 @@ from kvstore.hosts.records import CLUSTER_KEY, MEMBER, Removed, fingerprint
 from kvstore.up.managed.state import HostState
 from tests.integration.hosts.conftest import SECRET
 
+pytestmark = pytest.mark.slow
+
 
 async def test_one_fast_clock_deletes_no_token(site, monkeypatch):
     valid, expired = [await site.token(valid_for=timedelta(minutes=minutes)) for minutes in (60, -1)]

@@ -54,6 +54,7 @@ def test_instance_is_announced_renewed_and_withdrawn(cluster):
     announcer.disconnect()
 
 
+@pytest.mark.slow
 def test_instance_of_a_broken_stream_is_withdrawn_after_its_grace_period(cluster):
     leader = cluster.leader()
     member = next(peer for peer in cluster.members if peer is not leader)
@@ -82,6 +83,7 @@ def test_announcer_that_reconnects_in_time_keeps_its_instance(cluster):
     first.serve()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("invalid", "text"),
     [

@@ -29,6 +29,8 @@ from tests.support.programs import run_kvctl
 from tools.launcher.programs import clean_environment
 from tools.launcher.waiting import wait_for
 
+pytestmark = pytest.mark.slow
+
 MAX_REQUEST_BYTES = 100_000
 MAX_TXN_OPS = 50
 """Both limits are below the defaults, so that the command has to discover them."""

@@ -6,6 +6,8 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import pytest
+
 from tests.support.http import metric
 from tools.launcher.cluster import running_cluster
 from tools.launcher.waiting import wait_for
@@ -20,6 +22,7 @@ def file_bytes(member):
     return Path(member.data_dir, "member/db/state.mdb").stat().st_size
 
 
+@pytest.mark.slow
 def test_files_shrink_while_a_client_writes():
     with running_cluster(size=3) as cluster, ThreadPoolExecutor(1) as pool:
         calls = cluster.members[0].calls
@@ -45,6 +48,7 @@ def test_files_shrink_while_a_client_writes():
         assert {kv.key: kv.value for kv in cluster.members[0].calls.range_all().kvs} == expected_values
 
 
+@pytest.mark.slow
 def test_member_that_is_killed_during_a_defragmentation_loses_nothing():
     with running_cluster(size=1) as cluster, ThreadPoolExecutor(1) as pool:
         [member] = cluster.members

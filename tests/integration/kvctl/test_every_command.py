@@ -157,6 +157,7 @@ def check(situation, names, directory):
     assert not problems, "\n".join(problems)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("situation", SITUATIONS)
 def test_some_commands(situation, tmp_path):
     offset = SITUATIONS.index(situation)

@@ -23,6 +23,7 @@ def check(cluster, *flags):
     return result
 
 
+@pytest.mark.slow
 def test_kvstore_has_no_violation_and_the_checker_deletes_only_its_own_keys():
     with running_cluster(size=3, flags=QUICK_ELECTIONS) as cluster:
         endpoint_flags = ["--endpoints", cluster.endpoints[0]]
@@ -33,6 +34,7 @@ def test_kvstore_has_no_violation_and_the_checker_deletes_only_its_own_keys():
         assert run_kvctl(["get", "", "--prefix", *endpoint_flags])[1] == b"theirs\n1\n"
 
 
+@pytest.mark.slow
 def test_a_user_restricted_to_the_prefix_can_run_the_checker_with_tls(tmp_path):
     authority = Authority(tmp_path / "ca")
     flags = [*authority.issue("member").flags(), "--bcrypt-cost=4"]

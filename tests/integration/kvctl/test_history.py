@@ -365,6 +365,7 @@ def test_follow_covers_all_readable_prefixes_once(plain_world):
             process.terminate()
 
 
+@pytest.mark.slow
 def test_time_without_a_logged_revision_is_not_guessed(plain_world):
     plain_world.root.put("c/quiet", "old")
     plain_world.clients["ann"].put("a/noisy", "1")
@@ -402,6 +403,7 @@ def test_changes_in_a_gap_of_the_log_are_reported_as_unknown():
         assert [line.split()[2] for line in out.splitlines()[1:]] == [b"127.0.0.1", b"unknown", b"127.0.0.1"]
 
 
+@pytest.mark.slow
 def test_change_over_http_has_the_name_of_the_certificate(tmp_path):
     authority = Authority(tmp_path)
     client_pair, context = authority.issue("client", cn="deploy", hosts=()), client_context(authority.cert)

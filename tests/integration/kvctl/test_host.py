@@ -16,6 +16,8 @@ from tools.launcher.ports import free_ports
 from tools.launcher.process import Process
 from tools.launcher.programs import KVSTORE
 
+pytestmark = pytest.mark.slow
+
 
 class Hosts:
     """The certificate directory of a cluster whose first member runs at 127.0.0.1."""

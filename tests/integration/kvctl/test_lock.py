@@ -16,6 +16,8 @@ from tools.launcher.cluster import running_cluster
 from tools.launcher.programs import KVCTL, clean_environment
 from tools.launcher.waiting import wait_for
 
+pytestmark = pytest.mark.slow
+
 MODES = pytest.mark.parametrize("flags", [(), ("--stop-on-loss",)], ids=["plain", "stop-on-loss"])
 
 
@@ -53,7 +55,6 @@ def lock(endpoints, request):
         yield start
 
 
-@pytest.mark.slow
 def test_long_running_commands_outlast_a_restart():
     with running_cluster() as cluster, contextlib.ExitStack() as stack, Client(cluster.endpoints) as client:
 
@@ -78,7 +79,6 @@ def test_long_running_commands_outlast_a_restart():
         assert waiter.communicate(timeout=5)[0] == "acquired\n"
 
 
-@pytest.mark.slow
 @MODES
 @pytest.mark.parametrize("send", [os.kill, os.killpg])
 @pytest.mark.parametrize("number", [signal.SIGHUP, signal.SIGTERM, signal.SIGKILL])
@@ -90,7 +90,6 @@ def test_no_descendant_survives_kvctl(lock, flags, send, number):
     assert holder.returncode == (-number if number == signal.SIGKILL else 128 + number)
 
 
-@pytest.mark.slow
 def test_a_stubborn_command_is_gone_before_the_next_holder_starts(lock):
     holder = lock("trap '' TERM; echo $$; sleep 60", "--ttl=5")
     pid = int(holder.stdout.readline())
@@ -98,7 +97,6 @@ def test_a_stubborn_command_is_gone_before_the_next_holder_starts(lock):
     assert lock(f"test ! -e /proc/{pid}").wait(30) == 0
 
 
-@pytest.mark.slow
 def test_with_stop_on_loss_a_suspended_kvctl_suspends_its_command(lock):
     holder = lock("echo $$; read; echo $REPLY; read", "--ttl=6", "--stop-on-loss")
     status = Path(f"/proc/{int(holder.stdout.readline())}/status")
@@ -195,7 +193,6 @@ def test_sigint_arrives_once_and_stops_all_processes(lock, sender):
     os.close(terminal)
 
 
-@pytest.mark.slow
 def test_stop_on_loss_ends_the_command_before_the_lease_expires(lock):
     with running_cluster() as cluster:
         script = "trap 'echo term' TERM; echo on; while :; do sleep 0.05; done"

@@ -30,6 +30,7 @@ def read_until(process, text):
     assert any(text in line for line in process.stderr), f"the command exited without printing {text!r}"
 
 
+@pytest.mark.slow
 def test_the_period_starts_again_after_a_silent_connection_and_after_a_restart():
     with running_cluster() as cluster, start_wait(member := cluster.members[0], "40s") as process:
         os.kill(member.process.pid, signal.SIGSTOP)

@@ -21,6 +21,8 @@ from kvstore.testing import running_member
 from tests.support.programs import run_kvctl
 from tools.launcher.waiting import wait_for
 
+pytestmark = pytest.mark.slow
+
 FLAG = "--include-system-keys"
 SYSTEM = {CLUSTER_KEY, f"{PRIVATE}ca", f"{CERTIFICATES_ROOT}accounts/ca", f"{RESTART_LOCK}/7"}
 KEYS = SYSTEM | {"app/a", "app/kvstore/hosts/a", "/kvstore/hosts0", "/kvstore/services/web/1"}

@@ -15,6 +15,8 @@ from tests.support.programs import run_kvctl
 from tools.launcher.cluster import running_cluster
 from tools.launcher.programs import KVCTL, clean_environment
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def store():

@@ -332,6 +332,7 @@ def test_no_member_runs_with_the_endpoints_of_a_cluster(host):
         assert pids(up).keys() == {"proxy"} and not (host.directory / "certs").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("flags", "message"),
     [

@@ -70,6 +70,7 @@ def wait_for_state(objects, state, error=NoneType):
     )
 
 
+@pytest.mark.slow
 def test_objects_start_without_the_store_and_follow_its_replacement(member):
     member.kill()
     with Client(member.endpoint) as client, started(client) as objects:

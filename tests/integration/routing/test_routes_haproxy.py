@@ -36,6 +36,7 @@ async def client(store):
         yield store_client
 
 
+@pytest.mark.slow
 async def test_requests_are_routed_by_host_and_path(env, client, tmp_path):
     proxy = PooledHaproxy(env, tmp_path)
     await proxy.start()

@@ -23,6 +23,8 @@ from tools.launcher.ports import free_ports
 from tools.launcher.routing import http_server
 from tools.launcher.waiting import until
 
+pytestmark = pytest.mark.slow
+
 STORES = ("kvstore",)
 ODD_SITES = {
     "Shop": ["upper.example"],
@@ -94,14 +96,12 @@ async def test_nginx_routes_by_host_and_path(env, client, tmp_path):
         await sites.check_adding_a_site(client, url, keep_alive=False)
 
 
-@pytest.mark.slow
 async def test_caddy_routes_by_host_and_path(env, client, tmp_path):
     async with running_caddy(env, tmp_path) as url, sites.all_sites(env.endpoint), odd_sites(client):
         await sites.check_matching(url, ODD_CASES)
         await sites.check_matching(url)
 
 
-@pytest.mark.slow
 async def test_caddy_serves_new_sites_despite_a_stored_claim_with_invalid_punycode(env, client, tmp_path):
     await client.put(f"{ROUTES_ROOT}books/xn--bcher-kv.example/", CLAIM_VALUE)
     idn_host = "xn--strae-oqa.example"  # straße.example, which is valid only since IDNA 2008
@@ -125,7 +125,6 @@ async def test_nginx_sends_an_upload_to_another_instance_if_one_refuses_the_conn
                 assert (response.status, await response.text()) == (200, "a")
 
 
-@pytest.mark.slow
 async def test_nginx_uses_tls_for_instances_with_the_protocol_https(env, client, tmp_path):
     pair = Authority(tmp_path).issue("instance")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -136,7 +135,6 @@ async def test_nginx_uses_tls_for_instances_with_the_protocol_https(env, client,
         await sites.check_matching((await start_nginx(env, tmp_path)).url, [("shop.example", "/", "shop")])
 
 
-@pytest.mark.slow
 async def test_caddy_never_mixes_up_request_bodies_while_an_instance_is_down(env, client, tmp_path):
     """Caddy 2.6.2 does so after it has retried a request whose body it buffered."""
 
@@ -233,7 +231,6 @@ async def test_keys_can_be_combined_with_all_services(env, client, tmp_path):
     )
 
 
-@pytest.mark.slow
 async def test_the_file_is_kept_while_the_store_is_unreachable(env, tmp_path):
     template, output = tmp_path / "template", tmp_path / "output"
     template.write_text("{{ hosts }}")

@@ -27,6 +27,7 @@ async def start_router(env, control_plane, *options):
     return router
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "flags", [(), pytest.param(("--delta",), marks=pytest.mark.deep)], ids=["sotw", "delta"]
 )

@@ -19,6 +19,8 @@ from tools.launcher.ports import free_ports
 from tools.launcher.proxies import Traefik
 from tools.launcher.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 async def keys(env):
     """Returns Traefik's keys for the test's service, as {key: (value, whether the key has a lease)}."""
@@ -50,7 +52,6 @@ async def until_keys(env, expected):
     await until(matches, f"the keys for Traefik are {expected}")
 
 
-@pytest.mark.slow
 async def test_keys_of_an_instance_are_deleted_with_it(env):
     first, second = free_ports(2)
     common_keys = expected_shared_keys(env, "Host(`w`)")
@@ -85,7 +86,6 @@ async def test_traefik_keys_after_a_lost_lease_and_a_killed_announcer(env):
     await until_keys(env, expected_shared_keys(env, "Host(`w`)"))
 
 
-@pytest.mark.slow
 async def test_latest_rule_is_used_and_other_keys_are_kept(env):
     port = free_ports(1)[0]
     middleware = f"{ROOT}/routers/{env.service}/middlewares/0"

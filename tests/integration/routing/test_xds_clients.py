@@ -53,6 +53,7 @@ def plane(env, tmp_path):
     return ControlPlane(env, tmp_path)
 
 
+@pytest.mark.slow
 async def test_grpc_clients_call_announced_instances_only(env, plane, backends):
     await plane.route("--service=web", "--service=api")
     bootstrap = await plane.bootstrap("grpc")

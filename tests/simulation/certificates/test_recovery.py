@@ -9,6 +9,8 @@ from kvstore.services.certificates.records import Account, Certificate, Order, a
 from kvstore.services.certificates.schedule import DAY, HOUR, MINUTE, SECOND
 from tests.simulation.certificates.world import HERE
 
+pytestmark = pytest.mark.slow
+
 SHOP, ELSEWHERE = "shop.example", "192.0.2.9"
 
 

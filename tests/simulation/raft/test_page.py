@@ -48,6 +48,7 @@ def test_a_run_is_replayed_from_its_seed_and_actions(world):
     assert actual["now"] == expected["now"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bug", BUGS)
 def test_each_seeded_bug_is_caught_and_shown(bug):
     seed = next(seed for seed in range(1, SCHEDULES) if search(bug, seed))

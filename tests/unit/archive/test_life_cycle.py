@@ -13,6 +13,7 @@ REACH_LAG_0 = {*range(1, 25), 721, 7018}
 every check follows a fault."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", sorted({*range(1, scaled(24) + 1), 29, 637, 721, 7018, 7106, 7904}))
 def test_every_restore_matches_the_model(seed):
     counts = run(seed)

@@ -69,6 +69,7 @@ def base_count(world):
     return sum(path.endswith(".base") for path in world.store.files)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_merged", [False, True], ids=["plaintext", "encrypted and merged"])
 @pytest.mark.parametrize(
     ("rule", "difference"),

@@ -61,6 +61,7 @@ def faults_in_order(*faults, operation=None):
     return lambda request: next(remaining, None) if operation in (None, request.operation) else None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(scaled(8)))
 def test_transient_failures_never_change_a_result(server, seed):
     rng, fault_rng = random.Random(seed), random.Random(seed)
@@ -130,6 +131,7 @@ def test_a_stalled_download_resumes_where_it_stopped(server, monkeypatch):
     ]
 
 
+@pytest.mark.slow
 def test_transfers_may_take_longer_than_the_stall_timeout(server, monkeypatch):
     monkeypatch.setattr(s3, "STALL_S", 0.7)
     store = open_store(server.url, retry_s=0)

@@ -123,6 +123,7 @@ def assert_fails(source, text, progress=lambda *step: None):
     assert os.listdir(source.parent) == [source.name]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("value", "text"), [(b"\xff\xff", "cannot parse a message"), (version(2, b"a")[1], "is stored at 9000")]
 )

@@ -14,6 +14,7 @@ from benchmarks.reports.figures import percentile
 from tools.launcher.programs import program_path
 
 
+@pytest.mark.slow
 def test_the_command_line_lists_the_case():
     usage = subprocess.check_output([sys.executable, "-m", "benchmarks", "--help"], text=True)
     assert "\n  kubernetes " in usage
@@ -30,6 +31,7 @@ def test_the_mix_matches_the_recording(seed):
     assert [percentile(in_flight, share) for share in (0.5, 0.9, 1)] == [3, 13, 55]
 
 
+@pytest.mark.slow
 async def test_a_member_passes_and_wrong_results_fail(tmp_path, monkeypatch):
     async with control_plane(program_path("kvstore"), tmp_path) as (_, replay):
         await replay.run(generate(1, 400))

@@ -8,6 +8,7 @@ import pytest
 from kvstore.services.certificates import schedule
 from kvstore.services.certificates.records import Certificate, Order, decode, encode
 from kvstore.services.certificates.schedule import DAY, HOUR, MINUTE, Action, Step, Window, next_step
+from tests.support.depth import scaled
 
 NOW = 1_800_000_000_000
 
@@ -68,7 +69,7 @@ def test_an_outage_keeps_the_order_and_a_rejection_drops_it():
     )
 
 
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize("seed", range(scaled(30)))
 def test_no_sequence_of_outcomes_exceeds_the_hourly_limit(seed):
     rng, now, current, order, failures = random.Random(seed), NOW, Certificate(), Order(), []
     for _ in range(200):

@@ -12,6 +12,7 @@ from kvstore.services.certificates.selection import ServedCertificates, dump
 from kvstore.services.certificates.supplied import Offer
 from kvstore.shared.instance import Instance
 from kvstore.shared.routes import Claim, RouteTable, parse_route
+from tests.support.depth import scaled
 
 SECRET, HOST, DAY = Secret("ab" * 32), "shop.example", 86_400_000
 AUTHORITIES = ("production", "staging")
@@ -88,7 +89,7 @@ class History:
         pytest.fail("the proxies keep overwriting each other")
 
 
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", range(scaled(40)))
 def test_the_configuration_decides_and_no_certificate_is_given_up_without_a_replacement(seed):
     history = History(seed)
     for step in range(100):

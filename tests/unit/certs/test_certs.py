@@ -214,6 +214,7 @@ def test_stages_cannot_be_skipped_and_include_new_users():
     assert [row["status"] for row in rows_by_name().values()] == ["ok"] * 5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("stage", "writes"), [("start", 4), ("reissue", 5), ("finish", 3)])
 def test_an_interrupted_stage_can_be_repeated(stage, writes, monkeypatch):
     old_ca = Path("certs/ca.crt").read_bytes()

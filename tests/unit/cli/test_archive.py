@@ -24,6 +24,7 @@ from kvstore.cli.commands.backup.snapshot import next_path, remove_old
 from kvstore.member.archive.stores import Folder
 from kvstore.member.commands import Kind
 from kvstore.pb.etcdserverpb_pb2 import PutRequest
+from tests.support.depth import scaled
 from tests.support.programs import run_kvctl
 from tests.unit.archive.world import START_MS, World
 
@@ -145,6 +146,7 @@ def decrypting_commands(world, volume):
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("signal_number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
 @pytest.mark.parametrize("step", ["_record_parent", "create_log"])
 def test_stopped_restore_leaves_nothing(world, volume, monkeypatch, request, signal_number, step):
@@ -183,6 +185,7 @@ main()
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("index", range(4))
 def test_retry_removes_what_a_killed_restore_left(world, volume, index):
     fill(world.start())
@@ -286,7 +289,7 @@ def test_only_old_snapshots_are_removed(tmp_path):
     assert remove_old(str(tmp_path), 3) == []
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", range(scaled(20)))
 def test_retention_keeps_the_new_file_and_the_newest_snapshots(tmp_path, seed):
     """The clock jumps in both directions, and some runs leave only a .corrupt file."""
     rng = random.Random(seed)

@@ -215,6 +215,7 @@ def test_location(monkeypatch, system, variables, directory):
     assert location(variables) == f"{directory}/kvctl/config.yaml"
 
 
+@pytest.mark.slow
 def test_the_pytest_fixture_hides_the_developers_file(saved_config, tmp_path):
     (tmp_path / "test_app.py").write_text(
         "from kvstore.client import Client\n"

@@ -10,6 +10,7 @@ from dataclasses import replace
 from unittest import mock
 
 import click
+import pytest
 
 from kvstore.cli.fastpath import commands as quick
 from kvstore.cli.main import main
@@ -177,6 +178,7 @@ def test_numbers_are_sent_only_if_the_full_parser_reads_the_same():
                 assert sent.args[0] == parse_int(text, base), (name, text)
 
 
+@pytest.mark.slow
 def test_both_paths_print_the_same():
     def result(member, words):
         with member.client() as client:

@@ -80,6 +80,7 @@ def faults(tmp_path_factory):
         }
 
 
+@pytest.mark.slow
 def test_every_command_under_every_fault(faults, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     failures = []
@@ -137,6 +138,7 @@ def test_output_that_cannot_be_written(words):
     assert kvctl(*words, output="/dev/full") == (1, expected)
 
 
+@pytest.mark.slow
 def test_a_port_that_is_taken():
     with socket.create_server(("127.0.0.1", 0)) as occupying_socket:
         address = f"127.0.0.1:{occupying_socket.getsockname()[1]}"

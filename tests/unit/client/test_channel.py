@@ -345,6 +345,7 @@ async def test_a_write_is_not_sent_after_its_deadline():
     assert len(received) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_write", [False, True])
 async def test_retry_that_starts_after_the_deadline_keeps_the_servers_error(is_write):
     loop = asyncio.get_running_loop()

@@ -150,6 +150,7 @@ async def client_with_dead_connection(**options: Any) -> AsyncIterator[Client]:
         assert running.connections == 2
 
 
+@pytest.mark.slow
 async def test_calls_survive_a_firewall_that_forgets_them(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(liveness, "RETRANSMITS_MAX", 1)
     monkeypatch.setattr(liveness, "ACKNOWLEDGED_WITHIN_S", 0.05)

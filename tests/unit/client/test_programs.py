@@ -66,6 +66,7 @@ with Client(sys.argv[1]) as client:
 """
 
 
+@pytest.mark.slow
 async def test_client_works_with_gevent():
     require_module("gevent")
     async with serving(answers) as server:

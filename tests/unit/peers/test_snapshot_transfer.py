@@ -183,6 +183,7 @@ async def test_one_snapshot_at_a_time_to_each_member(receiver, tmp_path):
     assert len(receiver.arrived) == 2
 
 
+@pytest.mark.slow
 async def test_receiver_without_response_times_out(tmp_path):
     path = str(snapshot(tmp_path, 1000))
     async with fake_peer(PeerWelcome()) as unresponsive:

@@ -59,6 +59,7 @@ class Host:
         self.claims = [claim for claim in claims if claim not in released]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(scaled(20)))
 def test_projects_share_requests_only_by_their_present_labels_and_with_a_warning(seed):
     rng, host, routes = random.Random(seed), Host(), {}

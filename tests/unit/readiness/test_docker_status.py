@@ -136,6 +136,7 @@ def check_report(report, models, *, has_store):
             assert (site["state"], site["summary"], problems) == ("served", name, [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(scaled(5)))
 def test_the_status_of_every_container_agrees_with_its_history(seed):
     rng, host, models, outdated = random.Random(seed), DockerHost(), {}, []

@@ -134,6 +134,7 @@ def test_the_related_claims_decide_like_all_claims(seed):
         assert [index.owner(str(route)) for route in ROUTES] == list(map(rebuilt(stored).owner, ROUTES))
 
 
+@pytest.mark.slow
 @seeded
 def test_the_saved_directory_follows_changes_and_survives_truncation(seed, tmp_path, monkeypatch):
     monkeypatch.setattr(saved_state, "MIN_PATCHED_BYTES", 0)
@@ -228,6 +229,7 @@ def executed_lines(function, *arguments):
     return count
 
 
+@pytest.mark.slow
 async def test_the_work_for_a_site_does_not_grow_with_the_number_of_sites(tmp_path, monkeypatch):
     monkeypatch.setattr(saved_state, "MIN_PATCHED_BYTES", 0)
     monkeypatch.setattr("kvstore.services.routing.service_feed.CHEAP_UPDATE_S", float("inf"))

@@ -39,6 +39,7 @@ def addresses(zone, name):
     return [record.to_text() for records in reply.answer for record in records]
 
 
+@pytest.mark.slow
 def test_names_follow_any_sequence_of_changes():
     zone, directory, rng = new_zone(), Directory(), random.Random(1)
     assert addresses(zone, "web") == "SERVFAIL"

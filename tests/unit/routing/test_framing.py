@@ -12,6 +12,7 @@ from aiohttp import web
 
 from kvstore.services.routing.builtin.connection import Connection
 from kvstore.services.routing.builtin.messages import InvalidMessage, Request, Response
+from tests.support.depth import scaled
 from tests.support.routing.instances import local_proxy, name_responder, raw_responder, read_head
 from tools.launcher.waiting import until
 
@@ -63,7 +64,7 @@ async def test_pipelined_requests_are_answered_in_order():
     assert received == b"[200]POST%b[200][200]POSTabc[200]POST%b[200]POSTd[200]GET" % (GET, large)
 
 
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize("seed", range(scaled(30)))
 async def test_requests_do_not_depend_on_how_the_input_is_split(seed):
     data = (
         b"\r\n\r\nPUT /a HTTP/1.1\r\nEmpty:\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n"

@@ -100,6 +100,7 @@ async def test_a_reload_may_leave_a_program_in_the_background(tmp_path):
             os.kill(int(process), signal.SIGKILL)
 
 
+@pytest.mark.slow
 async def test_an_edited_template_with_a_mistake_changes_nothing(tmp_path, caplog):
     output, template = tmp_path / "file", tmp_path / "template"
     async with running_updater(output, text="first"):

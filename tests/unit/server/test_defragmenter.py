@@ -70,6 +70,7 @@ def change(replicas, rng):
         machine.turn()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 async def test_state_equals_that_of_a_member_that_was_not_defragmented(member, tmp_path, seed):
     rng, reference = random.Random(seed), Replica(tmp_path / "twin")

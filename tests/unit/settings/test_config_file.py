@@ -65,6 +65,7 @@ def test_unknown_keys_are_logged(tmp_path):
     assert "did you mean snapshot-count?" in config.notices[0].reason
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "message"),
     [

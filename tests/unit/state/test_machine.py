@@ -42,6 +42,7 @@ def test_memtable_is_flushed_by_size_or_age(tmp_path, wanted_by):
     )
 
 
+@pytest.mark.slow
 def test_a_large_backlog_is_split(replica):
     count = SEAL_RECORDS + 10
     for number in range(count):

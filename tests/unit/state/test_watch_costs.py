@@ -109,6 +109,7 @@ def fill_large_range(store):
 # Live delivery
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("services, routers", [(1, 2_000), (100, 40)])
 def test_an_unrelated_event_is_delivered_in_the_first_step_after_a_burst(store, services, routers):
     for number in range(services * routers):
@@ -196,6 +197,7 @@ def test_resuming_hosts_read_one_record_each(store, hosts, unrelated):
     assert sorted(store.history.read_keys) == sorted(keys)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("watchers", [50, 500])
 @pytest.mark.parametrize("arrivals_per_step", [1_000, 25])
 def test_large_ranges_share_passes_over_the_history(store, watchers, arrivals_per_step):
@@ -218,6 +220,7 @@ def test_large_ranges_share_passes_over_the_history(store, watchers, arrivals_pe
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("far_behind", [b"large/", b"large/0"])
 @pytest.mark.parametrize("slightly_behind", [b"large/", b"large/0", b"lock"])
 def test_a_short_lag_does_not_wait_for_long_lags(store, far_behind, slightly_behind):

@@ -189,6 +189,7 @@ def test_against_the_model(steps, items, bulk_items):
         run.replica.machine.abandon()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(scaled(6)))
 def test_long_histories_against_the_model(tmp_path, seed):
     """Keys have enough versions for anchors, and compactions remove the versions to which links point."""
@@ -236,6 +237,7 @@ def test_watch_from_a_past_revision_requests_a_turn(replica):
     assert wakeups and not sink.batches, "watch() itself delivers no events"
 
 
+@pytest.mark.slow
 def test_slow_watcher_takes_no_memory_for_events(replica):
     slow, watcher = start_watch(replica, b"k")
     slow.is_ready = False

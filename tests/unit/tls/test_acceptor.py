@@ -132,6 +132,7 @@ async def test_with_client_certificates(mutual, authority, stranger, alice, vers
         assert "tls: failed to verify certificate: unable to get local issuer" in logged_reasons()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_trusted_client_waiting", [False, True])
 async def test_a_rejected_client_that_keeps_sending_gets_the_alert(
     mutual, authority, alice, logged_reasons, is_trusted_client_waiting

@@ -29,7 +29,7 @@ from kvstore.member.wal.format import (
 from kvstore.member.wal.log import Wal, WalCorrupt, WalError
 from raft.log import Entry, EntryKind, HardState
 from raft.types import SnapshotMeta
-from tests.support.depth import sample
+from tests.support.depth import sample, scaled
 from tests.support.fixtures.raft_messages import confs, u64
 from tests.unit.wal.reference_run import (
     CONF,
@@ -105,7 +105,7 @@ def test_huge_length_is_refused_without_allocation(record_type):
         decode_frame(head + zlib.crc32(head, 0).to_bytes(4, "big"), 0, number=1, chain=0, salt=0)
 
 
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize("seed", range(scaled(30)))
 def test_reopened_log_has_everything(seed):
     disk, promised = SimulatedDisk(), list[Model]()
     execute(disk, plan(seed, 60), promised)

@@ -8,6 +8,7 @@ import pytest
 from kvstore.member.wal import reading
 from kvstore.member.wal.log import Batch, Wal
 from raft import Entry, SnapshotMeta, StoredEntries
+from tests.support.depth import scaled
 from tests.unit.wal.reference_run import CONF, DIRECTORY, batch_of, new_log
 
 
@@ -23,7 +24,7 @@ def read_all(wal, expected):
     return entries
 
 
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize("seed", range(scaled(30)))
 def test_every_entry_is_found_whatever_it_replaced(seed, monkeypatch):
     rng, (disk, wal) = Random(seed), new_log()
     monkeypatch.setattr(reading, "READ_BYTES", rng.choice((100, 1000, 1 << 20)))

@@ -8,6 +8,8 @@ import pytest
 from kvstore.client import ClientClosed, sync
 from tools.launcher.waiting import wait_for
 
+pytestmark = pytest.mark.slow
+
 HOLDER = """
 import asyncio, os, sys, threading, time
 from kvstore.client import Client, sync

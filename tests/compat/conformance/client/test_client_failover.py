@@ -56,6 +56,7 @@ async def test_a_member_fails_during_calls(cluster, fault, timeout_s):
         assert client.caller.choice.pinned.name != cluster.endpoints[0]
 
 
+@pytest.mark.slow
 async def test_without_a_quorum_writes_fail_and_serializable_reads_succeed(cluster):
     async with Client(cluster.endpoints[0], timeout_s=1) as client:
         await client.put("a", "1")
@@ -74,6 +75,7 @@ async def test_without_a_quorum_writes_fail_and_serializable_reads_succeed(clust
         assert raised.value.definite
 
 
+@pytest.mark.slow
 async def test_a_watch_leaves_a_member_without_a_leader(cluster):
     """The member that serves the watch loses its quorum while the connection stays open. Because of require_leader, the
     watch moves to another member."""
@@ -95,6 +97,7 @@ async def test_a_watch_leaves_a_member_without_a_leader(cluster):
         assert (await next_batch).events[0].kv.mod_revision == put.revision
 
 
+@pytest.mark.slow
 async def test_a_watch_fails_if_its_resume_revision_was_compacted(cluster):
     async with Client(cluster.endpoints[0], timeout_s=20) as client, asyncio.timeout(25):
         watch = client.watch("a", progress_notify=False)

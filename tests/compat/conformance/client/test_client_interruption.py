@@ -129,6 +129,7 @@ def blocking(cluster):
         yield client
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [*BLOCKS, "contended lock", "exclusive", "run_as_leader"])
 async def test_canceled_block_leaves_nothing_held(client, kind):
     leases, tasks = set(await client.leases()), asyncio.all_tasks()
@@ -214,6 +215,7 @@ async def test_canceled_update_does_not_block_the_next(client):
     await cancel_everywhere("update", attempt)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [*BLOCKS, "acquire"])
 def test_interrupted_block_leaves_nothing_held(blocking, kind):
     leases = set(blocking.leases())
@@ -239,6 +241,7 @@ def test_interrupted_block_leaves_nothing_held(blocking, kind):
             return
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", READERS)
 def test_interrupted_read_loses_nothing(blocking, kind):
     with (

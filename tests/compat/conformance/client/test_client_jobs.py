@@ -178,6 +178,7 @@ PROGRAMS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", PROGRAMS)
 def test_process_exit_releases_everything(blocking, cluster, kind):
     command = [sys.executable, "-Wignore::DeprecationWarning", "-c", PROGRAMS[kind], blocking.endpoints[0]]

@@ -237,6 +237,7 @@ async def test_alarms_defragment_and_save_snapshot(client, tmp_path):
     assert [(path.name, path.stat().st_size) for path in tmp_path.iterdir()] == [("backup.db", size)]
 
 
+@pytest.mark.slow
 async def test_update_keeps_the_lease_of_its_key(client):
     async with client.lease(60) as lease:
         await client.put("leased", "old", lease=lease.id)

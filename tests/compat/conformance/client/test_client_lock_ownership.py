@@ -270,6 +270,7 @@ def test_block_that_moves_between_threads_ends_its_own_acquisition(blocking):
     first.close()
 
 
+@pytest.mark.slow
 async def test_acquire_with_none_overrides_the_timeout_of_the_lock(client):
     async with client.lock("job"):
         waiter = asyncio.create_task(client.lock("job", timeout_s=0).acquire(None))
@@ -277,6 +278,7 @@ async def test_acquire_with_none_overrides_the_timeout_of_the_lock(client):
     assert await waiter
 
 
+@pytest.mark.slow
 async def test_release_after_a_failed_acquisition_spares_the_holder(client, blocking):
     for_tasks, for_threads = client.lock("tasks"), blocking.lock("threads")
     await asyncio.create_task(for_tasks.acquire())

@@ -120,6 +120,7 @@ async def test_changes_of_a_view_begin_where_its_block_was_entered(client):
     assert [len(batch) async for batch in view.changes()] == [3], "iteration ends once the view is closed"
 
 
+@pytest.mark.slow
 async def test_a_group_lists_its_members(client):
     group = client.group("workers")
     async with group.join("w1", "idle"):

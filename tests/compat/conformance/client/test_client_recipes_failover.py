@@ -8,6 +8,8 @@ import asyncio
 import contextlib
 from itertools import combinations, count
 
+import pytest
+
 from kvstore.client import Client, ClientError, Op, OutcomeUnknown
 from kvstore.client.rpc.repeat import until_known
 
@@ -17,6 +19,7 @@ KILLS = 2
 PAUSE_S = 0.02  # pause between requests, because this tests failover and not throughput
 
 
+@pytest.mark.slow
 async def test_recipes_survive_leader_changes(cluster):
     recipes = (locks, read_write_locks, semaphores, elections, barriers, queues, counters, groups, views)
     clients = [Client(cluster.endpoints, timeout_s=20) for _ in recipes]

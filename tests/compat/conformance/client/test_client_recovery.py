@@ -186,6 +186,7 @@ def test_view_outlives_the_event_loop_that_opened_it(cluster, blocking):
     asyncio.run(client.close())
 
 
+@pytest.mark.slow
 async def test_invalid_setting_keeps_the_last_valid_snapshot_even_if_nobody_read_it(client, caplog):
     async with client.view("config/") as view:
         size = view.decoded(lambda snapshot: int(snapshot["config/size"]))
@@ -201,6 +202,7 @@ async def test_invalid_setting_keeps_the_last_valid_snapshot_even_if_nobody_read
         assert size.error is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("new_writes", [1, 5, 9], ids=["lower revision", "same revision", "higher revision"])
 async def test_readers_notice_a_store_that_started_empty(cluster, new_writes):
     with running_cluster("kvstore" if cluster.members[0].is_kvstore else "etcd") as store:

@@ -39,6 +39,7 @@ else:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["threads", "tasks", "fork", "gevent"])
 def test_every_kind_of_object_can_be_shared(endpoint, mode):
     command = [sys.executable, "-P", sharing.__file__, mode, endpoint]
@@ -46,6 +47,7 @@ def test_every_kind_of_object_can_be_shared(endpoint, mode):
     assert (result.stdout.split(), result.returncode) == (list(sharing.SCENARIOS), 0), result.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("api", ["asyncio", "synchronous"])
 async def test_child_that_exits_normally_leaves_the_keys_of_its_parent(client, endpoint, api):
     command = [sys.executable, "-c", EXIT_IN_CHILD, endpoint, api]

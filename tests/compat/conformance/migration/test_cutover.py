@@ -23,6 +23,8 @@ from tools.launcher.cluster import QUICK_ELECTIONS, running_cluster
 from tools.launcher.ports import free_ports
 from tools.launcher.programs import clean_environment
 
+pytestmark = pytest.mark.slow
+
 STOPPED_KVCTL = """
 import asyncio, os, pkgutil, sys
 from kvstore.cli.main import main

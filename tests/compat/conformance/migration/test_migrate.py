@@ -17,6 +17,8 @@ from tools.launcher.cluster import running_cluster
 from tools.launcher.programs import program_path
 from tools.launcher.waiting import wait_for
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def pair(tmp_path_factory):

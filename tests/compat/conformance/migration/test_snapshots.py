@@ -61,6 +61,7 @@ def saved(request, tmp_path_factory):
     yield SavedSnapshot(request.param, original_contents, compacted, hash_, path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["simple", "json", "fields", "table"])
 def test_snapshot_status_equals_etcdutls(saved, form, capfdbinary):
     """etcdutl runs bbolt's own check of every page before it prints anything."""
@@ -72,6 +73,7 @@ def test_snapshot_status_equals_etcdutls(saved, form, capfdbinary):
         assert json.loads(etcdutl_output)["revision"] == saved.contents.revision
 
 
+@pytest.mark.slow
 def test_hash_equals_that_of_the_snapshot(saved):
     """For both servers, the result of Maintenance.Hash can be computed from the snapshot file alone."""
     with Database(str(saved.path)) as database:
@@ -105,6 +107,7 @@ def test_restored_snapshot_serves_the_same_data(saved, server, tmp_path):
 
 
 # The origin of the snapshot does not matter for this test.
+@pytest.mark.slow
 @pytest.mark.parametrize("saved", ["etcd"], indirect=True)
 def test_restored_cluster_accepts_a_new_member(saved, tmp_path):
     """With the default options, a watch from an old revision gets an error, and a fourth member can join, although no

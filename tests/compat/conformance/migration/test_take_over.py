@@ -92,6 +92,7 @@ def test_member_takes_over_etcds_data_and_etcd_can_return(killed_etcd):
         kvstore.close()
 
 
+@pytest.mark.slow
 def test_a_dry_run_changes_nothing():
     with running_cluster("etcd") as cluster:
         (etcd,) = cluster.members
@@ -115,6 +116,7 @@ def test_a_dry_run_changes_nothing():
         kvstore.close()
 
 
+@pytest.mark.slow
 def test_a_cluster_is_taken_over_while_it_serves():
     """No acknowledged write is lost or repeated, and the revisions continue."""
     with running_cluster("etcd", size=3) as cluster:

@@ -21,6 +21,8 @@ from tools.launcher.cluster import QUICK_ELECTIONS, running_cluster
 from tools.launcher.programs import KVCTL, clean_environment
 from tools.launcher.waiting import wait_for
 
+pytestmark = pytest.mark.slow
+
 WRONG_RULE = """
 import sys
 from kvstore.__main__ import main
@@ -78,7 +80,6 @@ def test_a_wrong_replay_rule_is_noticed():
         assert "the key 'balance' differs at revision 2" in kvstore.log_path.read_text()
 
 
-@pytest.mark.slow
 def test_a_wrong_copy_of_the_database_is_refused():
     with etcd_and_successor(script=WRONG_IMPORT) as (etcd, kvstore):
         etcd.calls("Auth/RoleAdd", pb.AuthRoleAddRequest(name="lost"))
@@ -102,7 +103,6 @@ def test_a_correct_copy_is_not_made_again(stop):
         assert COPIED_AGAIN not in kvstore.log_path.read_text()
 
 
-@pytest.mark.slow
 def test_a_write_missing_from_etcds_database_is_recovered_from_its_log():
     """The database's applied index covers a write that the database lacks. etcd 3.5.0 to 3.5.2 leave such a database if
     they are killed at the wrong moment."""
@@ -121,7 +121,6 @@ def test_a_write_missing_from_etcds_database_is_recovered_from_its_log():
         assert "lacks the effect of its last entry" in kvstore.log_path.read_text()
 
 
-@pytest.mark.slow
 def test_an_uncertain_entry_of_a_killed_etcd_is_refused_until_etcd_has_stored_it(tmp_path):
     with etcd_and_successor("--backend-batch-interval=1h") as (etcd, kvstore):
         follow(etcd, kvstore)
@@ -161,7 +160,6 @@ def test_a_dry_run_that_cannot_compare_fails():
         assert "equal to etcd's database" in kvstore.log_tail()
 
 
-@pytest.mark.slow
 def test_an_offline_snapshot_after_a_takeover_saves_kvstores_data(tmp_path):
     with etcd_and_successor() as (etcd, kvstore):
         save_command = ["snapshot", "save", f"{tmp_path}/rescued.db", f"--data-dir={etcd.data_dir}"]
@@ -182,7 +180,6 @@ def test_an_offline_snapshot_after_a_takeover_saves_kvstores_data(tmp_path):
         assert status and b"holds two histories" in error
 
 
-@pytest.mark.slow
 def test_an_alarm_of_etcd_stays_active():
     with etcd_and_successor() as (etcd, kvstore):
         alarm = pb.AlarmRequest(action="ACTIVATE", alarm="NOSPACE", memberID=etcd.status().header.member_id)

@@ -13,6 +13,8 @@ from kvstore.services.routing.builtin.upstreams import Timeouts
 from tests.integration.routing.http2.site import DATA, digest
 from tools.launcher.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 def only_session(site):
     [connection] = site.local.proxy.connections
@@ -122,7 +124,6 @@ async def crowded(start):
     site.local.proxy.busy_connections -= others
 
 
-@pytest.mark.slow
 async def test_a_crowded_proxy_forwards_requests_as_the_client_reads_and_starves_none(crowded):
     client = await crowded.connect()
     client.set_initial_window(1 << 30)
@@ -160,7 +161,6 @@ async def test_a_rejected_upload_is_discarded_until_the_timeout(start):
     assert now() - started_at >= timeout_s
 
 
-@pytest.mark.slow
 async def test_a_rejected_upload_that_pauses_is_reset_before_the_timeout(start):
     client = await (await start(timeouts=Timeouts(read_s=600.0))).connect()
     reply = await client.request("/status/413", has_body=True).closed()

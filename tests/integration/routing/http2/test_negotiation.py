@@ -52,6 +52,7 @@ async def test_h2load_uses_http2(start):
     assert b"Application protocol: h2" in output and b"500 succeeded" in output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("flags", "version"), [((), b"2"), (("--http2=false",), b"1.1")])
 async def test_a_flag_turns_http2_off(env, certificate, flags, version):
     ca_file, pair = certificate

@@ -14,6 +14,8 @@ from tests.support.routing.instances import instance, name_responder
 from tools.launcher.routing import http_server
 from tools.launcher.waiting import until
 
+pytestmark = pytest.mark.slow
+
 both_stops = pytest.mark.parametrize("is_supervised", [False, True])
 
 
@@ -139,7 +141,6 @@ async def test_an_event_stream_does_not_delay_a_restart(start):
     assert (await events.closed()).is_complete
 
 
-@pytest.mark.slow
 @both_stops
 async def test_a_graceful_stop_waits_for_a_client_that_reads_its_socket_slowly(start, is_supervised):
     site = await start(stop_timeout_s=600.0, is_supervised=is_supervised)

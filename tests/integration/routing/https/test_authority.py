@@ -14,6 +14,8 @@ from tests.integration.routing.https.world import Relay
 from tools.launcher.pebble import running_pebble
 from tools.launcher.ports import free_ports
 
+pytestmark = pytest.mark.slow
+
 EAB_KEY = "a" * 44
 
 

@@ -71,6 +71,7 @@ async def test_a_supplied_certificate_is_replaced_once_no_proxy_has_its_files(wo
         assert world.pebble.issued_count == 1
 
 
+@pytest.mark.slow
 def test_every_obstacle_is_explained(monkeypatch):
     monkeypatch.setattr(renew, "UNATTENDED_MS", 300)
     now_ms = time.time_ns() // 10**6

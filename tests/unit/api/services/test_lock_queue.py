@@ -92,6 +92,7 @@ def reads(monkeypatch):
     return counts
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [30, 300])
 @pytest.mark.parametrize("local_every", [1, 3])
 def test_a_waiter_reads_a_few_records_however_long_the_queue_is(member, reads, count, local_every):
@@ -152,6 +153,7 @@ def test_an_old_key_that_gets_a_lease_goes_first(member, is_leased_at_first):
     assert waiter.ended is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(scaled(20)))
 def test_only_the_oldest_key_is_granted_whatever_happens_between_steps(tmp_path, seed):
     random, member = Random(seed), Member(tmp_path, tiny(2))

@@ -15,6 +15,7 @@ from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.internal_pb2 import ComparedRange
 from kvstore.rpc import Status
 from kvstore.shared.scheduler import Budget
+from tests.support.depth import scaled
 from tests.unit.api.harness import ServiceHarness, ask
 from tests.unit.state.harness import Replica, delete, nested, put
 
@@ -59,7 +60,7 @@ def test_other_writes_do_not_wait_for_a_long_compare(member, is_nested, last):
     assert len(steps) <= is_nested
 
 
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", range(scaled(40)))
 def test_a_mark_never_changes_the_result(member, seed):
     """Writes and compactions happen during and after the evaluation that produces the mark."""
     replica, random = member.replica, Random(seed)

@@ -216,6 +216,7 @@ async def test_errors(tmp_path):
     assert call.ended[0] == Status.INTERNAL
 
 
+@pytest.mark.slow
 async def test_export(tmp_path, monkeypatch):
     """The export process ignores modules in the working directory, and leaves no file behind, whether it succeeds,
     fails or is cancelled."""

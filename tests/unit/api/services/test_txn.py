@@ -140,6 +140,7 @@ def corrupted(payload, random):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize(("oddness", "damage"), [(0.0, 0.0), (0.01, 0.0), (0.0, 0.5)])
 def test_both_decoders_agree(members, seed, oddness, damage):
@@ -158,6 +159,7 @@ def test_both_decoders_agree(members, seed, oddness, damage):
     assert fast_path_count > 40 and write_count > 40, (fast_path_count, write_count)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_both_decoders_agree_on_many_large_operations(tmp_path, seed):
     """Some transactions exceed the limits of one step, in their operations or in the values that they replace."""

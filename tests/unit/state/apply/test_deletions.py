@@ -13,6 +13,7 @@ from kvstore.member.state.apply.deletions import Selection, selected_by
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.quota_pb2 import QuotaSetRequest
 from tests.simulation.checkers.replica_state import database_state, memory_state
+from tests.support.depth import scaled
 from tests.support.fixtures.change_log import ANN
 from tests.unit.state.harness import RecordingSink, Replica, delete, get, nested, put, tiny
 
@@ -90,7 +91,8 @@ def run(folder, seed, between, budget=None):
     ]
 
 
-@pytest.mark.parametrize("seed", range(25))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(scaled(25)))
 def test_preparing_never_changes_the_result(tmp_path, seed):
     unprepared = run(tmp_path / "at-once", seed, Replica.step)
     random = Random(seed)

@@ -20,6 +20,7 @@ VALUE_BYTES = 100_000
 MANY_KEYS = [b"k%03d" % number for number in range(200)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(scaled(6)))
 def test_deferred_responses_equal_the_model_after_further_writes_and_a_compaction(tmp_path, seed):
     rng, timeline = Random(seed), Timeline()
@@ -83,6 +84,7 @@ ENTRIES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", ENTRIES)
 def test_an_entry_that_returns_all_values_copies_few_of_them(large_replica, shape):
     tracemalloc.start()

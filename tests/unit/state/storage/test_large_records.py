@@ -78,6 +78,7 @@ def visible_state(replica):
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_both_formats_hold_the_same_state(new_replica, seed):
     rng, replicas = random.Random(seed), [new_replica(SPLIT_VERSION - 1), new_replica(SPLIT_VERSION)]

@@ -154,6 +154,7 @@ def test_storage_process_has_few_imports():
     assert not {"typing", "enum", "re", "socket", "signal", "contextlib", "site", "google"} & set(modules)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("many_bytes", [0, 1 << 40], ids=["in a thread", "synchronously"])
 def test_read_pages_are_unmapped(tmp_path, monkeypatch, many_bytes):
     """Pages stay mapped while a snapshot is being read from the same map."""
