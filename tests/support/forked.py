@@ -109,6 +109,8 @@ def _run(command, log_path, environment, prepare):
         for descriptor in (1, 2):
             os.dup2(log.fileno(), descriptor)
     signal.signal(signal.SIGINT, signal.default_int_handler)
+    if library := os.environ.get("LD_PRELOAD"):  # The member's own children need it too.
+        environment = {**environment, "LD_PRELOAD": library}
     os.environ.clear()
     os.environ.update(environment)
     sys.orig_argv = command  # a member may re-execute itself
