@@ -21,6 +21,8 @@ WORKERS := $(shell expr $$(nproc) + 1)
 RUN := tools/with-tmpdir $(BIN)/python
 PYTEST := $(RUN) -m pytest
 ALL_CORES := -n $(WORKERS) --dist worksteal
+# Without the unit tests, a worker waits half of the time.
+WAITING_TESTS := -n $(shell expr 2 \* $$(nproc)) --dist worksteal
 
 VERIFY := simulation members bugs crash archive differential generated cluster operations conformance takeover abuse routing python console compiled speed containers packages minimal
 .PHONY: chaos help venv compiled wheel wheels deb release simulator site versions proto demo quick test check fix docs sim test-install test-wheel test-unprivileged coverage verify $(VERIFY:%=verify-%) programs bench \
@@ -193,7 +195,7 @@ test-install: $(LIGHT) $(INSTALLED)/.built ## check that `pip install .` and `pi
 	$(RUN) -m tests.system.installed
 
 test-wheel: $(STAMP) $(INSTALLED)/.built ## run the conformance, cluster, backup, kvctl and routing tests on the compiled wheel; TESTS=… selects others
-	TEST_SERVERS=kvstore $(RUN) -m tests.system.with_wheel $(INSTALLED)/dist/*.whl pytest $(ALL_CORES) \
+	TEST_SERVERS=kvstore $(RUN) -m tests.system.with_wheel $(INSTALLED)/dist/*.whl pytest $(WAITING_TESTS) \
 		$(or $(TESTS),tests/compat tests/integration -m "wheel and not deep")
 
 fix: $(STAMP)    ## apply formatting and safe lint fixes
@@ -265,7 +267,7 @@ verify-cluster: $(STAMP) ## kill, partition, upgrade and grow real clusters unde
 	$(PYTEST) tests/system/surroundings tests/system/chaos
 
 verify-operations: $(STAMP) ## take 30 seeded walks over an operator's actions on real hosts; needs root (30 minutes)
-	$(PYTEST) tests/system/operations -n $$((2 * $$(nproc))) --dist worksteal
+	$(PYTEST) tests/system/operations $(WAITING_TESTS)
 
 verify-conformance: $(STAMP) ## run the conformance tests against etcd, with etcdctl 3.4 and through the gRPC proxy
 	$(PYTEST) tests/compat/conformance $(ALL_CORES)

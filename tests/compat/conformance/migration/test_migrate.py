@@ -3,6 +3,7 @@
 import json
 import random
 import signal
+import time
 
 import grpc
 import pytest
@@ -183,6 +184,7 @@ def test_a_cutover_keeps_every_acknowledged_write(tmp_path):
             while True:
                 pair.source.put(b"counter", b"%d" % (acknowledged + 1))
                 acknowledged += 1
+                time.sleep(0.005)  # Otherwise the backlog grows in each round of catching up.
         out, errors = process.communicate(timeout=TIMEOUT_S)
         assert (process.returncode, errors) == (0, ""), out
         assert pair.target.range(b"counter").kvs[0].value == b"%d" % acknowledged
