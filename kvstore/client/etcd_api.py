@@ -120,10 +120,12 @@ class EtcdClient(AuthMethods, QuotaMethods, MaintenanceMethods):
         call = self.caller.read if is_read_only(request) else self.caller.write
         return results.txn_result(await call(methods.TXN, request))
 
-    async def compact(self, revision: int, physical: bool = False) -> int:
+    async def compact(self, revision: int, physical: bool = False, *, timeout_s: float | None = None) -> int:
         """Discards the history before `revision`, and returns the store's current revision. `physical=True` waits until
-        the compaction has finished."""
-        return (await self._write(methods.COMPACT, revision=revision, physical=physical)).header.revision
+        the compaction has finished. With a long history, that takes longer than the client's default timeout, which
+        `timeout_s` overrides."""
+        request = pb.CompactionRequest(revision=revision, physical=physical)
+        return (await self.caller.write(methods.COMPACT, request, timeout_s=timeout_s)).header.revision
 
     def watch(
         self,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from typing import Any
 
 import click
@@ -134,16 +135,17 @@ def compaction(settings: Settings, text: str, physical: bool) -> None:
         revision = parse_int(text)
     except ValueError as error:
         raise CommandFailed(str(error)) from None
-    request = pb.CompactionRequest(revision=revision, physical=physical)
 
     async def compact_and_wait(client: aio.Client) -> None:
         await client.members()  # A cluster without a leader must still fail within the usual timeout.
-        await client.caller.write(methods.COMPACT, request, timeout_s=settings.maintenance_timeout_s)
+        if sys.stderr.isatty():
+            click.echo(f"compacting revision {revision} ...", err=True)
+        await client.compact(revision, physical=True, timeout_s=settings.maintenance_timeout_s)
 
     if physical:
         with_client(settings, compact_and_wait)
     else:
-        ask(settings, methods.COMPACT, request)
+        ask(settings, methods.COMPACT, pb.CompactionRequest(revision=revision))
     write(f"compacted revision {revision}\n".encode())
 
 
