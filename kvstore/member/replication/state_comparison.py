@@ -8,11 +8,12 @@
 A witness is a member whose checksums count toward the quorum. Members that copied their data from each other would
 agree even if the data is wrong. Therefore only voters are witnesses, because learners may all have been copied from one
 leader with wrong data. For the same reason, a voter whose database is a copy is not a witness until a comparison has
-confirmed the copy. Such a voter sends COPY_STATE instead of STATE until it receives CONFIRMED.
+confirmed the copy. Such a voter sends COPY_STATE instead of STATE until it receives CONFIRMED. If too few witnesses are
+left for a quorum, the copies are confirmed once all voters agree and no learner contradicts them.
 
 A member's database is replaced only if the other witnesses agree and form a quorum, so the cluster stays available
-during the replacement. If voters disagree and there is no such quorum, the leader raises the CORRUPT alarm and changes
-nothing.
+during the replacement. If there is no such quorum, and voters disagree or a learner contradicts all of them, the leader
+raises the CORRUPT alarm and changes nothing.
 
 No comparison runs while nothing is written. Members that do not respond, or do not support comparisons, are left out.
 """
@@ -48,11 +49,12 @@ _UINT64: Final = struct.Struct(">Q")
 
 class Verdict(NamedTuple):
     """The result of a comparison. `quorum` holds the voters that agree, and is empty if they do not form a quorum.
-    `outliers` are the members that differ from that quorum."""
+    `outliers` are the members that differ from that quorum. `needs_operator` is True if the states differ and nothing
+    shows which is right."""
 
     quorum: list[int]
     outliers: list[int]
-    voters_disagree: bool
+    needs_operator: bool
 
 
 def judge(states: Mapping[int, object], voters: Collection[int], copies: Collection[int] = ()) -> Verdict:
@@ -61,15 +63,13 @@ def judge(states: Mapping[int, object], voters: Collection[int], copies: Collect
     voters_by_state: dict[object, list[int]] = {}
     for member_id in sorted(states.keys() & set(voters)):
         voters_by_state.setdefault(states[member_id], []).append(member_id)
+    all_voters_agree = [len(group) for group in voters_by_state.values()] == [len(voters)]
     for quorum_state, quorum in voters_by_state.items():
+        outliers = sorted(node for node, state in states.items() if state != quorum_state)
         witness_count = sum(node not in copies for node in quorum)
-        if 2 * witness_count > len(voters) or len(quorum) == len(voters):
-            return Verdict(
-                quorum,
-                sorted(node for node, state in states.items() if state != quorum_state),
-                len(voters_by_state) > 1,
-            )
-    return Verdict([], [], len(voters_by_state) > 1)
+        if 2 * witness_count > len(voters) or (all_voters_agree and not outliers):
+            return Verdict(quorum, outliers, needs_operator=False)
+    return Verdict([], [], needs_operator=all_voters_agree or len(voters_by_state) > 1)
 
 
 def raise_corrupt_alarm(driver: Driver, member_id: int) -> None:
@@ -207,7 +207,7 @@ class StateComparison:
             return
         self._index = 0  # Compare again, even if nothing is written.
         checksums = {f"{node:x}": sums.hex() for node, sums in states.items()}
-        if verdict.voters_disagree and not verdict.quorum:
+        if verdict.needs_operator:
             log.error(
                 "the members' data differ, and no quorum of independent voters agrees",
                 index=index,

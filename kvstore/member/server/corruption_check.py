@@ -51,7 +51,7 @@ def corrupt_members(hashes: Mapping[int, KvHash], voters: Collection[int]) -> li
         {member: kv_hash.value for member, kv_hash in hashes.items() if kv_hash.compact_revision == revision},
         voters,
     )
-    return [UNKNOWN_MEMBER] if verdict.voters_disagree and not verdict.quorum else verdict.outliers
+    return [UNKNOWN_MEMBER] if verdict.needs_operator else verdict.outliers
 
 
 @dataclass(eq=False, repr=False)

@@ -8,7 +8,8 @@ Invariants:
   1. Every acknowledged write is on every member in the end, and no read returns a corrupt value.
   2. The membership does not change.
   3. A replacement that another member causes never costs the quorum, and only one runs at a time.
-  4. If no quorum of voters agrees, the alarm is raised and the correct voter keeps its database.
+  4. If no quorum of voters agrees, the alarm is raised and no repair replaces a correct database. Only Raft's snapshot
+     can, if a voter falls behind a leader with wrong data.
 """
 
 import os
@@ -87,6 +88,16 @@ def find_corruption(path):
     finally:
         os.unlink(path + "-lock")
     return ""
+
+
+def holds_wrong_value(path):
+    """Returns whether an intact database file has one of the wrong values that RepairSchedule.corrupt() stores."""
+    with closing(open_environment(path, map_bytes=MAP_BYTES, sync=False)) as env:
+        keys = open_tables(env, create=False)[KEYS]
+        with env.begin() as txn:
+            value = txn.get(KEY, b"", db=keys)
+    os.unlink(path + "-lock")
+    return b"no " in value
 
 
 class RepairingMember(SimulatedMember):
@@ -177,6 +188,8 @@ class RepairingMember(SimulatedMember):
         if find_corruption(path):
             self._transport.notify(message.sender, PeerMessage.BAD_COPY, b"")
         else:
+            if holds_wrong_value(path) and GOOD in self.schedule.value_of(self):
+                self.schedule.overwritten.add(self)
             super()._receive_snapshot(message, path)
 
     # repair.Host
@@ -259,6 +272,8 @@ class RepairSchedule:
         self.counts = Counter()
         self.acknowledged, self.wrong = set(), set()
         """The keys of acknowledged writes, and the members that were given a wrong but intact database."""
+        self.overwritten = set()
+        """The members that had the correct value when they received a snapshot with a wrong one."""
         self.had_no_source = False
         """Whether a repairing member has fetched a corrupt copy from another member."""
         self.stale = {}
@@ -441,7 +456,7 @@ class RepairSchedule:
         self.counts["alarms"] += has_alarm
         wrong = {member for member in members if GOOD not in self.value_of(member)}
         assert not wrong or has_alarm, "a wrong value was neither repaired nor reported"
-        assert set(self.voters) - wrong, "no voter has the correct value any longer"
+        assert set(self.voters) - (wrong - self.overwritten), "repairs have removed the correct value"
         assert not has_alarm or (self.wrong and self.needs_operator), "the alarm was raised needlessly"
         for member in members:
             conf = member.driver.node.conf

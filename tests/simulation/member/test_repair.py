@@ -9,7 +9,7 @@ from tests.support.depth import scaled
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [*range(1, scaled(3) + 1), 93])
+@pytest.mark.parametrize("seed", [*range(1, scaled(3) + 1), 93, 297])
 def test_repair_loses_no_write_and_no_quorum(seed):
     run(seed)
 

@@ -16,8 +16,10 @@ VOTERS, INDEX = (1, 2, 3), 8
 
 
 def compare(sums, *, copies=(), caught_up=VOTERS):
-    """Runs a comparison on the leader, member 1, in which member N reports the Nth of `sums`. Returns the members whose
-    copy is confirmed, those that must replace their database, and whether an alarm is proposed."""
+    """Runs a comparison on the leader, member 1, in which member N reports the Nth of `sums`. The members after VOTERS
+    are learners. Returns the members whose copy is confirmed, those that must replace their database, and whether an
+    alarm is proposed."""
+    learners = tuple(range(len(VOTERS) + 1, len(sums) + 1))
     result, clock = SimpleNamespace(confirmed=[], replaced=[], has_alarm=False), [0.0]
 
     def enqueue(kind, payload, done):
@@ -38,7 +40,9 @@ def compare(sums, *, copies=(), caught_up=VOTERS):
         flushes=SimpleNamespace(compare_at=lambda index: None, on_compared=[]),
     )
     driver = SimpleNamespace(
-        node=SimpleNamespace(conf=ConfState(VOTERS), log=SimpleNamespace(last_index=INDEX - 1)),
+        node=SimpleNamespace(
+            conf=ConfState(VOTERS, learners=learners), log=SimpleNamespace(last_index=INDEX - 1)
+        ),
         machine=machine,
         member_id=1,
         leader_id=1,
@@ -57,7 +61,7 @@ def compare(sums, *, copies=(), caught_up=VOTERS):
     clock[0] = EVERY_S
     comparison.tick()
     machine.flushes.on_compared[0](INDEX, sums[0])
-    for follower in VOTERS[1:]:
+    for follower in VOTERS[1:] + learners:
         kind = PeerMessage.COPY_STATE if follower in copies else PeerMessage.STATE
         comparison.handlers()[kind](follower, INDEX.to_bytes(8, "big") + sums[follower - 1])
     return result
@@ -79,3 +83,18 @@ def test_an_unconfirmed_copy_does_not_outvote_an_independent_member(copy):
 def test_a_member_that_differs_restarts_only_if_the_cluster_can_spare_it(caught_up, expected):
     result = compare([b"same", b"same", b"different"], caught_up=caught_up)
     assert (result.replaced, result.has_alarm) == (expected, False)
+
+
+@pytest.mark.parametrize(
+    ("copies", "learner_sums", "expected"),
+    [
+        ([1], b"different", ([1], [4], False)),
+        ([1, 2], b"same", ([1, 2], [], False)),
+        ([1, 2], b"different", ([], [], True)),
+        ([1, 2, 4], b"different", ([], [], True)),
+    ],
+)
+def test_only_a_quorum_of_witnesses_outvotes_a_learner(copies, learner_sums, expected):
+    """If one voter's data has been copied to the others, the learner may have the last correct database."""
+    result = compare([b"same", b"same", b"same", learner_sums], copies=copies)
+    assert (result.confirmed, result.replaced, result.has_alarm) == expected
