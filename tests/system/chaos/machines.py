@@ -2,6 +2,7 @@
 and a disk that is an in-memory image with a real file system."""
 
 import contextlib
+import errno
 import fcntl
 import os
 import shutil
@@ -194,7 +195,16 @@ class Machine:
         group = self.groups["memory"]
         usage = dict(line.split() for line in (group / "memory.stat").read_text().splitlines())
         limit = -1 if spare_bytes is None else int(usage["total_rss"]) + spare_bytes
-        (group / "memory.limit_in_bytes").write_text(str(limit))
+        while True:
+            try:
+                (group / "memory.limit_in_bytes").write_text(str(limit))
+                return
+            except OSError as error:
+                if error.errno != errno.EBUSY:
+                    raise
+            # The kernel refuses a limit below what it cannot reclaim. That also includes kernel memory, and whatever a
+            # starting member has allocated since its usage was read.
+            limit += spare_bytes
 
     @property
     def clock(self):
