@@ -104,10 +104,21 @@ starved_watch_loses_events = edited(
 """44: events that do not fit into the buffer of a slow watch are dropped."""
 progress_ahead_of_events = replaced(WatchHub, "synced", lambda self, watcher: watcher.alive)
 """45: a progress notification is sent before the events up to its revision."""
-last_revision_handed_over_twice = edited(
-    HistoryPass._hand_over, "go_live(watcher)", "watcher.next_revision -= 1; self.latecomers.append(watcher)"
-)
-"""45: the last revision that a watch has read from the history is read again."""
+
+
+@instead_of(HistoryPass, "_hand_over")
+def last_revision_handed_over_twice(original, self, go_live, rewound_watchers=set()):  # noqa: B006, kept between calls
+    """45: the last revision that a watch has read from the history is read again."""
+
+    def rewind_once(watcher):
+        if watcher in rewound_watchers:  # or the watch would never catch up, and the schedule never end
+            go_live(watcher)
+        else:
+            rewound_watchers.add(watcher)
+            watcher.next_revision -= 1
+            self.latecomers.append(watcher)
+
+    original(self, rewind_once)
 
 
 @instead_of(Keyspace, "history")
