@@ -124,7 +124,7 @@ class EtcdClient(AuthMethods, QuotaMethods, MaintenanceMethods):
         """Discards the history before `revision`, and returns the store's current revision. `physical=True` waits until
         the compaction has finished. With a long history, that takes longer than the client's default timeout, which
         `timeout_s` overrides."""
-        request = pb.CompactionRequest(revision=revision, physical=physical)
+        request = message(pb.CompactionRequest, revision=revision, physical=physical)
         return (await self.caller.write(methods.COMPACT, request, timeout_s=timeout_s)).header.revision
 
     def watch(
