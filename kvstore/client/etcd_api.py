@@ -9,7 +9,7 @@ from typing import Self
 
 from kvstore.client import lease as leases
 from kvstore.client import results
-from kvstore.client.arguments import constructed_from, method_made_from, urls
+from kvstore.client.arguments import constructed_from, message, method_made_from, urls
 from kvstore.client.auth import AuthMethods
 from kvstore.client.compare import Compare, Op, is_read_only, txn_request
 from kvstore.client.endpoints import Endpoint, parse_endpoints
