@@ -1,6 +1,8 @@
 """How long kvctl's commands for a cluster wait for its servers."""
 
 import asyncio
+import os
+import pty
 
 import pytest
 
@@ -42,3 +44,18 @@ async def test_a_physical_compaction_may_outlast_the_default_timeout(flags, is_l
     usual_s = Settings().command_timeout_s
     assert (timeouts_s.pop(COMPACT.path) > usual_s) == is_long
     assert all(timeout_s <= usual_s for timeout_s in timeouts_s.values())
+
+
+@pytest.mark.slow
+async def test_a_terminal_shows_that_a_physical_compaction_has_begun():
+    controller, terminal = pty.openpty()
+    with os.fdopen(controller, "rb", buffering=0) as screen, os.fdopen(terminal, "wb") as stderr:
+        async with serving(answers) as server:
+            process = await asyncio.create_subprocess_exec(
+                *(program_path("kvctl"), "compaction", "3", "--physical", f"--endpoints={server.endpoint}"),
+                stdout=asyncio.subprocess.PIPE,
+                stderr=stderr,
+            )
+            assert await process.communicate() == (b"compacted revision 3\n", None)
+        stderr.close()  # so that reading from an empty screen fails instead of blocking
+        assert screen.readline() == b"compacting revision 3 ...\r\n"
