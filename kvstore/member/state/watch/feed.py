@@ -169,7 +169,8 @@ class Feed:
             if watcher.group is not group or watcher.next_revision > last_revision:
                 continue
             self._respond(watcher, backlog)
-            if watcher.next_revision < backlog.needed_from and watcher.group is group:
+            # The watcher may have left, and compiled code would then reject a `watcher.group` of None.
+            if watcher.next_revision < backlog.needed_from and watcher in group.watchers:
                 backlog.needed_from = watcher.next_revision
             if budget.items_left <= items_left_after or budget.is_exhausted:
                 break
