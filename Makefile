@@ -156,14 +156,15 @@ quick: $(LIGHT)  ## run the unit tests that need only Python (under a minute)
 	DEPTH=$(or $(DEPTH),0.25) $(PYTEST) tests/unit --ignore tests/unit/benchmarks -m "not deep and not slow" -n $$(nproc) --dist worksteal \
 		-W error::pytest.PytestUnraisableExceptionWarning
 
-# EXCEPT="wheel unprivileged" omits what test-wheel and test-unprivileged run.
+# EXCEPT="wheel unprivileged" omits what test-wheel and test-unprivileged run. test-unprivileged takes EXCEPT=wheel.
 test: $(STAMP)   ## run the unit tests, the main path of each feature and a short simulation; SLOW=1 adds the rest of CI's tests, TESTS=… selects some
 	$(if $(TESTS),,PYTHONHASHSEED=1 $(RUN) -m tests.verification simulation --seeds $(or $(SEEDS),300))
 	DEPTH=$(or $(DEPTH),$(if $(SLOW),1,0.25)) TEST_SERVERS=kvstore $(PYTEST) -m "not deep$(if $(SLOW),, and not slow)$(EXCEPT:%= and not %)" \
 		$(ALL_CORES) $(or $(TESTS),tests)
 
 test-unprivileged: $(STAMP) ## run the unit tests as an ordinary user, even if root calls make; TESTS=… selects some
-	TEST_SERVERS=kvstore $(BIN)/python -m tests.system.as_user pytest -m "unprivileged and not deep" $(ALL_CORES) $(or $(TESTS),tests/unit)
+	TEST_SERVERS=kvstore $(BIN)/python -m tests.system.as_user pytest -m "unprivileged and not deep$(EXCEPT:%= and not %)" \
+		$(ALL_CORES) $(or $(TESTS),tests/unit)
 
 # Measuring slows programs down and adds imports, which fails some tests. Those failures do not stop the report.
 coverage: $(STAMP) ## report the branch coverage of CI's tests by package, including child processes; TESTS=… selects some
@@ -194,9 +195,9 @@ test-install: $(LIGHT) $(INSTALLED)/.built ## check that `pip install .` and `pi
 	$(RUN) -m tests.system.installed $(INSTALLED)/dist/*.whl
 	$(RUN) -m tests.system.installed
 
-test-wheel: $(STAMP) $(INSTALLED)/.built ## run the conformance, cluster, backup, kvctl and routing tests on the compiled wheel; TESTS=… selects others
+test-wheel: $(STAMP) $(INSTALLED)/.built ## run the tests of members, kvctl and proxies on the compiled wheel; TESTS=… selects others
 	TEST_SERVERS=kvstore $(RUN) -m tests.system.with_wheel $(INSTALLED)/dist/*.whl pytest $(WAITING_TESTS) \
-		$(or $(TESTS),tests/compat tests/integration -m "wheel and not deep")
+		$(or $(TESTS),tests/unit tests/compat tests/integration -m "wheel and not deep")
 
 fix: $(STAMP)    ## apply formatting and safe lint fixes
 	$(BIN)/ruff format .

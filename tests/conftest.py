@@ -108,8 +108,15 @@ ON_WHEEL = (
     "integration/cluster",
     "integration/kvctl",
     "integration/routing",
+    "unit/peers",
+    "unit/raft",
+    "unit/replication",
+    "unit/state",
+    "unit/wal",
+    "unit/wire",
 )
-"""The directories that `make test-wheel` runs."""
+"""The directories that `make test-wheel` runs. They include the unit tests of the member's compiled modules, which
+reach the rare paths where a type check of the compiled code may fail."""
 
 
 @functools.cache
