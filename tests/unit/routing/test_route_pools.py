@@ -2,12 +2,13 @@
 list no route and are not containers. An operator's route leads to all ready instances of its service."""
 
 import random
-from types import SimpleNamespace
 
 import pytest
 
+from kvstore.services.routing.builtin.connection import Connection
 from kvstore.services.routing.builtin.headers import Peer
 from kvstore.services.routing.builtin.listings import Listings
+from kvstore.services.routing.builtin.messages import Request
 from kvstore.services.routing.directory import Directory
 from kvstore.services.routing.route_pools import RoutePools, pool_name
 from kvstore.services.routing.template import TemplateUpdater
@@ -173,9 +174,9 @@ def test_templates_see_pools_only_through_the_fields_that_name_them():
     }
 
 
-def test_sessions_on_routes_with_different_instances_do_not_displace_each_other():
+async def test_sessions_on_routes_with_different_instances_do_not_displace_each_other():
     instances = [instance("shop", number, [ROUTES[number % 2]], sticky=True) for number in range(4)]
-    listings, request, jar = Listings("shop", lambda route: False, 10, 0), SimpleNamespace(headers={}), {}
+    listings, request, jar = Listings("shop", lambda route: False, 10, 0), Request(Connection()), {}
 
     def bind(route, instance_id):
         header = listings.audience(route).options.cookie_header(
