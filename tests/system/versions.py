@@ -60,6 +60,8 @@ def main(*pythons):
                 installed[version, name] = dict(re.findall(r"^([\w-]+)==(.*)", freeze_output, re.MULTILINE))
                 if name == "newest":
                     _run(*install, "--requirements", ROOT / "pyproject.toml", "--extra", "light")
+                    # As with an editable installation, child processes of the tests can import `tests`.
+                    (directory / f"venv/lib/python{version}/site-packages/tree.pth").write_text(str(ROOT))
                     _run(directory / "venv/bin/python", "-m", "pytest", *UNIT_TESTS, cwd=ROOT)
     PAGE.write_text(page(installed))
 
