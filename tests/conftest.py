@@ -4,6 +4,7 @@ import functools
 import gc
 import os
 import signal
+import tarfile
 import tracemalloc  # noqa: F401 - pytest imports it inside a finalizer, where a second finalizer can interrupt that
 from pathlib import Path
 
@@ -37,6 +38,9 @@ hypothesis.settings.load_profile("seeded")
 os.environ["KVCTL_CONFIG"] = os.devnull
 os.environ.pop("KVCTL_CONTEXT", None)
 os.environ.update(NO_SLOW_LEADER_TRANSFER)  # for programs that inherit the environment
+
+# Stored fixtures keep their owners and modes. Without a filter, Python 3.12 warns, and Python 3.14 discards them.
+tarfile.TarFile.extraction_filter = staticmethod(lambda member, path: member)
 
 # The long checks start every member as a user does, and coverage.py cannot measure a forked one.
 if not (os.environ.get("REQUIRE_ALL") or os.environ.get("COVERAGE_RUN")):
