@@ -1,12 +1,13 @@
 """The case `container`: compares `kvctl up` with Traefik's Docker provider. Both have their default timing.
 
-Each run starts one product with an empty data directory, and measures three things:
+Each run starts one product with an empty data directory, and measures four things:
 
 1. The time from `docker run` of a labeled container to the first response with a valid certificate. This includes
    registering an ACME account.
 2. The time from a replacement container's listen() to its first response, as the median of several containers. Each
-   has a HEALTHCHECK with an interval of 1 s, and for kvstore also the label `kvstore.check=/`.
-3. The proportional set size of the product's processes, once the product is idle again.
+   has a HEALTHCHECK with an interval of 1 s, which fails until the container listens. Both products wait for it.
+3. The same time for kvstore if the containers have the label `kvstore.check=/` instead of the HEALTHCHECK.
+4. The proportional set size of the product's processes, once the product is idle again.
 
 Everything runs in namespaces without a route to another host, with a private Docker engine and Pebble as the CA. The
 case needs root, dockerd, pebble, and python3 and curl in /usr/bin.
@@ -49,6 +50,7 @@ POLL_S = 0.005
 CONTAINERS = 3  # per run
 LABELS = {KVSTORE: f"kvstore.route={HOST}", TRAEFIK: f"traefik.http.routers.shop.rule=Host(`{HOST}`)"}
 HEALTHCHECK = ["--health-cmd=curl -sf http://127.0.0.1/", "--health-interval=1s", "--health-retries=10"]
+CHECKS = {KVSTORE: [HEALTHCHECK, ["--label=kvstore.check=/"]], TRAEFIK: [HEALTHCHECK]}
 WEB_SERVER = r"""
 import contextlib, socket, sys, time
 time.sleep(float(sys.argv[1]))
@@ -151,8 +153,24 @@ def running_container(engine: str, flags: list[str], delay_s: float) -> Iterator
         docker(engine, "rm", "--force", container)
 
 
+def listening_to_response_ms(
+    engine: str, pebble: Pebble, product: Process, flags: list[str], containers: int
+) -> float:
+    """Starts containers one after another, and returns the median time from listen() to the first response."""
+    latencies_ms = []
+    for number in range(containers):
+        time.sleep(THROTTLE_S)  # Removing the previous container was a change too.
+        # The delays are random, and cover the interval of the HEALTHCHECK evenly.
+        with running_container(engine, flags, THROTTLE_S + (number + random.random()) / containers):
+            listening_at = first_response(pebble, product)
+            latencies_ms.append(1e3 * (time.monotonic() - listening_at))
+    print(f"{product.name}: {', '.join(f'{latency:.0f}' for latency in latencies_ms)} ms", file=sys.stderr)
+    return median(latencies_ms)
+
+
 def run_product(name: str, engine: str, pebble: Pebble, folder: Path, containers: int) -> list[float]:
-    """Returns the three results of one run, in seconds, milliseconds and MiB."""
+    """Returns the four results of one run, in seconds, milliseconds and MiB. Traefik's second result is also its
+    third."""
     product, flags = start_product(name, folder, engine, pebble), [f"--label={LABELS[name]}"]
     try:
         time.sleep(THROTTLE_S)
@@ -160,20 +178,15 @@ def run_product(name: str, engine: str, pebble: Pebble, folder: Path, containers
         with running_container(engine, flags, 0):
             first_response(pebble, product)
             served_at = time.monotonic()
-        flags += [*HEALTHCHECK, *(["--label=kvstore.check=/"] if name == KVSTORE else [])]
-        latencies_ms = []
-        for number in range(containers):
-            time.sleep(THROTTLE_S)  # Removing the previous container was a change too.
-            # The delays are random, and cover the interval of the HEALTHCHECK evenly.
-            with running_container(engine, flags, THROTTLE_S + (number + random.random()) / containers):
-                listening_at = first_response(pebble, product)
-                latencies_ms.append(1e3 * (time.monotonic() - listening_at))
+        latencies_ms = [
+            listening_to_response_ms(engine, pebble, product, flags + check, containers)
+            for check in CHECKS[name]
+        ]
         time.sleep(max(1.0, served_at + IDLE_S - time.monotonic()))
         memory = sum(proportional_sizes(product.pid)) / 2**20
     finally:
         product.stop()
-    print(f"{name}: {', '.join(f'{latency:.0f}' for latency in latencies_ms)} ms", file=sys.stderr)
-    return [served_at - started_at, median(latencies_ms), memory]
+    return [served_at - started_at, latencies_ms[0], latencies_ms[-1], memory]
 
 
 def main(containers: int, order: list[str]) -> None:
@@ -201,13 +214,14 @@ async def measure(bench: Bench) -> list[Figure]:
     if process.returncode:
         raise ProgramFailed("the comparison with Traefik failed with the error above; it needs root")
     results = json.loads(output)
-    https, latency, memory = (
-        {name: [run[column] for run in runs] for name, runs in results.items()} for column in range(3)
+    https, healthcheck, own_check, memory = (
+        {name: [run[column] for run in runs] for name, runs in results.items()} for column in range(4)
     )
     return [
         Figure(
-            GROUP, "container listening to first response, with a health check", "ms", latency, at_least=0.02
+            GROUP, "container listening to first response, with kvstore.check", "ms", own_check, at_least=0.02
         ),
+        Figure(GROUP, "container listening to first response, with a HEALTHCHECK", "ms", healthcheck),
         Figure(GROUP, "docker run to first HTTPS response of a new site", "s", https),
         Figure(GROUP, "idle memory of kvctl up", "MiB", memory),
     ]
