@@ -60,13 +60,13 @@ def publish(builds_by_case, etcd, turns, resume):
 
 
 def table(compiled, uncompiled):
-    """Returns the Markdown table, with the groups in the order of their first rows."""
+    """Returns the Markdown table of the figures that have a ratio, with the groups in the order of their first rows."""
     other_ratios = {(figure.group, figure.name): figure.ratio_text() for figure in uncompiled}
     lines = [f"| Workload | {' | '.join(SERVERS)} | Ratio (range) | Ratio, uncompiled |", "|---" * 5 + "|"]
     for group in dict.fromkeys(figure.group for figure in compiled):
         lines.append(f"| **{group}** | | | | |")
         for figure in compiled:
-            if figure.group == group:
+            if figure.group == group and figure.ratio is not None:
                 cells = (
                     figure.name,
                     *figure.cells(),

@@ -43,7 +43,7 @@ def test_an_absolute_target_does_not_depend_on_the_peer():
     assert replace(figure, limit=15).reached is False
     assert replace(THROUGHPUT, at_least=None, limit=35).reached is False
     assert Figure(**figure.to_json()) == figure
-    assert publication.table([figure], []).endswith("| CPU time | 20.00 ms | 0.00 ms |  |  |")
+    assert "CPU time" not in publication.table([figure], [])
 
 
 def test_the_table_shows_both_builds_and_keeps_a_group_together():
