@@ -234,10 +234,23 @@ def _stop(shell):
     deadline = time.monotonic() + STOP_TIMEOUT_S
     while select.select([shell.stdout], [], [], max(deadline - time.monotonic(), 0.0))[0]:
         if not os.read(shell.stdout.fileno(), 1 << 16):
-            break  # all programs have exited
+            break
+    # A program whose output is redirected may still be running.
+    while _has_running_process(shell.pid) and time.monotonic() < deadline:
+        time.sleep(0.02)
     with contextlib.suppress(ProcessLookupError):
         os.killpg(shell.pid, signal.SIGKILL)
     shell.wait()
     shell.stdout.close()
     with contextlib.suppress(BrokenPipeError):
         shell.stdin.close()
+
+
+def _has_running_process(group):
+    """Returns whether a process group contains a process that is not a zombie."""
+    for path in Path("/proc").glob("[0-9]*/stat"):
+        with contextlib.suppress(OSError):
+            state, _, process_group = path.read_bytes().rpartition(b")")[2].split()[:3]
+            if int(process_group) == group and state != b"Z":
+                return True
+    return False
