@@ -197,7 +197,7 @@ test-install: $(LIGHT) $(INSTALLED)/.built ## check that `pip install .` and `pi
 
 test-wheel: $(STAMP) $(INSTALLED)/.built ## run the tests of members, kvctl and proxies on the compiled wheel; TESTS=… selects others
 	TEST_SERVERS=kvstore $(RUN) -m tests.system.with_wheel $(INSTALLED)/dist/*.whl pytest $(WAITING_TESTS) \
-		$(or $(TESTS),tests/unit tests/compat tests/integration -m "wheel and not deep")
+		$(or $(TESTS),@tests/on_wheel.txt -m "not deep")
 
 fix: $(STAMP)    ## apply formatting and safe lint fixes
 	$(BIN)/ruff format .
@@ -335,7 +335,7 @@ programs: $(STAMP) ## run Flask, FastAPI, a notebook, kubeadm (KUBEADM=PATH) and
 
 bench verify-speed ready-to-routed: export SERVER_PROGRAM := $(if $(PURE),,$(CURDIR)/$(COMPILED)/bin/kvstore)
 
-bench: $(MEASURED)  ## run the benchmarks (45 minutes); CASES="requests tls" selects some, PURE=1 is uncompiled, PUBLISH=1 updates docs/
+bench: $(MEASURED)  ## run the benchmarks (an hour); CASES="requests tls" selects some, PURE=1 is uncompiled, PUBLISH=1 updates docs/
 	$(BIN)/python -m benchmarks $(CASES) $(if $(PUBLISH),--publish)
 
 ready-to-routed: $(MEASURED) ## measure routing latency through each proxy (two minutes); the same as `make bench CASES=routed`

@@ -105,20 +105,9 @@ SOURCE_ONLY = {
 }
 """The directories, files and test functions that are skipped on the compiled build, by reason."""
 
-ON_WHEEL = (
-    "compat/conformance",
-    "compat/stored",
-    "integration/backup",
-    "integration/cluster",
-    "integration/kvctl",
-    "integration/routing",
-    "unit/peers",
-    "unit/raft",
-    "unit/replication",
-    "unit/state",
-    "unit/wal",
-    "unit/wire",
-)
+ON_WHEEL = [
+    path.removeprefix("tests/") for path in Path(__file__).with_name("on_wheel.txt").read_text().split()
+]
 """The directories that `make test-wheel` runs. They include the unit tests of the member's compiled modules, which
 reach the rare paths where a type check of the compiled code may fail."""
 
