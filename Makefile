@@ -127,7 +127,7 @@ simulator: $(STAMP) $(PYODIDE)/.got ## build the browser-based cluster simulator
 	$(RUN) -m tests.simulation.raft.page $(PYODIDE)/package build/site/simulator
 	$(if $(SERVE),$(BIN)/python -m http.server --bind 127.0.0.1 --directory build/site $(SERVE))
 
-versions: $(STAMP) $(UV)/.got ## test the lowest and newest dependency versions with each CPython (10 minutes)
+versions: $(STAMP) $(UV)/.got ## test the lowest and newest dependency versions with each CPython (30 minutes)
 	$(RUN) -m tests.system.versions $(PYTHONS)
 
 ZENSICAL := .cache/zensical-0.1.6

@@ -125,6 +125,11 @@ def is_listed(item, names):
     return any(name in names for name in (f"{own_names[0]}::{item.originalname}", *own_names))
 
 
+def pytest_configure(config):
+    # On Python 3.14, Hypothesis cannot find its own reference to its generator once that reference is frozen below.
+    config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed an object")
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_collection():
     """Keeps the garbage collector from visiting the modules and the collected tests, which live until the end."""

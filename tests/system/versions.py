@@ -60,8 +60,9 @@ def main(*pythons):
                 installed[version, name] = dict(re.findall(r"^([\w-]+)==(.*)", freeze_output, re.MULTILINE))
                 if name == "newest":
                     _run(*install, "--requirements", ROOT / "pyproject.toml", "--extra", "light")
-                    # As with an editable installation, child processes of the tests can import `tests`.
-                    (directory / f"venv/lib/python{version}/site-packages/tree.pth").write_text(str(ROOT))
+                    # As with an editable installation, child processes of the tests can import `tests`. The
+                    # underscore sorts this file before that of coverage.py, which loads a plugin from there.
+                    (directory / f"venv/lib/python{version}/site-packages/_tree.pth").write_text(str(ROOT))
                     _run(directory / "venv/bin/python", "-m", "pytest", *UNIT_TESTS, cwd=ROOT)
     PAGE.write_text(page(installed))
 

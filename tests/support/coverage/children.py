@@ -7,10 +7,10 @@ loads this plugin.
 import contextlib
 import os
 import re
-import select
 import signal
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import coverage
@@ -18,6 +18,7 @@ import coverage
 SAVE_AND_DIE = signal.SIGRTMIN + 7
 SAVE_TIMEOUT_S = 5.0
 """The seconds after which a process that is too busy to save its data is killed anyway."""
+POLL_S = 0.01
 _kill, _execv, _popen_init = os.kill, os.execv, subprocess.Popen.__init__
 
 
@@ -32,9 +33,21 @@ def save():
         measurement.save()
 
 
+def status_of(pid):
+    return dict(re.findall(r"(\w+):\t(\w+)", Path(f"/proc/{pid}/status").read_text()))
+
+
+def has_exited(pid):
+    """Reads /proc, because some builds of Python lack os.pidfd_open()."""
+    try:
+        return status_of(pid)["State"] == "Z"
+    except OSError:
+        return True
+
+
 def can_save(pid):
     """Returns whether a process has loaded this plugin and is not paused. Raises OSError if it has exited."""
-    status = dict(re.findall(r"(\w+):\t(\w+)", Path(f"/proc/{pid}/status").read_text()))
+    status = status_of(pid)
     has_handler = int(status["SigCgt"], 16) >> (SAVE_AND_DIE - 1) & 1
     return has_handler and status["State"] != "T" and os.path.samefile(f"/proc/{pid}/exe", sys.executable)
 
@@ -43,13 +56,13 @@ def kill(pid, number):
     if pid == os.getpid():
         save()
     elif number == signal.SIGKILL:
-        with contextlib.suppress(OSError), open(os.pidfd_open(pid), "rb", buffering=0) as process:
+        with contextlib.suppress(OSError):
             if can_save(pid):
                 _kill(pid, SAVE_AND_DIE)
-                exit_poll = select.poll()
-                exit_poll.register(process, select.POLLIN)
-                if exit_poll.poll(SAVE_TIMEOUT_S * 1000):
-                    return
+                for _ in range(round(SAVE_TIMEOUT_S / POLL_S)):
+                    if has_exited(pid):
+                        return
+                    time.sleep(POLL_S)
     _kill(pid, number)
 
 
