@@ -12,11 +12,13 @@ import subprocess
 import sys
 import tempfile
 import time
+import weakref
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from kvstore.client import ClientError
 from kvstore.client.sync import Client
+from kvstore.shared.system.reserved_port import reserved_port
 
 START_TIMEOUT_S = 30.0
 POLL_S = 0.005
@@ -78,7 +80,10 @@ class RunningMember:
             self._launcher = _RUN_PROGRAM_TETHERED, os.path.abspath(program)
         self.folder = folder
         self._owner_pid = 0  # the process that started the member
-        client_port, peer_port = free_port(), free_port()
+        # The reservations outlive each process, so that no other program takes a port during a restart.
+        reservations = contextlib.ExitStack()
+        self._release_ports = weakref.finalize(self, reservations.close)
+        client_port, peer_port = (reservations.enter_context(reserved_port()) for _ in range(2))
         self.endpoint = f"127.0.0.1:{client_port}"
         peer_url = f"http://127.0.0.1:{peer_port}"
         self._flags = [
@@ -171,7 +176,7 @@ class RunningMember:
 
 
 def free_port() -> int:
-    """Returns a port that is currently unused."""
+    """Returns a port that is currently unused. Another process can take it at any time."""
     with socket.socket() as sock:
         sock.bind(("127.0.0.1", 0))
         return int(sock.getsockname()[1])
@@ -202,6 +207,7 @@ def running_member(*flags: str, folder: str | os.PathLike[str] | None = None) ->
             yield member
         finally:
             member.stop()
+            member._release_ports()
     finally:
         if folder is None and pid == os.getpid():
             shutil.rmtree(directory)

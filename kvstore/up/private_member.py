@@ -11,7 +11,6 @@ import contextlib
 import json
 import os
 import signal
-import socket
 import sys
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime, timedelta
@@ -23,6 +22,7 @@ from kvstore.certs.names import Member
 from kvstore.client import Client, ClientError
 from kvstore.hosts.records import HostsError
 from kvstore.shared.certs_layout import CA_CERT
+from kvstore.shared.system.reserved_port import reserved_port
 from kvstore.up.plan import Program
 
 TIMEOUT_S = 30.0
@@ -36,7 +36,14 @@ async def private_member(data: Path, scratch: Path) -> AsyncIterator[Client]:
     """Starts a data directory, which may be new, as its cluster's only member, and yields root's client. `scratch` is a
     private directory for certificates and the log. Raises HostsError and OSError."""
     _write_certificates(scratch)
-    client_url, peer_url = _unused_urls()
+    with reserved_port() as client_port, reserved_port() as peer_port:
+        urls = f"https://127.0.0.1:{client_port}", f"https://127.0.0.1:{peer_port}"
+        async with _running(data, scratch, *urls) as client:
+            yield client
+
+
+@contextlib.asynccontextmanager
+async def _running(data: Path, scratch: Path, client_url: str, peer_url: str) -> AsyncIterator[Client]:
     command = [
         *(sys.executable, "-P", "-m", "kvstore", f"--data-dir={data}", f"--certs-dir={scratch}"),
         *(f"--listen-client-urls={client_url}", f"--advertise-client-urls={client_url}"),
@@ -82,11 +89,6 @@ def _write_certificates(directory: Path) -> None:
         certificate = authority.issue(identity, key, _VALIDITY, is_server=kind == "member", start=start)
         files.write_key(directory / f"{kind}.key", key)
         files.write_certificates(directory / f"{kind}.crt", [certificate])
-
-
-def _unused_urls() -> list[str]:
-    with socket.create_server(("127.0.0.1", 0)) as first, socket.create_server(("127.0.0.1", 0)) as second:
-        return [f"https://127.0.0.1:{sock.getsockname()[1]}" for sock in (first, second)]
 
 
 def _last_error(log: Path) -> str:

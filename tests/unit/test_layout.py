@@ -66,7 +66,7 @@ ALLOWED = {
     "kvstore/services": SERVICES,
     "kvstore/services/readiness": CLIENT | {"kvstore.services.readiness"},
     "kvstore/discovery": SERVICES | {"kvstore.discovery"},
-    "kvstore/testing": {"kvstore.testing", "kvstore.client"},
+    "kvstore/testing": {"kvstore.testing", "kvstore.client", "kvstore.shared"},
     "kvstore/relay": CLIENT | API | {"kvstore.relay", "kvstore.member"},
     "kvstore/backup": CLIENT
     | API
