@@ -66,7 +66,9 @@ LIGHT := $(if $(wildcard $(STAMP)),$(STAMP),.venv/.light)
 
 compiled: $(COMPILED)/.built ## build the compiled, profile-optimized tree in build/compiled; UNTRAINED=1 skips the profile, which needs gcc
 
-$(COMPILED)/.built: $(LIGHT) $(UV)/.got setup.py $(shell find kvstore raft -name '*.py')
+# The README is the wheel's description, which justifies minutes of compiling only for a release.
+$(COMPILED)/.built: $(LIGHT) $(UV)/.got setup.py $(if $(VERSION),README.md) \
+		$(shell find kvstore raft -type f ! -name '*.md' ! -name '*.pyc' ! -name '.*')
 	rm -rf $(COMPILED)
 	mkdir -p $(COMPILED)/bin
 	@touch $(COMPILED)/.begun # its time: what is edited meanwhile is newer

@@ -50,6 +50,23 @@ def test_every_required_program_has_a_package():
     assert required - {*debian_packages(), *PIP_PROGRAMS} == {"micromamba"}  # Debian does not have it
 
 
+@pytest.mark.parametrize(
+    ("changed", "is_rebuilt"),
+    [
+        ("kvstore/version.py", True),
+        ("kvstore/member/console/files/index.html", True),
+        ("README.md", True),
+        ("CONTRIBUTING.md", False),
+    ],
+)
+def test_a_release_reuses_a_compiled_wheel_only_if_its_contents_are_unchanged(changed, is_rebuilt, tmp_path):
+    for stamp in (".got", ".light", ".built"):
+        (tmp_path / stamp).touch()
+    variables = ["VERSION=1", f"UV={tmp_path}", f"LIGHT={tmp_path}/.light", f"COMPILED={tmp_path}"]
+    command = ["make", "--dry-run", f"--what-if={changed}", "compiled", *variables]
+    assert ("uv build" in subprocess.check_output(command, cwd=ROOT, text=True)) == is_rebuilt
+
+
 def test_verify_targets_require_all_programs():
     probe = "verify-probe: ; @echo $$REQUIRE_ALL"
     environment = {"PATH": os.environ["PATH"]}
