@@ -126,7 +126,7 @@ def is_listed(item, names):
 
 
 def pytest_configure(config):
-    # On Python 3.14, Hypothesis cannot find its own reference to its generator once that reference is frozen below.
+    # On Python 3.14, the gc.freeze() below makes Hypothesis warn that nothing refers to its own random generator.
     config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed an object")
 
 

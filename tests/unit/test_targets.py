@@ -59,7 +59,7 @@ def test_every_required_program_has_a_package():
         ("CONTRIBUTING.md", False),
     ],
 )
-def test_a_release_reuses_a_compiled_wheel_only_if_its_contents_are_unchanged(changed, is_rebuilt, tmp_path):
+def test_a_release_rebuilds_a_compiled_wheel_if_one_of_its_files_was_edited(changed, is_rebuilt, tmp_path):
     for stamp in (".got", ".light", ".built"):
         (tmp_path / stamp).touch()
     variables = ["VERSION=1", f"UV={tmp_path}", f"LIGHT={tmp_path}/.light", f"COMPILED={tmp_path}"]

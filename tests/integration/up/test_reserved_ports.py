@@ -71,8 +71,7 @@ def test_a_reserved_port_refuses_connections_and_is_free_after_the_block():
 
 
 def test_a_port_is_not_reserved_if_that_would_lock_out_the_server(monkeypatch):
-    monkeypatch.setattr(
-        socket.socket, "setsockopt", lambda *_: None
-    )  # As on macOS, no two sockets share an address.
+    # Without SO_REUSEADDR, two sockets cannot share an address, as on macOS.
+    monkeypatch.setattr(socket.socket, "setsockopt", lambda *_: None)
     with reserved_port() as port:
         socket.create_server(("127.0.0.1", port)).close()
