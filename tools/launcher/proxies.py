@@ -26,15 +26,13 @@ from tools.launcher.certificates import Authority
 from tools.launcher.ports import free_ports
 from tools.launcher.process import Program
 from tools.launcher.programs import require_program
-from tools.launcher.routing import Environment
+from tools.launcher.routing import ROOT, Environment
 from tools.launcher.waiting import until
 
-ROOT = Path(__file__).parents[2]
 
-
-def caddyfile_template() -> str:
+def caddyfile_template(tree: Path = ROOT) -> str:
     """Returns deploy/https/Caddyfile.j2, adapted as the guide says if the installed Caddy is Debian 12's."""
-    text = (ROOT / "deploy/https/Caddyfile.j2").read_text()
+    text = (tree / "deploy/https/Caddyfile.j2").read_text()
     is_old = subprocess.check_output([require_program("caddy"), "version"], text=True).startswith("2.6.2")
     return text.replace("request_buffers 64KiB", "buffer_requests\nmax_buffer_size 64KiB") if is_old else text
 
@@ -136,7 +134,9 @@ class Haproxy(Proxy):
         super().__init__(env, folder)
         self.socket = str(folder / f"h{self.port}.sock")
         self.mode = mode
-        text = (ROOT / "deploy" / "haproxy.cfg").read_text().replace("/run/haproxy/admin.sock", self.socket)
+        text = (
+            (env.tree / "deploy" / "haproxy.cfg").read_text().replace("/run/haproxy/admin.sock", self.socket)
+        )
         example_servers = "# server-template kv 1-20 0.0.0.0:0 check inter 1s disabled"
         assert example_servers in text
         text = text.replace(example_servers, servers).replace(" 60s", f" {timeout}")
@@ -260,7 +260,7 @@ class Caddy(Proxy):
         self._program = require_program("caddy")
         admin, dns = free_ports(2)
         self.admin = f"http://127.0.0.1:{admin}"
-        text = (ROOT / "deploy" / "caddy.json").read_text()
+        text = (env.tree / "deploy" / "caddy.json").read_text()
         self.config = json.loads(text.replace(":8080", f":{self.port}").replace(":8053", f":{dns}"))
         self.config["admin"] = {"listen": f"127.0.0.1:{admin}", "config": {"persist": False}}
         self.handler["dynamic_upstreams"]["name"] = f"_{env.service}._tcp.kv.internal"
@@ -313,7 +313,7 @@ class Nginx(Proxy):
         super().__init__(env, folder)
         self.output, self.template = folder / "web.conf", folder / "web.conf.j2"
         page = {
-            block.label: block.text for block in blocks((ROOT / "docs/how-to/route-nginx.md").read_text())
+            block.label: block.text for block in blocks((env.tree / "docs/how-to/route-nginx.md").read_text())
         }
         self.template.write_text(page["web.conf.j2"])
         text = page["nginx.conf"].replace("/etc/nginx/kvstore", str(folder)).replace(":8080", f":{self.port}")

@@ -6,7 +6,7 @@ import contextlib
 import os
 import signal
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -15,6 +15,8 @@ from aiohttp import web
 from tools.launcher.ports import free_ports
 from tools.launcher.process import Program, Programs
 from tools.launcher.programs import KVCTL
+
+ROOT = Path(__file__).parents[2]
 
 
 @dataclass(slots=True)
@@ -26,11 +28,14 @@ class Environment:
     programs: Programs
     web_pids: dict[str, int] = field(default_factory=dict)
     """The process ID of each instance's web server."""
+    kvctl_command: Sequence[str] = KVCTL
+    tree: Path = ROOT
+    """The source tree that supplies the configurations of the proxies."""
 
     async def kvctl(self, name: str, *arguments: str) -> Program:
         """Starts kvctl against the store. `name` identifies the program in error messages."""
         environment = {"KVCTL_ENDPOINTS": self.endpoint, "PYTHONUNBUFFERED": "1"}
-        return await self.programs.start(name, [*KVCTL, *arguments], environment)
+        return await self.programs.start(name, [*self.kvctl_command, *arguments], environment)
 
     async def announce(self, name: str, *options: str, port: int = 0) -> Program:
         """Calls start_announce(), and waits until the instance is announced."""
@@ -83,14 +88,14 @@ async def environment(service: str, endpoint: str) -> AsyncIterator[Environment]
 
 @contextlib.asynccontextmanager
 async def http_server(
-    handler: Callable[[web.BaseRequest], Awaitable[web.StreamResponse]],
+    handler: Callable[[web.BaseRequest], Awaitable[web.StreamResponse]], port: int = 0
 ) -> AsyncIterator[str]:
     """Runs an HTTP server in this process, and yields its address. A handler is cancelled if its client disconnects."""
     server = web.Server(handler, handler_cancellation=True, access_log=None, auto_decompress=False)
     runner = web.ServerRunner(server, shutdown_timeout=0.1)
     await runner.setup()
     try:
-        await web.TCPSite(runner, "127.0.0.1", 0).start()
+        await web.TCPSite(runner, "127.0.0.1", port).start()
         yield "{}:{}".format(*runner.addresses[0])
     finally:
         await runner.cleanup()

@@ -21,7 +21,7 @@ from tools.launcher.certificates import Authority, client_context
 from tools.launcher.ports import free_ports
 from tools.launcher.process import Program
 from tools.launcher.programs import MissingRequirement, require_program, require_root
-from tools.launcher.proxies import Envoy, Haproxy, caddyfile_template
+from tools.launcher.proxies import Envoy, Haproxy, caddyfile_template, traefik_certificate_flag
 from tools.launcher.waiting import until
 
 
@@ -41,9 +41,9 @@ class SiteProxy:
         return f"{'https' if self.ca_file else 'http'}://127.0.0.1:{self.port}"
 
 
-def snippet(page, containing):
+def snippet(page, containing, tree=ROOT):
     """Returns the one code block of a guide that contains the text."""
-    (text,) = (block.text for block in blocks((ROOT / path_of(page)).read_text()) if containing in block.text)
+    (text,) = (block.text for block in blocks((tree / path_of(page)).read_text()) if containing in block.text)
     return text
 
 
@@ -77,16 +77,15 @@ async def shell(env, script, environment=None):
     assert await program.wait_exit() == 0, program.tail()
 
 
-async def start_builtin(env, folder, https=False):
+async def start_builtin(env, folder, https=False, flags=("--hold=100ms",)):
+    """By default, requests are held only briefly, because tests wait for 503 after a withdrawal."""
     (port,) = free_ports(1)
     ca_file, pair = certificate(folder)
     tls = [f"--tls-cert={pair.cert}", f"--tls-key={pair.key}"] if https else []
 
     async def start(*options):
         words = ["route", "builtin", f"--listen=127.0.0.1:{port}", "--stop-timeout=60s", *tls, *options]
-        router = await env.kvctl(
-            "proxy", *words, "--hold=100ms"
-        )  # The tests wait for 503 after a withdrawal.
+        router = await env.kvctl("proxy", *words, *flags)
         await router.wait_line("listening on")
         return router
 
@@ -112,7 +111,11 @@ class PooledHaproxy(Haproxy):
         self.configure(size)
 
     def configure(self, size):
-        text = (ROOT / "deploy/haproxy-sites.cfg").read_text().replace("/run/haproxy/admin.sock", self.socket)
+        text = (
+            (self.env.tree / "deploy/haproxy-sites.cfg")
+            .read_text()
+            .replace("/run/haproxy/admin.sock", self.socket)
+        )
         text = re.sub(r"(?m)^backend kv-(\d+)\n", lambda line: line[0] if int(line[1]) <= size else "", text)
         self.config.write_text(text.replace(":8080", f":{self.port}"))
 
@@ -135,7 +138,7 @@ async def start_haproxy(env, folder, https=False, rules="", one_service=False):
         (folder / "both.pem").write_bytes(pair.cert.read_bytes() + pair.key.read_bytes())
         (folder / "chroot").mkdir()
         haproxy.config.write_text(debian_default("/etc/haproxy/haproxy.cfg"))
-        paths = {"deploy/": f"{ROOT}/deploy/", "/etc/haproxy/haproxy.cfg": haproxy.config}
+        paths = {"deploy/": f"{env.tree}/deploy/", "/etc/haproxy/haproxy.cfg": haproxy.config}
         append_command = snippet("route-haproxy", f"deploy/haproxy{'' if one_service else '-sites'}.cfg >>")
         await shell(env, replaced(append_command, paths))
         replacements = {
@@ -162,7 +165,7 @@ async def start_haproxy(env, folder, https=False, rules="", one_service=False):
 async def start_nginx(env, folder, https=False, one_service=False):
     """`one_service` selects the guide's configuration for the environment's service."""
     port, redirect_port = free_ports(2)
-    text, ca_file = (ROOT / "deploy/nginx-routes.conf.j2").read_text(), None
+    text, ca_file = (env.tree / "deploy/nginx-routes.conf.j2").read_text(), None
     if one_service:
         http_block = snippet("route-nginx", "events {}").partition("web.conf;\n")[2].removesuffix("}\n")
         text = snippet("route-nginx", "upstream web") + http_block.replace("127.0.0.1:8080", "8080")
@@ -221,7 +224,7 @@ async def start_caddy(env, folder, https=False, more=""):
     # replaced() fails if the email line is missing, so Caddy never contacts a public certificate authority.
     replacements = {"# email you@example.com": options, ":2019": f":{admin}", ":8053": f":{dns}"}
     template, output = folder / "Caddyfile.j2", folder / "Caddyfile"
-    template.write_text(replaced(caddyfile_template(), replacements) + more)
+    template.write_text(replaced(caddyfile_template(env.tree), replacements) + more)
     config = output
     if https:
         output = folder / "sites.caddy"
@@ -247,8 +250,9 @@ async def start_traefik(env, folder, https=False):
     traefik = [require_program("traefik")]
     etcd = {"127.0.0.1:2379": env.endpoint}
     if not https:
-        command = snippet("route-traefik", "--entrypoints.web.address").splitlines()[1].removesuffix("&")
-        traefik += replaced(command, {**etcd, ":8080": f":{port}"}).split()[1:]
+        command = snippet("route-traefik", "--entrypoints.web.address", env.tree).splitlines()[1]
+        traefik += replaced(command.removesuffix("&"), {**etcd, ":8080": f":{port}"}).split()[1:]
+        traefik += [traefik_certificate_flag(folder)]
     else:
         ca_file, pair = certificate(folder)
         (folder / "tls.yaml").write_text(replaced(snippet("route-traefik", "certFile"), guide_paths(pair)))
@@ -294,7 +298,7 @@ async def start_envoy(env, folder, https=False):
         return SiteProxy(port, router, envoy.reload)
     ca_file, pair = certificate(folder)
     ports = {"port_value: 443": f"port_value: {port}", "port_value: 80}": f"port_value: {redirect_port}}}"}
-    text = (ROOT / "deploy/https/envoy.yaml").read_text()
+    text = (env.tree / "deploy/https/envoy.yaml").read_text()
     envoy.options = ["--config-yaml", replaced(text, {"0.0.0.0": "127.0.0.1", **ports, **guide_paths(pair)})]
     await envoy.start()
     return SiteProxy(port, router, envoy.reload, ca_file, redirect_port)
