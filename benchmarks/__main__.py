@@ -19,7 +19,7 @@ from typing import NamedTuple
 import uvloop
 from rich.console import Console
 
-from benchmarks.cases import archive, common_requests, fairness, large_store, leases, smoke
+from benchmarks.cases import archive, common_requests, fairness, large_store, leases
 from benchmarks.cases.routed import container, many_sites, new_sites, page_load, photos, ready, request_rate
 from benchmarks.cases.watches import rows as watches
 from benchmarks.cases.watches import scaling as watch_scaling
@@ -131,8 +131,6 @@ def parse_options():
     add("--json", type=Path, help="write the figures to this file, if all cases succeed")
     add("--publish", action="store_true", help=f"run all published cases, and rewrite {publication.PAGE}")
     add("--resume", action="store_true", help="with --publish: continue a run that has failed")
-    add("--smoke", action="store_true", help="fail if one of a few ratios is 20%% worse than its baseline")
-    add("--record", action="store_true", help="with --smoke: replace the baseline")
     options = parser.parse_args()
     if unknown := [name for name in options.cases if name not in CASES]:
         parser.error(f"there is no case {', '.join(unknown)}; the cases are {', '.join(CASES)}")
@@ -157,9 +155,6 @@ def main():
         isolate("benchmarks")
         place.prepare()
     console = Console(width=None if sys.stdout.isatty() else 150)
-    if options.smoke:
-        case = {"smoke": Case("a few ratios, in many short runs", smoke.measure, UNPUBLISHED)}
-        return smoke.main(lambda: uvloop.run(run(case, options))[0], options, console)
     figures, errors = uvloop.run(run({name: CASES[name] for name in options.cases}, options))
     report.show(figures, console)
     for error in errors:

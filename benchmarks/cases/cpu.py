@@ -17,6 +17,13 @@ def cpu_s(pid):
     return total
 
 
+async def timed(pids, work):
+    """Awaits work(), and returns the CPU seconds that the processes used meanwhile, and the elapsed seconds."""
+    before_s, started_s = sum(map(cpu_s, pids)), time.perf_counter()
+    await work()
+    return sum(map(cpu_s, pids)) - before_s, time.perf_counter() - started_s
+
+
 def own_cpu_s(pid):
     """Returns the CPU time of all threads of a process, including those that have exited."""
     return time.clock_gettime(~pid << 3 | 2)  # the clock that clock_getcpuclockid(3) returns on Linux

@@ -55,13 +55,6 @@ class Figure:
         return (min(ratios), max(ratios)) if len(ratios) > 1 else None
 
     @property
-    def advantage(self):
-        """How many times better kvstore is, in any unit."""
-        if not self.ratio:
-            return None
-        return self.ratio if self.more_is_better else 1 / self.ratio
-
-    @property
     def reached(self):
         """Whether kvstore reaches the target, or None if there is no target."""
         if self.limit is not None and KVSTORE in self.values:

@@ -80,14 +80,6 @@ RUNS = {
     "consoles": Run(
         "benchmarks.cases.consoles --consoles 2 --seconds 5", "with 2 open", "driver.SETTLE_S = 0.5"
     ),
-    # Every figure of the baseline must be measured, but any speed is accepted.
-    "benchmarks": Run(
-        "benchmarks --smoke",
-        f"{SOME} figures are as recorded",
-        "smoke = driver.smoke; smoke.TURNS, smoke.REGRESSION_FACTOR = 1, 0; "
-        "smoke.ROWS = [row._replace(shape=smoke.Shape(1, 1, 10)) for row in smoke.ROWS]",
-        partial(require_program, "h2load"),
-    ),
     # To save time, etcd is left out, and so are the rows that share most of their code with these.
     "watches": Run(
         "benchmarks watches watch-scaling --quick --turns 1 --rows ^burst$|restart|first-response|resume-history",

@@ -48,7 +48,7 @@ async def _delay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> 
     await delivery
 
 
-async def _relay(port: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+async def relay_to(port: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     await asyncio.sleep(ROUND_TRIP_S)
     from_proxy, to_proxy = await asyncio.open_connection("127.0.0.1", port)
     await asyncio.gather(_delay(reader, to_proxy), _delay(from_proxy, writer))
@@ -56,7 +56,7 @@ async def _relay(port: int, reader: asyncio.StreamReader, writer: asyncio.Stream
 
 async def load_ms(folder: Path, port: int) -> float:
     """Returns the milliseconds for one load through the proxy at `port`. Raises ProgramFailed."""
-    async with await asyncio.start_server(functools.partial(_relay, port), "127.0.0.1", 0) as relay:
+    async with await asyncio.start_server(functools.partial(relay_to, port), "127.0.0.1", 0) as relay:
         browser = await asyncio.create_subprocess_exec(
             *("timeout", "60", require_program("chromium"), "--headless", "--no-sandbox", "--disable-gpu"),
             *(

@@ -58,7 +58,7 @@ async def _rates(bench: Bench, workload: str, peers: Iterable[str]) -> dict[str,
         # Each run has a new member, because the leases that aetcd's lock leaves behind would expire in a later run.
         async with single_member(bench, KVSTORE) as member:
             arguments = name, member.endpoint, workload, str(bench.size(2.0, 0.3))
-            rates[name].append(float(_run(pythons[name], "-P", client_load.__file__, *arguments)))
+            rates[name].append(float(_run(pythons[name], "-P", client_load.__file__, *arguments).split()[0]))
     return rates
 
 

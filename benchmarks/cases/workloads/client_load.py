@@ -1,5 +1,6 @@
-"""Prints the operations per second of one client library on asyncio's default event loop. Each library has its own
-Python environment, so this script imports nothing else. Arguments: LIBRARY HOST:PORT WORKLOAD SECONDS."""
+"""Prints the operations per second and the CPU seconds per operation of one client library on asyncio's default
+event loop. Each library has its own Python environment, so this script imports nothing else.
+Arguments: LIBRARY HOST:PORT WORKLOAD SECONDS."""
 
 import asyncio
 import contextlib
@@ -92,9 +93,9 @@ async def main(library, endpoint, workload, seconds):
     async with contextlib.AsyncExitStack() as stack:
         operation = await prepare(library, await connect(stack, library, endpoint))
         for duration in (WARM_UP_S, float(seconds)):
-            began = time.perf_counter()
+            began, cpu_s = time.perf_counter(), time.process_time()
             counts = await asyncio.gather(*(repeat_until(operation, began + duration) for _ in range(tasks)))
-        print(sum(counts) / (time.perf_counter() - began))
+        print(sum(counts) / (time.perf_counter() - began), (time.process_time() - cpu_s) / sum(counts))
 
 
 if __name__ == "__main__":

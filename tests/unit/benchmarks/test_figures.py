@@ -1,4 +1,4 @@
-"""Figures of the benchmarks: medians, ratios to etcd, limits, tables and regressions."""
+"""Figures of the benchmarks: medians, ratios to etcd, limits and tables."""
 
 import json
 import sys
@@ -9,7 +9,6 @@ from xml.etree import ElementTree
 import pytest
 from hpack import Decoder
 
-from benchmarks.cases.smoke import regressions
 from benchmarks.harness.raw_client import _text
 from benchmarks.reports import publication
 from benchmarks.reports.figures import Figure, percentile
@@ -23,14 +22,10 @@ WITHOUT_ETCD = Figure("put", "ours alone", "s", {"kvstore": [1.0]})
 def test_ratio_of_medians_and_spread_of_the_rounds():
     assert THROUGHPUT.ratio == pytest.approx(3.0)
     assert THROUGHPUT.spread == pytest.approx((2.0, 3.0))
-    assert THROUGHPUT.advantage == pytest.approx(3.0)
     assert THROUGHPUT.reached is True
     assert LATENCY.ratio == pytest.approx(0.5)
-    assert LATENCY.advantage == pytest.approx(2.0)
     assert LATENCY.reached is True
-    assert [WITHOUT_ETCD.ratio, WITHOUT_ETCD.spread, WITHOUT_ETCD.advantage, WITHOUT_ETCD.reached] == [
-        None
-    ] * 4
+    assert [WITHOUT_ETCD.ratio, WITHOUT_ETCD.spread, WITHOUT_ETCD.reached] == [None] * 3
 
 
 def test_a_missed_target_is_recognized_in_both_directions():
@@ -85,12 +80,6 @@ def test_the_page_shows_the_recorded_run():
 @pytest.mark.parametrize(("fraction", "expected"), [(0.0, 1), (0.5, 50), (0.501, 51), (0.99, 99), (1.0, 100)])
 def test_a_percentile(fraction, expected):
     assert percentile([float(n) for n in range(100, 0, -1)], fraction) == expected
-
-
-def test_regressions_of_more_than_20_percent_are_reported():
-    recorded = {"a": 2.0, "b": 1.0, "c": 1.0}
-    assert regressions({"a": 1.61, "b": 0.9, "c": 1.5}, recorded) == []
-    assert len(regressions({"a": 1.59, "b": 0.9}, recorded)) == 2
 
 
 @pytest.mark.parametrize("size", [0, 1, 126, 127, 128, 254, 255, 400, 20_000])

@@ -1,0 +1,1 @@
+"""The scenarios with which benchmarks/previous.py compares two builds."""
