@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import socket
 
 
 @contextlib.asynccontextmanager
@@ -28,3 +29,14 @@ async def tcp_server(handler, *, port=0, context=None):
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks)
+
+
+@contextlib.contextmanager
+def busy_server():
+    """Yields a socket whose listen queue is full, so that the kernel drops further SYNs, and its address."""
+    with (
+        socket.create_server(("127.0.0.1", 0), backlog=0) as server,
+        socket.create_connection(server.getsockname()),
+    ):
+        server.settimeout(10)
+        yield server, f"127.0.0.1:{server.getsockname()[1]}"

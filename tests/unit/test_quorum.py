@@ -1,6 +1,8 @@
 """Whether a cluster can spare members: the rule, and the facts that a host collects for it."""
 
 import asyncio
+from contextlib import nullcontext
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -11,6 +13,9 @@ from kvstore.hosts.quorum import require_spare
 from kvstore.hosts.records import Unavailable
 from kvstore.pb.etcdserverpb_pb2 import ResponseHeader, StatusResponse
 from kvstore.quorum import can_spare
+from kvstore.up import layout
+from kvstore.up.agent import member_duties
+from kvstore.up.directory import HostDirectory
 
 
 @pytest.mark.parametrize(
@@ -85,3 +90,29 @@ def test_a_host_asks_each_member(others, is_removal, problem):
             asyncio.run(check)
     else:
         asyncio.run(check)
+
+
+@pytest.mark.parametrize(
+    ("own_state", "others", "restarts"),
+    [
+        ("ready", [], True),
+        ("ready", ["up", "up"], True),
+        ("ready", ["up", "behind"], False),
+        ("starting", ["up", "behind"], True),  # The cluster already works without this member.
+    ],
+)
+async def test_new_settings_restart_only_a_spare_member(tmp_path, monkeypatch, own_state, others, restarts):
+    """The archive was turned off. The supervisor restarts the member when the file with its settings changes."""
+    files, client = HostDirectory(tmp_path).files, Cluster(["up", *others])
+    files.write_object(layout.ARCHIVE, {"url": "file:///archive"})
+    client.get, client.lock = AsyncMock(return_value=Mock(kvs=[])), Mock(return_value=nullcontext())
+    monkeypatch.setattr(member_duties.store, "load", AsyncMock(return_value=Mock(values={})))
+
+    async def member_part(files):
+        has_restarted = not layout.read_object(tmp_path, layout.ARCHIVE)
+        return {"state": "ready" if has_restarted else own_state, "restarts": int(has_restarted)}
+
+    monkeypatch.setattr(member_duties, "member_part", member_part)
+    with nullcontext() if restarts else pytest.raises(Unavailable, match="h3 is still catching up"):
+        await member_duties.MemberDuties(files, Mock(member_id=1), None)._follow_archive(client)
+    assert (await member_part(files))["restarts"] == restarts

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 import pytest
 
 from kvstore import client as aio
+from kvstore.backup.live import Migration
 from kvstore.cli.commands import mirror as mirror_command
 from kvstore.client.sync import Client
 from kvstore.hosts.quorum import RESTART_LOCK
@@ -187,6 +188,23 @@ def test_a_migration_neither_copies_nor_deletes_system_keys(
     words = "--from", f"http://{source.endpoint}", "--force", "--state", tmp_path / "state"
     actual_status, _, err = target.kvctl("migrate", *words, *flags)
     assert (actual_status, target.changed(), FLAG in err) == (status, changed, not flags), err
+
+
+@pytest.mark.parametrize(("flags", "changed"), [([], KEYS - SYSTEM), ([FLAG], KEYS)])
+def test_a_migration_follows_system_keys_only_with_the_flag(stores, tmp_path, monkeypatch, flags, changed):
+    (target, source), follow = stores, Migration._follow
+
+    async def write_and_follow(migration, stop, **options):
+        source.fill("later")
+        stop.set()
+        await follow(migration, stop, **options)
+
+    monkeypatch.setattr(Migration, "_follow", write_and_follow)
+    source.fill("new")
+    target.fill("new")
+    words = "--from", f"http://{source.endpoint}", "--follow", "--force", "--state", tmp_path / "state"
+    status, _, err = target.kvctl("migrate", *words, *flags)
+    assert (status, target.changed()) == (0, changed), err
 
 
 def test_a_failed_export_leaves_no_file(stores, tmp_path):

@@ -332,3 +332,28 @@ def test_thousands_of_watchers_that_have_missed_nothing_go_live_over_several_tur
         replica.step()
         before, live = live, sum(replica.machine.hub.synced(watcher) for _, watcher in watches)
         assert live - before <= 500
+
+
+@pytest.mark.parametrize("bounds", [(b"a", b""), (b"\0", b"\0")])
+def test_a_compaction_during_a_catch_up_cancels_the_watcher_or_loses_no_event(tmp_path, bounds):
+    """The compaction stops short of the watcher, reaches it exactly, or overtakes it."""
+    outcomes = set()
+    for back in range(12):
+        run = Run(tmp_path / str(back))
+        machine = run.replica.machine
+        machine.scheduler.budget.items = machine.scheduler.budget.bulk_items = 2
+        run.burst([b"b", b"c", *[b"a"] * 12])
+        run.watch(bounds, -11, False, (False, False))
+        sink = run.watches[0].sink
+        while not sink.received:
+            assert run.replica.step()
+        run.compact(back)
+        machine.flush()
+        while machine.compactor.is_due:  # The versions are gone before the watcher's next step.
+            machine.compactor.step(machine.applied_index)
+            machine.flush()
+        run.replica.turns()
+        run.check(complete=True)
+        outcomes.add("complete" if sink.compacted_at is None else "canceled")
+        machine.abandon()
+    assert outcomes == {"complete", "canceled"}

@@ -163,6 +163,7 @@ def test_revisions_continue_in_a_target_restored_from_a_snapshot(old, new, tmp_p
         for number in range(5):
             pair.source.put(b"late%d" % number, b"lease", 78)
         pair.source("Lease/LeaseRevoke", pb.LeaseRevokeRequest(ID=78))  # five deletions in one revision
+        pair.source.put(b"/kvstore/hosts/late", b"a restored target also receives system keys")
         wait_for(lambda: not pair.source.range(b"brief").kvs, "the short lease expires")
         pair.source.put(b"last")
         wait_for(lambda: pair.target.range(b"last").kvs, "the last write is copied")

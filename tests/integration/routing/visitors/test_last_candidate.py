@@ -1,7 +1,6 @@
 """A rule that exists for failing over never fails a request that has no other instance to go to."""
 
 import asyncio
-import contextlib
 import socket
 
 import pytest
@@ -10,22 +9,12 @@ from kvstore.services.routing.builtin.pool import FRESH_S
 from kvstore.services.routing.builtin.retry import RetryBudget
 from kvstore.services.routing.builtin.upstreams import Timeouts
 from tests.support.routing.instances import local_proxy, name_responder, read_head
+from tests.support.tcp_server import busy_server
 from tools.launcher.waiting import until
 
 TIMEOUTS = Timeouts(connect_s=0.05)
 POST = b"POST / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
-
-
-@contextlib.contextmanager
-def busy_server():
-    """Yields a socket whose listen queue is full, so that the kernel drops further SYNs, and its address."""
-    with (
-        socket.create_server(("127.0.0.1", 0), backlog=0) as server,
-        socket.create_connection(server.getsockname()),
-    ):
-        server.settimeout(10)
-        yield server, f"127.0.0.1:{server.getsockname()[1]}"
 
 
 def catch_up(server):

@@ -169,6 +169,16 @@ def test_watchers_of_other_keys_do_not_wait_for_a_large_deletion(replica):
     assert [revision for revision, _ in affected_sink.keys] == [deleted_at] * 30 + [deleted_at + 1]
 
 
+def test_a_watcher_is_synced_exactly_when_it_has_the_events_of_a_large_deletion(replica):
+    hub, sink = replica.machine.hub, RecordingSink()
+    watcher = hub.watch(b"k29", b"", 0, sink=sink)
+    replica.delete(b"k", b"l")
+    while not sink.keys:
+        assert not hub.synced(watcher)
+        assert replica.step() or sink.keys
+    assert hub.synced(watcher)
+
+
 def test_events_of_a_large_deletion_survive_a_snapshot(replica, tmp_path):
     machine, sink, path = replica.machine, RecordingSink(), str(tmp_path / "snapshot")
     machine.hub.watch(b"k29", b"", 0, sink=sink)

@@ -1,0 +1,94 @@
+"""Each decision of the built-in proxy considers all instances that list the request's route, and no others."""
+
+import asyncio
+import math
+from dataclasses import replace
+
+import pytest
+
+from kvstore.services.routing.builtin.retry import RetryBudget
+from kvstore.services.routing.builtin.startup.details import served_sites
+from kvstore.services.routing.builtin.upstreams import Timeouts
+from kvstore.services.routing.directory import Directory
+from kvstore.shared.routes import Claim, RouteTable, parse_route
+from tests.support.routing.instances import close_immediately, local_proxy, name_responder
+from tests.support.tcp_server import busy_server
+from tools.launcher.ports import free_ports
+from tools.launcher.waiting import until
+
+TIMEOUTS = Timeouts(connect_s=0.05)
+SHOP, BLOG = "shop.example", "blog.example"
+ROUTES = RouteTable([Claim("web", parse_route(route), 1, is_announced=True) for route in (SHOP, BLOG)])
+
+
+def list_routes(local, *routes, **fields):
+    """Makes the instances a, b and so on list one route each."""
+    instances = [
+        replace(one, routes=(route,), **fields) for one, route in zip(local.instances.values(), routes)
+    ]
+    local.proxy.update(Directory({"web": instances}, ROUTES), {"web"})
+
+
+async def visit(local, host, **headers):
+    """Returns the name of the instance that responds. The client sends all its cookies to both hosts."""
+    async with asyncio.timeout(10), local.client.get("/", headers={"Host": host, **headers}) as response:
+        local.client.cookie_jar.update_cookies(response.cookies)
+        return await response.text() if response.status == 200 else response.status
+
+
+async def test_a_retry_reaches_only_an_instance_that_lists_the_route():
+    async with local_proxy(close_immediately, *map(name_responder, "bc"), only_service="") as local:
+        list_routes(local, SHOP, BLOG)
+        assert await visit(local, SHOP) in (502, 503)
+        list_routes(local, SHOP, BLOG, SHOP)
+        assert [await visit(local, SHOP) for _ in range(3)] == ["c"] * 3
+        assert served_sites(local.proxy) == {SHOP: ["a", "c"], BLOG: ["b"]}
+
+
+@pytest.mark.parametrize("login", [{}, {"Authorization": "NTLM abc"}], ids=["cookie", "connection"])
+async def test_a_session_applies_only_to_the_routes_of_its_instance(login):
+    async with local_proxy(*map(name_responder, "abcd"), only_service="") as local:
+        list_routes(local, SHOP, SHOP, BLOG, BLOG, sticky=not login)
+        for host, names in ((SHOP, "ab"), (BLOG, "cd"), (SHOP, "ab")):
+            visited = {await visit(local, host, **login) for _ in range(4)}
+            assert len(visited) == 1 and visited < set(names)
+
+
+async def test_an_instance_of_another_route_does_not_dispute_a_redirect():
+    async with local_proxy(*map(name_responder, "ab"), only_service="") as local:
+        local.instances["a"] = replace(local.instances["a"], redirect_to=BLOG)
+        list_routes(local, SHOP, BLOG)
+        async with local.client.get("/", headers={"Host": SHOP}, allow_redirects=False) as response:
+            assert response.headers.get("Location") == f"http://{BLOG}/"
+
+
+@pytest.mark.parametrize(
+    ("routes", "budget", "held_count"),
+    [
+        ((BLOG, BLOG, BLOG), RetryBudget(), 2),
+        ((SHOP, BLOG, BLOG), RetryBudget(), 2),
+        ((SHOP, SHOP, BLOG), RetryBudget(0.0, 0.0), 1),  # A request fails before both are known to refuse.
+    ],
+)
+async def test_a_request_is_held_although_another_route_has_an_instance(routes, budget, held_count):
+    """The route has no instances, or they refuse connections."""
+    closed = f"127.0.0.1:{free_ports(1)[0]}"
+    options = {"only_service": "", "hold_s": 60.0, "retry_budget": budget}
+    async with local_proxy(closed, closed, name_responder("c"), **options) as local:
+        list_routes(local, *routes)
+        gap_since = local.proxy.services["web"].gap_since(parse_route(SHOP))
+        assert (gap_since == math.inf) == (SHOP in routes)
+        requests = [asyncio.create_task(visit(local, SHOP)) for _ in range(2)]
+        await until(lambda: local.proxy.held.count + sum(request.done() for request in requests) == 2)
+        list_routes(local, BLOG, BLOG, SHOP)
+        assert (await asyncio.gather(*requests)).count("c") >= held_count
+
+
+async def test_a_request_waits_for_a_busy_instance_only_while_it_lists_the_route():
+    with busy_server() as (_, address):
+        async with local_proxy(address, name_responder("b"), only_service="", timeouts=TIMEOUTS) as local:
+            list_routes(local, SHOP, BLOG)
+            request = asyncio.create_task(visit(local, SHOP))
+            assert not (await asyncio.wait([request], timeout=0.2))[0]
+            list_routes(local, BLOG, BLOG)
+            assert await request == 503
