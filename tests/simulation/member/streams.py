@@ -1,6 +1,6 @@
 """Client streams, for watches and for lease renewals. What they receive is recorded in the history."""
 
-from kvstore.guarantees.history import Received, Renewal, WatchRecord
+from kvstore.guarantees.history import Received, Renewal, Violation, WatchRecord
 from kvstore.pb import etcdserverpb_pb2 as pb
 
 WATCH, KEEP_ALIVE = "/etcdserverpb.Watch/Watch", "/etcdserverpb.Lease/LeaseKeepAlive"
@@ -16,6 +16,7 @@ class WatchClient:
         self._mod_revisions = mod_revisions if mod_revisions is not None else {}
         self._waiting = []  # the watches whose creation is not confirmed yet
         self._by_id = {}
+        self._canceled_ids = set()  # the watches that this client has asked to cancel
         clients, random = session.clients, session.random
         slow = random.random() < 0.2
         self._stream = clients.servers.stream(
@@ -42,6 +43,13 @@ class WatchClient:
     def on_message(self, data, order):
         response = pb.WatchResponse.FromString(data)
         received = Received(response, order)
+        if (
+            response.canceled
+            and not response.compact_revision
+            and response.watch_id not in self._canceled_ids
+        ):
+            # The checker expects no more events after a cancellation, and does not know who has requested it.
+            raise Violation("watch reliable", f"{self.session.name}: canceled without a cause: {response}")
         if response.created:
             record = self._waiting.pop(0)
             record.responses.append(received)
@@ -88,6 +96,7 @@ class WatchClient:
         if self._by_id:
             request = pb.WatchRequest()
             request.cancel_request.watch_id = self.session.random.choice(sorted(self._by_id))
+            self._canceled_ids.add(request.cancel_request.watch_id)
             self._send(request)
 
     def maybe_close(self):
@@ -100,6 +109,8 @@ class WatchClient:
             self._stream.close()
 
     def on_end(self, error):
+        if error not in ("lost", "Stopped", "NoLeader", "NoDataYet"):
+            raise Violation("watch reliable", f"{self.session.name}: the member ended the stream: {error}")
         self.ended = True
 
     def read_fast(self):
