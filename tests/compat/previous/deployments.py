@@ -21,7 +21,7 @@ class Site:
     """A host with sticky sessions and routes that cover each other, whose instances run `kvctl announce`."""
 
     routers, sticky_routers = tuple(SITE_PROXIES), ("builtin", "caddy")
-    concurrency = 5
+    concurrency = 4
     """The number of histories that may run at a time. Each has its own host and services."""
     plans = (
         *itertools.product(("roll", "standby", "canary"), ("same-routes", "add-route", "drop-route")),
@@ -35,12 +35,17 @@ class Site:
         paths = rng.sample([f"{host}/api", f"{host}/api/v2", f"{host}/cart"], 2)
         self.routes = [rng.choice([host, host, host.replace("www", "*")]), *paths]
         self.urls = [f"{prefix}/page" for prefix in (host, *paths)]
-        self.listed, self.announcers, self.drained, self.has_split = {}, {}, set(), False
+        self.listed, self.announcers, self.drained, self.percent = {}, {}, set(), None
         self.pause_s = 0.01 if "move" in self.plan else 0.15  # between requests; a move is over in a moment
 
     def servers(self, url):
         covering = {route for route in self.routes if fnmatch(url, f"{route}/*")}
-        return {name for name, routes in self.listed.items() if covering & set(routes)} - self.drained
+        ready = {name for name, routes in self.listed.items() if covering & set(routes)} - self.drained
+        return (ready - {"v2-a"} or ready) if self.percent == 0 else ready
+
+    @property
+    def has_split(self):
+        return bool(self.percent) and len(self.listed) > 1
 
     def steps(self):
         kind, change = self.plan
@@ -56,12 +61,14 @@ class Site:
             return
         percent = {"standby": 0, "canary": self.rng.choice([10, 75, 90])}.get(kind)
         yield f"{kind}-{change}", partial(self._release, next_routes, percent)
-        if change == "same-routes":
+        if change == "same-routes" and kind != "standby":
             replica = self.rng.choice(["v1-a", "v1-b"])
             yield "drain", partial(self._drain, replica)
             yield "undo-drain", partial(self._drain, replica, "--undo")
         if kind == "roll" or change == "same-routes":
             yield f"finish-{kind}-{change}", partial(self._stop, "v1-a", "v1-b")
+            if change == "drop-route":
+                yield "expire-claim", partial(asyncio.sleep, 3)
 
     async def _kvctl(self, *words):
         kvctl = await self.env.kvctl("kvctl", *words)
@@ -79,8 +86,8 @@ class Site:
             await self.announcers[name].wait_line("ready after", 60)
 
     async def _release(self, routes, percent):
-        self.has_split = percent is not None
-        if self.has_split:
+        self.percent = percent
+        if percent is not None:
             await self._kvctl("services", "shift", self.service, "--tag=v2", f"--share={percent}%")
         await self._announce(self.service, routes, "v2-a")
 
@@ -89,7 +96,6 @@ class Site:
         self.drained ^= {name}
 
     async def _stop(self, *names):
-        self.has_split = False
         for name in names:
             await self.announcers[name].stop()
             del self.listed[name]

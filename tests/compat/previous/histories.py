@@ -82,6 +82,8 @@ def differences(history, old, new):
         position, step, router, request = key
         served[router] = served.get(router) or responses.results.keys() & responses.allowed
         for symptom in symptoms(responses, new[key]):
+            if symptom == "changes-session" and any(one[-2:] == (router, symptom) for one in found):
+                continue  # Broken sessions usually stay broken, so only the first step is of interest.
             detail = f"history {history}, step {position}: {request} got {new[key]} instead of {responses}"
             found[Difference(history, position, step, router, symptom)] = detail
     assert served and all(served.values()), (

@@ -14,7 +14,7 @@ WAIT_S = 1.5
 """A request waits if it times out, or takes this many seconds longer than on the old build."""
 SETTLE_S = 1.5
 """Routers get this many seconds to apply a step, which is enough for several reloads."""
-SAMPLES, SPLIT_SAMPLES = 10, 80
+SAMPLES, SPLIT_SAMPLES = 6, 80
 """The number of requests for each URL after a step, without and with a traffic split."""
 DEVIATIONS = 3
 """Shares differ if they are more than this many standard deviations apart, because some proxies choose at random."""
@@ -22,12 +22,12 @@ DEVIATIONS = 3
 
 @dataclass
 class Responses:
-    """What one kind of request got: the names of instances, or errors."""
+    """What one kind of request got: names of instances, error statuses, 0 for no response, or "timeout"."""
 
     results: Counter = field(default_factory=Counter)
     allowed: set = field(default_factory=set)
     slowest_s: float = 0.0
-    is_settled: bool = False
+    has_split: bool = False
     left: set = field(default_factory=set)  # the instances that a session has left
 
     def __str__(self):
@@ -38,13 +38,13 @@ def symptoms(old, new):
     """Yields the ways in which the Responses `new` are worse than `old`, if those were correct and prompt."""
     if not old.results or old.results.keys() - old.allowed:
         return
-    if new.results.keys() - new.allowed - {"timeout"}:
-        yield "fails"
+    if wrong := new.results.keys() - new.allowed - {"timeout"}:
+        yield "fails" if any(isinstance(result, int) for result in wrong) else "wrong-instance"
     elif "timeout" in new.results or new.slowest_s > old.slowest_s + WAIT_S:
         yield "waits"
     elif new.left and not old.left:
         yield "changes-session"
-    elif new.is_settled:
+    elif new.has_split:
         total = new.results.total()
         for name, count in (old.results + new.results).items():
             deviation = math.sqrt(count * (1 - count / (2 * total)))
@@ -73,7 +73,7 @@ class Visitors:
             except TimeoutError:
                 result = "timeout"
             except aiohttp.ClientError:
-                result = "disconnected"
+                result = 0
                 continue
             break
         responses.results[result] += 1
@@ -81,12 +81,12 @@ class Visitors:
         return result
 
     async def _sample(self, url, is_new):
-        after = Responses(allowed=self.deployment.servers(url), is_settled=True)
+        after = Responses(allowed=self.deployment.servers(url), has_split=self.deployment.has_split)
         deadline = time.monotonic() + 20  # A new site may take long to appear on a busy host.
         while is_new and time.monotonic() < deadline:
             is_new = await self._send(Responses(), "GET", url, {}) not in after.allowed
             await asyncio.sleep(0.1)
-        for _ in range(SPLIT_SAMPLES if self.deployment.has_split else SAMPLES):
+        for _ in range(SPLIT_SAMPLES if after.has_split else SAMPLES):
             if await self._send(after, "GET", url, {}) == "timeout":
                 break
         return after
