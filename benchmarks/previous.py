@@ -63,10 +63,7 @@ async def measure(builds, scenario, shape, folder, turns, names):
     """Starts both builds, and returns the ratios of the named workloads, or of all workloads if `names` is None."""
     async with Programs() as programs, contextlib.AsyncExitStack() as stack:
         async with asyncio.timeout(TIMEOUT_S), asyncio.TaskGroup() as group:
-            contexts = [
-                scenario(Bench(Path(tempfile.mkdtemp(dir=folder)), programs), build, **shape)
-                for build in builds
-            ]
+            contexts = [scenario(Bench(folder, programs), build, **shape) for build in builds]
             starts = [group.create_task(stack.enter_async_context(context)) for context in contexts]
         old, new = (start.result() for start in starts)
         return {name: await median_ratios(old[name], new[name], turns) for name in names or old}

@@ -69,9 +69,7 @@ async def store(bench, build, members, idle):
         requests = itertools.repeat(row.request.SerializeToString(), row.shape.calls // 8)
         await pipeline(connections[: row.shape.connections], row.method, requests, row.shape.streams)
         if row.method != rows.RANGE:
-            await compact(
-                endpoint, next(revisions)
-            )  # This forces the deferred commit, which is part of the cost.
+            await compact(endpoint, next(revisions))  # The deferred commit is part of the cost.
 
     async def grant_and_renew():
         first = leases.first_id()
@@ -124,16 +122,10 @@ async def watch(bench, build, watches, ranges, keys, history, idle=0):
 
 @contextlib.asynccontextmanager
 async def client(bench, build):
+    script = build.bin / "python", "-P", client_load.__file__
+
     async def run(workload):
-        command = [
-            build.bin / "python",
-            "-P",
-            client_load.__file__,
-            "kvstore",
-            member.endpoint,
-            workload,
-            "0.3",
-        ]
+        command = [*script, "kvstore", member.endpoint, workload, "0.3"]
         per_s, cpu_s = map(float, (await asyncio.to_thread(subprocess.check_output, command)).split())
         return cpu_s, 1 / per_s
 

@@ -3,6 +3,8 @@
 import asyncio
 import contextlib
 from functools import partial
+from pathlib import Path
+from tempfile import mkdtemp
 
 import ngh2
 from aiohttp import web
@@ -11,27 +13,22 @@ from benchmarks.cases.cpu import timed
 from benchmarks.cases.routed.page_load import relay_to
 from benchmarks.cases.routed.photos import MEMORY_MIB, connect
 from benchmarks.cases.routed.request_rate import LIMITED_KVCTL
+from benchmarks.cases.watches.writer import for_each
 from benchmarks.proxy_training import HOST, respond, send_http1, send_http2
 from tools.launcher.certificates import Authority, client_context
 from tools.launcher.ports import free_ports
 from tools.launcher.routing import http_server
 
-IDLE = {
-    "none": (0, 0),
-    "websockets": (500, 1_000),
-    "events": (500, 1_000),
-    "downloads": (20, 50),
-    "uploads": (4, 10),
-}
-"""The bounds for the number of idle requests of each kind. They fit into a proxy with MEMORY_MIB."""
+IDLE = {"none": 0, "websockets": 500, "events": 500, "downloads": 20, "uploads": 4}
+"""The lowest number of idle requests of each kind. Twice as many still fit into a proxy with MEMORY_MIB."""
 PAGE_REQUESTS, PAGE_DELAY_S = 80, 0.1
 UPLOAD, DOWNLOAD = bytes(2 << 20), bytes(8 << 20)
-UPGRADE = {"Connection": "Upgrade", "Upgrade": "websocket"}
+UPGRADE = {"status": 101, "headers": {"Connection": "Upgrade", "Upgrade": "websocket"}}
 
 
 def scenarios(random):
-    for kind, bounds in IDLE.items():
-        yield f"idle-{kind}", partial(proxy, kind=kind), {"idle": random.randint(*bounds)}
+    for kind, lowest in IDLE.items():
+        yield f"idle-{kind}", partial(proxy, kind=kind), {"idle": random.randint(lowest, 2 * lowest)}
 
 
 async def application(held, request):
@@ -45,9 +42,7 @@ async def application(held, request):
         return web.Response()
     held.add(task := asyncio.current_task())
     task.add_done_callback(held.remove)
-    response = (
-        web.StreamResponse(status=101, headers=UPGRADE) if kind == "websockets" else web.StreamResponse()
-    )
+    response = web.StreamResponse(**UPGRADE if kind == "websockets" else {})
     response.content_type = "text/event-stream" if kind == "events" else "application/octet-stream"
     await response.prepare(request)
     await response.write(DOWNLOAD if kind == "downloads" else b"\n")
@@ -73,16 +68,10 @@ async def send(codec, reader, writer, path, count, body):
 async def start_proxy(bench, build, address, port, pair):
     """Starts a member, an announcer for `address`, and the proxy. Returns the proxy's process ID."""
     cluster = await bench.cluster(str(build.bin / "kvstore"), bench.programs, 1)
-    kvctl = [
-        build.bin / "python",
-        "-Pc",
-        LIMITED_KVCTL,
-        str(MEMORY_MIB),
-        f"--endpoints={cluster.endpoints[0]}",
-    ]
+    kvctl = [build.bin / "python", "-Pc", LIMITED_KVCTL, str(MEMORY_MIB), "--endpoints", *cluster.endpoints]
     announce = ["announce", "web", f"--address={address}", f"--route={HOST}", "--check=none", "--ttl=60s"]
-    route = ["route", "builtin", f"--listen-https=127.0.0.1:{port}", f"--state-dir={bench.folder}/proxy"]
-    route += [f"--tls-cert={pair.cert}", f"--tls-key={pair.key}"]
+    route = ["route", "builtin", f"--listen-https=127.0.0.1:{port}", f"--state-dir={bench.folder}/{port}"]
+    route += [f"--tls-cert={pair.cert}", f"--tls-key={pair.key}", "--timeout=1h"]  # keeps idle requests
     for arguments, ready in ((announce, "announced "), (route, "HTTPS on")):
         program = await bench.programs.start(arguments[0], kvctl + arguments)
         await program.wait_line(ready)
@@ -91,7 +80,7 @@ async def start_proxy(bench, build, address, port, pair):
 
 @contextlib.asynccontextmanager
 async def proxy(bench, build, kind, idle):
-    authority, (port,), held = Authority(bench.folder), free_ports(1), set()
+    authority, (port,), held = Authority(Path(mkdtemp(dir=bench.folder))), free_ports(1), set()
     http1, http2 = client_context(authority.cert), client_context(authority.cert)
     http2.set_alpn_protocols(["h2"])
 
@@ -99,6 +88,13 @@ async def proxy(bench, build, kind, idle):
         cost = await timed([pid], partial(work, *arguments))
         assert len(held) == idle, f"only {len(held)} of {idle} idle requests are still open"
         return cost
+
+    async def open_idle(number):
+        reader, writer = await connect(port, f"127.0.1.{number % 250 + 1}", "http/1.1")
+        stack.callback(lambda: writer.transport.abort())  # The lambda also keeps the writer alive.
+        upgrade = "Connection: Upgrade\r\nUpgrade: websocket\r\n" if kind == "websockets" else ""
+        writer.write(f"GET /{kind} HTTP/1.1\r\nHost: {HOST}\r\n{upgrade}\r\n".encode())
+        await reader.readline()
 
     async with http_server(partial(application, held)) as address, contextlib.AsyncExitStack() as stack:
         pid = await start_proxy(bench, build, address, port, authority.issue("web", hosts=[HOST]))
@@ -110,22 +106,10 @@ async def proxy(bench, build, kind, idle):
         codec = ngh2.Connection(ngh2.Role.CLIENT)
         codec.initiate_connection()
         visit = partial(send, codec, reader, writer)
-        upgrade = "Connection: Upgrade\r\nUpgrade: websocket\r\n" if kind == "websockets" else ""
-        for number in range(idle):
-            if kind == "uploads":
-                await visit(b"/uploads", 1, UPLOAD)
-                continue
-            reader, writer = await asyncio.open_connection(
-                "127.0.0.1",
-                port,
-                ssl=http1,
-                server_hostname=HOST,
-                local_addr=(f"127.0.1.{number % 250 + 1}", 0),
-            )
-            stack.callback(lambda writer=writer: writer.transport.abort())
-            writer.write(f"GET /{kind} HTTP/1.1\r\nHost: {HOST}\r\n{upgrade}\r\n".encode())
-            await reader.readline()
-            writer.transport.pause_reading()
+        if kind == "uploads":
+            await for_each(range(idle), lambda _: visit(b"/uploads", 1, UPLOAD), in_flight=1)
+        else:
+            await for_each(range(idle), open_idle, in_flight=32)
         yield {
             "page": partial(run, visit, b"/page", PAGE_REQUESTS, b"{}"),
             "upload": partial(run, visit, b"/upload", 1, UPLOAD),
