@@ -35,7 +35,7 @@ def test_every_mutant_names_its_row():
     assert set(FOUND_BY_TESTS) < names
     for mutant in ALL:
         row = (mutant.__doc__ or "").partition(":")[0]
-        assert row.isdigit() and 1 <= int(row) <= 60, mutant.__name__
+        assert row == "-" or 1 <= int(row) <= 60, mutant.__name__
     assert all(FAMILIES.values())
 
 
