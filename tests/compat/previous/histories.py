@@ -20,12 +20,12 @@ DEPLOYMENTS = {"routing": Site, "containers": Containers}
 AREAS = tuple(DEPLOYMENTS)
 RUNS, SHARE_RUNS = 6, 3
 """A difference must appear in this many consecutive runs. A race that both builds have hits only the new build in at
-most a quarter of the runs, so it is reported at most once in 4,096 comparisons. Shares need fewer runs, because
+most a quarter of the runs, so its chance of being reported is 1 in 4,096. Shares need fewer runs, because
 they have already passed a statistical test."""
 PROXY_OPTIONS = {"builtin": {"flags": ()}, "caddy": {"more": "https://localhost {\nimport site\n}\n"}}
 """The built-in proxy holds requests for its default time, and Caddy has a certificate before the first route."""
 
-Difference = namedtuple("Difference", "history position step router symptom")
+Difference = namedtuple("Difference", "history position step request router symptom")
 
 
 async def start_routers(stack, build, routers, directory):
@@ -85,7 +85,7 @@ def differences(history, old, new):
             if symptom == "changes-session" and any(one[-2:] == (router, symptom) for one in found):
                 continue  # Broken sessions usually stay broken, so only the first step is of interest.
             detail = f"history {history}, step {position}: {request} got {new[key]} instead of {responses}"
-            found[Difference(history, position, step, router, symptom)] = detail
+            found[Difference(history, position, step, request, router, symptom)] = detail
     assert served and all(served.values()), (
         f"a router of the release served nothing in history {history}: {served}"
     )

@@ -116,10 +116,12 @@ class Visitors:
         await step
         # Concurrent samples would take turns in a round robin, and distort each other's shares.
         for url in filter(servers, urls):
-            seen[f"GET {url} after the step"] = await self._sample(url, is_new=url not in during)
+            after = seen[f"GET {url} after the step"] = await self._sample(url, is_new=url not in during)
             if url in during:
                 during[url].allowed |= servers(url)
-                seen[f"POST {url} during the step"] = during[url]
+                # A build that is wrong afterwards must not count as correct because it applied the step late.
+                during[url].results += after.results
+                seen[f"POST {url} during the step, and GET after it,"] = during[url]
         if self.is_sticky:
             seen[f"a session on {', '.join(urls)}"] = await self._browse()
         return seen
