@@ -1,7 +1,6 @@
 """Runs the services of api/ behind authentication, without a network or a Raft log."""
 
 from itertools import count
-from types import SimpleNamespace
 from typing import Literal
 
 from kvstore.member.api.access import RULES
@@ -10,14 +9,15 @@ from kvstore.member.api.services.hints import DelayedProposals, Hints
 from kvstore.member.api.services.lease import LeaseService
 from kvstore.member.api.services.readiness import InstanceExpiry, ReadinessService
 from kvstore.member.api.services.watch import WatchService
+from kvstore.member.api.space_alarm import SpaceAlarm
 from kvstore.member.commands import Kind, encode_batch
-from kvstore.member.replication.lease_clock import LeaseClock
 from kvstore.member.settings.config import load
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.authpb_pb2 import Permission
 from kvstore.pb.internal_pb2 import TokenGrant
 from kvstore.rpc import StreamMethod, UnaryMethod
 from tests.support.fakes import FakeCall
+from tests.unit.api.replication import intercepted_driver, leading_lease_manager
 from tests.unit.state.harness import Replica
 
 User = Literal["nobody", "root", "reader", "writer", "both", "idle", "forged"]
@@ -44,16 +44,6 @@ class Echo:
         self.heard.append("drained")
 
 
-def renewing(ttl_ms):
-    """Returns a fake LeaseManager.renew_all() that responds immediately with this TTL for every lease."""
-
-    def renew_all(renewals):
-        renewals.ttls_ms[:] = [ttl_ms] * len(renewals.lease_ids)
-        renewals.progressed(renewals, None)
-
-    return renew_all
-
-
 def ask(service, path, request, metadata=None):
     """Calls a unary method of a service, through the guard, which authenticates and authorizes calls."""
     call = FakeCall(metadata)
@@ -76,14 +66,15 @@ class ServiceHarness:
         replica.machine.meter.clock = count(0.0, self.step_s).__next__
         replica.step_s, self.due = self.step_s, replica.due
         self.read_fails = None  # the error with which linearizable reads fail, if any
-        node = SimpleNamespace(term=1, leader_id=1)
-        driver = SimpleNamespace(node=node, leader_id=1, read=self._read, enqueue=self._propose)
+        driver = intercepted_driver(
+            replica.machine, lambda: self.now, lambda *write: self._propose(*write), self._read
+        )
         ids = {"cluster_id": 0x8CC6_E2B9_1A77_0A4F, "member_id": 1}
         timing = {"now": lambda: self.now, "call_later": self._call_later}
         options = {
             "prepare_deletions": lambda _, propose: propose(),
             "unsent_bytes": lambda: 0,
-            "space_alarm": SimpleNamespace(raise_if_full=lambda done: done()),
+            "space_alarm": SpaceAlarm(driver, replica.machine, auto_disarm=False),
             "expiries": lambda: (),
             **options,
         }
@@ -95,7 +86,7 @@ class ServiceHarness:
     def _read(self, done):
         done(self.read_fails)
 
-    def _propose(self, kind, payload, done, author=b""):
+    def _propose(self, kind, payload, done):
         machine, index = self.replica.machine, len(self.replica.log) + 1
         entry = encode_batch([(kind, payload)], origin=1, incarnation=1, sequence=index)
         self.replica.log.append(entry)
@@ -123,20 +114,13 @@ class ApiHarness(ServiceHarness):
         self.answers_reads = True  # if False, the callbacks of linearizable reads wait in `reads`
         self.proposed = []
         self.waiting = []  # the callbacks of `proposed`
-        self.graces = []  # started grace periods: (lease, session, when its stream broke)
         self.timers = []
         replica, config = Replica(directory, budget=budget), load([], {})
         machine, tokens = replica.machine, simple_tokens(config, replica.machine, lambda: self.now, random)
         super().__init__(replica, tokens=tokens, certificates=certificates)
         self._create_users()
         self.guard = self.context.guard
-        lease_manager = SimpleNamespace(
-            renew=lambda lease_id, done: done(1000, None),
-            renew_all=renewing(1000),
-            grace_since=lambda *arguments: self.graces.append(arguments),
-            clock=LeaseClock(self.context.driver, None, now=lambda: self.now, interval_s=0.1),
-        )
-        self.lease_manager = lease_manager
+        self.lease_manager = lease_manager = leading_lease_manager(self.context)
         self.watches = WatchService(self.context, random)
         leases = LeaseService(self.context, lease_manager, random).methods()
         self.echoes = []
@@ -189,13 +173,13 @@ class ApiHarness(ServiceHarness):
     def _call_later(self, delay_s, call):
         self.timers.append((delay_s, call))
 
-    def _propose(self, kind, payload, done, author=b""):
+    def _propose(self, kind, payload, done):
         self.proposed.append((kind, payload))
         self.waiting.append(done)
 
     def _read(self, done):
         if self.answers_reads:
-            done(None)
+            done(self.read_fails)
         else:
             self.reads.append(done)
 

@@ -147,6 +147,7 @@ def test_open_streams_end_with_the_permission_and_not_with_the_token(api, stream
         assert responses(call)[-1].cancel_reason == (ended[1] if ended else "") and call.ended is None
         return
     before = len(call.sent)
+    api.replica.machine.lessor.get(5).deadline = api.now + 1.0  # The lease outlives the token.
     if later_request is not None:
         api.handler.message(later_request.SerializeToString())
     assert call.ended == ended

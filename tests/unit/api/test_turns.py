@@ -1,7 +1,6 @@
 """Every call that may take long does a bounded amount of work in one iteration of the event loop."""
 
 from random import Random
-from types import SimpleNamespace
 
 import pytest
 
@@ -13,6 +12,7 @@ from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.quota_pb2 import QuotaSetRequest
 from tests.support.fakes import FakeCall
 from tests.unit.api.harness import ServiceHarness
+from tests.unit.api.replication import leading_lease_manager
 from tests.unit.state.harness import Replica, tiny
 
 ITEM_COUNT, ITEMS_PER_STEP = 300, 10
@@ -58,9 +58,8 @@ def test_long_calls_take_many_iterations(replica, name):
     replica.machine.keyspace._counts = None
     serving = ServiceHarness(replica)
     context = serving.context
-    leases = SimpleNamespace(
-        remaining=lambda lease_id, done: done(9_000, None), clock=SimpleNamespace(now=context.now)
-    )
+    leases = leading_lease_manager(context)
+    serving.run()
     methods = {
         **KvService(context).methods(),
         **LeaseService(context, leases, Random(1)).methods(),

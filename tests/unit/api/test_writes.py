@@ -3,36 +3,29 @@
 The window limits the total weight of the large writes that are proposed but not yet applied.
 """
 
-from types import SimpleNamespace
-
 import pytest
 
 from kvstore import errors
-from kvstore.member.api.writes import WINDOW_WEIGHT, WritePipeline
+from kvstore.member.api.writes import WINDOW_WEIGHT
 from kvstore.member.commands import Kind
-from kvstore.member.state.auth.store import AuthStore
-from kvstore.member.state.mvcc.quotas import Quotas
-from kvstore.member.state.storage.space import Space
 from tests.support.fakes import FakeCall
+from tests.unit.api.harness import ServiceHarness
+from tests.unit.state.harness import Replica
 
 COST = WINDOW_WEIGHT // 3
 
 
-class PipelineHarness:
-    """A write pipeline with a fake driver. If `error` is set, every proposal fails with it."""
+class PipelineHarness(ServiceHarness):
+    """A write pipeline whose proposals wait. If `error` is set, every proposal fails with it."""
 
-    def __init__(self):
+    def __init__(self, replica):
         self.proposed = []
         self.error = None
-        machine = SimpleNamespace(
-            auth=AuthStore(), quotas=Quotas(), space=Space(0, 1 << 40, int), memory_bytes=128 << 20
-        )
-        guard = SimpleNamespace(client_of=lambda call: call.client)
-        self.writes = WritePipeline(
-            SimpleNamespace(enqueue=self._enqueue), machine, guard, None, None, None, None, 1 << 30
-        )
+        replica.machine.memory_bytes = 128 << 20
+        super().__init__(replica, [f"--max-request-bytes={32 << 20}"])
+        self.writes = self.context.writes
 
-    def _enqueue(self, kind, payload, done, author):
+    def _propose(self, kind, payload, done):
         if self.error is not None:
             done(self.error)
         else:
@@ -52,8 +45,12 @@ class PipelineHarness:
         return [payload for payload, _ in proposed]
 
 
-def test_few_large_writes_are_proposed_at_a_time_and_clients_alternate():
-    harness = PipelineHarness()
+@pytest.fixture
+def harness(tmp_path):
+    return PipelineHarness(Replica(tmp_path))
+
+
+def test_few_large_writes_are_proposed_at_a_time_and_clients_alternate(harness):
     calls = [harness.send("greedy", b"%d" % number) for number in range(6)]
     harness.send("modest", b"modest")
     assert harness.apply() == [b"0", b"1", b"2"]
@@ -63,15 +60,13 @@ def test_few_large_writes_are_proposed_at_a_time_and_clients_alternate():
     assert calls[5].ended is None
 
 
-def test_other_writes_are_proposed_alongside_a_huge_write():
-    harness = PipelineHarness()
+def test_other_writes_are_proposed_alongside_a_huge_write(harness):
     harness.send("a", b"huge", 10 * WINDOW_WEIGHT)
     harness.send("a", b"next")
     assert harness.apply() == [b"huge", b"next"]
 
 
-def test_failed_proposals_release_the_window():
-    harness = PipelineHarness()
+def test_failed_proposals_release_the_window(harness):
     calls = [harness.send("a", b"%d" % number) for number in range(5_000)]
     harness.error = errors.Stopped()
     harness.apply()
@@ -80,8 +75,7 @@ def test_failed_proposals_release_the_window():
 
 
 @pytest.mark.parametrize("is_full", [False, True])
-def test_the_size_of_waiting_writes_is_limited(is_full):
-    harness = PipelineHarness()
+def test_the_size_of_waiting_writes_is_limited(harness, is_full):
     for _ in range(3):
         harness.send("a", b"first")
     harness.send("a", bytes((16 << 20) + is_full))

@@ -46,7 +46,7 @@ class OverviewHarness:
         machine = api.context.machine
         for number, name in ((1, "n1"), (2, "n2")):
             machine.cluster.members[number] = MemberRecord(member=Member(ID=number, name=name))
-        api.context.driver.node.commit = 5
+        api.context.driver.node.log.committed = 5
         api.context.config = load([f"--data-dir={data_dir}"], {})
         self.overview = Overview(api.context, self.peers, self.history)
 

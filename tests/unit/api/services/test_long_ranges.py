@@ -52,7 +52,7 @@ def test_other_writes_do_not_wait_for_a_long_compare(member, is_nested, last):
     request = pb.TxnRequest(compare=[ALL_ARE_V], success=[put(b"done")])
     if is_nested:
         request = pb.TxnRequest(success=[pb.RequestOp(request_txn=request)])
-    member.context.driver.enqueue = lambda kind, payload, *_: replica.apply(
+    member._propose = lambda kind, payload, *_: replica.apply(
         (kind, pb.TxnRequest.FromString(payload)), between=lambda: steps.append(1)
     )
     run_call(member, TXN, request)

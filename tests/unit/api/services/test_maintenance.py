@@ -6,7 +6,7 @@ from kvstore import errors
 from kvstore.member.api.services.maintenance import MaintenanceService
 from kvstore.pb.etcdserverpb_pb2 import AlarmRequest, DefragmentRequest, MoveLeaderRequest
 from kvstore.rpc import Status
-from raft import ConfState
+from raft import Role
 from tests.unit.api.harness import ask
 
 
@@ -15,11 +15,7 @@ class Leader:
 
     def __init__(self, api):
         self.api = api
-        self.transfer_targets = []
-        self.driver = self.api.context.driver
-        self.driver.is_leader, self.driver.member_id = True, 1
-        self.driver.node.conf = ConfState((1, 2, 3), learners=(4,))
-        self.driver.transfer_leadership = self.transfer_targets.append
+        self.node = api.context.driver.node
         self.defragment_error = None
         self.service = MaintenanceService(self.api.context, lambda done: done(self.defragment_error))
 
@@ -50,16 +46,16 @@ def leader(api):
     ],
 )
 def test_move_leader_responds_immediately(leader, target, leads, ended):
-    leader.driver.is_leader = leads
+    leader.node.role = Role.LEADER if leads else Role.FOLLOWER
     assert leader.move(target).ended == ended
-    assert not leader.transfer_targets
+    assert not leader.node.transfer_to
 
 
 def test_move_leader_waits_until_the_target_leads(leader):
     successful_call, timed_out_call = leader.move(2), leader.move(3)
     leader.run_timers()
-    assert leader.transfer_targets == [2, 3] and successful_call.ended is timed_out_call.ended is None
-    leader.driver.leader_id, leader.api.now = 2, 1.0
+    assert leader.node.transfer_to == 3 and successful_call.ended is timed_out_call.ended is None
+    leader.node.leader_id, leader.api.now = 2, 1.0
     leader.run_timers()
     text = "etcdserver: request timed out, leader transfer took too long"
     assert (successful_call.ended, timed_out_call.ended) == ((0, ""), (Status.UNAVAILABLE, text))

@@ -4,8 +4,6 @@ A hint tells routers about an announcement or withdrawal before it is committed.
 instance remains for a grace period.
 """
 
-from types import SimpleNamespace
-
 import pytest
 
 from kvstore import errors
@@ -171,8 +169,9 @@ def test_announcement_that_does_not_fit_is_rejected_without_a_hint(api):
     assert not space.is_over_quota
     request = AnnounceRequest(announce=Announcement(key=b"s/one", value=bytes(1_000), lease_id=9))
     call = api.begin({}, ANNOUNCE, request)
+    api.waiting.pop()((2, b""))  # The response waits for the alarm.
     assert call.ended == (Status.RESOURCE_EXHAUSTED, errors.NoSpace.text)
-    assert not hints.sent and not api.proposed and not api.timers
+    assert not hints.sent and len(api.proposed) == 1 and not api.timers
 
 
 def test_oversized_announcement_is_rejected(api):
@@ -191,7 +190,7 @@ def test_quotas_do_not_prevent_an_instance_from_reconnecting(api, monkeypatch, v
     announce(api, b"s/one")
     apply_last_proposal(api)
     api.replica.machine.space.alarmed = True
-    monkeypatch.setattr(api.replica.machine, "quotas", SimpleNamespace(rate_limit_count=1))
+    api.replica.machine.quotas.rate_limit_count = 1
     monkeypatch.setattr(api.context.rates, "admit", admit)
     request = AnnounceRequest(announce=Announcement(key=b"s/one", value=value, lease_id=9))
     call = api.begin({}, ANNOUNCE, request)
@@ -218,11 +217,10 @@ def test_grace_period_starts_only_if_the_announcer_is_probably_dead(api, cause, 
     api.waiting.pop()((2, b""))
     api.now = 10.0
     if cause in ("killed during a renewal", "gave up"):
-        api.lease_manager.renew = lambda lease_id, done: None
+        api.answers_reads = False
         stream.message(KEEP_ALIVE)
     api.now += 0.01 if cause == "killed during a renewal" else 1.0
     if cause == "slow member":
-        api.context.driver.is_leader = True
         api.lease_manager.clock.report_delay(0.5)
     api.context.is_stopping = cause == "shutdown"
     stream.cancelled()
@@ -233,7 +231,7 @@ def test_grace_period_starts_only_if_the_announcer_is_probably_dead(api, cause, 
 def test_renewal_that_fails_in_the_store_starts_no_grace_period(api, error):
     call = api.begin({}, ANNOUNCE, AnnounceRequest(announce=Announcement(key=b"k", lease_id=9)))
     api.waiting.pop()((2, b""))
-    api.lease_manager.renew = lambda lease_id, done: done(None, error())
+    api.read_fails = error()
     api.handler.message(KEEP_ALIVE)
     assert call.ended == (error.status, error.text)
     assert len(api.proposed) == 1
@@ -263,6 +261,7 @@ def test_instances_are_counted_once_and_after_a_restart(api):
 def announce_and_disconnect(api):
     """Announces an instance, breaks its stream at 10 s, and returns the proposed command."""
     announce(api, b"s/one", ttl_ms=2_000)
+    apply_last_proposal(api)
     api.waiting.pop()((2, b""))
     api.now = 10.0
     api.handler.cancelled()
@@ -273,10 +272,11 @@ def announce_and_disconnect(api):
 
 def test_grace_period_counts_from_the_end_of_the_process(api):
     end = announce_and_disconnect(api)
-    assert end.grace_ms == 500 and not api.graces
+    assert end.grace_ms == 500
     api.now = 10.1  # the commit took 0.1 s
+    api.replica.do(Kind.ANNOUNCE_END, end)
     api.waiting.pop()((3, b""))
-    assert api.graces == [(9, end.session, 10.0 - KILLED_BEFORE_S)]
+    assert api.replica.machine.lessor.get(9).deadline == pytest.approx(10.5 - KILLED_BEFORE_S)
 
 
 def test_failed_proposal_is_repeated_while_the_lease_may_exist(api):
@@ -287,7 +287,7 @@ def test_failed_proposal_is_repeated_while_the_lease_may_exist(api):
         assert [delay_s for delay_s, _ in api.timers] == [RETRY_S] * timer_count
         while api.timers:
             api.timers.pop()[1]()
-    assert not api.graces and not api.waiting
+    assert not api.waiting
 
 
 def test_ttl_grows_with_the_number_of_instances_and_shrinks_again(api):
@@ -298,6 +298,7 @@ def test_ttl_grows_with_the_number_of_instances_and_shrinks_again(api):
     api.waiting.pop()((2, b""))
     for count, ttl_ms in ((10_000, 15_000), (0, 2_000)):
         api.now += 60.0
+        lessor.get(9).deadline = api.now + 1.0  # as if the announcer had kept renewing
         for lease_id in range(100, 100 + count):
             lessor.claim(lessor.grant(lease_id, 60_000).id, 1)
         api.handler.message(KEEP_ALIVE)

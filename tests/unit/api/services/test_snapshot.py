@@ -10,11 +10,9 @@ import pytest
 
 from kvstore.member.api.services import snapshot as module
 from kvstore.member.api.services.snapshot import CHUNK_BYTES, STREAMS_MAX, SnapshotService, SnapshotStream
+from kvstore.member.settings.config import load
 from kvstore.member.snapshot.exporter import Exporter, ExportFailed
 from kvstore.member.snapshot.spool import BLOCK_BYTES, NUMBER, SpoolWriter
-from kvstore.member.state.auth.store import AuthStore
-from kvstore.member.state.meters import StateMeter
-from kvstore.member.state.mvcc.quotas import Quotas
 from kvstore.member.state.storage.backend import DATABASE
 from kvstore.pb.etcdserverpb_pb2 import HashResponse, SnapshotResponse
 from kvstore.rpc import Status
@@ -84,22 +82,20 @@ class FakeExporter(Exporter):
             self.running -= 1
 
 
-def service(exports):
+def service(exports, reply=None):
     released, flush_requests = [], []
     machine = SimpleNamespace(
-        memory_bytes=1 << 40,
         applied_index=7,
         durable_index=7,
-        revision=3,
         released=released,
         flush_requests=flush_requests,
         database=SimpleNamespace(release_dead_readers=lambda: released.append(1)),
         flushes=SimpleNamespace(store_soon=lambda: flush_requests.append(1)),
-        on_auth=[],
     )
-    machine.auth, machine.quotas, machine.meter = AuthStore(), Quotas(), StateMeter()
     machine.scheduler = Scheduler(asyncio.get_running_loop().call_soon)
-    return SnapshotService(ServiceHarness(SimpleNamespace(machine=machine, due=[])).context, exports), machine
+    return SnapshotService(
+        SimpleNamespace(config=load([], {}), machine=machine, reply=reply), exports
+    ), machine
 
 
 def begin(snapshots, *, reads=True):
@@ -230,7 +226,7 @@ async def test_export(tmp_path, monkeypatch):
         replica.put(b"k%d" % number, bytes(30_000))
     replica.machine.flush()
     exporter = Exporter(str(database), str(spools), MAP_BYTES, pytest.fail)
-    snapshots, machine = service(exporter)
+    snapshots, _ = service(exporter, ServiceHarness(replica).context.reply)
     call, unary = begin(snapshots), Call()
     await call.finished.wait()
     *chunks, last = (SnapshotResponse.FromString(message).blob for message in call.sent)
@@ -238,7 +234,7 @@ async def test_export(tmp_path, monkeypatch):
     snapshots.hash(unary, b"")
     await unary.finished.wait()
     response = HashResponse.FromString(unary.sent[0])
-    assert response.hash > 0 and response.header.revision == machine.revision
+    assert response.hash > 0 and response.header.revision == replica.machine.revision
 
     cancelled_export = exporter.snapshot()
     task = asyncio.create_task(cancelled_export.make())
