@@ -57,7 +57,6 @@ if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
 SOURCE_ONLY = {
     "it passes fake objects to compiled code": (
         "fuzz/test_proxy_fuzz.py",
-        "unit/api",
         "unit/client/test_permissions.py::test_the_advised_grants_authorize_the_transaction",
         "unit/console/test_overview.py",
         "unit/peers/test_snapshot_transfer.py",
@@ -75,9 +74,13 @@ SOURCE_ONLY = {
         "simulation/checkers",
         "simulation/member",
         "simulation/mutants",
+        "unit/api/services/test_lock_queue.py::test_a_waiter_reads_a_few_records_however_long_the_queue_is",
+        "unit/api/services/test_lock_queue.py::test_an_observer_reads_one_record_per_leader",
         "unit/benchmarks",
         "unit/raft/test_leader.py",
         "unit/replication/test_stalled_leader.py",
+        "unit/routing/test_connections.py::test_one_service_leaves_descriptors_for_the_others",
+        "unit/routing/test_connections.py::test_probes_of_a_half_closed_client_become_the_start_of_its_response",
         "unit/state/test_records.py",
         "unit/wal/test_writer.py",
     ),
@@ -108,7 +111,7 @@ SOURCE_ONLY = {
 ON_WHEEL = [
     path.removeprefix("tests/") for path in Path(__file__).with_name("on_wheel.txt").read_text().split()
 ]
-"""The directories that `make test-wheel` runs. They include the unit tests of the member's compiled modules, which
+"""The directories that `make test-wheel` runs. They include the unit tests of the compiled modules, which
 reach the rare paths where a type check of the compiled code may fail."""
 
 
