@@ -21,6 +21,7 @@ from tools.launcher.routing import http_server
 
 IDLE = {"none": 0, "websockets": 500, "events": 500, "downloads": 20, "uploads": 4}
 """The lowest number of idle requests of each kind. Twice as many still fit into a proxy with MEMORY_MIB."""
+PLAIN_HOST = "idle.localhost"  # Thousands of TLS handshakes would take longer than the workloads.
 PAGE_REQUESTS, PAGE_DELAY_S = 80, 0.1
 UPLOAD, DOWNLOAD = bytes(2 << 20), bytes(8 << 20)
 UPGRADE = {"status": 101, "headers": {"Connection": "Upgrade", "Upgrade": "websocket"}}
@@ -65,13 +66,15 @@ async def send(codec, reader, writer, path, count, body):
                 count -= 1
 
 
-async def start_proxy(bench, build, address, port, pair):
+async def start_proxy(bench, build, address, port, plain_port, pair):
     """Starts a member, an announcer for `address`, and the proxy. Returns the proxy's process ID."""
     cluster = await bench.cluster(str(build.bin / "kvstore"), bench.programs, 1)
     kvctl = [build.bin / "python", "-Pc", LIMITED_KVCTL, str(MEMORY_MIB), "--endpoints", *cluster.endpoints]
     announce = ["announce", "web", f"--address={address}", f"--route={HOST}", "--check=none", "--ttl=60s"]
+    announce.append(f"--route={PLAIN_HOST}")
     route = ["route", "builtin", f"--listen-https=127.0.0.1:{port}", f"--state-dir={bench.folder}/{port}"]
     route += [f"--tls-cert={pair.cert}", f"--tls-key={pair.key}", "--timeout=1h"]  # keeps idle requests
+    route.append(f"--listen=127.0.0.1:{plain_port}")
     for arguments, ready in ((announce, "announced "), (route, "HTTPS on")):
         program = await bench.programs.start(arguments[0], kvctl + arguments)
         await program.wait_line(ready)
@@ -80,7 +83,7 @@ async def start_proxy(bench, build, address, port, pair):
 
 @contextlib.asynccontextmanager
 async def proxy(bench, build, kind, idle):
-    authority, (port,), held = Authority(Path(mkdtemp(dir=bench.folder))), free_ports(1), set()
+    authority, (port, plain_port), held = Authority(Path(mkdtemp(dir=bench.folder))), free_ports(2), set()
     http1, http2 = client_context(authority.cert), client_context(authority.cert)
     http2.set_alpn_protocols(["h2"])
 
@@ -90,14 +93,17 @@ async def proxy(bench, build, kind, idle):
         return cost
 
     async def open_idle(number):
-        reader, writer = await connect(port, f"127.0.1.{number % 250 + 1}", "http/1.1")
-        stack.callback(lambda: writer.transport.abort())  # The lambda also keeps the writer alive.
+        source = f"127.0.1.{number % 250 + 1}", 0
+        reader, writer = await asyncio.open_connection("127.0.0.1", plain_port, local_addr=source)
+        stack.callback(writer.close)
         upgrade = "Connection: Upgrade\r\nUpgrade: websocket\r\n" if kind == "websockets" else ""
-        writer.write(f"GET /{kind} HTTP/1.1\r\nHost: {HOST}\r\n{upgrade}\r\n".encode())
+        writer.write(f"GET /{kind} HTTP/1.1\r\nHost: {PLAIN_HOST}\r\n{upgrade}\r\n".encode())
         await reader.readline()
 
     async with http_server(partial(application, held)) as address, contextlib.AsyncExitStack() as stack:
-        pid = await start_proxy(bench, build, address, port, authority.issue("web", hosts=[HOST]))
+        pid = await start_proxy(bench, build, address, port, plain_port, authority.issue("web", hosts=[HOST]))
+        if kind != "uploads":
+            await for_each(range(idle), open_idle, in_flight=32)
         # A small flow-control window slows only a visitor who is some distance away.
         relay = await asyncio.start_server(partial(relay_to, port), "127.0.0.1", 0)
         stack.callback(relay.close)
@@ -106,10 +112,9 @@ async def proxy(bench, build, kind, idle):
         codec = ngh2.Connection(ngh2.Role.CLIENT)
         codec.initiate_connection()
         visit = partial(send, codec, reader, writer)
+        await visit(b"/0", 1, b"{}")  # The proxy soon closes a connection that has sent no request.
         if kind == "uploads":
             await for_each(range(idle), lambda _: visit(b"/uploads", 1, UPLOAD), in_flight=1)
-        else:
-            await for_each(range(idle), open_idle, in_flight=32)
         yield {
             "page": partial(run, visit, b"/page", PAGE_REQUESTS, b"{}"),
             "upload": partial(run, visit, b"/upload", 1, UPLOAD),

@@ -31,12 +31,10 @@ STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES = 6 << 20, 15 << 20
 READ_BYTES = 128 * 1024
 
 
-async def connect(
-    port: int, address: str, protocol: str = "h2"
-) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+async def connect(port: int, address: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
-    tls.set_alpn_protocols([protocol])
+    tls.set_alpn_protocols(["h2"])
     sock = socket.socket()
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, READ_BYTES)  # A slow link does not buffer megabytes.
     sock.bind((address, 0))
