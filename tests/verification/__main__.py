@@ -51,7 +51,7 @@ CHECKS = {
         10,
         200,
     ),
-    "mutants": Check("seeded bugs", "simulation.mutants.search.find", 116, 116, is_fixed=True),
+    "mutants": Check("seeded bugs", "simulation.mutants.search.find", 122, 122, is_fixed=True),
 }
 
 

@@ -9,7 +9,7 @@ from kvstore.errors import status_of
 from kvstore.rpc import Status
 
 ROOT = Path(kvstore.__file__).parent
-COMPATIBILITY = ROOT.parent / "docs/reference/compatibility.md"
+COMPATIBILITY = Path(__file__).parents[3] / "docs/reference/compatibility.md"
 TEXTS = {
     Status.INVALID_ARGUMENT: (
         "key is not provided",

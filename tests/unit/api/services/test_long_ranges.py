@@ -17,6 +17,7 @@ from kvstore.rpc import Status
 from kvstore.shared.scheduler import Budget
 from tests.support.depth import scaled
 from tests.unit.api.harness import ServiceHarness, ask
+from tests.unit.api.replication import leading_lease_manager
 from tests.unit.state.harness import Replica, delete, nested, put
 
 TXN, DELETE = "/etcdserverpb.KV/Txn", "/etcdserverpb.KV/DeleteRange"
@@ -35,7 +36,7 @@ def member(tmp_path):
 
 
 def leases(context):
-    return LeaseService(context, None, Random(1))
+    return LeaseService(context, leading_lease_manager(context), Random(1))
 
 
 def run_call(member, path, request):
