@@ -37,7 +37,9 @@ jobs:
     steps:
       - run: apt-get update -q && apt-get install -q -y ca-certificates gh git # for the checkout and the upload
       - uses: actions/checkout@v6
-      - run: tools/install-packages build
+        with:
+          fetch-depth: 0 # earlier releases are installed from the history
+      - run: tools/install-packages test
       - uses: actions/download-artifact@v7
         with:
           name: arm64

@@ -19,6 +19,8 @@ jobs:
     steps:
       - run: apt-get update -q && apt-get install -q -y ca-certificates git # for the checkout
       - uses: actions/checkout@v6
+        with:
+          fetch-depth: 0 # earlier releases are installed from the history
       - run: git config --global --add safe.directory "$PWD"
       - run: tools/install-packages verify
       - run: make --keep-going verify

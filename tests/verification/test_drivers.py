@@ -1,6 +1,6 @@
 """Runs each driver of the long suites for a few seconds, so that a refactoring cannot break one unnoticed.
 
-A driver is a module that `make verify` or `make chaos` runs with `python -m`. A broken driver may test nothing and
+A driver is a module that `make verify`, `chaos` or `bench` runs with `python -m`. A broken driver may test nothing and
 still exit with status 0, so each run must also report that it did some work.
 """
 
@@ -86,6 +86,15 @@ RUNS = {
         r"(?s)unrelated event.*restarts.*first response.*CPU time per event",
         "driver.Bench.alternate = lambda bench, servers=('kvstore',): servers",
     ),
+    # The limits are lifted, because a test must not assert speed.
+    "previous": Run(
+        "tests.compat.previous --parts costs --areas watch",
+        r"resume/tiny: [\d.]+x CPU time",
+        "__spec__ = driver.__spec__; costs = driver.costs;"
+        " costs.TURNS = 1; costs.CPU_LIMIT = costs.ELAPSED_LIMIT = 1e9;"
+        " shape = dict(watches=2, ranges=2, keys=2, history=40);"
+        " costs.AREAS['watch'] = lambda random: [('tiny', costs.member.watch, shape)]",
+    ),
     "chaos": Run(
         "tests.system.chaos --runs 1 --seed 3 --seconds 2 --hold 1 --think-ms 200",
         rf"(?s)seed 3: {SOME} operations(?!.*was aborted)",
@@ -110,7 +119,7 @@ def run_python(*arguments):
 
 
 def test_every_driver_has_a_short_run():
-    commands = subprocess.check_output(["make", "--dry-run", "verify", "chaos"], cwd=ROOT, text=True)
+    commands = subprocess.check_output(["make", "--dry-run", "verify", "chaos", "bench"], cwd=ROOT, text=True)
     drivers = set(re.findall(r" -m ((?:tests|tools|benchmarks)\b[\w.]*)", commands))
     assert drivers == {run.module for run in RUNS.values()} | RUN_ELSEWHERE | ONLY_IMPORTED
     assert CHECKS.keys() <= RUNS.keys()
