@@ -10,7 +10,8 @@ import functools
 import re
 
 PUBLIC_MODULE = re.compile(
-    r"kvstore\.(client(\.(sync|errors|recipes|concurrency))?|discovery|testing|rpc|pb.*|demo.*|cli\.(start|main)"
+    r"kvstore\.(client(\.(sync|errors|recipes|concurrency))?|discovery(\.announce)?|testing|rpc|pb.*|demo.*"
+    r"|cli\.(start|main)"
     # These modules are internal, but only encode or read what is public: keys, RPCs, HTTP/2 and the status.
     r"|shared\.(instance|routes|shares)|client\.rpc\.methods|transport\.wire\.(frames|messages)|up\.status)"
 )
