@@ -33,6 +33,7 @@ class EventLog:
         """The index of the oldest record. The items before it are empty, because their records were dropped."""
         self._previous: dict[bytes, bytes] = {}  # encoded previous KeyValue, by record ID
         self._bytes = 0
+        self.appended_bytes = 0  # includes the events that were dropped
 
     def append(self, revision: int, position: int, kv: bytes, prev: bytes | None, deleted: bool) -> None:
         """Adds an event. `position` is its index within the revision, and `kv` and `prev` are encoded KeyValues."""
@@ -41,10 +42,11 @@ class EventLog:
         record = b"".join((record_id, NO_REVISION, NO_REVISION, bytes((0, flags)), kv))
         assert len(record) == KV_AT + len(kv)
         self._records.append(record)
-        self._bytes += len(record)
+        size = len(record) + len(prev or b"")
+        self._bytes += size
+        self.appended_bytes += size
         if prev is not None:
             self._previous[record_id] = prev
-            self._bytes += len(prev)
 
     def trim(self) -> None:
         """Drops the oldest revisions, each with all of its events, until the log fits into BYTES_MAX."""

@@ -38,7 +38,7 @@ METRICS = (
         "kvstore_relay_watch_sources",
         "gauge",
         "Number of upstream watches that clients share.",
-        lambda relay: len(relay.watches.sources),
+        lambda relay: len(relay.pool.live_sources),
     ),
     Metric(
         "kvstore_relay_lease_streams",
@@ -62,7 +62,7 @@ METRICS = (
         "kvstore_relay_lost_seconds",
         "gauge",
         "Seconds since an upstream watch lost its member, or 0 if all are connected.",
-        lambda relay: relay.watches.disconnected_s,
+        lambda relay: relay.pool.disconnected_s,
     ),
 )
 
@@ -98,7 +98,7 @@ class RelayHttp(LazyHttp):
         except (NoUserName, PermissionDenied):
             pass  # The cluster responded, and only requires authentication.
         except ClientError as error:
-            disconnected_s = self._relay.watches.disconnected_s
+            disconnected_s = self._relay.pool.disconnected_s
             staleness = (
                 f"; watches and serializable reads are {disconnected_s:.0f} s old" if disconnected_s else ""
             )

@@ -18,9 +18,9 @@ from kvstore.client.rpc.methods import RANGE
 from kvstore.member.state.encoding.protobuf import varint
 from kvstore.pb.etcdserverpb_pb2 import RangeRequest
 from kvstore.relay.forwarding import READ_TIMEOUT_S, Forwarder
+from kvstore.relay.source_pool import SourcePool
 from kvstore.relay.upstream import as_client_error, token_of
 from kvstore.relay.watch_source import WatchSource, encode
-from kvstore.relay.watch_streams import WatchRelay
 from kvstore.rpc import Methods, Status, UnaryCall, UnaryMethod
 
 CACHED_AFTER: Final = 2  # a range is cached after this many serializable reads within COUNT_WINDOW_S
@@ -135,9 +135,9 @@ def can_answer(request: RangeRequest) -> bool:
 class RangeReads:
     """The proxy's Range service, which caches frequently read ranges and forwards all other reads."""
 
-    def __init__(self, forwarder: Forwarder, watches: WatchRelay) -> None:
+    def __init__(self, forwarder: Forwarder, pool: SourcePool) -> None:
         self._forward = forwarder.unary(RANGE.path).handler
-        self._watches = watches
+        self._pool = pool
         self._read_counts: dict[Range, tuple[int, float]] = {}  # (count, start of the window)
         self._retry_at: dict[Range, float] = {}  # for ranges that were too large to cache
         self._load_tasks: set[asyncio.Task[None]] = set()
@@ -154,7 +154,7 @@ class RangeReads:
             return
         if can_answer(request):
             token = token_of(call.metadata)
-            source = self._watches.find(token, request.key, request.range_end)
+            source = self._pool.find(token, request.key, request.range_end)
             cache = source.cache if source is not None else None
             if source is not None and isinstance(cache, RangeCache):
                 source.idle.reset()
@@ -192,7 +192,7 @@ class RangeReads:
         return count + 1 >= CACHED_AFTER
 
     def _start_caching(self, token: str, request: RangeRequest) -> None:
-        source = self._watches.open(token, request.key, request.range_end, 0)
+        source = self._pool.open(token, request.key, request.range_end)
         source.cache = cache = RangeCache(source)
         task = asyncio.get_running_loop().create_task(self._load(source, cache))
         self._load_tasks.add(task)
@@ -226,4 +226,4 @@ class RangeReads:
 
     @property
     def caches(self) -> list[RangeCache]:
-        return [source.cache for source in self._watches.sources if isinstance(source.cache, RangeCache)]
+        return [source.cache for source in self._pool.sources if isinstance(source.cache, RangeCache)]

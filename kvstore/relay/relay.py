@@ -19,6 +19,7 @@ from kvstore.relay.lease_renewals import LeaseRenewals
 from kvstore.relay.members import RelayList
 from kvstore.relay.namespace import METHODS, Namespace
 from kvstore.relay.range_reads import RangeReads
+from kvstore.relay.source_pool import SourcePool
 from kvstore.relay.upstream import Upstream
 from kvstore.relay.watch_streams import WatchRelay
 from kvstore.rpc import Methods
@@ -48,8 +49,9 @@ class Relay:
         self.upstream = Upstream(make_client)
         namespace = Namespace(settings.namespace)
         forwarder = Forwarder(self.upstream, namespace)
-        self.watches: WatchRelay = WatchRelay(self.upstream, namespace)
-        self.reads: RangeReads = RangeReads(forwarder, self.watches)
+        self.pool: SourcePool = SourcePool(self.upstream, namespace)
+        self.watches: WatchRelay = WatchRelay(self.pool, self.message_bytes_max)
+        self.reads: RangeReads = RangeReads(forwarder, self.pool)
         self.renewals: LeaseRenewals = LeaseRenewals(self.upstream)
         self.hints = HintRelay(self.upstream, namespace)
         self.proxy_list = RelayList(
@@ -68,7 +70,7 @@ class Relay:
         await asyncio.gather(self.watches.run(), self.renewals.run(), self.proxy_list.run())
 
     async def close(self) -> None:
-        await self.watches.close()
+        await self.pool.close()
         await self.renewals.close()
         await self.hints.close()
         await self.upstream.close()

@@ -11,31 +11,37 @@ WatchHub, which matches events to watches, is the same class that members use (k
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from typing import Final, Protocol
 
-from kvstore.client import Client, ClientError, Event, KeyValue, Watch, WatchBatch
+from kvstore.client import Client, ClientError, Compacted, Event, KeyValue, Watch, WatchBatch
 from kvstore.client.results import Header
 from kvstore.member.state.encoding.protobuf import varint
 from kvstore.member.state.watch.hub import WatchHub
 from kvstore.pb.etcdserverpb_pb2 import ResponseHeader
 from kvstore.pb.mvccpb_pb2 import KeyValue as EncodedKeyValue
-from kvstore.relay.event_log import EventLog
+from kvstore.relay.event_log import BYTES_MAX, EventLog
 from kvstore.relay.namespace import Namespace
 from kvstore.relay.upstream import IdleTimer, as_client_error
 
 PROGRESS_TIMEOUT_S: Final = 1.0
 PROGRESS_RETRY_S: Final = 0.2  # a member does not answer the request while the watch is catching up
+READ_AHEAD_BYTES: Final = BYTES_MAX // 2
+"""Bytes of events that a history source reads while none of its clients keeps up. They must fit into the log."""
 _HEADER_TAG: Final = b"\x0a"  # the protobuf tag of a response's header field
 
 
 class Subscriber(Protocol):
     """A client's watch, which receives the notifications that the WatchHub does not deliver."""
 
-    def progressed(self, source: WatchSource) -> None:
-        """Called when the cluster sends an unrequested progress notification."""
+    def progressed(self, source: WatchSource, idle_since: int) -> None:
+        """Called when a progress notification is due for the watches with no response after revision `idle_since`."""
 
-    def source_failed(self, problem: ClientError) -> None:
+    def interrupt(self) -> None:
         """Called when the upstream watch has failed permanently."""
+
+    def leader_lost(self) -> None:
+        """Called repeatedly while no member with a leader has served the upstream watch for several seconds."""
 
 
 class Cache(Protocol):
@@ -46,7 +52,7 @@ class Cache(Protocol):
 
 class WatchSource:
     """An upstream watch with its event log and subscribers. `users` counts the other users that need the source to stay
-    open. WatchRelay closes an idle source."""
+    open. SourcePool closes an idle source."""
 
     def __init__(
         self,
@@ -56,13 +62,18 @@ class WatchSource:
         range_end: bytes,
         start_revision: int,
         namespace: Namespace,
+        *,
+        prev_kv: bool = True,
     ) -> None:
-        """`token` is the token that `client` uses. A `start_revision` of 0 starts at the next revision."""
+        """`token` is the token that `client` uses. A live source has a `start_revision` of 0."""
         self.token = token
         self.key = key
         self.range_end = range_end
-        self.log = EventLog(0)
-        self.hub = WatchHub(self.log, listening=lambda on: None, wake=self._schedule_delivery)
+        self.prev_kv = prev_kv
+        self.is_live = not start_revision
+        self.is_shared = True  # whether further watches may use this source
+        self.log = EventLog(max(0, start_revision - 1))
+        self.hub = WatchHub(self.log, listening=self._set_listening, wake=self._schedule_delivery)
         self.cache: Cache | None = None
         self.header = Header()  # from the cluster's latest response
         self.failure: ClientError | None = None  # the error with which the watch failed permanently
@@ -76,9 +87,12 @@ class WatchSource:
         self._is_delivery_scheduled = False
         self._progress_task: asyncio.Task[None] | None = None  # the latest progress request
         self._progress_answered: asyncio.Event | None = None
+        self._notification_task: asyncio.Task[None] | None = None
+        self._listening = asyncio.Event()  # set while a watch keeps up with the source
         self._encoded_header: tuple[int, bytes] = (-1, b"")  # (revision, encoded field)
         loop = asyncio.get_running_loop()
-        self._ready: asyncio.Future[None] = loop.create_future()
+        self.received_at = loop.time()  # the time of the latest response
+        self._started = asyncio.Event()
         self._task = loop.create_task(self._run())
 
     def __repr__(self) -> str:
@@ -105,13 +119,18 @@ class WatchSource:
         last = range_end or key
         return last != b"\0" and (last <= self.range_end if range_end else key < self.range_end)
 
-    @property
-    def is_ready(self) -> bool:
-        return self._ready.done() and self.failure is None
+    def has_events_from(self, revision: int) -> bool:
+        """Returns whether all events from a revision on are in the log or still to come. A live source must have
+        started."""
+        return revision >= self.log.compact_revision
+
+    async def started(self) -> None:
+        """Waits until the cluster has confirmed the watch, or until the watch has failed."""
+        await self._started.wait()
 
     async def ready(self) -> None:
         """Waits until the cluster has confirmed the watch. Raises ClientError if the watch has failed."""
-        await asyncio.shield(self._ready)
+        await self.started()
         if self.failure is not None:
             raise self.failure
 
@@ -119,6 +138,8 @@ class WatchSource:
         """Requests the progress of this watch from the cluster. The result is at least the revision of every write that
         completed before this call, or the last known revision if no member responds. Concurrent calls share a
         request."""
+        if not self.is_connected:
+            return self.revision
         earlier_request = self._progress_task
         if earlier_request is not None:  # A request in flight may predate the caller's write.
             await asyncio.wait((earlier_request,))
@@ -128,8 +149,14 @@ class WatchSource:
         await asyncio.wait((self._progress_task,))
         return self.revision
 
+    def request_progress(self) -> None:
+        """Lets `revision` advance to the store's revision, without waiting for the response."""
+        if self._progress_task is None or self._progress_task.done():
+            self._progress_task = asyncio.get_running_loop().create_task(self._request_progress())
+
     async def _request_progress(self) -> None:
         """Requests a progress notification, and waits for it for up to PROGRESS_TIMEOUT_S."""
+        await self.started()
         loop = asyncio.get_running_loop()
         deadline = loop.time() + PROGRESS_TIMEOUT_S
         while self._watch is not None and self._watch.is_connected and loop.time() < deadline:
@@ -187,7 +214,7 @@ class WatchSource:
             first = self._namespace.prefix + kvs[-1].key + b"\0"
 
     async def close(self) -> None:
-        tasks = [task for task in (self._task, self._progress_task) if task is not None]
+        tasks = [task for task in (self._task, self._progress_task, self._notification_task) if task]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -196,34 +223,70 @@ class WatchSource:
 
     async def _run(self) -> None:
         try:
-            await self._follow(self._start_revision)
+            await self._follow()
         except Exception as error:
-            self.failure = as_client_error(error)
-            if not self._ready.done():
-                self._ready.set_result(None)
-            for subscriber in list(self.subscribers):
-                subscriber.source_failed(self.failure)
+            self._fail(error)
 
-    async def _follow(self, start_revision: int) -> None:
+    def _fail(self, error: Exception) -> None:
+        self.failure, self.is_shared = as_client_error(error), False
+        self._started.set()
+        for subscriber in self.subscribers:
+            subscriber.interrupt()
+
+    async def _follow(self) -> None:
         key, range_end = self._namespace.range(self.key, self.range_end)
         async with self._client.watch(
-            key, range_end=range_end or None, start_revision=start_revision, prev_kv=True
+            key, range_end=range_end or None, start_revision=self._start_revision, prev_kv=self.prev_kv
         ) as watch:
             created_revision = await watch.created()
-            if start_revision <= created_revision + 1:
-                self.log.revision = start_revision - 1 if start_revision else created_revision
-                self.log.compact_revision = self.log.revision + 1
-                self.header = watch.header
-                self._watch = watch
-                self._ready.set_result(None)
-                async for batch in watch:
-                    self._receive(batch)
-                return
-        # The start revision is in the future. Other clients may share this watch and need earlier events, so the watch
-        # starts now instead.
-        await self._follow(0)
+            if self.is_live:
+                self.log.revision, self.log.compact_revision = created_revision, created_revision + 1
+            self.header, self._watch = watch.header, watch
+            self._started.set()
+            wanted_bytes = 0
+            async for batch in watch:
+                self._receive(batch)
+                if self.is_live or self._listening.is_set():
+                    wanted_bytes = self.log.appended_bytes
+                elif self.log.appended_bytes - wanted_bytes > READ_AHEAD_BYTES:
+                    # An unread stream would congest the connection that all clients share. The next read resumes it.
+                    await watch._drop_stream()
+                    await self._listening.wait()
+
+    def _set_listening(self, is_listening: bool) -> None:
+        if is_listening:
+            self._listening.set()
+        else:
+            self._listening.clear()
+
+    def notify_while_busy(self) -> None:
+        """Provides progress notifications for watches that get only some of the events. The cluster sends none to a
+        busy source, so a second upstream watch, which filters out all events, supplies the cluster's interval."""
+        if self._notification_task is None and self.is_live:
+            self._notification_task = asyncio.get_running_loop().create_task(self._relay_notifications())
+
+    async def _relay_notifications(self) -> None:
+        key, range_end = self._namespace.range(self.key, self.range_end)
+        try:
+            while True:
+                watch = self._client.watch(key, range_end=range_end or None, no_put=True, no_delete=True)
+                with contextlib.suppress(Compacted):
+                    async with watch:
+                        await self._notify_at_each(watch)
+                    return
+        except Exception as error:
+            self._fail(error)
+
+    async def _notify_at_each(self, notifications: Watch) -> None:
+        revision, appended_bytes = self.revision, self.log.appended_bytes
+        async for _ in notifications:
+            if self.log.appended_bytes > appended_bytes:  # A quiet source gets its own notifications.
+                for subscriber in self.subscribers:
+                    subscriber.progressed(self, revision)
+            revision, appended_bytes = self.revision, self.log.appended_bytes
 
     def _receive(self, batch: WatchBatch) -> None:
+        self.received_at = asyncio.get_running_loop().time()
         if batch.header.revision >= self.header.revision:
             self.header = batch.header
         position, revision = 0, 0
@@ -239,7 +302,7 @@ class WatchSource:
             self._progress_answered.set()
         elif batch.is_progress:
             for subscriber in self.subscribers:
-                subscriber.progressed(self)
+                subscriber.progressed(self, self.revision)
 
     def _add(self, event: Event, revision: int, position: int) -> None:
         """Adds an event to the log, the hub and the cache. `position` is its index within the revision."""

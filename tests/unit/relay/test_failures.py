@@ -38,7 +38,7 @@ async def test_clients_are_told_that_their_watch_has_ended():
     problems = []
     client = SimpleNamespace(watch=fail)
     source = WatchSource(client, "", b"a", b"", 0, Namespace(b""))
-    source.subscribers[Mock(source_failed=problems.append)] = None
+    source.subscribers[Mock(interrupt=lambda: problems.append(source.failure))] = None
     with pytest.raises(ClientError, match="internal error"):
         await source.ready()
     assert [problem.code for problem in problems] == [Status.INTERNAL]

@@ -5,6 +5,7 @@ import asyncio
 from kvstore.client import Event, KeyValue, WatchBatch
 from kvstore.pb.etcdserverpb_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
 from kvstore.relay.namespace import Namespace
+from kvstore.relay.source_pool import SourcePool
 from kvstore.relay.upstream import Upstream
 from kvstore.relay.watch_source import WatchSource
 from kvstore.relay.watch_streams import RelayedStream, WatchRelay
@@ -35,7 +36,7 @@ def revisions(call):
 
 async def test_a_burst_neither_multiplies_responses_nor_delays_another_watch():
     client = FedClient("")
-    relay = WatchRelay(Upstream(lambda token: client), Namespace(b""))
+    relay = WatchRelay(SourcePool(Upstream(lambda token: client), Namespace(b"")), 1 << 20)
     ranges = [(b"s/", b"s0")] * (4 * STEP_ITEMS) + [(b"s/lock", b"")]
     *routers, waiter = calls = [FakeCall({}) for _ in ranges]
     for call, (key, range_end) in zip(calls, ranges):
@@ -43,7 +44,7 @@ async def test_a_burst_neither_multiplies_responses_nor_delays_another_watch():
         RelayedStream(relay, call).message(WatchRequest(create_request=request).SerializeToString())
     while not all(call.sent for call in calls):  # noqa: ASYNC110 - each iteration makes progress
         await asyncio.sleep(0)
-    assert len(relay.sources) == 1
+    assert len(relay.pool.sources) == 1
     for revision in range(2, 22):
         client.put(b"s/web", revision)
     client.put(b"s/lock", 22)
@@ -55,18 +56,18 @@ async def test_a_burst_neither_multiplies_responses_nor_delays_another_watch():
     assert all(revisions(call) == list(range(2, 23)) and len(call.sent) <= 3 for call in routers)
     for stream in list(relay.streams):
         stream.cancelled()
-    await relay.close()
+    await relay.pool.close()
 
 
 async def test_a_new_watch_examines_only_the_sources_that_contain_its_key(monkeypatch):
-    relay = WatchRelay(Upstream(Client), Namespace(b""))
-    hosts = [relay.open("", b"host/%d/" % number, b"host/%d0" % number, 0) for number in range(200)]
+    pool = SourcePool(Upstream(Client), Namespace(b""))
+    hosts = [pool.open("", b"host/%d/" % number, b"host/%d0" % number) for number in range(200)]
     examined, covers = [], WatchSource.covers
     monkeypatch.setattr(
         WatchSource, "covers", lambda source, *keys: examined.append(source) or covers(source, *keys)
     )
-    assert relay.find("", b"host/17/state", b"") is hosts[17]
-    assert relay.find("", b"host/17/", b"host/18/") is None
-    assert relay.find("another token", b"host/17/state", b"") is None
+    assert pool.find("", b"host/17/state", b"") is hosts[17]
+    assert pool.find("", b"host/17/", b"host/18/") is None
+    assert pool.find("another token", b"host/17/state", b"") is None
     assert examined == [hosts[17]] * 2
-    await relay.close()
+    await pool.close()

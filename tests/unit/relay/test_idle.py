@@ -8,8 +8,8 @@ from kvstore.relay.forwarding import Forwarder
 from kvstore.relay.lease_renewals import LeaseRenewals
 from kvstore.relay.namespace import Namespace
 from kvstore.relay.range_reads import CACHED_AFTER, RangeReads
+from kvstore.relay.source_pool import SourcePool
 from kvstore.relay.upstream import IDLE_S, Upstream
-from kvstore.relay.watch_streams import WatchRelay
 from tests.support.fakes import FakeCall
 from tests.support.fixtures.relay_client import Client
 
@@ -31,9 +31,9 @@ class Clients(dict):
 async def test_the_end_of_a_watch_leaves_the_renewals_of_its_client_open():
     clients = Clients()
     upstream = Upstream(clients)
-    watches, renewals = WatchRelay(upstream, Namespace(b"")), LeaseRenewals(upstream)
+    watches, renewals = SourcePool(upstream, Namespace(b"")), LeaseRenewals(upstream)
     renewal_stream = renewals.open(call())
-    watches.open(TOKEN, b"a", b"", 0)
+    watches.open(TOKEN, b"a", b"")
     for now in (0, IDLE_S + 1):
         await watches.close_idle(now)
         await renewals.close_idle(now)
@@ -59,7 +59,7 @@ async def test_a_renewing_client_counts_until_its_stream_ends_for_any_reason():
 
 async def test_an_unused_range_is_evicted_from_the_cache():
     upstream = Upstream(Clients())
-    watches = WatchRelay(upstream, Namespace(b""))
+    watches = SourcePool(upstream, Namespace(b""))
     reads = RangeReads(Forwarder(upstream, Namespace(b"")), watches)
     for _ in range(CACHED_AFTER):
         reads.range(call(), READ)

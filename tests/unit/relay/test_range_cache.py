@@ -10,9 +10,9 @@ from kvstore.client.results import Header
 from kvstore.pb.etcdserverpb_pb2 import RangeRequest, RangeResponse
 from kvstore.relay.namespace import Namespace
 from kvstore.relay.range_reads import RangeCache, RangeReads, can_answer
+from kvstore.relay.source_pool import SourcePool
 from kvstore.relay.upstream import Upstream
 from kvstore.relay.watch_source import WatchSource
-from kvstore.relay.watch_streams import WatchRelay
 from tests.support.fakes import FakeCall
 from tests.support.fixtures.relay_client import Client
 from tools.launcher.waiting import until
@@ -72,7 +72,7 @@ async def test_reads_that_come_while_the_range_is_loaded_wait_for_it(problem):
     load_result = asyncio.get_running_loop().create_future()
     client.get = lambda *_, **__: load_result
     handler = SimpleNamespace(handler=lambda call, data: forwarded.append(call))
-    watches = WatchRelay(Upstream(lambda token: client), Namespace(b""))
+    watches = SourcePool(Upstream(lambda token: client), Namespace(b""))
     reads = RangeReads(SimpleNamespace(unary=lambda path: handler), watches)
     calls = [FakeCall() for _ in range(5)]
     for call in calls:

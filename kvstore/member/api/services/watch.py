@@ -189,7 +189,8 @@ class Watch:
         service.sends += 1
         began = 0.0 if service.sends % SENDS_PER_SAMPLE else perf_counter()
         if len(parts) > 1:
-            self._send_large(revision, parts)
+            head = service.response(self.id, revision, b"")
+            send_events(self._call, head, parts, service.fragment_bytes if self.fragment else None)
         elif (
             parts[0] is service.last_events
             and self.id == service.last_id
@@ -202,14 +203,6 @@ class Watch:
             seconds = perf_counter() - began
             service.meter.events.observe(seconds, SENDS_PER_SAMPLE)
             service.meter.per_event.observe(seconds / max(1, count), SENDS_PER_SAMPLE)
-
-    def _send_large(self, revision: int, parts: list[bytes]) -> None:
-        service = self._service
-        head = service.response(self.id, revision, b"")
-        *fragments, last = _fragments(parts, service.fragment_bytes) if self.fragment else (parts,)
-        for fragment in fragments:
-            self._call.send_in_parts([head + _FRAGMENT, *fragment])
-        self._call.send_in_parts([head, *last])
 
     def compacted(self, watcher: Watcher, compact_revision: int) -> None:
         self._stream.compacted(self, compact_revision)
@@ -391,6 +384,15 @@ class WatchStream:
         self.service.closed(self._number)
         watches, self.watches = list(self.watches.values()), {}
         self._context.machine.scheduler.for_each(watches, self._drop)
+
+
+def send_events(call: StreamCall, head: bytes, parts: list[bytes], fragment_bytes: int | None) -> None:
+    """Sends events in one response, or in fragments if `fragment_bytes` is set. `head` has the other fields."""
+    if fragment_bytes is not None and len(parts) > 1:
+        *fragments, parts = _fragments(parts, fragment_bytes)
+        for fragment in fragments:
+            call.send_in_parts([head + _FRAGMENT, *fragment])
+    call.send_in_parts([head, *parts])
 
 
 def _fragments(parts: list[bytes], size_max: int) -> Iterator[list[bytes]]:

@@ -1,0 +1,131 @@
+"""Opens, shares and closes the gRPC proxy's upstream watches. Only clients with the same token share a source.
+
+A live source starts at the store's current revision, so no client's start revision can delay it or make it fail. A
+history source starts in the past, and serves the watches of one range until they can continue on the live source.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+from kvstore import log
+from kvstore.client.rpc.methods import WATCH
+from kvstore.member.state.watch.range_map import RangeMap
+from kvstore.pb.etcdserverpb_pb2 import WatchCreateRequest, WatchProgressRequest, WatchRequest
+from kvstore.relay.namespace import Namespace
+from kvstore.relay.upstream import Upstream, open_stream
+from kvstore.relay.watch_source import PROGRESS_TIMEOUT_S, WatchSource
+
+NO_LEADER_AFTER_S: Final = 3.0  # streams that require a leader fail if no member is reachable for this long
+REFRESH_INTERVAL_S: Final = 30.0
+"""Seconds between the progress requests of a quiet source. A source resumes at its last known revision when its member
+restarts, so that revision must stay ahead of compactions."""
+
+
+class SourcePool:
+    """The upstream watches of the proxy."""
+
+    def __init__(self, upstream: Upstream, namespace: Namespace) -> None:
+        self._upstream = upstream
+        self._namespace = namespace
+        self._sources: dict[str, dict[WatchSource, None]] = {}  # by token
+        self._sources_by_range: dict[str, RangeMap[WatchSource]] = {}  # the same sources, by token
+        self.disconnected_at: dict[WatchSource, float] = {}  # when each live source lost its member
+        self._is_cluster_unreachable = False  # whether a source has been disconnected for NO_LEADER_AFTER_S
+
+    @property
+    def sources(self) -> list[WatchSource]:
+        return [source for sources in self._sources.values() for source in sources]
+
+    @property
+    def live_sources(self) -> list[WatchSource]:
+        return [source for source in self.sources if source.is_live]
+
+    @property
+    def disconnected_s(self) -> float:
+        """The longest time in seconds for which a live source has been disconnected, or 0 if all are connected."""
+        now = asyncio.get_running_loop().time()
+        return max((now - since for since in self.disconnected_at.values()), default=0.0)
+
+    def find(self, token: str, key: bytes, range_end: bytes) -> WatchSource | None:
+        """Returns a live source whose range includes this range, or None."""
+        for source in self._shared_at(token, key):
+            if source.is_live and source.covers(key, range_end):
+                return source
+        return None
+
+    def open(self, token: str, key: bytes, range_end: bytes) -> WatchSource:
+        """Returns a live source for the range, and opens one if there is none."""
+        return self.find(token, key, range_end) or self._add(token, key, range_end, 0, prev_kv=True)
+
+    def open_history(self, token: str, request: WatchCreateRequest, revision: int) -> WatchSource:
+        """Returns a history source with a watch's events from `revision` on, and opens one if there is none."""
+        wanted = request.key, request.range_end, request.prev_kv
+        for source in self._shared_at(token, request.key):
+            is_suitable = not source.is_live and (source.key, source.range_end, source.prev_kv) == wanted
+            if is_suitable and source.has_events_from(revision):
+                return source
+        return self._add(token, request.key, request.range_end, revision, prev_kv=request.prev_kv)
+
+    def stop_sharing(self, token: str) -> None:
+        """Keeps new watches from the sources of a token that the cluster has rejected. A client that reconnects with
+        that token then gets the rejection, which makes it log in again."""
+        for source in self._sources.get(token, ()):
+            source.is_shared = False
+
+    def _shared_at(self, token: str, key: bytes) -> list[WatchSource]:
+        by_range = self._sources_by_range.get(token)
+        return [] if by_range is None else [source for source in by_range.values_at(key) if source.is_shared]
+
+    def _add(self, token: str, key: bytes, range_end: bytes, revision: int, *, prev_kv: bool) -> WatchSource:
+        client = self._upstream.acquire(token)
+        source = WatchSource(client, token, key, range_end, revision, self._namespace, prev_kv=prev_kv)
+        self._sources.setdefault(token, {})[source] = None
+        self._sources_by_range.setdefault(token, RangeMap()).add(key, range_end, source)
+        return source
+
+    async def progress_without_watches(self) -> bytes:
+        """Returns a member's encoded response to a progress request on an empty stream. Raises ClientError."""
+        stream = await open_stream(self._upstream.default, WATCH, require_leader=False)
+        try:
+            await stream.write(WatchRequest(progress_request=WatchProgressRequest()))
+            return (await stream.read(PROGRESS_TIMEOUT_S)).SerializeToString()
+        finally:
+            stream.cancel()
+
+    def check_connections(self, now: float) -> None:
+        """Records and logs which live sources are disconnected, and refreshes the revisions of the quiet ones."""
+        earlier, self.disconnected_at = self.disconnected_at, {}
+        for source in self.live_sources:
+            if not source.is_connected:
+                self.disconnected_at[source] = earlier.get(source, now)
+            elif now - source.received_at > REFRESH_INTERVAL_S:
+                source.request_progress()
+        was_unreachable = self._is_cluster_unreachable
+        self._is_cluster_unreachable = self.disconnected_s > NO_LEADER_AFTER_S
+        if self._is_cluster_unreachable and not was_unreachable:
+            log.warn("no member can be reached: serving cached data, and watches receive no new events")
+        elif was_unreachable and not self._is_cluster_unreachable:
+            log.info("a member can be reached again: watches have resumed")
+
+    async def close_idle(self, now: float) -> None:
+        """Closes the unused sources. A live source that can still be shared stays open for IDLE_S."""
+        for source in self.sources:
+            is_used = bool(source.subscribers or source.users)
+            may_linger = source.is_live and source.is_shared
+            if source.idle.has_expired(now, is_used=is_used) or not (is_used or may_linger):
+                self._remove(source)
+                await source.close()
+                await self._upstream.release(source.token)
+
+    def _remove(self, source: WatchSource) -> None:
+        token = source.token
+        del self._sources[token][source]
+        self._sources_by_range[token].remove(source.key, source.range_end, source)
+        if not self._sources[token]:
+            del self._sources[token], self._sources_by_range[token]
+
+    async def close(self) -> None:
+        for source in self.sources:
+            await source.close()

@@ -1,0 +1,157 @@
+"""An upstream failure ends exactly the watches that it applies to, and a slow reader causes no rereading."""
+
+import asyncio
+
+import pytest
+
+from kvstore.client import Event, KeyValue, WatchBatch
+from kvstore.client.errors import Compacted, InvalidAuthToken, StoreReplaced, WatchCanceled
+from kvstore.pb.etcdserverpb_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
+from kvstore.relay.namespace import Namespace
+from kvstore.relay.source_pool import REFRESH_INTERVAL_S, SourcePool
+from kvstore.relay.upstream import Upstream
+from kvstore.relay.watch_source import READ_AHEAD_BYTES
+from kvstore.relay.watch_streams import RelayedStream, WatchRelay
+from kvstore.rpc import Status
+from tests.support.fakes import FakeCall
+from tests.support.fixtures.relay_client import Client
+
+VALUE = bytes(100_000)
+EXPIRED = InvalidAuthToken("etcdserver: invalid auth token")
+
+
+async def settle():
+    for _ in range(200):
+        await asyncio.sleep(0)
+
+
+class Store(Client):
+    """A fake client of a store in which every revision has changed the key a/1."""
+
+    def __init__(self):
+        super().__init__("")
+        self.revision, self.events_read, self.progress_requests = 100, 0, 0
+        self.watches, self.rejection = [], None
+        self.relay = WatchRelay(SourcePool(Upstream(lambda token: self), Namespace(b"")), 1 << 20)
+
+    def watch(self, key, start_revision, **options):
+        self.watches.append(UpstreamWatch(self, start_revision or self.revision + 1))
+        return self.watches[-1]
+
+    async def connect(self, **fields):
+        stream = RelayedStream(self.relay, FakeCall({"token": "t"}))
+        request = WatchCreateRequest(**{"key": b"a/", "range_end": b"a0", "start_revision": 101} | fields)
+        stream.message(WatchRequest(create_request=request).SerializeToString())
+        await settle()
+        return stream
+
+
+class UpstreamWatch(Client):
+    def __init__(self, store, start_revision):
+        super().__init__("")
+        self.store, self.revision, self.failure = store, start_revision - 1, None
+
+    async def created(self):
+        if self.store.rejection:
+            raise self.store.rejection
+        return self.store.revision
+
+    async def __anext__(self):
+        await asyncio.sleep(0)
+        while not self.failure and self.revision == self.store.revision:  # noqa: ASYNC110 - settle() drives it
+            await asyncio.sleep(0)
+        if self.failure:
+            raise self.failure
+        self.revision += 1
+        self.store.events_read += 1
+        return WatchBatch(self.revision, [Event("PUT", KeyValue(b"a/1", VALUE, mod_revision=self.revision))])
+
+    async def request_progress(self):
+        self.store.progress_requests += 1
+
+    async def _drop_stream(self):
+        pass
+
+
+@pytest.fixture
+async def store():
+    yield (store := Store())
+    for stream in list(store.relay.streams):
+        stream.cancelled()
+    await settle()
+    assert not any(source.subscribers or source.hub.watcher_count for source in store.relay.pool.sources)
+    await store.relay.pool.close()
+
+
+def last_response(stream):
+    return WatchResponse.FromString(stream.call.sent[-1])
+
+
+def revisions(stream):
+    return [
+        event.kv.mod_revision for data in stream.call.sent for event in WatchResponse.FromString(data).events
+    ]
+
+
+@pytest.mark.parametrize(
+    ("failure", "survivors"),
+    [
+        (WatchCanceled("etcdserver: permission denied"), {"narrow"}),
+        (WatchCanceled("the previous values do not fit"), {"narrow", "without_prev_kv"}),
+        (Compacted(compact_revision=101), {"same", "narrow", "without_prev_kv"}),
+        (Compacted(compact_revision=102), set()),
+        (StoreReplaced(compact_revision=5), set()),
+    ],
+)
+async def test_a_failure_ends_only_the_watches_that_it_applies_to(store, failure, survivors):
+    streams = {
+        "same": await store.connect(prev_kv=True),
+        "narrow": await store.connect(key=b"a/1", range_end=b"", prev_kv=True),
+        "without_prev_kv": await store.connect(),
+    }
+    (shared,) = store.watches
+    shared.failure, store.revision = failure, 102
+    await settle()
+    for name, stream in streams.items():
+        expected = ([101, 102], False) if name in survivors else ([], True)
+        assert (revisions(stream), last_response(stream).canceled) == expected, name
+
+
+async def test_clients_that_resume_together_share_one_read_of_the_history(store):
+    streams = await asyncio.gather(*(store.connect(start_revision=start) for start in range(90, 99)))
+    assert list(map(revisions, streams)) == [list(range(start, 101)) for start in range(90, 99)]
+    assert store.events_read == 11
+
+
+async def test_the_history_is_read_once_and_only_as_fast_as_the_client_reads(store):
+    connecting = asyncio.create_task(store.connect(start_revision=1))
+    await asyncio.sleep(0)
+    (stream,) = store.relay.streams
+    stream.call.buffered_bytes = 1 << 30
+    await connecting
+    assert 0 < store.events_read <= READ_AHEAD_BYTES // len(VALUE) + 1
+    stream.call.buffered_bytes = 0
+    stream.drained()
+    await settle()
+    assert (revisions(stream), store.events_read) == (list(range(1, 101)), 100)
+
+
+async def test_a_client_that_reconnects_with_an_expired_token_is_told_to_log_in(store):
+    bystander = await store.connect()
+    store.rejection = EXPIRED
+    assert (await store.connect(start_revision=50)).call.ended[0] == Status.UNAVAILABLE
+    reason = last_response(await store.connect(start_revision=50)).cancel_reason
+    assert reason == "rpc error: code = Unauthenticated desc = etcdserver: invalid auth token"
+    store.revision += 1
+    await settle()
+    assert revisions(bystander) == [101]
+
+
+@pytest.mark.parametrize("is_quiet", [False, True])
+async def test_only_a_quiet_source_refreshes_its_revision(store, is_quiet):
+    await store.connect()
+    store.relay.pool.check_connections(
+        asyncio.get_running_loop().time() + is_quiet * (REFRESH_INTERVAL_S + 1)
+    )
+    await settle()
+    assert bool(store.progress_requests) == is_quiet
