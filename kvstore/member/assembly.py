@@ -132,6 +132,7 @@ class Member:
         else:
             for _ in range(node.config.election_ticks - 2):
                 node.tick()
+        self.driver.election_wait.renew()  # clients may connect before the leader's first heartbeat arrives
         self.driver.tick()
 
     def tick(self, late_s: float) -> None:

@@ -72,8 +72,8 @@ def decoded(kind: type[M], data: bytes) -> M:
 
 class Guard:
     """Passes an RPC to its service if the user has permission. If the client has set the metadata `hasleader`, the
-    member must also have a leader. The guard also turns a StoreError that the service raises into the RPC's error
-    status.
+    member must also have a leader, or get one soon (election_wait.py). The guard also turns a StoreError that the
+    service raises into the RPC's error status.
 
         call ─► guarded method ───┬─ authentication off: the service itself
                                   └─ on: identify the user (token or certificate), check access.py, then the service
@@ -210,7 +210,8 @@ class Guard:
         def guarded(call: UnaryCall, data: bytes, has_caught_up: bool = False) -> None:
             try:
                 if needs_leader and not driver.node.leader_id and requires_leader(call):
-                    raise errors.NoLeader
+                    read(partial(driver.election_wait.wait, len(data)), call, partial(guarded, call, data))
+                    return
                 if self._gate is not None and self._gate.holds(path):
                     read(partial(self._gate.wait, path), call, partial(guarded, call, data))
                     return

@@ -2,19 +2,42 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from kvstore import errors
 from kvstore.member.api.context import Context
-from kvstore.member.api.stream_wrapper import NEEDS_NO_LEADER, OpenStreams, StreamWrapper, requires_leader
+from kvstore.member.api.stream_wrapper import (
+    NEEDS_NO_LEADER,
+    OpenStreams,
+    PendingStream,
+    StreamWrapper,
+    requires_leader,
+)
+from kvstore.member.replication.election_wait import ElectionWait
 from kvstore.rpc import Methods, StreamCall, StreamHandler, StreamMethod, StreamOpener, UnaryMethod
 
 ELECTION_TIMEOUTS_MAX = 3
 
 
+class StreamAwaitingLeader(PendingStream):
+    """A stream that was opened without a leader. Its messages share one memory limit with all waiting requests."""
+
+    def __init__(self, election_wait: ElectionWait, call: StreamCall, opener: StreamOpener) -> None:
+        self._election_wait = election_wait
+        super().__init__(partial(election_wait.wait, 0), call, opener)
+
+    def _limit_buffer(self, added_bytes: int) -> None:
+        if not self._election_wait.reserve(added_bytes):
+            self._buffered.clear()
+            self.fail(errors.NoLeader())
+
+
 class RequireLeaderInterceptor:
     """Ends streams whose client requires a leader (metadata `hasleader: true`) when there is none.
 
-    As in etcd, a new stream fails immediately, and an open stream fails after three election timeouts without a leader,
-    so that no client waits on a partitioned member. The guard performs this check for unary RPCs.
+    A new stream waits for an ordinary election (election_wait.py), and otherwise fails immediately. As in etcd, an open
+    stream fails after three election timeouts without a leader, so that no client waits on a partitioned member. The
+    guard performs this check for unary RPCs.
 
     RPCs that this member serves locally are exempt, because operators use them to diagnose a missing leader. Announce
     is exempt too, because an announced service instance should survive a period without a leader. Closing its stream
@@ -37,11 +60,12 @@ class RequireLeaderInterceptor:
         def open_stream(call: StreamCall) -> StreamHandler:
             if not requires_leader(call):
                 return opener(call)
-            stream = StreamWrapper(call, opener(call))
-            if not self._context.driver.leader_id:
-                stream.fail(errors.NoLeader())
+            driver = self._context.driver
+            if driver.leader_id:
+                stream = StreamWrapper(call, opener(call))
             else:
-                self._open_streams[stream] = None
+                stream = StreamAwaitingLeader(driver.election_wait, call, opener)
+            self._open_streams[stream] = None
             return stream
 
         return open_stream

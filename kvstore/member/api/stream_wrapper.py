@@ -132,8 +132,8 @@ class GuardedStream(StreamWrapper):
 
 
 class PendingStream(StreamWrapper):
-    """Buffers the messages of a stream until wait() reports that this member has caught up. A stream waits either for
-    the log entry that granted its token, or for a new member to receive the cluster's data."""
+    """Buffers the messages of a stream until wait() reports that this member has caught up. A stream waits for
+    the log entry that granted its token, for an election, or for a new member to receive the cluster's data."""
 
     def __init__(self, wait: Callable[[ReadDone], None], call: StreamCall, opener: StreamOpener) -> None:
         super().__init__(call)
@@ -148,9 +148,11 @@ class PendingStream(StreamWrapper):
             self.fail(problem)
             return
         handler = self._handler = self._opener(self._call)
-        for data in self._buffered:
+        buffered, self._buffered = self._buffered, []
+        for data in buffered:
             handler.message(data)
-        self._buffered.clear()
+            if self._call.cancelled:  # the message has ended the call
+                return
         if self._half_closed:
             handler.half_closed()
 
@@ -159,5 +161,9 @@ class PendingStream(StreamWrapper):
             super().message(data)
         else:
             self._buffered.append(data)
-            if len(self._buffered) > EARLY_MESSAGES_MAX:
-                self.fail(errors.TooManyRequests())
+            self._limit_buffer(len(data))
+
+    def _limit_buffer(self, added_bytes: int) -> None:
+        """Fails the stream if there is no room for the message that was just buffered."""
+        if len(self._buffered) > EARLY_MESSAGES_MAX:
+            self.fail(errors.TooManyRequests())

@@ -25,6 +25,7 @@ from kvstore import errors
 from kvstore.member.commands import MalformedBatch, decode_header
 from kvstore.member.peers.messages import PeerMessage
 from kvstore.member.peers.transport import PeerTransport
+from kvstore.member.replication.election_wait import ElectionWait
 from kvstore.member.replication.log_trimming import (
     MARK_COMMANDS,
     LogRetention,
@@ -156,6 +157,14 @@ class Driver:
         self.outbox = self.proposals.outbox
         self.reads = ReadRounds(
             options.request_timeout_s, max(options.election_timeout_s / 2, 0.05), first_read_context
+        )
+        self.election_wait = ElectionWait(
+            node,
+            is_connected=transport.connected,
+            finish=self._finish_in_steps,
+            now=now,
+            timeout_s=options.election_timeout_s,
+            bytes_max=options.budget.waiting_transactions,
         )
         self._held_notices: list[Message] = []
         """Messages that only announce a new commit index. They are sent after this turn's replies to clients, or
@@ -296,7 +305,12 @@ class Driver:
         if self._is_receiving and self.node.leader_id:
             self._transport.notify(self.node.leader_id, PeerMessage.RECEIVING, b"")
         self._is_receiving = False
+        had_leader = bool(self.node.leader_id)
         self.node.tick()
+        if had_leader and not self.node.leader_id:
+            self.election_wait.give_up()  # the peers were silent, so this member may be cut off
+        else:
+            self.election_wait.check()
         now = self._now()
         self.proposals.tick()
         overdue = self.reads.overdue(now)
@@ -417,6 +431,7 @@ class Driver:
             return
         self._stopped = True
         self.proposals.stop()
+        self.election_wait.give_up()
         self._config_waiters.expire()
         self._finish_reads(self.reads.close(), errors.Stopped())
 
@@ -634,6 +649,9 @@ class Driver:
             except Exception as problem:
                 self.proposals.callback_failed(done, problem)
 
+    def _finish_in_steps(self, waiters: list[ReadDone], error: errors.StoreError | None) -> None:
+        self.machine.scheduler.for_each(waiters, lambda done: self._finish_reads([done], error))
+
     def _leadership_changed(self) -> None:
         node = self.node
         changed = (node.leader_id, node.term) != (self._leader_id, self._term)
@@ -643,5 +661,8 @@ class Driver:
         self._leader_id, self._term = node.leader_id, node.term
         if changed and node.leader_id:
             self.proposals.send_all_again()
+            self.election_wait.renew()
+            if self.election_wait.waiting:
+                self._call_soon(self.election_wait.check)  # services must not run in the middle of a Ready
         for hook in self.on_role:
             hook(node.status().role, node.leader_id)
