@@ -29,7 +29,7 @@ from kvstore.member.api.services.watch import BUFFER_BYTES_MAX, CODE_NAMES, send
 from kvstore.member.state.watch.watcher import Watcher
 from kvstore.pb.etcdserverpb_pb2 import WatchCreateRequest, WatchResponse
 from kvstore.relay.upstream import as_client_error
-from kvstore.relay.watch_source import WatchSource
+from kvstore.relay.watch_source import EventOptions, WatchSource
 from kvstore.rpc import Status
 
 if TYPE_CHECKING:
@@ -49,6 +49,9 @@ class ClientWatch:
         self._call = stream.call
         self._pool = stream.relay.pool
         self._request = request
+        self._options = EventOptions(
+            request.prev_kv, request.NOPUT in request.filters, request.NODELETE in request.filters
+        )
         self._fragment_bytes = stream.relay.fragment_bytes if request.fragment else None
         self.id = watch_id
         self._encoded_id = WatchResponse(watch_id=watch_id).SerializeToString()
@@ -90,7 +93,9 @@ class ClientWatch:
                 with self._attached(live):
                     await self._interrupted
             else:
-                history = self._pool.open_history(token, request, self._next_revision)
+                history = self._pool.open_history(
+                    live, request.key, request.range_end, self._options, self._next_revision
+                )
                 with self._subscribed(history), self._attached(history) as watcher:
                     await self._catch_up(watcher, history, live)
 
@@ -125,22 +130,17 @@ class ClientWatch:
     @contextmanager
     def _attached(self, source: WatchSource) -> Iterator[Watcher]:
         request, self.source = self._request, source
-        if request.progress_notify and (request.filters or not self._has_range_of(source)):
-            source.notify_while_busy()
+        if request.progress_notify and source.is_live and (request.filters or not self._has_range_of(source)):
+            source.notify_while_busy(self)
         self._watcher = watcher = source.hub.watch(
-            request.key,
-            request.range_end,
-            self._next_revision,
-            no_put=WatchCreateRequest.NOPUT in request.filters,
-            no_delete=WatchCreateRequest.NODELETE in request.filters,
-            prev_kv=request.prev_kv,
-            sink=self,
+            request.key, request.range_end, self._next_revision, **self._options._asdict(), sink=self
         )
         try:
             yield watcher
         finally:
             self._next_revision, self._watcher = source.hub.next_revision(watcher), None
             source.hub.cancel(watcher)
+            source.selective_subscribers.discard(self)
 
     def _has_range_of(self, source: WatchSource) -> bool:
         return (source.key, source.range_end) == (self._request.key, self._request.range_end)
@@ -156,7 +156,7 @@ class ClientWatch:
         if failure.refused or errors.PermissionDenied.text in failure.reason:
             return self._has_range_of(source)
         # The member could not deliver an event, for example because its previous value is too large.
-        needs_event = self._next_revision == source.revision + 1 and self._request.prev_kv == source.prev_kv
+        needs_event = self._next_revision == source.revision + 1 and self._options == source.options
         return needs_event and self._has_range_of(source)
 
     def _report(self, error: ClientError) -> None:
@@ -191,8 +191,10 @@ class ClientWatch:
     # From the stream
 
     @property
-    def is_behind(self) -> bool:
-        return self._watcher is None or self._watcher.parked
+    def is_stalled(self) -> bool:
+        """Whether the watch waits for its client, for a source, or for a start revision in the future."""
+        watcher = self._watcher
+        return watcher is None or watcher.parked or watcher.next_revision > self.source.revision + 1
 
     @property
     def is_synced(self) -> bool:

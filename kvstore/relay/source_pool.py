@@ -10,17 +10,21 @@ import asyncio
 from typing import Final
 
 from kvstore import log
+from kvstore.client.errors import AuthStoreOld, ClientError, InvalidAuthToken
 from kvstore.client.rpc.methods import WATCH
 from kvstore.member.state.watch.range_map import RangeMap
-from kvstore.pb.etcdserverpb_pb2 import WatchCreateRequest, WatchProgressRequest, WatchRequest
+from kvstore.pb.etcdserverpb_pb2 import WatchProgressRequest, WatchRequest
 from kvstore.relay.namespace import Namespace
 from kvstore.relay.upstream import Upstream, open_stream
-from kvstore.relay.watch_source import PROGRESS_TIMEOUT_S, WatchSource
+from kvstore.relay.watch_source import ALL_EVENTS, PROGRESS_TIMEOUT_S, EventOptions, WatchSource
 
 NO_LEADER_AFTER_S: Final = 3.0  # streams that require a leader fail if no member is reachable for this long
 REFRESH_INTERVAL_S: Final = 30.0
 """Seconds between the progress requests of a quiet source. A source resumes at its last known revision when its member
 restarts, so that revision must stay ahead of compactions."""
+SHORT_WAIT_REVISIONS: Final = 1000
+"""A watch shares a history source that is at most this many revisions before its start, or at most its own lag."""
+TOKEN_CHECK_TIMEOUT_S: Final = 1.0  # without a response, the token counts as valid
 
 
 class SourcePool:
@@ -31,6 +35,7 @@ class SourcePool:
         self._namespace = namespace
         self._sources: dict[str, dict[WatchSource, None]] = {}  # by token
         self._sources_by_range: dict[str, RangeMap[WatchSource]] = {}  # the same sources, by token
+        self._token_checks: dict[str, asyncio.Task[None]] = {}
         self.disconnected_at: dict[WatchSource, float] = {}  # when each live source lost its member
         self._is_cluster_unreachable = False  # whether a source has been disconnected for NO_LEADER_AFTER_S
 
@@ -57,16 +62,44 @@ class SourcePool:
 
     def open(self, token: str, key: bytes, range_end: bytes) -> WatchSource:
         """Returns a live source for the range, and opens one if there is none."""
-        return self.find(token, key, range_end) or self._add(token, key, range_end, 0, prev_kv=True)
+        return self.find(token, key, range_end) or self._add(token, key, range_end, 0, ALL_EVENTS)
 
-    def open_history(self, token: str, request: WatchCreateRequest, revision: int) -> WatchSource:
-        """Returns a history source with a watch's events from `revision` on, and opens one if there is none."""
-        wanted = request.key, request.range_end, request.prev_kv
-        for source in self._shared_at(token, request.key):
-            is_suitable = not source.is_live and (source.key, source.range_end, source.prev_kv) == wanted
-            if is_suitable and source.has_events_from(revision):
+    def open_history(
+        self, live: WatchSource, key: bytes, range_end: bytes, options: EventOptions, revision: int
+    ) -> WatchSource:
+        """Returns a history source for a watch that needs events from `revision` on, which `live` lacks."""
+        wait_max = max(SHORT_WAIT_REVISIONS, live.revision - revision)
+        for source in self._shared_at(live.token, key):
+            is_same_watch = (source.key, source.range_end, source.options) == (key, range_end, options)
+            is_near = source.has_events_from(revision) and revision - source.revision <= wait_max
+            if not source.is_live and is_same_watch and is_near:
                 return source
-        return self._add(token, request.key, request.range_end, revision, prev_kv=request.prev_kv)
+        source = self._add(live.token, key, range_end, revision, options)
+        source.header = live.header  # for responses that precede the confirmation
+        return source
+
+    async def check_token(self, token: str) -> None:
+        """Stops sharing a token's sources if the token is no longer valid. A source outlives its token, but a new
+        stream must not get events with it. Concurrent calls share a request."""
+        if not token or token not in self._sources:
+            return
+        if token not in self._token_checks:
+            key = self._namespace.prefix + next(iter(self._sources[token])).key
+            self._token_checks[token] = asyncio.get_running_loop().create_task(self._check_token(token, key))
+        await asyncio.shield(self._token_checks[token])
+
+    async def _check_token(self, token: str, key: bytes) -> None:
+        client = self._upstream.acquire(token)
+        try:
+            async with asyncio.timeout(TOKEN_CHECK_TIMEOUT_S):
+                await client.get(key, serializable=True, count_only=True)
+        except (InvalidAuthToken, AuthStoreOld):
+            self.stop_sharing(token)
+        except (ClientError, TimeoutError):
+            pass  # Other errors say nothing about the token.
+        finally:
+            del self._token_checks[token]
+            await self._upstream.release(token)
 
     def stop_sharing(self, token: str) -> None:
         """Keeps new watches from the sources of a token that the cluster has rejected. A client that reconnects with
@@ -78,9 +111,11 @@ class SourcePool:
         by_range = self._sources_by_range.get(token)
         return [] if by_range is None else [source for source in by_range.values_at(key) if source.is_shared]
 
-    def _add(self, token: str, key: bytes, range_end: bytes, revision: int, *, prev_kv: bool) -> WatchSource:
+    def _add(
+        self, token: str, key: bytes, range_end: bytes, revision: int, options: EventOptions
+    ) -> WatchSource:
         client = self._upstream.acquire(token)
-        source = WatchSource(client, token, key, range_end, revision, self._namespace, prev_kv=prev_kv)
+        source = WatchSource(client, token, key, range_end, revision, self._namespace, options)
         self._sources.setdefault(token, {})[source] = None
         self._sources_by_range.setdefault(token, RangeMap()).add(key, range_end, source)
         return source

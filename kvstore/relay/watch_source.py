@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from kvstore.client import Client, ClientError, Compacted, Event, KeyValue, Watch, WatchBatch
 from kvstore.client.results import Header
@@ -31,6 +31,17 @@ READ_AHEAD_BYTES: Final = BYTES_MAX // 2
 _HEADER_TAG: Final = b"\x0a"  # the protobuf tag of a response's header field
 
 
+class EventOptions(NamedTuple):
+    """The options of a watch that determine its events."""
+
+    prev_kv: bool
+    no_put: bool
+    no_delete: bool
+
+
+ALL_EVENTS: Final = EventOptions(prev_kv=True, no_put=False, no_delete=False)
+
+
 class Subscriber(Protocol):
     """A client's watch, which receives the notifications that the WatchHub does not deliver."""
 
@@ -38,7 +49,7 @@ class Subscriber(Protocol):
         """Called when a progress notification is due for the watches with no response after revision `idle_since`."""
 
     def interrupt(self) -> None:
-        """Called when the upstream watch has failed permanently."""
+        """Called when the source can no longer serve the watch."""
 
     def leader_lost(self) -> None:
         """Called repeatedly while no member with a leader has served the upstream watch for several seconds."""
@@ -62,14 +73,13 @@ class WatchSource:
         range_end: bytes,
         start_revision: int,
         namespace: Namespace,
-        *,
-        prev_kv: bool = True,
+        options: EventOptions = ALL_EVENTS,
     ) -> None:
         """`token` is the token that `client` uses. A live source has a `start_revision` of 0."""
         self.token = token
         self.key = key
         self.range_end = range_end
-        self.prev_kv = prev_kv
+        self.options = options
         self.is_live = not start_revision
         self.is_shared = True  # whether further watches may use this source
         self.log = EventLog(max(0, start_revision - 1))
@@ -78,6 +88,7 @@ class WatchSource:
         self.header = Header()  # from the cluster's latest response
         self.failure: ClientError | None = None  # the error with which the watch failed permanently
         self.subscribers: dict[Subscriber, None] = {}
+        self.selective_subscribers: set[Subscriber] = set()  # those that called notify_while_busy()
         self.users = 0
         self.idle = IdleTimer()
         self._client = client
@@ -166,8 +177,10 @@ class WatchSource:
                     await self._watch.request_progress()
                     await self._progress_answered.wait()
                 return
-            except (TimeoutError, ClientError):
+            except TimeoutError:
                 continue
+            except ClientError:
+                return
             finally:
                 self._progress_answered = None
 
@@ -236,7 +249,7 @@ class WatchSource:
     async def _follow(self) -> None:
         key, range_end = self._namespace.range(self.key, self.range_end)
         async with self._client.watch(
-            key, range_end=range_end or None, start_revision=self._start_revision, prev_kv=self.prev_kv
+            key, range_end=range_end or None, start_revision=self._start_revision, **self.options._asdict()
         ) as watch:
             created_revision = await watch.created()
             if self.is_live:
@@ -259,29 +272,34 @@ class WatchSource:
         else:
             self._listening.clear()
 
-    def notify_while_busy(self) -> None:
-        """Provides progress notifications for watches that get only some of the events. The cluster sends none to a
+    def notify_while_busy(self, subscriber: Subscriber) -> None:
+        """Provides progress notifications for a watch that gets only some of the events. The cluster sends none to a
         busy source, so a second upstream watch, which filters out all events, supplies the cluster's interval."""
-        if self._notification_task is None and self.is_live:
+        self.selective_subscribers.add(subscriber)
+        if self._notification_task is None or self._notification_task.done():
             self._notification_task = asyncio.get_running_loop().create_task(self._relay_notifications())
 
     async def _relay_notifications(self) -> None:
         key, range_end = self._namespace.range(self.key, self.range_end)
         try:
-            while True:
+            while self.selective_subscribers:
                 watch = self._client.watch(key, range_end=range_end or None, no_put=True, no_delete=True)
                 with contextlib.suppress(Compacted):
                     async with watch:
                         await self._notify_at_each(watch)
-                    return
+        except ClientError:  # The token may have expired. Only the watches that need notifications must move.
+            self.is_shared = False
+            for subscriber in self.selective_subscribers:
+                subscriber.interrupt()
         except Exception as error:
             self._fail(error)
 
     async def _notify_at_each(self, notifications: Watch) -> None:
         revision, appended_bytes = self.revision, self.log.appended_bytes
-        async for _ in notifications:
+        while self.selective_subscribers:
+            await notifications.next()
             if self.log.appended_bytes > appended_bytes:  # A quiet source gets its own notifications.
-                for subscriber in self.subscribers:
+                for subscriber in self.selective_subscribers:
                     subscriber.progressed(self, revision)
             revision, appended_bytes = self.revision, self.log.appended_bytes
 

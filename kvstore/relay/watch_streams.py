@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections import deque
 from typing import Final
 
 from google.protobuf.message import DecodeError
@@ -64,7 +65,8 @@ class RelayedStream:
         self.revision = 0
         """The highest revision in the header of a response. It is 0 until a watch has been confirmed."""
         self._next_id = 0
-        self._requests: asyncio.Queue[WatchRequest] = asyncio.Queue()
+        self._requests: deque[WatchRequest] = deque()
+        self._has_requests = asyncio.Event()
         self._serve_task = asyncio.get_running_loop().create_task(self._serve())
         relay.streams.add(self)
 
@@ -72,7 +74,8 @@ class RelayedStream:
 
     def message(self, data: bytes) -> None:
         try:
-            self._requests.put_nowait(WatchRequest.FromString(data))
+            self._requests.append(WatchRequest.FromString(data))
+            self._has_requests.set()
         except DecodeError as error:
             self.end(Status.INTERNAL, f"grpc: error unmarshalling request: {error}")
 
@@ -88,8 +91,12 @@ class RelayedStream:
 
     async def _serve(self) -> None:
         try:
+            await self.relay.pool.check_token(self.token)
             while True:
-                request = await self._requests.get()
+                if not self._requests:
+                    self._has_requests.clear()
+                    await self._has_requests.wait()
+                request = self._requests.popleft()
                 kind = request.WhichOneof("request_union")
                 if kind == "create_request":
                     await self._create(request.create_request)
@@ -127,35 +134,37 @@ class RelayedStream:
             watch.send(self.revision, WatchResponse(canceled=True))
 
     async def _progress(self) -> None:
-        """Responds to a progress request. Clients resume after the response's revision, so every watch must have
-        received all events up to it, and none beyond it. If a watch is behind, there is no response, as in etcd, and
-        the client asks again."""
+        """Responds to a progress request, and to those that are queued directly behind it. If a watch is behind, there
+        is no response, as in etcd, and the client asks again."""
+        count = 1
+        while self._requests and self._requests[0].HasField("progress_request"):
+            self._requests.popleft()
+            count += 1
         if not self.watches:
             with contextlib.suppress(ClientError):
-                self.call.send(await self.relay.pool.progress_without_watches())
+                self.call.send_all([await self.relay.pool.progress_without_watches()] * count)
             return
         clock = asyncio.get_running_loop().time
         deadline = clock() + PROGRESS_TIMEOUT_S
         for _ in range(PROGRESS_ATTEMPTS):
-            if clock() > deadline or any(watch.is_behind for watch in self.watches.values()):
-                return
             sources = {watch.source for watch in self.watches.values()}
             await asyncio.gather(*(source.current_revision() for source in sources))
-            if self._send_progress():
+            if response := self._progress_response():
+                self.call.send_all([response] * count)
+                return
+            if clock() > deadline or any(watch.is_stalled for watch in self.watches.values()):
                 return
 
-    def _send_progress(self) -> bool:
-        """Sends a progress response if one revision is true for all watches, and returns whether it did."""
+    def _progress_response(self) -> bytes | None:
+        """Returns a progress response, or None if no revision is true for all watches. Clients resume after that
+        revision, so every watch must have received all events up to it, and none beyond it."""
         if not self.watches or not all(watch.is_synced for watch in self.watches.values()):
-            return False
+            return None
         slowest = min((watch.source for watch in self.watches.values()), key=lambda source: source.revision)
         if slowest.revision < self.revision:
-            return False
+            return None
         self.revision = slowest.revision
-        self.call.send(
-            slowest.encoded_header(self.revision) + WatchResponse(watch_id=NO_ID).SerializeToString()
-        )
-        return True
+        return slowest.encoded_header(self.revision) + WatchResponse(watch_id=NO_ID).SerializeToString()
 
     # From the watches
 

@@ -1,6 +1,7 @@
 """An upstream failure ends exactly the watches that it applies to, and a slow reader causes no rereading."""
 
 import asyncio
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -97,8 +98,8 @@ def revisions(stream):
     ("failure", "survivors"),
     [
         (WatchCanceled("etcdserver: permission denied"), {"narrow"}),
-        (WatchCanceled("the previous values do not fit"), {"narrow", "without_prev_kv"}),
-        (Compacted(compact_revision=101), {"same", "narrow", "without_prev_kv"}),
+        (WatchCanceled("the previous values do not fit"), {"narrow", "without_prev_kv", "filtered"}),
+        (Compacted(compact_revision=101), {"same", "narrow", "without_prev_kv", "filtered"}),
         (Compacted(compact_revision=102), set()),
         (StoreReplaced(compact_revision=5), set()),
     ],
@@ -107,6 +108,7 @@ async def test_a_failure_ends_only_the_watches_that_it_applies_to(store, failure
     streams = {
         "same": await store.connect(prev_kv=True),
         "narrow": await store.connect(key=b"a/1", range_end=b"", prev_kv=True),
+        "filtered": await store.connect(prev_kv=True, filters=["NODELETE"]),
         "without_prev_kv": await store.connect(),
     }
     (shared,) = store.watches
@@ -145,6 +147,19 @@ async def test_a_client_that_reconnects_with_an_expired_token_is_told_to_log_in(
     store.revision += 1
     await settle()
     assert revisions(bystander) == [101]
+
+
+@pytest.mark.parametrize("rejection", [None, EXPIRED])
+async def test_a_new_stream_shares_a_source_only_while_its_token_is_valid(store, rejection):
+    await store.connect()
+    store.rejection, store.get = rejection, AsyncMock(side_effect=rejection)
+    assert last_response(await store.connect()).canceled == bool(rejection)
+
+
+async def test_a_short_lag_does_not_wait_for_the_history_of_another_client(store):
+    store.revision = 100_000
+    _, recent = await asyncio.gather(store.connect(start_revision=1), store.connect(start_revision=99_999))
+    assert revisions(recent) == [99_999, 100_000]
 
 
 @pytest.mark.parametrize("is_quiet", [False, True])
