@@ -54,6 +54,7 @@ class ClientWatch:
         )
         self._fragment_bytes = stream.relay.fragment_bytes if request.fragment else None
         self.id = watch_id
+        self.start_revision = request.start_revision
         self._encoded_id = WatchResponse(watch_id=watch_id).SerializeToString()
         self._next_revision = (
             request.start_revision

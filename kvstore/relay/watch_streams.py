@@ -161,7 +161,8 @@ class RelayedStream:
         if not self.watches or not all(watch.is_synced for watch in self.watches.values()):
             return None
         slowest = min((watch.source for watch in self.watches.values()), key=lambda source: source.revision)
-        if slowest.revision < self.revision:
+        latest_start = max(watch.start_revision for watch in self.watches.values())
+        if slowest.revision < max(self.revision, latest_start - 1):
             return None
         self.revision = slowest.revision
         return slowest.encoded_header(self.revision) + WatchResponse(watch_id=NO_ID).SerializeToString()
