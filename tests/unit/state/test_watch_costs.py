@@ -228,7 +228,8 @@ def test_a_short_lag_does_not_wait_for_long_lags(store, far_behind, slightly_beh
     revisions = [store.put(b"large/0") for _ in range(2 * STEP_BULK_ITEMS)]
     for start in revisions[::10]:
         store.watch(far_behind, start)
-    for _ in range(3):
+    store.run(until=lambda: store.history.read_keys)
+    for _ in range(2):
         store.step()
     revision = store.put_all([b"large/0", b"lock"])
     sink = store.watch(slightly_behind, revision)
@@ -253,9 +254,114 @@ def test_thousands_of_watchers_go_live_while_the_writes_continue(store, watched)
 def test_a_range_that_grows_while_it_is_read_continues_with_a_pass_over_all_keys(store):
     revisions = [store.put(b"large/first") for _ in range(2 * STEP_ITEMS)]
     sink = store.watch(b"large/", revisions[0])
-    store.step()
+    store.run(until=lambda: store.history.read_keys)
     fill_large_range(store)
     store.run()
     later_revisions = range(revisions[-1] + 1, store.history.revision + 1)
     assert sink.revisions == revisions + [revision for revision in later_revisions for _ in range(100)]
     assert not store.hub.behind_count
+
+
+# Catching up, for generated shapes of ranges
+
+KEY_COUNT = 3_000
+RANGE_SHAPES = {  # the number of ranges, the bounds of their sizes, and the number of keys at which they may start
+    "large": (20, (260, 400), KEY_COUNT),
+    "medium": (60, (50, 240), KEY_COUNT),
+    "small": (400, (2, 20), KEY_COUNT),
+    "overlapping": (300, (8, 16), 40),
+    "mixed": (100, (1, 280), KEY_COUNT),
+}
+
+
+def numbered(number):
+    return b"key/%05d" % number
+
+
+@pytest.fixture(scope="module")
+def long_history(tmp_path_factory):
+    """Yields a key space, and the revision and the key number of each of its last 4,000 changes."""
+    store, random, changes = Store(tmp_path_factory.mktemp("history")), Random(0), []
+    for first in range(0, KEY_COUNT, 100):
+        store.put_all(map(numbered, range(first, first + 100)))
+    for _ in range(1_000):
+        numbers = random.sample(range(KEY_COUNT), 4)
+        revision = store.put_all(map(numbered, numbers))
+        changes += [(revision, number) for number in numbers]
+    yield store.replica.machine.keyspace, changes
+    store.replica.machine.abandon()
+
+
+class Resumption:
+    """A new hub on a long history, which checks that its steps are bounded and that all events arrive."""
+
+    def __init__(self, long_history):
+        keyspace, self._changes = long_history
+        self.history = CountedHistory(keyspace)
+        self._hub = WatchHub(
+            self.history, listening=lambda on: None, wake=lambda: None, budget=keyspace.budget
+        )
+        self._expected = {}
+
+    @property
+    def work(self):
+        """The records that were read and the keys that were listed, in budget items."""
+        return len(self.history.read_keys) + self.history.listed_count // 4
+
+    def watch(self, first, size, lag):
+        sink, start, end = CountingSink(), self.history.revision + 1 - lag, first + size
+        self._hub.watch(numbered(first), numbered(end) if size > 1 else b"", start, sink=sink)
+        self._expected[sink] = [revision for revision, key in self._changes[-4 * lag :] if first <= key < end]
+        return sink
+
+    def step(self):
+        work_before = self.work
+        has_more = self._hub.deliver() | self._hub.work_off_backlog()
+        assert self.work - work_before < 4 * STEP_ITEMS
+        return has_more
+
+    def finish(self):
+        assert any(not self.step() for _ in range(10_000))
+        assert all(sink.revisions == revisions for sink, revisions in self._expected.items())
+        assert not self._hub.behind_count
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("shape", RANGE_SHAPES)
+@pytest.mark.parametrize(
+    "lags, arrivals_per_step",
+    [((1_000, 1_000), 400), ((1_000, 1_000), 10), ((1, 1_000), 400), ((260, 1_000), 10), ((100, 100), 400)],
+    ids=["together", "trickling", "scattered", "scattered and trickling", "short history"],
+)
+def test_ranges_of_any_shape_cost_about_one_scan(long_history, shape, lags, arrivals_per_step):
+    resumption, random = Resumption(long_history), Random(f"{shape} {lags} {arrivals_per_step}")
+    range_count, sizes, start_count = RANGE_SHAPES[shape]
+    ranges = [(random.randrange(start_count), random.randint(*sizes)) for _ in range(range_count)]
+    for number in range(1, 401):
+        resumption.watch(*random.choice(ranges), random.randint(*lags))
+        if number % arrivals_per_step == 0:
+            resumption.step()
+    resumption.finish()
+    scan, spent_on_links = 4 * lags[1], 4 * STEP_ITEMS + 4 * range_count
+    assert resumption.work <= 1.2 * scan + spent_on_links
+
+
+@pytest.mark.parametrize("size", [1, 2])
+def test_many_quiet_ranges_need_no_scan(long_history, size):
+    resumption = Resumption(long_history)
+    for first in range(0, KEY_COUNT, 10):
+        resumption.watch(first, size, 1_000)
+    resumption.finish()
+    assert all(int(key[-1:]) < size for key in resumption.history.read_keys)
+
+
+@pytest.mark.parametrize("lag, arrivals_per_step, steps_max", [(300, 1, 80), (5, STEP_ITEMS + 50, 5)])
+def test_continuous_arrivals_do_not_postpone_a_scan(long_history, lag, arrivals_per_step, steps_max):
+    resumption = Resumption(long_history)
+    first_sink = resumption.watch(0, 1_000, lag)
+    for _ in range(steps_max):
+        for _ in range(arrivals_per_step):
+            resumption.watch(0, 1_000, lag)
+        resumption.step()
+    assert first_sink.event_count
+    resumption.finish()

@@ -26,6 +26,7 @@ from collections.abc import Callable
 
 from kvstore.member.state.watch.catch_up import CatchUp
 from kvstore.member.state.watch.feed import FeedContext
+from kvstore.member.state.watch.gathering import GATHERED_LAG_MIN, Gathering
 from kvstore.member.state.watch.history import History
 from kvstore.member.state.watch.live import LargeDeletion, LiveEvents
 from kvstore.member.state.watch.watcher import Sink, Watcher
@@ -58,6 +59,7 @@ class WatchHub:
         )
         self._live = LiveEvents(self._context)
         self._catch_up = CatchUp(history, self._context, self._go_live)
+        self._gathering = Gathering()
         self.behind_count = 0  # includes the parked watchers
 
     # Called by services
@@ -88,9 +90,13 @@ class WatchHub:
         # A partially applied revision counts as past (invariant 4).
         if watcher.next_revision > current_revision + self._history.changing:
             self._go_live(watcher)
+            return watcher
+        if range_end and current_revision - watcher.next_revision >= GATHERED_LAG_MIN:
+            self._gathering.add(watcher)
+            self._set_behind(watcher, True)
         else:
             self._fall_behind(watcher)
-            self._wake()
+        self._wake()
         return watcher
 
     def cancel(self, watcher: Watcher) -> None:
@@ -155,11 +161,14 @@ class WatchHub:
         self._live.deletions.append(deletion)
 
     def deliver(self) -> bool:
-        """Delivers events to one step's worth of live watchers. Returns True if it should be called again soon."""
-        if not self._live.has_events:
-            return False
-        self._live.deliver()
-        return self._live.has_events
+        """Delivers events to one step's worth of live watchers, and counts an iteration for the new watchers that wait
+        for more arrivals (gathering.py). Returns True if it should be called again in the next iteration."""
+        if self._gathering.watchers:
+            for watcher in self._gathering.advance():
+                self._catch_up.add(watcher)
+        if self._live.has_events:
+            self._live.deliver()
+        return self._live.has_events or bool(self._gathering.watchers)
 
     @property
     def has_backlog(self) -> bool:
