@@ -25,7 +25,7 @@ def test_every_row_measures_kvstore_and_its_peer(tmp_path):
     )
     assert result.returncode == 0, result.stdout + result.stderr
     figures = json.loads(output.read_text())
-    assert [figure["group"] for figure in figures] == [WATCHES] * 7 + [WATCH_SCALING] * 6
+    assert [figure["group"] for figure in figures] == [WATCHES] * 10 + [WATCH_SCALING] * 6
     for figure in figures:
         (ours,), (theirs,) = figure["values"].values()
         may_be_zero = figure["limit"] is not None or figure["unit"] == "B"

@@ -14,6 +14,7 @@ from statistics import median
 
 from benchmarks.cases.cpu import cpu_s
 from benchmarks.cases.routed import proxies, ready
+from benchmarks.cases.watches import floor
 from benchmarks.cases.watches.watchers import Watcher, expected_events, running, start_all, verify
 from benchmarks.cases.watches.writer import writer_for
 from benchmarks.cases.workloads.usage import wait_until_idle
@@ -30,8 +31,9 @@ SETTLE_S = 0.005
 
 async def last_proxy_s(bench, server, count, per_s, instances):
     """Returns the median, over the instances, of the time from sending the put until the last of `count` proxies has
-    received the event. Raises LoadFailed."""
-    async with bench.separate_cluster(server) as cluster:
+    received the event. `server` may be floor.FLOOR. Raises LoadFailed."""
+    servers = floor.cluster() if server == floor.FLOOR else bench.separate_cluster(server)
+    async with servers as cluster:
         with _new_instances() as pairs:
             async with _watched(bench, server, cluster, count) as (watchers, writer):
                 await writer.put_steadily(itertools.islice(pairs, instances), per_s)

@@ -7,8 +7,8 @@ import re
 from collections import defaultdict
 from functools import partial
 
-from benchmarks.cases.watches import burst, deployment, restart, resumption
-from benchmarks.reports.figures import Figure
+from benchmarks.cases.watches import burst, deployment, floor, prefix_resumption, restart, resumption
+from benchmarks.reports.figures import ETCD, KVSTORE, Figure
 from benchmarks.reports.sections import WATCHES
 from kvstore.shared.open_files import raise_limit
 
@@ -35,11 +35,28 @@ async def resumed_watches(bench):
     return [Figure(WATCHES, name, "ms", cpu_ms, at_least=0.5)]
 
 
-async def last_proxy(bench, per_s, target):
+async def resumed_prefixes(bench, count, changes, is_scattered, target):
+    count, changes = bench.size((count, changes), (40, 400))
+    costs = await _runs(bench, prefix_resumption.run, count, changes, is_scattered)
+    start = f"at scattered revisions up to {changes:,}" if is_scattered else f"{changes:,} changes"
+    name = f"{count:,} watches resume on {prefix_resumption.PREFIXES} prefixes, {start} back: CPU time"
+    return [Figure(WATCHES, name, "ms", _convert(costs, lambda cost: 1e3 * cost.cpu_s), at_least=target)]
+
+
+async def last_proxy(bench, per_s, target, floor_target=None):
     count, seconds = bench.size((PROXIES, 3), (QUICK_PROXIES, 0.3))
-    times_s = await _runs(bench, deployment.last_proxy_s, count, per_s, round(per_s * seconds))
+    peers = (ETCD, floor.FLOOR) if floor_target else (ETCD,)
+    times_s = await _runs(bench, deployment.last_proxy_s, count, per_s, round(per_s * seconds), peers=peers)
+    times_ms = _convert(times_s, lambda time_s: 1e3 * time_s)
     name = f"{count:,} proxies, {per_s} new instances per second: until the last proxy knows, median"
-    return [Figure(WATCHES, name, "ms", _convert(times_s, lambda time_s: 1e3 * time_s), at_least=target)]
+
+    def figure(title, peer, at_least):
+        return Figure(WATCHES, title, "ms", {KVSTORE: times_ms[KVSTORE], peer: times_ms[peer]}, at_least)
+
+    figures = [figure(name, ETCD, target)]
+    if floor_target:
+        figures.append(figure(f"{name}, compared with its floor", floor.FLOOR, floor_target))
+    return figures
 
 
 async def restarted_member(bench):
@@ -61,7 +78,9 @@ async def first_response(bench):
 ROWS = {
     "burst": unrelated_event,
     "resume": resumed_watches,
-    f"deployment-{SLOW_PER_S}": partial(last_proxy, per_s=SLOW_PER_S, target=0.4),
+    "prefixes": partial(resumed_prefixes, count=400, changes=6_000, is_scattered=False, target=0.8),
+    "prefixes-scattered": partial(resumed_prefixes, count=500, changes=20_000, is_scattered=True, target=1.0),
+    f"deployment-{SLOW_PER_S}": partial(last_proxy, per_s=SLOW_PER_S, target=0.4, floor_target=1.3),
     f"deployment-{FAST_PER_S}": partial(last_proxy, per_s=FAST_PER_S, target=0.25),
     "restart": restarted_member,
     "first-response": first_response,
@@ -78,10 +97,10 @@ async def measure(bench):
     return figures
 
 
-async def _runs(bench, scenario, *arguments):
+async def _runs(bench, scenario, *arguments, peers=(ETCD,)):
     """Returns the results of a scenario's runs, by server."""
     results = defaultdict(list)
-    for server in bench.alternate():
+    for server in bench.alternate(servers=(KVSTORE, *peers)):
         results[server].append(await scenario(bench, server, *arguments))
     return dict(results)
 
