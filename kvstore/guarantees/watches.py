@@ -9,7 +9,7 @@ filter      every event matches the range and the filters
 prev_kv     an event has the previous version if and only if the watch requested it
 content     an event has the right key, value and counters
 start       no event is older than the requested start revision
-bookmark    a progress notification is never ahead of the events
+bookmark    a progress notification is neither ahead of the delivered events nor below one of them
 fragments   fragments add up to complete responses, and are sent only if the watch requested them
 compaction  a watch is canceled for a compaction only if the compaction removed events that it still needed
 created     the first response, and no other, confirms the creation
@@ -42,6 +42,7 @@ class _WatchCheck:
         self.wants_deletes = WatchCreateRequest.NODELETE not in watch.request.filters
         self.start_revision = 0  # the first revision that the watch requested
         self.next_revision = 0  # the first revision whose events the watch has not received
+        self.delivered_revision = 0  # the revision of the last event that the watch has received
         self.is_ended = False
         self.count = 0
         self.fragments: list[Event] = []  # events of a response whose last fragment has not come
@@ -107,6 +108,8 @@ class _WatchCheck:
             self.fail("fragments", "progress between two fragments")
         if revision < self.start_revision - 1:
             self.fail("bookmark", f"progress {revision}, but the watch starts at {self.start_revision}")
+        if revision < self.delivered_revision:
+            self.fail("bookmark", f"progress {revision} came after an event of {self.delivered_revision}")
         missing = self.expected(self.next_revision, revision)
         if missing:
             self.fail("bookmark", f"progress {revision} came before {missing[0]}")
@@ -138,7 +141,7 @@ class _WatchCheck:
             self.fail_difference(actual, expected)
         for event, kv in zip(events, expected, strict=True):
             self.check_event(event, kv, received)
-        self.next_revision = last + 1
+        self.delivered_revision, self.next_revision = last, last + 1
         self.count += len(events)
 
     def fail_difference(self, actual: list[KeyValue], expected: list[KeyValue]) -> None:

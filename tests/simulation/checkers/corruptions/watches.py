@@ -151,6 +151,13 @@ def progress_too_early(random, history):
     watch.responses.insert(number, Received(response, received.sent))
 
 
+def progress_below_a_delivered_event(random, history):
+    watch, number = pick_response(random, history, _has_events)
+    received, response = watch.responses[number], WatchResponse()
+    response.header.revision = received.response.events[-1].kv.mod_revision - 1
+    watch.responses.insert(number + 1, Received(response, received.sent))
+
+
 def progress_beyond_the_end(random, history):
     def is_progress(watch, number):
         response = watch.responses[number].response
