@@ -2,8 +2,9 @@
 
 Runs the Kubernetes API server on a store of three members, with TLS and encrypted Secrets, and reports how long each
 step takes. The steps cover several kinds of object, paginated lists of thousands of objects, watches, compaction,
-expiring Events, node heartbeats while the store's leader is killed, and a restart of all members. With `succession`,
-the store starts as etcd, and is migrated to kvstore and back while the heartbeats continue.
+expiring Events, node heartbeats while the store's leader is killed, watch caches that survive leader crashes, and a
+restart of all members. With `succession`, the store starts as etcd, and is migrated to kvstore and back while the
+heartbeats continue.
 
 build.sh in this directory builds a kube-apiserver from Debian's source package. build_newest.sh builds
 apiextensions-apiserver, which serves only custom resources, and is the newest API server whose dependencies are all in
@@ -37,7 +38,10 @@ from tools.launcher.process import Process
 from tools.launcher.waiting import wait_for
 
 COMPACTION_S, EVENT_TTL_S = 5, 5
+DEFAULT_COMPACTION_S = 300  # the default of kube-apiserver
 CLIENTS = 8
+LEADER_CRASHES = 5
+CACHE_BUILDS = "apiserver_watch_cache_initializations_total"
 SHOP = "/api/v1/namespaces/shop"
 CONFIGS = f"{SHOP}/configmaps"
 BOXES = "/apis/example.com/v1/namespaces/shop/boxes"
@@ -185,13 +189,13 @@ class ApiServer:
     def has_custom_kinds_only(self):
         return Path(self.program).name == "apiextensions-apiserver"
 
-    def start(self, store):
+    def start(self, store, compaction_s=COMPACTION_S):
         """Starts the API server. `store` holds its --etcd-* flags."""
         key_pair = self.authority.issue("kube-apiserver")
         self.process.command = [
             self.program,
             *store,
-            f"--etcd-compaction-interval={COMPACTION_S}s",
+            f"--etcd-compaction-interval={compaction_s}s",
             f"--secure-port={self.port}",
             "--bind-address=127.0.0.1",
             f"--tls-cert-file={key_pair.cert}",
@@ -309,7 +313,12 @@ class Scenario:
             () if self.server.has_custom_kinds_only else (self.changes, self.secret, self.events_expire)
         )
         common_steps = (self.custom_objects, self.many_objects, self.compaction)
-        failure_steps = (*((self.succession,) if succession else ()), self.leader_killed, self.all_killed)
+        failure_steps = (
+            *((self.succession,) if succession else ()),
+            self.leader_killed,
+            self.all_killed,
+            self.leader_crashes,
+        )
         for step in (*core_steps, *common_steps, *failure_steps):
             started = time.monotonic()
             summary = step()
@@ -411,6 +420,36 @@ class Scenario:
             leader.wait_ready()
 
         return self.heartbeats_during(kill)
+
+    def leader_crashes(self):
+        """The API server's watches require a leader. If a member rejects one during an election, the API server lists
+        all objects of that kind again to rebuild its watch cache."""
+        # Frequent compactions rebuild caches too, because an idle watch cannot resume at a compacted revision.
+        self.server.process.kill()
+        self.server.start(self.store.api_server_flags(self.cluster), DEFAULT_COMPACTION_S)
+        self.server.wait_ready()
+        self.api = self.server.api
+        self.read_with_retries(f"{BOXES}?resourceVersion=0")  # the cache of a custom kind is built on demand
+        built_before = self.watch_caches_built()
+        lines_before = len(self.server.process.lines)
+        for _ in range(LEADER_CRASHES):
+            leader = self.cluster.leader()
+            leader.kill()
+            self.cluster.leader()
+            leader.start()
+            leader.wait_ready()
+            time.sleep(4)  # the API server backs off before it reconnects or rebuilds a cache
+        errors = sum("no leader" in line for line in self.server.process.lines[lines_before:])
+        rebuilt = self.watch_caches_built() - built_before
+        summary = f'{LEADER_CRASHES} crashes, {errors} "no leader" errors, '
+        summary += f"{rebuilt} watch caches rebuilt" if built_before else "no metric for rebuilt watch caches"
+        assert errors == rebuilt == 0, summary
+        return summary
+
+    def watch_caches_built(self):
+        """Returns how often the API server has filled a watch cache from a list, or 0 if it lacks that metric."""
+        lines = self.api("GET", "/metrics").splitlines()
+        return sum(int(line.split()[-1]) for line in lines if line.startswith(CACHE_BUILDS))
 
     def succession(self):
         """Migrates to kvstore and back. The API server is not restarted, and an open watch continues."""
