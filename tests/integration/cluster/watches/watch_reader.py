@@ -13,7 +13,7 @@ import grpc
 from kvstore import errors
 from kvstore.guarantees.history import Received, WatchRecord
 from kvstore.pb import etcdserverpb_pb2 as pb
-from tests.support.recorded_store import metadata_of
+from tests.integration.cluster.watches.recorded_store import metadata_of
 from tools.launcher.calls import CHANNEL_OPTIONS
 
 NO_ID = -1

@@ -7,11 +7,11 @@ import pytest
 
 from kvstore.guarantees import watches
 from kvstore.guarantees.history import Violation
-from tests.integration.cluster.watch_cases import TOKEN_TTL_S, WatchCases
+from tests.integration.cluster.watches.recorded_store import RecordedStore
+from tests.integration.cluster.watches.watch_cases import TOKEN_TTL_S, WatchCases
+from tests.integration.cluster.watches.watch_reader import WatchReader
 from tests.support.depth import scaled
-from tests.support.recorded_store import RecordedStore
 from tests.support.relay import Relay
-from tests.support.watch_reader import WatchReader
 from tools.launcher.cluster import QUICK_ELECTIONS, running_cluster
 
 pytestmark = pytest.mark.slow
