@@ -162,6 +162,21 @@ async def test_a_short_lag_does_not_wait_for_the_history_of_another_client(store
     assert revisions(recent) == [99_999, 100_000]
 
 
+@pytest.mark.parametrize(("start_revision", "expected"), [(101, [100]), (102, [])])
+async def test_progress_is_never_below_the_start_of_a_watch(store, start_revision, expected):
+    stream = await store.connect()
+    await store.connect(key=b"b", range_end=b"")
+    for watch in store.watches:
+        watch.is_connected = False  # The source then reports its last revision without a request.
+    request = WatchCreateRequest(key=b"b", start_revision=start_revision)
+    stream.message(WatchRequest(create_request=request).SerializeToString())
+    await settle()
+    stream.watches[1].source.log.revision = 101
+    stream.message(WatchRequest(progress_request={}).SerializeToString())
+    await settle()
+    assert [WatchResponse.FromString(data).header.revision for data in stream.call.sent[2:]] == expected
+
+
 @pytest.mark.parametrize("is_quiet", [False, True])
 async def test_only_a_quiet_source_refreshes_its_revision(store, is_quiet):
     await store.connect()
