@@ -29,8 +29,8 @@ class Client(RecipeMethods):
     - `wait_for_endpoints` (default True) retries until `timeout_s` if no endpoint accepts connections, so that requests
       survive a restart of the store. With False, a request fails after one attempt on each endpoint. A watch
       fails in that way only until the client has connected for the first time.
-    - `require_leader` (default True) makes a member without a leader reject requests immediately, so that the client
-      tries another member.
+    - `require_leader` (default True) makes a member that is cut off from the leader reject requests, so that the
+      client tries another member.
     - `max_message_bytes` (default 2 GiB) is the size limit for responses. It also applies to requests unless
       `max_request_bytes` is set.
     - `keepalive_s` (default 10) is how long the server may be silent during a request before the client pings it, and 0
