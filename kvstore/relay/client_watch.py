@@ -56,9 +56,7 @@ class ClientWatch:
         self.id = watch_id
         self.start_revision = request.start_revision
         self._encoded_id = WatchResponse(watch_id=watch_id).SerializeToString()
-        self._next_revision = (
-            request.start_revision
-        )  # While the watch is attached, its Watcher has this number.
+        self._next_revision = request.start_revision  # not updated while the watch is attached
         self._header_revision = 0  # Clients take a header that goes back for a restored store.
         self._watcher: Watcher | None = None
         loop = asyncio.get_running_loop()
@@ -101,9 +99,8 @@ class ClientWatch:
                     await self._catch_up(watcher, history, live)
 
     async def _confirm(self, live: WatchSource) -> None:
-        if (
-            not 0 < self._next_revision <= live.revision + 1
-        ):  # The source of a quiet range has an old revision.
+        # The source of a quiet range has an old revision, which must not be reported as the store's.
+        if not 0 < self._next_revision <= live.revision + 1:
             await live.current_revision()
         revision = max(live.revision, live.store_revision)
         self._next_revision = self._next_revision or revision + 1

@@ -1,7 +1,7 @@
 """Runs each driver of the long suites for a few seconds, so that a refactoring cannot break one unnoticed.
 
-A driver is a module that `make verify`, `chaos` or `bench` runs with `python -m`. A broken driver may test nothing and
-still exit with status 0, so each run must also report that it did some work.
+A driver is a module that `make verify`, `chaos` or `bench` runs with `python -m`. A broken driver may test nothing
+and still exit with status 0, so each run must also report that it did some work.
 """
 
 import re
