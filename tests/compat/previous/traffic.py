@@ -109,9 +109,8 @@ class Visitors:
         during = {url: Responses(allowed=servers(url)) for url in urls if servers(url)}
         for url in itertools.takewhile(lambda _: not step.done(), itertools.cycle(during)):
             if servers(url):
-                await self._send(
-                    during[url], "POST", url, {}
-                )  # Proxies hide fewer failures of POST than of GET.
+                # Proxies hide fewer failures of POST than of GET.
+                await self._send(during[url], "POST", url, {})
             await asyncio.sleep(self.deployment.pause_s)
         await step
         # Concurrent samples would take turns in a round robin, and distort each other's shares.
