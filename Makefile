@@ -302,7 +302,7 @@ verify-compiled: $(STAMP) $(COMPILED)/.built ## run the tests on the profile-opt
 
 COMPARE := $(RUN) -m tests.compat.previous $(RELEASE:%=--release %) $(CANDIDATE:%=--candidate %) $(SEED:%=--seed %)
 
-verify-previous: $(STAMP) ## compare results and CPU time with the last release, or with RELEASE=COMMIT (25 minutes); AREAS="watch client" selects some
+verify-previous: $(STAMP) ## compare results and CPU time with the last release, or with RELEASE=COMMIT (15 to 25 minutes); AREAS="watch client" selects some
 	$(PYTEST) tests/compat/previous
 	$(COMPARE) $(if $(AREAS),--areas $(AREAS)) $(if $(PARTS),--parts $(PARTS))
 

@@ -146,9 +146,9 @@ class WatchSource:
             raise self.failure
 
     async def current_revision(self) -> int:
-        """Requests the progress of this watch from the cluster. The result is at least the revision of every write that
-        completed before this call, or the last known revision if no member responds. Concurrent calls share a
-        request."""
+        """Requests the progress of this watch from the cluster, and returns `revision` after the next progress
+        response. That response may be a periodic notification that predates this call. If no member responds, the
+        result is the last known revision. Concurrent calls share a request."""
         if not self.is_connected:
             return self.revision
         earlier_request = self._progress_task

@@ -22,7 +22,7 @@ DEVIATIONS = 3
 
 @dataclass
 class Responses:
-    """What one kind of request got: names of instances, error statuses, 0 for no response, or "timeout"."""
+    """Counts the results of one kind of request: an instance's name, an error status, 0 (no response) or "timeout"."""
 
     results: Counter = field(default_factory=Counter)
     allowed: set = field(default_factory=set)
