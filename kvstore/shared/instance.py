@@ -12,7 +12,9 @@ and the result of that check. `held_until` is the time at which a flapping insta
 ready and failed) is checked again.
 
 The optional field `routes` lists the routes that the instance's announcer claims for the service. The claims
-(routes.py) decide which service gets a request, and accepts_route() decides which of its instances may get it.
+(routes.py) decide which service gets a request, and services/routing/candidates.py decides which of its instances.
+An instance without `routes` serves all routes of its service, unless `listed_routes_only` is true. Announcers before
+0.5.0 do not write that field, and mark such an instance only by its `name`.
 
 The optional object `route_options` tells proxies how to treat the instance's requests. Its fields are optional too:
 
@@ -52,15 +54,7 @@ from enum import StrEnum
 from functools import lru_cache
 from typing import Any
 
-from kvstore.shared.routes import (
-    MAX_ROUTES,
-    NAME,
-    InvalidRoute,
-    Route,
-    RouteTable,
-    canonical_routes,
-    parse_route,
-)
+from kvstore.shared.routes import MAX_ROUTES, NAME, InvalidRoute, canonical_routes, parse_route
 
 VERSION = 1
 ROOT = "/kvstore/services/"
@@ -140,6 +134,12 @@ class Instance:
     sticky_salt: str = ""  # a salt for the cookie's hash, so that clients cannot derive the instance's ID
     guard: Guard | None = None  # None unless the instance was announced from container labels
     plain_http: bool = False  # whether the service's hosts are served over HTTP, without a certificate
+    listed_routes_only: bool = False  # whether the instance stays private if it lists no route
+
+    @property
+    def serves_all_routes(self) -> bool:
+        """Whether the instance leaves the choice of routes to the other instances of its service."""
+        return not self.routes and not self.listed_routes_only
 
     @property
     def has_route_options(self) -> bool:
@@ -172,24 +172,6 @@ class Instance:
     def is_serving(self) -> bool:
         """Whether the instance receives requests or is finishing requests in progress."""
         return self.state in (State.READY, State.DRAINING)
-
-
-def accepts_every_route(instance: Instance) -> bool:
-    """Returns whether an instance leaves the choice of routes to the other instances of its service.
-
-    An announcer that names a service and no route adds a replica to that service. A container's labels describe it
-    completely, so a container without a route stays private."""
-    return not instance.routes and not instance.name
-
-
-def accepts_route(instance: Instance, route: str) -> bool:
-    """Returns whether an instance may receive the requests of a route that its service has announced."""
-    return route in instance.routes or accepts_every_route(instance)
-
-
-def receives_route(instance: Instance, route: Route, table: RouteTable) -> bool:
-    """Returns whether a route's requests may go to this instance of its owner."""
-    return accepts_route(instance, str(route)) or not table.is_announced(route)
 
 
 def prefix(service: str) -> bytes:
@@ -369,6 +351,8 @@ def encode(instance: Instance) -> bytes:
     }
     if instance.routes:
         fields["routes"] = check_routes(instance.routes)
+    if instance.listed_routes_only or instance.name:
+        fields["listed_routes_only"] = instance.listed_routes_only
     if instance.has_route_options:
         fields["route_options"] = {
             name: value for name in _ROUTE_OPTIONS if (value := getattr(instance, name))
@@ -408,6 +392,7 @@ def decode(key: bytes, value: bytes) -> Instance:
             held_until_ms=_parse_time(fields, "held_until"),
             name=_field(fields, "name", str, ""),
             routes=_strings(fields, "routes"),
+            listed_routes_only=_field(fields, "listed_routes_only", bool, bool(fields.get("name"))),
             guard=_guard(_field(fields, "guard", dict, None)) if "guard" in fields else None,
             **{
                 name: _field(options, name, _ROUTE_OPTIONS[name], None)

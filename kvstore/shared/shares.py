@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, replace
 
 from kvstore.shared.instance import MAX_WEIGHT, ROOT, VERSION, Instance, format_time, prefix
 
@@ -28,12 +28,6 @@ class TrafficSplit:
 
     def __str__(self) -> str:
         return f"{self.percent:g}% for instances with the tag {self.tag}"
-
-
-class Standby(Instance):
-    """A ready instance whose weight is 0 only because of the split. It may serve requests if no other instance can."""
-
-    __slots__ = ()
 
 
 def share_key(service: str) -> bytes:
@@ -118,14 +112,6 @@ def weighted(instances: Sequence[Instance], share: TrafficSplit | None) -> Seque
         if side and percent and not any(weights[key] for key in side):
             weights[side[0]] = 1
     return [
-        _with_weight(instance, weights[instance.key]) if instance.key in weights else instance
+        replace(instance, weight=weights[instance.key]) if instance.key in weights else instance
         for instance in instances
     ]
-
-
-def _with_weight(instance: Instance, weight: int) -> Instance:
-    if weight:
-        return replace(instance, weight=weight)
-    values = {field.name: getattr(instance, field.name) for field in fields(Instance)}
-    values["weight"] = 0
-    return Standby(**values)

@@ -1,6 +1,6 @@
 """The routing model: the instances of each service, and the routes. Every router follows the store with this module.
 
-    /kvstore/services/ ─► one ServiceFeed per service ─► its filter (zone, host names) ─┐
+    /kvstore/services/ ─► one ServiceFeed per service ─► its filter (host names) ───────┐
     /kvstore/routes/   ─► RouteFeed ────────────────────────────────────────────────────┴─► Directory ─► proxy
 
 A directory that is restricted to some services (--service) reads only their prefixes, and has no routes. A change to an
@@ -19,10 +19,11 @@ from functools import partial
 from kvstore.client import Client
 from kvstore.services.routing.route_feed import RouteFeed
 from kvstore.services.routing.service_feed import ServicesFollower, Update
-from kvstore.services.routing.view import DEFAULT_KEEP_S
+from kvstore.services.routing.view import DEFAULT_KEEP_S, View
 from kvstore.shared.instance import ROOT, Instance, prefix
 from kvstore.shared.instance_table import Item
 from kvstore.shared.routes import Route, RouteTable
+from kvstore.shared.shares import TrafficSplit, weighted
 from kvstore.shared.system import local_instances
 
 
@@ -39,12 +40,19 @@ class Directory:
     """Whether the directory holds only the services that were named on the command line."""
     pools: dict[str, str] = field(default_factory=dict)
     """The names that stand for a part of a service, each with that service. Only route_pools.py adds them."""
+    splits: dict[str, TrafficSplit] = field(default_factory=dict)
+    """The traffic split of each service that has one. The weights in `services` do not reflect it."""
+    starting_routes: dict[str, set[str]] = field(default_factory=dict)
+    """View.starting_routes() of each service that has any. A change to this field alone is not reported."""
 
     @property
     def instances(self) -> list[Instance]:
-        """The instances of all services."""
-        services = (instances for name, instances in self.services.items() if name not in self.pools)
-        return [instance for instances in services for instance in instances]
+        """The instances of all services, with the traffic splits applied."""
+        return [one for name in self.services if name not in self.pools for one in self.weighted(name)]
+
+    def weighted(self, service: str) -> Sequence[Instance]:
+        """Returns a service's instances, with its traffic split applied to the service as a whole."""
+        return weighted(self.services.get(service, ()), self.splits.get(service))
 
 
 DirectoryUpdate = Callable[[Directory, Set[str]], None]
@@ -80,7 +88,12 @@ class DirectoryWatcher:
         self._unread_prefixes = {prefix(service) for service in only} or {ROOT.encode()}
         self._followers = [
             ServicesFollower(
-                client, key_prefix, keep_s, self._update_for, partial(self._set_listed, key_prefix)
+                client,
+                key_prefix,
+                keep_s,
+                self._update_for,
+                partial(self._set_listed, key_prefix),
+                self._read,
             )
             for key_prefix in self._unread_prefixes
         ]
@@ -118,6 +131,15 @@ class DirectoryWatcher:
             filtered_update(instances)
 
         return update
+
+    def _read(self, service: str, view: View) -> None:
+        """Copies a service's traffic split and starting routes, which need no filter."""
+        self._directory.splits.pop(service, None)
+        self._directory.starting_routes.pop(service, None)
+        if view.share is not None:
+            self._directory.splits[service] = view.share
+        if routes := view.starting_routes():
+            self._directory.starting_routes[service] = routes
 
     def _set_listed(self, listed_prefix: bytes) -> None:
         self._unread_prefixes.discard(listed_prefix)

@@ -11,35 +11,17 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Sequence, Set
-from dataclasses import replace
 
+from kvstore.services.routing.candidates import candidates
 from kvstore.services.routing.directory import Directory, DirectoryUpdate
-from kvstore.shared.instance import DEFAULT_WEIGHT, Instance, accepts_route
+from kvstore.shared.instance import Instance
 from kvstore.shared.routes import Route, RouteTable
-from kvstore.shared.shares import Standby
+from kvstore.shared.shares import TrafficSplit
 
 
 def pool_name(service: str, route: Route) -> str:
     """Returns the name of a route's pool, which is the same in every router."""
     return f"{service}--{hashlib.sha256(str(route).encode()).hexdigest()[:10]}"
-
-
-def in_zone(instances: Sequence[Instance], zone: str) -> Sequence[Instance]:
-    """Returns the zone's instances if one of them is ready with a weight above 0, and otherwise all instances.
-
-    The zone's total weight is ignored, so its last instance gets all of the zone's traffic. Draining instances are
-    always included, because they get no new requests.
-    """
-    if not zone or not any(one.zone == zone and one.is_ready and one.weight for one in instances):
-        return instances
-    return [instance for instance in instances if instance.zone == zone or not instance.is_ready]
-
-
-def _with_standbys(instances: Sequence[Instance]) -> Sequence[Instance]:
-    """Gives the standbys a weight if no other instance can take requests."""
-    if any(instance.is_ready and instance.weight for instance in instances):
-        return instances
-    return [replace(one, weight=DEFAULT_WEIGHT) if isinstance(one, Standby) else one for one in instances]
 
 
 class RoutePools:
@@ -71,9 +53,10 @@ class RoutePools:
         changed_names = set(changed)
         for service in services:
             instances = directory.services.get(service, ())
-            pools = self._assign(service, instances, targets)
+            split = directory.splits.get(service)
+            pools = self._assign(service, instances, split, targets)
             gone = self._pools.pop(service, set()) - pools.keys()
-            preferred = in_zone(instances, self._zone)
+            preferred = candidates(None, instances, split, self._zone).instances
             for name, members in {service: preferred, **dict.fromkeys(gone, ()), **pools}.items():
                 if self._store(name, members):
                     changed_names.add(name)
@@ -93,20 +76,26 @@ class RoutePools:
         self._pass_on(derived, changed_names)
 
     def _assign(
-        self, service: str, instances: Sequence[Instance], targets: dict[Route, str]
+        self,
+        service: str,
+        instances: Sequence[Instance],
+        split: TrafficSplit | None,
+        targets: dict[Route, str],
     ) -> dict[str, Sequence[Instance]]:
         """Sets the target of each of the service's announced routes, and returns the pools that they need."""
         if not self._routes.get(service):
             self._routes.pop(service, None)
             return {}
         pools: dict[str, Sequence[Instance]] = {}
-        names = {} if self._always else {_ready_ids(in_zone(instances, self._zone)): service}
+        names = (
+            {}
+            if self._always
+            else {_weights(candidates(None, instances, split, self._zone).instances): service}
+        )
         for route in sorted(self._routes[service], key=str):
-            text = str(route)
-            accepting = [instance for instance in instances if accepts_route(instance, text)]
-            members = in_zone(_with_standbys(accepting), self._zone)
+            members = candidates(route, instances, split, self._zone).instances
             name = pool_name(service, route)
-            targets[route] = name if self._always else names.setdefault(_ready_ids(members), name)
+            targets[route] = name if self._always else names.setdefault(_weights(members), name)
             if targets[route] == name:
                 pools[name] = members
         return pools
@@ -119,5 +108,5 @@ class RoutePools:
         return before is not instances and list(before) != list(instances)
 
 
-def _ready_ids(instances: Sequence[Instance]) -> tuple[str, ...]:
-    return tuple(instance.id for instance in instances if instance.is_ready)
+def _weights(instances: Sequence[Instance]) -> tuple[tuple[str, int], ...]:
+    return tuple((instance.id, instance.weight) for instance in instances if instance.is_ready)

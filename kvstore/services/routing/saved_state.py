@@ -209,9 +209,10 @@ class SavedDirectory:
 
     def _snapshot(self) -> tuple[RouteTable, list[instance.Instance]]:
         assert self._current is not None
-        self._saved = Directory(self._current.services.copy(), self._current.routes)
+        services = {name: self._current.weighted(name) for name in self._current.services}
+        self._saved = Directory(services, self._current.routes)
         self._unsaved_services.clear()
-        return self._current.routes, self._current.instances
+        return self._current.routes, self._saved.instances
 
     def _take_patch(self) -> dict[str, Any]:
         assert self._current is not None
@@ -222,9 +223,10 @@ class SavedDirectory:
         saved.routes = current.routes
         instances: dict[str, str | None] = {}
         for service in self._unsaved_services:
-            instances |= _instance_patch(saved.services.pop(service, ()), current.services.get(service, ()))
-            if service in current.services:
-                saved.services[service] = current.services[service]
+            weighted = current.weighted(service)
+            instances |= _instance_patch(saved.services.pop(service, ()), weighted)
+            if weighted:
+                saved.services[service] = weighted
         self._unsaved_services.clear()
         return {"routes": routes, "announced": announced, "instances": instances}
 

@@ -24,8 +24,8 @@ from kvstore.shared.instance_table import Item
 from kvstore.shared.shares import TrafficSplit
 
 Update = Callable[[Sequence[Instance]], None]
-"""Takes the instances of a service: all that are ready or draining, ordered by id. New requests go only to ready ones
-with a weight above 0; draining ones finish their requests in progress.
+"""Takes the instances of a service: all that are ready or draining, ordered by id and with their announced weights.
+candidates.py decides which of them get new requests; draining ones finish their requests in progress.
 
 The function receives the full set rather than a delta, so a proxy that missed an update is correct after the next one.
 It must not block: an implementation that has to wait for its proxy stores the set and applies it in a separate task."""
@@ -49,12 +49,15 @@ class ServicesFollower(PrefixFollower):
         keep_s: float,
         update_for: Callable[[str], Update],
         on_loaded: Callable[[], None],
+        on_change: Callable[[str, View], None] = lambda service, view: None,
     ) -> None:
-        """`update_for` returns the function that receives a service's instances. See View for `keep_s`."""
+        """`update_for` returns the function that receives a service's instances. `on_change` is called before that
+        function, and also after changes that affect no serving instance. See View for `keep_s`."""
         super().__init__(client, prefix)
         self._keep_s = keep_s
         self._update_for = update_for
         self._on_loaded = on_loaded
+        self._on_change = on_change
         self._feeds: dict[str, ServiceFeed] = {}
 
     def load(self, kvs: Sequence[KeyValue], revision: int) -> None:
@@ -93,17 +96,28 @@ class ServicesFollower(PrefixFollower):
             view = View(keep_s=self._keep_s, revision=self.revision)
             log_prefix = f"{service}: " if self.prefix == ROOT.encode() else ""
             on_empty = partial(self._feeds.__delitem__, service)
-            self._feeds[service] = ServiceFeed(view, self._update_for(service), on_empty, log_prefix)
+            on_change = partial(self._on_change, service, view)
+            self._feeds[service] = ServiceFeed(
+                view, self._update_for(service), on_change, on_empty, log_prefix
+            )
         return self._feeds[service]
 
 
 class ServiceFeed:
     """Maintains the View of one service, and passes on and logs each new set of instances."""
 
-    def __init__(self, view: View, pass_on: Update, on_empty: Callable[[], None], log_prefix: str) -> None:
+    def __init__(
+        self,
+        view: View,
+        pass_on: Update,
+        on_change: Callable[[], None],
+        on_empty: Callable[[], None],
+        log_prefix: str,
+    ) -> None:
         """`on_empty` is called when the view holds nothing any more and the empty set has been passed on."""
         self._view = view
         self._pass_on = pass_on
+        self._on_change = on_change
         self._on_empty = on_empty
         self._log_prefix = log_prefix
         self._last_set: Sequence[Instance] | None = None  # the set that was last passed on
@@ -160,9 +174,10 @@ class ServiceFeed:
         self._rested_at = max(self._rested_at, self._now()) + ELAPSED_PER_UPDATE_TIME * took_s
 
     def _pass_on_changes(self) -> None:
-        """Passes the set on if it has changed, and schedules the view's next expiry."""
+        """Passes the set on if it or the traffic split has changed, and schedules the view's next expiry."""
         serving_instances = self._view.serving()
-        if serving_instances != self._last_set:
+        self._on_change()
+        if serving_instances != self._last_set or self._view.share != self._last_traffic_split:
             self._pass_on(serving_instances)
             before, self._last_set = self._last_set or [], serving_instances
             self._log_change(before, serving_instances)  # after the update, which must not wait for the log

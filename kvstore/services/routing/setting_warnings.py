@@ -57,7 +57,7 @@ class SettingWarnings:
         for name in changed:
             if self.limitations and (directory.is_restricted or self._routes.route_count(name)):
                 service = directory.pools.get(name, name)
-                for setting in _settings(directory.services.get(name, ())):
+                for setting in _settings(directory.weighted(name)):
                     if setting in self.limitations and (service, setting) not in self._warned:
                         self._warned.add((service, setting))
                         log.warning(

@@ -35,6 +35,22 @@ def shift_warnings(
     return warnings
 
 
+def split_deviation(
+    receivers: Sequence[Instance], service: Sequence[Instance], split: TrafficSplit | None
+) -> str:
+    """Returns how a route with these receivers deviates from a split that holds for its service, or ""."""
+    if split is None or len({split.tag in one.tags for one in service if one.is_ready and one.weight}) < 2:
+        return ""
+    has_tag = {split.tag in instance.tags for instance in receivers}
+    percent = 100 if has_tag == {True} else 0
+    if len(has_tag) != 1 or percent == split.percent:
+        return ""
+    return (
+        f"{split.tag} receives {percent}% instead of {split.percent:g}% of this route's requests; "
+        "to split them, list the route on both versions"
+    )
+
+
 def _without_effect(instances: Sequence[Instance], share: TrafficSplit) -> list[str]:
     """Returns a warning if the split cannot take effect with these instances."""
     if not any(share.tag in instance.tags for instance in instances):

@@ -17,7 +17,6 @@ from kvstore.services.routing.host_names import identifier, with_ip_addresses
 from kvstore.services.routing.service_feed import Update
 from kvstore.shared.instance import Instance, split_address
 from kvstore.shared.routes import Route
-from kvstore.shared.shares import Standby
 from kvstore.shared.text_files import InvalidText, decode_text
 
 INSTANCE_VARIABLES = frozenset(("instances", "draining", "services"))
@@ -34,19 +33,13 @@ class TemplateInstance(Instance):
     ip_address: str = ""  # IP:PORT, for proxies that look up host names only when they start
 
 
-class _TemplateStandby(TemplateInstance, Standby):
-    """A standby that RoutePools still recognizes after its conversion."""
-
-    __slots__ = ()
-
-
 @dataclass(frozen=True, slots=True)
 class TemplateRoute(Route):
     """A route as it is passed to templates. `service` is always its owner, because templates compare that name."""
 
     service: str = ""
     pool: str = ""  # a constant name for `instances`, which `kvctl route dns` resolves too
-    instances: Sequence[Instance] = field(default=(), compare=False)  # those that are ready and accept it
+    instances: Sequence[Instance] = field(default=(), compare=False)  # the ready ones of its candidates
 
 
 def as_template_instances(pass_on: Update) -> Update:
@@ -54,8 +47,7 @@ def as_template_instances(pass_on: Update) -> Update:
     resolved are left out, because many proxies reject the entire file for one such name."""
 
     def convert(instance: Instance, ip_address: str) -> Instance:
-        kind = _TemplateStandby if isinstance(instance, Standby) else TemplateInstance
-        return kind(**asdict(instance), ip_address=ip_address)
+        return TemplateInstance(**asdict(instance), ip_address=ip_address)
 
     return with_ip_addresses(pass_on, convert=convert)
 

@@ -24,9 +24,10 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
+from kvstore.services.routing.candidates import has_share
 from kvstore.shared.instance import Instance, InvalidInstance, State, decode
 from kvstore.shared.instance_table import InstanceTable, Item
-from kvstore.shared.shares import TrafficSplit, weighted
+from kvstore.shared.shares import TrafficSplit
 
 DEFAULT_KEEP_S = 10.0
 MASS_LOSS_MIN = 2
@@ -57,7 +58,15 @@ class View:
     def serving(self) -> Sequence[Instance]:
         """Returns the instances that are ready or draining, ordered by id, so that all routers have the same order."""
         instances = [instance for instance in self._instances() if instance.is_serving]
-        return weighted(sorted(instances, key=lambda instance: instance.id), self.share)
+        return sorted(instances, key=lambda instance: instance.id)
+
+    def starting_routes(self) -> set[str]:
+        """Returns the routes of the instances that are starting and will then be usable."""
+        starting = (one for one in self._instances() if one.state is State.STARTING)
+        usable = (
+            one for one in starting if has_share(one, self.share) and one.key not in self._stored.drained
+        )
+        return {route for instance in usable for route in instance.routes}
 
     @property
     def share(self) -> TrafficSplit | None:

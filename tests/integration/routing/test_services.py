@@ -2,10 +2,12 @@
 
 import asyncio
 import json
+from dataclasses import replace
 
 from kvstore.client import Client
 from kvstore.discovery import Instances
 from kvstore.shared.instance import Instance, State, encode
+from kvstore.shared.routes import CLAIM_VALUE, claim_key, parse_route
 from tests.support.programs import run_kvctl
 from tools.launcher.waiting import until
 
@@ -85,7 +87,7 @@ async def test_a_shift_is_seen_and_followed_until_it_is_undone(env):
         )
 
 
-async def test_a_shift_warns_when_a_rolled_back_version_gets_traffic_again(env):
+async def test_a_shift_warns_of_a_rolled_back_version_and_of_a_route_that_it_cannot_split(env):
     async with Client(env.endpoint) as client:
         for new_instance in (instance(env, "a", "v1"), instance(env, "b", "v2")):
             await client.put(new_instance.key, encode(new_instance))
@@ -99,3 +101,11 @@ async def test_a_shift_warns_when_a_rolled_back_version_gets_traffic_again(env):
     for words in (["--undo"], ["--tag=v3", "--share=0"]):
         assert await warnings("--tag=v2", "--share=0") == ""
         assert "tagged v2 were excluded from traffic and now receive 50%" in await warnings(*words)
+
+    async with Client(env.endpoint) as client, client.lease(60) as lease:
+        for name, tag, routes in (("a", "v1", ("a.test",)), ("b", "v2", ("a.test", "a.test/cart"))):
+            listing = replace(instance(env, name, tag), routes=routes)
+            await client.put(listing.key, encode(listing))
+            await client.put(claim_key(env.service, parse_route(routes[-1])), CLAIM_VALUE, lease=lease)
+        _replacement, warning = (await warnings("--tag=v2", "--share=10")).splitlines()
+        assert "a.test/cart: v2 receives 100% instead of 10%" in warning

@@ -16,9 +16,9 @@ restart_without_a_quorum_check = edited(MemberDuties._follow_archive, "[self._me
 """-: a member restarts for new settings although the quorum needs it."""
 system_keys_followed = edited(Migration._apply, " if not self._skips(event.kv.key)", "")
 """-: `migrate --follow` copies changes of system keys."""
-retry_ignores_the_route = edited(ServiceProxy._skipped, "if excluded else", "if not tried else")
+retry_ignores_the_route = edited(ServiceProxy._pick, "audience(route)", "audience(None if tried else route)")
 """-: a retry reaches an instance that does not list the route."""
-session_ignores_the_route = edited(ServiceProxy._pick, "session_id not in skipped", "session_id not in tried")
+session_ignores_the_route = edited(ServiceProxy._pick, "rotation.usable", "self.balancer.rotation.usable")
 """-: a session reaches an instance that does not list the route."""
 
 describe(__name__)

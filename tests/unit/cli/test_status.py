@@ -17,7 +17,7 @@ NOW_MS = 1_800_000_000_000
 SHOP = Instance("shop", "a", "10.0.0.1:80", name="shop-1", routes=("shop.example",))
 RIVAL = replace(SHOP, service="copy", name="copy-1")
 STARTING, FAILED = (replace(SHOP, id="b", state=state) for state in (State.STARTING, State.FAILED))
-UNLISTED = replace(SHOP, routes=())
+UNLISTED = replace(SHOP, routes=(), listed_routes_only=True)
 ANNOUNCED = RouteTable([Claim("shop", parse_route("shop.example"), 1, is_announced=True)])
 CRASHED = {"name": "shop-1", "routes": ["shop.example"], "problem": "it has crashed", "warnings": []}
 
@@ -55,7 +55,7 @@ def certificates(left_ms=0, error=""):
         ({"instances": [RIVAL]}, "not served", False, "release shop.example --to copy"),
         ({"instances": [UNLISTED]}, "served", True, "shop-1"),
         ({"routes": ANNOUNCED, "instances": [UNLISTED, STARTING]}, "not served", False, "it lists no route"),
-        ({"routes": ANNOUNCED, "instances": [replace(UNLISTED, name="")]}, "served", True, "shop.example"),
+        ({"routes": ANNOUNCED, "instances": [replace(SHOP, routes=())]}, "served", True, "shop.example"),
         ({"routes": RouteTable()}, "not served", False, "has not claimed"),
         ({"parts": [part("proxy", "stalled")]}, "not served", False, "stalled"),
         (

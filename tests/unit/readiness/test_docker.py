@@ -70,7 +70,7 @@ def test_labels_are_applied_to_the_instance():
     labels = labelled(id="x", weight="7", zone="z1", tags="blue, fast,,", protocol="grpc", check="/ok")
     (entry,) = containers_with(document(**labels)).desired()[0].values()
     assert entry.instance == Instance(
-        "web", "x", "172.18.0.2:80", "grpc", 7, "z1", ("blue", "fast"), name="a"
+        "web", "x", "172.18.0.2:80", "grpc", 7, "z1", ("blue", "fast"), name="a", listed_routes_only=True
     )
     assert entry.check == "/ok"
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from kvstore.services.routing.builtin.balance import Algorithm, Candidate, LoadBalancer
 from kvstore.services.routing.builtin.ejection import EjectionPolicy, OutlierDetector
-from kvstore.services.routing.route_pools import in_zone
+from kvstore.services.routing.candidates import in_zone
 from kvstore.shared.instance import Instance, State
 
 
@@ -22,7 +22,7 @@ def instance(name, weight=100, zone=""):
 
 def picks(balancer, count, now=0.0, exclude=()):
     """Returns the IDs of the next `count` picks, with "-" if no instance can be picked."""
-    chosen = [balancer.pick(now, exclude) for _ in range(count)]
+    chosen = [balancer.rotation.pick(now, exclude) for _ in range(count)]
     return " ".join(candidate.instance.id if candidate else "-" for candidate in chosen)
 
 
@@ -48,7 +48,7 @@ def refuse_connection(balancer, name, now):
 def test_ready_instances_take_turns_by_weight(instances, expected):
     balancer = balancer_of(*instances)
     assert picks(balancer, len(expected.split())) == expected
-    assert balancer.is_empty(0.0) is (expected == "-")
+    assert balancer.rotation.is_empty() is (expected == "-")
 
 
 def test_new_instance_gets_the_next_request_and_others_stay_ejected():
@@ -80,7 +80,7 @@ def test_all_instances_get_requests_if_all_are_ejected():
 def test_new_announcement_ends_the_ejection_and_keeps_the_requests_in_flight():
     balancer = balancer_of(instance("a"))
     refuse_connection(balancer, "a", 10.0)
-    balancer.pick(10.0).in_flight_count = 3
+    balancer.rotation.pick(10.0).in_flight_count = 3
     balancer.set_instances([replace(instance("a"), since_ms=99), instance("b")])
     assert "a" in picks(balancer, 2, now=10.1)
     assert {candidate.instance.id: candidate.in_flight_count for candidate in balancer.candidates()} == {
@@ -156,10 +156,10 @@ def test_some_instance_is_always_picked(steps, algorithm, zone):
             balancer.set_instances([instance(name, value[name], zones[name]) for name in sorted(value)])
             eligible = {name for name, weight in value.items() if weight}
         elif kind == "pick":
-            chosen = balancer.pick(now, value)
+            chosen = balancer.rotation.pick(now, value)
             assert (chosen is None) == (not eligible - value)
             assert chosen is None or chosen.instance.id in eligible - value
-            assert balancer.is_empty(now) == (not eligible)
+            assert balancer.rotation.is_empty() == (not eligible)
         elif kind == "busy":
             for candidate in balancer.candidates():
                 if candidate.instance.id == value[0]:

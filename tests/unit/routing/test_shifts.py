@@ -7,6 +7,7 @@ from random import Random
 
 from kvstore.services.routing.builtin.balance import Algorithm, Candidate, LoadBalancer
 from kvstore.services.routing.builtin.ejection import EjectionPolicy
+from kvstore.services.routing.candidates import candidates
 from kvstore.services.routing.shift_warnings import shift_warnings
 from kvstore.shared.instance import Instance, State
 from kvstore.shared.shares import TrafficSplit, weighted
@@ -75,9 +76,10 @@ def test_a_version_with_no_share_serves_only_when_the_others_cannot():
         balancer = LoadBalancer(
             Candidate, EjectionPolicy(), random.choice(list(Algorithm)), random.choice(["", "a"])
         )
-        balancer.set_instances(weighted(instances, TrafficSplit("v2", 100)))
+        chosen = candidates(None, instances, TrafficSplit("v2", 100))
+        balancer.set_instances(chosen.instances, chosen.standby_ids)
         tried = []
-        while (picked := balancer.pick(0, tried)) is not None:
+        while (picked := balancer.rotation.pick(0, tried)) is not None:
             tried.append(picked.instance.id)
         assert (
             sorted(tried[:-1]) == [new_instance.id for new_instance in new_instances] and tried[-1] == "old"
@@ -85,7 +87,7 @@ def test_a_version_with_no_share_serves_only_when_the_others_cannot():
         for new_instance in new_instances * 10:  # error responses are no reason to override the split
             balancer.record_failure(new_instance.id, 0, is_connected=True)
         for new_instance in new_instances:
-            assert balancer.pick(0).instance.id.startswith("new"), seed
+            assert balancer.rotation.pick(0).instance.id.startswith("new"), seed
             balancer.record_failure(new_instance.id, 0, is_connected=False)
-        assert {balancer.pick(0).instance.id for _ in range(5)} == {"old"}, seed
-        assert balancer.pick(60).instance.id.startswith("new"), seed
+        assert {balancer.rotation.pick(0).instance.id for _ in range(5)} == {"old"}, seed
+        assert balancer.rotation.pick(60).instance.id.startswith("new"), seed

@@ -71,10 +71,10 @@ def test_a_router_follows_the_stored_share():
     view.load([Item(instance.key, encode(instance)) for instance in (old, new)], 1, 0.0)
     for revision, percent, expected in ((2, 0.0, [256, 0]), (3, 50.0, [256, 256]), (4, 100.0, [0, 256])):
         view.apply([Item(share_key("web"), encode_share(TrafficSplit("v2", percent), 0))], revision, 0.0)
-        assert [instance.weight for instance in view.serving()] == expected
+        assert [instance.weight for instance in weighted(view.serving(), view.share)] == expected
     view.apply([Item(share_key("web"), b'{"version":1,"tag":"v2","percent":101}')], 5, 0.0)
     assert view.invalid == {share_key("web"): "101.0 is not a percentage"}
-    assert [instance.weight for instance in view.serving()] == [100, 100]
+    assert [instance.weight for instance in weighted(view.serving(), view.share)] == [100, 100]
     view.apply([Item(share_key("web"), None)], 6, 0.0)
     assert view.invalid == {}
 

@@ -27,7 +27,8 @@ from kvstore.client.recipes.own_keys import wait_event
 from kvstore.services.certificates.status import Status
 from kvstore.services.readiness.route_claims import YIELD_S
 from kvstore.services.readiness.stored import load
-from kvstore.shared.instance import ROOT, prefix, receives_route
+from kvstore.services.routing.candidates import route_candidates
+from kvstore.shared.instance import ROOT, prefix
 from kvstore.shared.routes import NAME, ROUTES_ROOT, Route, RouteTable, claim_key, parse_route, read_table
 
 GRANT_READ = "grant it with `kvctl user add USER --no-password --preset router`"
@@ -54,9 +55,10 @@ def routes(settings: Settings) -> None:
         table, invalid = _table_of(await _read_claims(client))
         for key, reason in invalid.items():
             click.echo(f"{key.decode(errors='replace')!r} is ignored: {reason}", err=True)
-        ready, instances = None, []
+        ready, instances, splits = None, [], {}
         with contextlib.suppress(PermissionDenied):
-            instances = [instance for _, instance in (await load(client, ROOT.encode()))[0]]
+            stored, _ = await load(client, ROOT.encode())
+            instances, splits = [instance for _, instance in stored], stored.shares
             ready = defaultdict(list)
             for instance in instances:
                 if instance.is_ready:
@@ -70,7 +72,7 @@ def routes(settings: Settings) -> None:
                 "service": owner,
                 "ready": None
                 if ready is None
-                else sum(receives_route(one, route, table) for one in ready[owner]),
+                else len(route_candidates(route, table, ready[owner], splits.get(owner)).instances),
                 "competing": table.conflicts.get(route, []),
                 **(
                     {}
@@ -142,7 +144,7 @@ def release(settings: Settings, route: Route, target: str) -> None:
             return
         claimants = [owner, *table.conflicts.get(route, [])]
         if target:
-            await _check_target(client, route, target, claimants)
+            await _check_target(client, route, target, claims)
         releasing_services = claimants[: claimants.index(target) if target else 1]
         keys = [claim_key(service, route) for service in releasing_services]
         guarded_keys = [*keys, claim_key(target, route)] if target else keys
@@ -185,9 +187,11 @@ async def _wait_for_claim(client: aio.Client, route: Route, service: str) -> Non
                 await wait_event(client, "PUT", key, revision + 1)
 
 
-async def _check_target(client: aio.Client, route: Route, target: str, claimants: list[str]) -> None:
+async def _check_target(
+    client: aio.Client, route: Route, target: str, claims: dict[bytes, aio.KeyValue]
+) -> None:
     """Raises CommandFailed unless the service can take over the route's requests now."""
-    if target not in claimants:
+    if claim_key(target, route) not in claims:
         raise CommandFailed(
             f"{target} does not claim the route {route}, so nothing was released; "
             f"announce {target} with --route '{route}' and wait until it is ready"
@@ -199,9 +203,12 @@ async def _check_target(client: aio.Client, route: Route, target: str, claimants
             f"cannot check that {target} is ready: this user needs read permission on {prefix(target).decode()}; "
             f"{GRANT_READ}"
         ) from None
-    if not any(instance.is_ready and instance.weight for _, instance in instances):
+    own_claim = claims[claim_key(target, route)]
+    table, members = _table_of({own_claim.key: own_claim})[0], [instance for _, instance in instances]
+    if not route_candidates(route, table, members, instances.shares.get(target)).receivers:
         raise CommandFailed(
-            f"{target} has no ready instance, so nothing was released; kvctl services wait {target} waits for one"
+            f"{target} has no ready instance for the route, so nothing was released; "
+            f"kvctl services wait {target} waits for one"
         )
 
 

@@ -21,8 +21,11 @@ from kvstore.cli.commands.services.certificates import error_lines, https_hosts,
 from kvstore.services.certificates.records import Records
 from kvstore.services.certificates.status import status_of
 from kvstore.services.readiness.docker.containers import NO_ADDRESS
-from kvstore.shared.instance import Instance, State, format_time, receives_route
+from kvstore.services.routing.candidates import route_candidates
+from kvstore.services.routing.shift_warnings import split_deviation
+from kvstore.shared.instance import Instance, State, format_time
 from kvstore.shared.routes import InvalidRoute, Route, RouteTable, parse_route
+from kvstore.shared.shares import TrafficSplit
 
 SERVED, NOT_SERVED, REMOVED, UNKNOWN = "served", "not served", "removed", "unknown"
 SECTIONS = ("parts", "sites", "services", "containers")
@@ -39,6 +42,7 @@ class Facts:
     is_stopped: bool = False  # whether this host has a `kvctl up` that does not run, or not yet
     routes: RouteTable | None = None
     instances: list[Instance] = field(default_factory=list)
+    splits: dict[str, TrafficSplit] = field(default_factory=dict)  # by service
     unreadable_services: set[str] = field(default_factory=set)
     certificates: Records | None = None
     is_outdated: bool = False  # whether the store has failed to confirm that the data above is current
@@ -90,14 +94,7 @@ def build(facts: Facts, now_ms: int) -> dict[str, Any]:
         certified = {route for route in facts.routes.owners if route.host in hosts}
         for route in {*facts.routes.owners, *by_route}:
             owner = facts.routes.owners.get(route, "")
-            members = by_service.get(owner, [])
-            owned = [instance for instance in members if receives_route(instance, route, facts.routes)]
-            sites[route] = _site(route, owner, owned, by_route[route], facts)
-            sites[route].warnings += [
-                f"{_name(instance)} gets no requests, because it lists no route; add this route to its labels"
-                for instance in members
-                if not instance.routes and not receives_route(instance, route, facts.routes)
-            ]
+            sites[route] = _site(route, facts.routes, by_service.get(owner, []), by_route[route], facts)
             shown_services.add(owner)
     containers = [] if facts.is_store_working else _correct_by_proxy(sites, facts)
     for route in certified:
@@ -150,8 +147,14 @@ def _part(part: dict[str, Any]) -> Entry:
     return entry
 
 
-def _site(route: Route, owner: str, owned: list[Instance], listing: list[Instance], facts: Facts) -> Entry:
-    """Describes a route. `owned` are the instances that it leads to, and `listing` are all that list it."""
+def _site(
+    route: Route, table: RouteTable, members: list[Instance], listing: list[Instance], facts: Facts
+) -> Entry:
+    """Describes a route. `members` are the instances of its owner, and `listing` are all that list it."""
+    owner = table.owner(route)
+    split = facts.splits.get(owner)
+    chosen = route_candidates(route, table, members, split)
+    owned = [instance for instance in chosen.instances if instance.id not in chosen.standby_ids]
     site = Entry(str(route), SERVED)
     release = f"kvctl services release {shlex.quote(site.name)}"
     if owner in facts.unreadable_services:
@@ -177,6 +180,15 @@ def _site(route: Route, owner: str, owned: list[Instance], listing: list[Instanc
             )
         else:
             site.fail(f"{_name(other)} has not claimed the route; if this lasts, see its announcer's log")
+    site.warnings += filter(None, [split_deviation(chosen.receivers, members, split)])
+    chosen_ids = {instance.id for instance in chosen.instances}
+    for member in members:
+        if member.id in chosen.standby_ids:
+            site.summary += f", {_name(member)} (standby)"
+        elif not member.routes and member.id not in chosen_ids:
+            site.warnings.append(
+                f"{_name(member)} gets no requests, because it lists no route; add this route to its labels"
+            )
     return site
 
 

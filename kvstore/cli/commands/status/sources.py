@@ -163,6 +163,7 @@ async def _read_store(client: aio.Client, facts: Facts) -> None:
     instances = InstanceTable()
     instances.replace(Item(kv.key, kv.value) for kv in stored)
     facts.instances = [instance for _, instance in instances]
+    facts.splits = instances.shares
     if claims is None:
         facts.problems.append(f"cannot show the sites without read permission on {ROUTES_ROOT}; {GRANT_READ}")
     else:

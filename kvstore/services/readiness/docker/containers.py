@@ -329,6 +329,7 @@ class Containers:
                         answer=str(error),
                         host=self.site.name,
                         name=container.name,
+                        listed_routes_only=True,
                     )
                 )
         return instances
@@ -417,6 +418,7 @@ class Containers:
             answer="" if state is State.READY else container.verdict.reason,
             host=self.site.name,
             name=container.name,
+            listed_routes_only=True,
         )
         check(at_host(instance))
         needs_engine = not (container.shares_host or (guard and guard.interface))

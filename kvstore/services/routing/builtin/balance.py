@@ -6,7 +6,8 @@ round-robin     smooth weighted round robin, as in nginx: of sum(weights) reques
                 as its weight, spread as evenly as possible.
 least-requests  the instance with the fewest requests in progress relative to its weight; among equals, round robin.
 
-Three filters are applied first. A filter that would leave no instance is skipped.
+The whole service has a Rotation, and so has each route with other candidates (candidates.py). A rotation applies three
+filters first. A filter that would leave no instance is skipped.
 
 1. Ready, with a weight above 0.
 2. Not ejected (ejection.py). If all instances are ejected, all get requests, because ejection is a heuristic and must
@@ -28,7 +29,6 @@ from typing import Final, Generic, TypeVar
 
 from kvstore.services.routing.builtin.ejection import EjectionPolicy, OutlierDetector
 from kvstore.shared.instance import Instance
-from kvstore.shared.shares import Standby
 
 ZONE_MIN_SHARE: Final = 0.5
 
@@ -40,10 +40,9 @@ class Algorithm(StrEnum):
 
 @dataclass(slots=True, eq=False)
 class Candidate:
-    """An instance and its balancing state."""
+    """An instance and the balancing state that all its routes share."""
 
     instance: Instance
-    current_weight: float = 0.0  # smooth weighted round robin picks the highest value next
     in_flight_count: int = 0  # requests in progress; maintained by the caller of pick()
     is_refusing: bool = False  # whether its latest failure was a failure to connect
 
@@ -51,11 +50,17 @@ class Candidate:
 AnyCandidate = TypeVar("AnyCandidate", bound=Candidate)
 
 
-class LoadBalancer(Generic[AnyCandidate]):
-    """Picks an instance for each request. An instance keeps its balancing state for as long as it stays in the set.
+class _Slot(Generic[AnyCandidate]):
+    """A candidate's place in one rotation. `instance` has the weight that applies there."""
 
-    The filtered lists are cached until the set changes, an instance is ejected, or an ejection expires (_cached_until).
-    """
+    def __init__(self, candidate: AnyCandidate, instance: Instance, current_weight: float) -> None:
+        self.candidate = candidate
+        self.instance = instance
+        self.current_weight = current_weight  # smooth weighted round robin picks the highest value next
+
+
+class LoadBalancer(Generic[AnyCandidate]):
+    """Tracks the instances of a service. An instance keeps its state for as long as it stays in the set."""
 
     def __init__(
         self,
@@ -66,24 +71,22 @@ class LoadBalancer(Generic[AnyCandidate]):
     ) -> None:
         """`make` creates the candidate for each new instance."""
         self._make = make
-        self._outliers = OutlierDetector(policy)
-        self._algorithm = algorithm
-        self._zone = zone
-        self._candidates: dict[str, AnyCandidate] = {}  # by instance id
-        self._ready: list[AnyCandidate] = []  # after filter 1
-        self._healthy: list[AnyCandidate] = []  # after filter 2
-        self._preferred: list[AnyCandidate] = []  # after filter 3
-        self._standby: list[AnyCandidate] = []
-        self._cached_until = -math.inf
+        self.outliers = OutlierDetector(policy)
+        self.algorithm = algorithm
+        self.zone = zone
+        self.by_id: dict[str, AnyCandidate] = {}
+        self.health_version = 0  # changes whenever the rotations must apply their filters again
+        self.rotation: Rotation[AnyCandidate] = Rotation(self)  # of all instances
 
     def candidates(self) -> list[AnyCandidate]:
-        return list(self._candidates.values())
+        return list(self.by_id.values())
 
-    def set_instances(self, instances: Sequence[Instance]) -> list[AnyCandidate]:
-        """Replaces the set of instances and returns the candidates that are no longer used. A new or changed instance
-        is picked next and its ejection is cleared. An instance whose address has changed gets a new candidate."""
-        old_candidates, self._candidates = self._candidates, {}
-        highest_weight = max((candidate.current_weight for candidate in old_candidates.values()), default=0.0)
+    def set_instances(
+        self, instances: Sequence[Instance], standby_ids: Collection[str] = ()
+    ) -> list[AnyCandidate]:
+        """Replaces the set of instances and returns the candidates that are no longer used. The ejection of a changed
+        instance is cleared. An instance whose address has changed gets a new candidate."""
+        old_candidates, self.by_id = self.by_id, {}
         for instance in instances:
             previous = old_candidates.get(instance.id)
             candidate = (
@@ -91,128 +94,148 @@ class LoadBalancer(Generic[AnyCandidate]):
                 if previous and previous.instance.address == instance.address
                 else self._make(instance)
             )
-            if candidate is not previous or candidate.instance != instance:
+            if candidate is not previous or not _is_same(candidate.instance, instance):
                 candidate.instance = instance
-                candidate.current_weight = highest_weight + instance.weight if old_candidates else 0.0
-                self._outliers.reset(instance.id)
-            self._candidates[instance.id] = candidate
-        self._outliers.set_instances(self._candidates)
-        self._cached_until = -math.inf
-        return [
-            candidate
-            for instance_id, candidate in old_candidates.items()
-            if self._candidates.get(instance_id) is not candidate
-        ]
+                self.outliers.reset(instance.id)
+            self.by_id[instance.id] = candidate
+        self.outliers.set_instances(self.by_id)
+        self.rotation.assign(instances, standby_ids)
+        return [old for old in old_candidates.values() if self.by_id.get(old.instance.id) is not old]
 
-    def is_empty(self, now: float) -> bool:
+    def record_failure(self, instance_id: str, now: float, *, is_connected: bool) -> float | None:
+        """Counts a failed request. Returns the ejection time in seconds if it ejects the instance, else None."""
+        if instance_id not in self.by_id:
+            return None
+        self.by_id[instance_id].is_refusing = not is_connected
+        seconds = self.outliers.record_failure(instance_id, now, is_connected=is_connected)
+        if seconds is not None or not is_connected:
+            self.health_version += 1
+        return seconds
+
+    def record_success(self, instance_id: str, sent_at: float, now: float) -> None:
+        if self.outliers.record_success(instance_id, sent_at, now):
+            self.health_version += 1
+
+    def ejection_left_s(self, instance_id: str, now: float) -> float:
+        """Returns the seconds until the instance's ejection ends, or 0 if it is not ejected."""
+        return max(0.0, self.outliers.ejected_until(instance_id) - now)
+
+
+class Rotation(Generic[AnyCandidate]):
+    """Picks among some of a balancer's instances.
+
+    The filtered lists are cached until the set changes, an instance is ejected, or an ejection expires (_cached_until).
+    """
+
+    def __init__(self, balancer: LoadBalancer[AnyCandidate]) -> None:
+        self._balancer = balancer
+        self._slots: dict[str, _Slot[AnyCandidate]] = {}  # by instance ID
+        self._ready: list[_Slot[AnyCandidate]] = []  # after filter 1
+        self._healthy: list[_Slot[AnyCandidate]] = []  # after filter 2
+        self._preferred: list[_Slot[AnyCandidate]] = []  # after filter 3
+        self._standby: list[_Slot[AnyCandidate]] = []
+        self._cached_until = -math.inf
+        self._health_version = 0
+
+    def assign(self, instances: Sequence[Instance], standby_ids: Collection[str]) -> None:
+        """Replaces the instances, which the balancer must have. A new or changed instance is picked next."""
+        old_slots, self._slots = self._slots, {}
+        highest_weight = max((slot.current_weight for slot in old_slots.values()), default=0.0)
+        for instance in instances:
+            old, candidate = old_slots.get(instance.id), self._balancer.by_id[instance.id]
+            if old is None or old.candidate is not candidate or not _is_same(old.instance, instance):
+                old = _Slot(candidate, instance, highest_weight + instance.weight if old_slots else 0.0)
+            self._slots[instance.id] = old
+        self._ready = [
+            slot for slot in self._slots.values() if slot.instance.weight and slot.instance.is_ready
+        ]
+        self._standby = [slot for slot in self._slots.values() if slot.instance.id in standby_ids]
+        self._cached_until = -math.inf
+
+    def includes(self, instance_id: str) -> bool:
+        return instance_id in self._slots
+
+    def is_empty(self) -> bool:
         """Returns whether there is no instance that pick() could return."""
-        if now >= self._cached_until:
-            self._filter(now)
-        return not self._preferred
+        return not self._ready and not self._standby
 
     def pick(self, now: float, exclude: Collection[str] = ()) -> AnyCandidate | None:
         """Returns the instance for the next request, or None. `exclude` holds the IDs of instances to skip."""
-        if now >= self._cached_until:
-            self._filter(now)
+        self._filter(now)
         pool = self._preferred
         if exclude:
             for tier in (self._preferred, self._healthy, self._ready, self._standby):
-                pool = [candidate for candidate in tier if candidate.instance.id not in exclude]
+                pool = [slot for slot in tier if slot.instance.id not in exclude]
                 if pool:
                     break
         if not pool:
             return None
-        if self._algorithm is Algorithm.LEAST_REQUESTS:
+        if self._balancer.algorithm is Algorithm.LEAST_REQUESTS:
             pool = _least_loaded(pool)
         return _smooth_round_robin(pool)
 
-    def has_other(self, now: float, exclude: Collection[str]) -> bool:
+    def has_other(self, exclude: Collection[str]) -> bool:
         """Returns whether pick() would return an instance."""
-        if now >= self._cached_until:
-            self._filter(now)
-        return any(candidate.instance.id not in exclude for candidate in self._ready + self._standby)
+        return any(slot.instance.id not in exclude for slot in self._ready + self._standby)
 
-    def all_refuse(self, now: float, exclude: Collection[str] = ()) -> bool:
+    def all_refuse(self, now: float) -> bool:
         """Returns whether every instance that pick() could return is ejected for refusing connections."""
-        if now >= self._cached_until:
-            self._filter(now)
         return all(
-            candidate.is_refusing and self.ejection_left_s(candidate.instance.id, now) > 0
-            for candidate in self._ready + self._standby
-            if candidate.instance.id not in exclude
+            slot.candidate.is_refusing and self._balancer.ejection_left_s(slot.instance.id, now) > 0
+            for slot in self._ready + self._standby
         )
 
     def usable(self, instance_id: str, now: float) -> AnyCandidate | None:
         """Returns the instance of a session if it passes filter 1, or is a standby in use. Ejection is ignored, because
         other clients' requests cause it. So is the zone, because the session may have begun in another zone."""
-        if now >= self._cached_until:
-            self._filter(now)
-        candidate = self._candidates.get(instance_id)
-        return candidate if candidate in self._ready or candidate in self._healthy else None
-
-    def record_failure(self, instance_id: str, now: float, *, is_connected: bool) -> float | None:
-        """Counts a failed request. Returns the ejection time in seconds if it ejects the instance, else None."""
-        if instance_id not in self._candidates:
-            return None
-        self._candidates[instance_id].is_refusing = not is_connected
-        seconds = self._outliers.record_failure(instance_id, now, is_connected=is_connected)
-        if seconds is not None or not is_connected:
-            self._cached_until = -math.inf
-        return seconds
-
-    def record_success(self, instance_id: str, sent_at: float, now: float) -> None:
-        if self._outliers.record_success(instance_id, sent_at, now):
-            self._cached_until = -math.inf
-
-    def ejection_left_s(self, instance_id: str, now: float) -> float:
-        """Returns the seconds until the instance's ejection ends, or 0 if it is not ejected."""
-        return max(0.0, self._outliers.ejected_until(instance_id) - now)
+        self._filter(now)
+        slot = self._slots.get(instance_id)
+        return slot.candidate if slot is not None and (slot in self._ready or slot in self._healthy) else None
 
     def _filter(self, now: float) -> None:
-        self._ready = [
-            candidate
-            for candidate in self._candidates.values()
-            if candidate.instance.weight and candidate.instance.is_ready
-        ]
-        ejection_ends = [self._outliers.ejected_until(candidate.instance.id) for candidate in self._ready]
-        self._standby = [
-            candidate for candidate in self._candidates.values() if isinstance(candidate.instance, Standby)
-        ]
-        self._healthy = [candidate for candidate, end in zip(self._ready, ejection_ends) if end <= now]
-        if not self._healthy and all(candidate.is_refusing for candidate in self._ready):
+        if now < self._cached_until and self._health_version == self._balancer.health_version:
+            return
+        ejection_ends = [self._balancer.outliers.ejected_until(slot.instance.id) for slot in self._ready]
+        self._healthy = [slot for slot, end in zip(self._ready, ejection_ends) if end <= now]
+        if not self._healthy and all(slot.candidate.is_refusing for slot in self._ready):
             self._healthy = self._standby  # trying the ready instances first would exhaust the retry budget
         self._healthy = self._healthy or self._ready
-        self._preferred = _in_zone(self._healthy, self._zone)
+        self._preferred = _in_zone(self._healthy, self._balancer.zone)
         self._cached_until = min((end for end in ejection_ends if end > now), default=math.inf)
+        self._health_version = self._balancer.health_version
 
 
-def _in_zone(healthy: list[AnyCandidate], zone: str) -> list[AnyCandidate]:
+def _is_same(old: Instance, new: Instance) -> bool:
+    return old is new or old == new  # Comparing the fields is much slower.
+
+
+def _in_zone(healthy: list[_Slot[AnyCandidate]], zone: str) -> list[_Slot[AnyCandidate]]:
     """Returns the candidates of the zone, or all of them if the zone has too little weight."""
     if not zone:
         return healthy
-    local = [candidate for candidate in healthy if candidate.instance.zone == zone]
-    zone_count = len({candidate.instance.zone for candidate in healthy})
-    local_weight = sum(candidate.instance.weight or 1 for candidate in local)
-    total_weight = sum(candidate.instance.weight or 1 for candidate in healthy)
+    local = [slot for slot in healthy if slot.instance.zone == zone]
+    zone_count = len({slot.instance.zone for slot in healthy})
+    local_weight = sum(slot.instance.weight or 1 for slot in local)
+    total_weight = sum(slot.instance.weight or 1 for slot in healthy)
     return local if local and local_weight * zone_count >= ZONE_MIN_SHARE * total_weight else healthy
 
 
-def _least_loaded(pool: list[AnyCandidate]) -> list[AnyCandidate]:
-    loads = [candidate.in_flight_count / (candidate.instance.weight or 1) for candidate in pool]
+def _least_loaded(pool: list[_Slot[AnyCandidate]]) -> list[_Slot[AnyCandidate]]:
+    loads = [slot.candidate.in_flight_count / (slot.instance.weight or 1) for slot in pool]
     least = min(loads)
-    return [candidate for candidate, load in zip(pool, loads) if load == least]
+    return [slot for slot, load in zip(pool, loads) if load == least]
 
 
-def _smooth_round_robin(pool: list[AnyCandidate]) -> AnyCandidate:
+def _smooth_round_robin(pool: list[_Slot[AnyCandidate]]) -> AnyCandidate:
     """Raises every current_weight by the instance's weight, picks the highest and lowers it by the total. The sum stays
     the same, and no value drifts away, because the picked one is never below the average."""
     picked = pool[0]
     total = 0
-    for candidate in pool:
-        weight = candidate.instance.weight or 1  # standby instances have equal weights
+    for slot in pool:
+        weight = slot.instance.weight or 1  # standby instances have equal weights
         total += weight
-        candidate.current_weight += weight
-        if candidate.current_weight > picked.current_weight:
-            picked = candidate
+        slot.current_weight += weight
+        if slot.current_weight > picked.current_weight:
+            picked = slot
     picked.current_weight -= total
-    return picked
+    return picked.candidate

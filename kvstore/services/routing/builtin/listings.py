@@ -1,8 +1,4 @@
-"""Decides which instances of a service may receive the requests of a route. Pure.
-
-Invariant: a request goes only to an instance that accepts its route, unless an operator has set the route for the
-whole service. The route options of other instances do not apply to the request either.
-"""
+"""Caches the candidates (candidates.py) of a service's routes, and remembers when each route lost them. Pure."""
 
 from __future__ import annotations
 
@@ -11,60 +7,77 @@ import math
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from kvstore.services.routing.builtin.balance import LoadBalancer, Rotation
 from kvstore.services.routing.builtin.route_options import RouteOptions
-from kvstore.shared.instance import Instance, accepts_every_route, accepts_route
+from kvstore.services.routing.builtin.upstreams import Upstream
+from kvstore.services.routing.candidates import Candidates, candidates, covering_routes
+from kvstore.shared.instance import Instance
 from kvstore.shared.routes import Route
-from kvstore.shared.shares import Standby
+from kvstore.shared.shares import TrafficSplit
 
 EVERY_ROUTE: Final = ""
-"""Stands for the routes of an instance that accepts every route."""
+"""Stands for the routes of an instance that serves all routes."""
 
 log = logging.getLogger(__name__)
 
 
 class Audience:
-    """The instances that may receive a request: all but `excluded_ids`. `options` is None unless they have some."""
+    """The candidates of a route, with their rotation. `options` is None unless they have route options."""
 
     def __init__(
-        self, service: str, instances: Sequence[Instance], excluded_ids: frozenset[str], route: str = ""
+        self, service: str, chosen: Candidates, rotation: Rotation[Upstream], route: str = ""
     ) -> None:
-        members = [instance for instance in instances if instance.id not in excluded_ids]
-        self.excluded_ids = excluded_ids
-        self.options = (
-            RouteOptions(service, members, route) if any(one.has_route_options for one in members) else None
-        )
+        self.candidates = chosen
+        self.is_covered = chosen.is_covered
+        self.rotation = rotation
+        has_options = any(instance.has_route_options for instance in chosen.instances)
+        self.options = RouteOptions(service, chosen.instances, route) if has_options else None
 
 
 class Listings:
     """The routes that the instances of one service list. Times are in seconds."""
 
     def __init__(
-        self, service: str, is_for_all: Callable[[Route], bool], hold_s: float, started_at: float
+        self,
+        service: str,
+        balancer: LoadBalancer[Upstream],
+        is_for_all: Callable[[Route], bool],
+        hold_s: float,
+        started_at: float,
     ) -> None:
         self._service = service
+        self._balancer = balancer
         self._is_for_all = is_for_all
         self._hold_s = hold_s
         self._started_at = started_at
         self._instances: Sequence[Instance] = ()
-        self._everyone = Audience(service, (), frozenset())
+        self._split: TrafficSplit | None = None
+        self._everyone = Audience(service, candidates(None, (), None), balancer.rotation)
         self._audiences: dict[str, Audience] = {}  # by route; computed on demand
+        # Rotations outlast updates, because a new one would always begin with the same instance.
+        self._rotations: dict[str, Rotation[Upstream]] = {}
         self._has_warned = False
-        self._served: set[str] = set()  # the routes that a usable instance lists
-        self._lost_at: dict[str, float] = {}  # when the routes of the last hold_s seconds ceased to be served
+        self._listed_at: dict[
+            str, float
+        ] = {}  # since when a usable instance or a standby has listed each route
+        self._lost_at: dict[str, float] = {}  # when the routes of the last hold_s seconds ceased to be listed
 
-    def update(self, instances: Sequence[Instance], now: float) -> None:
-        self._instances, self._audiences = instances, {}
-        self._everyone = Audience(self._service, instances, frozenset())
-        usable = [one for one in instances if (one.is_ready and one.weight) or isinstance(one, Standby)]
-        served = {route for instance in usable for route in instance.routes}
-        if any(accepts_every_route(instance) for instance in usable):
-            served.add(EVERY_ROUTE)
+    def update(self, instances: Sequence[Instance], split: TrafficSplit | None, now: float) -> list[Upstream]:
+        """Replaces the instances, also in the balancer. Returns the upstreams that are no longer used."""
+        self._instances, self._split, self._audiences = instances, split, {}
+        everyone = candidates(None, instances, split)
+        self._everyone = Audience(self._service, everyone, self._balancer.rotation)
+        ready = [instance for instance in instances if instance.is_ready and instance.weight]
+        listed = {route for instance in ready for route in instance.routes}
+        if any(instance.serves_all_routes for instance in ready):
+            listed.add(EVERY_ROUTE)
         self._lost_at = {route: at for route, at in self._lost_at.items() if now - at < self._hold_s}
-        for route in self._served - served:
-            self._lost_at[route] = now
-        self._served = served
+        self._lost_at.update({route: now for route in self._listed_at if route not in listed})
+        self._listed_at = {route: self._listed_at.get(route, now) for route in listed}
+        self._rotations = {route: kept for route, kept in self._rotations.items() if route in listed}
         if self._everyone.options is None or not self._everyone.options.is_redirect_disputed:
             self._has_warned = False
+        return self._balancer.set_instances(everyone.instances, everyone.standby_ids)
 
     def warn_of_dispute(self) -> None:
         """Logs, once per dispute, that a request was not redirected because its instances disagree."""
@@ -78,29 +91,34 @@ class Listings:
         """Returns the audience of a route. A request without a route may go to every instance."""
         if route is None:
             return self._everyone
-        listers = self._listers(route.host + route.path)
-        return self._everyone if listers is self._everyone or self._is_for_all(route) else listers
-
-    def _listers(self, route: str) -> Audience:
-        audience = self._audiences.get(route)
+        audience = self._audiences.get(route.host + route.path)
         if audience is None:
-            excluded_ids = frozenset(
-                instance.id for instance in self._instances if not accepts_route(instance, route)
-            )
-            audience = (
-                Audience(self._service, self._instances, excluded_ids, route)
-                if excluded_ids
+            audience = self._audiences[str(route)] = self._new_audience(route)
+        return self._everyone if audience is self._everyone or self._is_for_all(route) else audience
+
+    def _new_audience(self, route: Route) -> Audience:
+        chosen = candidates(route, self._instances, self._split)
+        if len(chosen.instances) == len(self._instances):
+            return (
+                Audience(self._service, chosen, self._balancer.rotation)
+                if chosen.is_covered
                 else self._everyone
             )
-            self._audiences[route] = audience
-        return audience
+        rotation = self._rotations.setdefault(str(route), Rotation(self._balancer))
+        rotation.assign(chosen.instances, chosen.standby_ids)
+        return Audience(self._service, chosen, rotation, str(route))
 
-    def unlisted_since(self, route: Route | None) -> float | None:
-        """Returns since when no usable instance has accepted a route, or math.inf if one does. Returns None if the
-        route does not depend on what the instances list."""
+    def gap_since(self, route: Route | None) -> float | None:
+        """Returns since when a route has had no candidate, or math.inf if it has one. Returns None if the route does
+        not depend on what the instances list."""
         if route is None or self._is_for_all(route):
             return None
-        return max(self._unserved_since(str(route)), self._unserved_since(EVERY_ROUTE))
+        return max(self.unlisted_since(text) for text in (EVERY_ROUTE, *covering_routes(route)))
 
-    def _unserved_since(self, route: str) -> float:
-        return math.inf if route in self._served else self._lost_at.get(route, self._started_at)
+    def unlisted_since(self, route: str) -> float:
+        """Returns since when no usable instance or standby has listed exactly this route, or math.inf if one does."""
+        return math.inf if route in self._listed_at else self._lost_at.get(route, self._started_at)
+
+    def listed_since(self, route: str) -> float:
+        """Returns since when a usable instance or a standby has listed exactly this route, or -math.inf."""
+        return self._listed_at.get(route, -math.inf)

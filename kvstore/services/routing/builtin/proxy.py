@@ -35,7 +35,7 @@ from kvstore.services.routing.builtin.headers import MAX_PASSES, pass_count
 from kvstore.services.routing.builtin.holding import Gap, HeldRequests, MovedRoutes
 from kvstore.services.routing.builtin.messages import Request, text
 from kvstore.services.routing.builtin.pool import idle_connections
-from kvstore.services.routing.builtin.service import Options, ServiceProxy
+from kvstore.services.routing.builtin.service import RECONNECT_S, Options, ServiceProxy
 from kvstore.services.routing.builtin.upstreams import LOOP_DETECTED, Upstream
 from kvstore.services.routing.directory import Directory
 from kvstore.shared.routes import Route, RouteTable, request_host
@@ -74,6 +74,7 @@ class BuiltinProxy:
         self.options = options
         self.held = HeldRequests()
         self._moved_routes = MovedRoutes(options.hold_s)
+        self._starting_routes: dict[str, set[str]] = {}  # see Directory
         # The start counts as the beginning of a gap, because the proxy cannot know how long a service has been down.
         self._started_at = time.monotonic()
         self._intercept_plain = intercept_plain
@@ -85,7 +86,8 @@ class BuiltinProxy:
 
     def update(self, directory: Directory, changed: Set[str]) -> None:
         for name in changed:
-            self._service(name).update(directory.services.get(name, ()))
+            self._service(name).update(directory.services.get(name, ()), directory.splits.get(name))
+        self._starting_routes = directory.starting_routes
         self.held.release(changed)
         removal_candidates = self._retiring_services | changed
         if directory.routes is not self.routes:
@@ -112,9 +114,7 @@ class BuiltinProxy:
     def is_ready(self) -> bool:
         """Whether a load balancer should send traffic to this proxy."""
         if self.only_service:
-            return not self.is_stopping and not self.services[self.only_service].balancer.is_empty(
-                time.monotonic()
-            )
+            return not self.is_stopping and not self.services[self.only_service].balancer.rotation.is_empty()
         return not self.is_stopping and self.routes is not None
 
     @property
@@ -160,6 +160,7 @@ class BuiltinProxy:
                 self.clients.warn(f"503: {client.name} has too many open connections")
                 exchange.reject(503, "this client has too many open connections")
             else:
+                successor = ""
                 while True:
                     gap: Gap | None
                     if (
@@ -168,6 +169,11 @@ class BuiltinProxy:
                         and await self._intercept_plain(exchange, bool(service))
                     ):
                         break
+                    if route is not None and (self._starting_routes or successor):
+                        successor = self._successor(route, service, successor)
+                        if successor and await self._wait_for(successor, exchange, client, route, service):
+                            route, service = self._match(request)
+                            continue
                     if service:
                         routes = None if self.only_service else self.routes
                         gap = await self._service(service).respond(
@@ -195,20 +201,55 @@ class BuiltinProxy:
         if self.routes is None:
             return Gap(503, "the routes have not been loaded from the store yet", self._started_at)
         if self._moved_route(request) is not None:
-            return Gap(503, "no instance is ready for this host and path", -math.inf)
+            return Gap(503, "no instance is ready for this host and path", -math.inf, RECONNECT_S)
         return Gap(404, "no route matches this host and path", -math.inf)
+
+    def _successor(self, route: Route, owner: str, awaited: str) -> str:
+        """Returns the service for whose instance a request should wait instead of using a covering route, or "". A
+        request that has `awaited` the start of another service also waits for that service to get the claim."""
+        if owner not in self.services or not self.services[owner].listings.audience(route).is_covered:
+            return ""
+        if awaited != owner and self._listed_since(awaited, route) > -math.inf:
+            return awaited
+        return self._starting_service(route)
+
+    def _starting_service(self, route: Route) -> str:
+        return next((name for name, routes in self._starting_routes.items() if str(route) in routes), "")
+
+    def _listed_since(self, service: str, route: Route) -> float:
+        return (
+            self.services[service].listings.listed_since(str(route))
+            if service in self.services
+            else -math.inf
+        )
+
+    async def _wait_for(
+        self, successor: str, exchange: Exchange, client: Client, route: Route, owner: str
+    ) -> bool:
+        """Holds a request for a successor. Returns False if the request cannot be held any longer."""
+        since = self.services[owner].listings.unlisted_since(str(route))
+        left_s = self._hold_left_s(exchange, since) if since < math.inf else 0.0
+        # No update reports that a starting instance has failed.
+        timeout_s, limit = min(left_s, RECONNECT_S), self._descriptor_limit(client)
+        return left_s > 0 and await self.held.wait(successor, exchange.request, timeout_s, limit)
+
+    def _hold_left_s(self, exchange: Exchange, gap_since: float) -> float:
+        now = time.monotonic()
+        exchange.held_since = min(exchange.held_since, now)
+        return min(gap_since, exchange.held_since) + self.options.hold_s - now
 
     async def _hold(self, exchange: Exchange, client: Client, service: str, gap: Gap) -> bool:
         """Returns True when the request should be routed again, or rejects it and returns False."""
-        now, moved = time.monotonic(), self._moved_route(exchange.request)
+        moved = self._moved_route(exchange.request)
         since = gap.since if moved is None else max(gap.since, self._moved_routes.since[moved])
-        exchange.held_since = min(exchange.held_since, now)
-        left_s = min(since, exchange.held_since) + self.options.hold_s - now
+        left_s = self._hold_left_s(exchange, since)
         if left_s > 0:
             timeout_s = min(left_s, gap.retry_s)
             if await self.held.wait(service, exchange.request, timeout_s, self._descriptor_limit(client)):
                 return True
             self.clients.warn(f"{gap.status}: {gap.text}, and no more requests can be held")
+        elif not service and self._match(exchange.request)[1]:
+            return True  # The gap has just ended, and a less specific route applies again.
         elif gap.detail:
             log.warning("%d: %s %s", gap.status, gap.text, gap.detail)
         if gap.status == 404:
@@ -223,7 +264,11 @@ class BuiltinProxy:
         return self._moved_routes.match(self.routes, host, path, time.monotonic())
 
     def _empty_since(self, service: str, route: Route) -> float:
-        return self.services[service].gap_since(route) if service in self.services else self._started_at
+        if service not in self.services:
+            return self._started_at
+        if self._successor(route, service, ""):
+            return self.services[service].listings.unlisted_since(str(route))
+        return self.services[service].gap_since(route)
 
     def may_idle(self, client: Client) -> bool:
         """Returns whether a client's connection may stay open without a request in progress."""
@@ -250,12 +295,15 @@ class BuiltinProxy:
         """Returns the request's route, if it has one, and its service, or "" if there is none."""
         if self.only_service or self.routes is None:
             return None, self.only_service
-        if self._moved_routes.since:
-            moved = self._moved_route(request)
-            if moved is not None:  # During its gap, a route's requests must not go to a less specific route.
-                return moved, self.routes.owner(moved)
         path = text(request.target).partition("?")[0]
-        return self.routes.match_route(text(request.authority), path) or (None, "")
+        matched = self.routes.match_route(text(request.authority), path)
+        # During its gap, a route's requests must not go to a less specific route that was there all along.
+        if self._moved_routes.since and (moved := self._moved_route(request)) is not None:
+            owner, since = self.routes.owner(moved), self._moved_routes.since[moved]
+            is_replaced = matched is not None and self._listed_since(matched[1], matched[0]) >= since
+            if owner or not is_replaced or self._starting_service(moved):
+                return moved, owner
+        return matched or (None, "")
 
     def _service(self, name: str) -> ServiceProxy:
         if name not in self.services:

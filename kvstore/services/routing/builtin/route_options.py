@@ -17,8 +17,9 @@ from typing import Final
 
 from kvstore.services.routing.builtin.headers import Peer
 from kvstore.services.routing.builtin.messages import Request, text
+from kvstore.services.routing.candidates import listed_routes
 from kvstore.shared.instance import Instance
-from kvstore.shared.routes import Claim, InvalidRoute, Route, RouteTable, parse_route, request_host
+from kvstore.shared.routes import Route, RouteTable, request_host
 
 _PORT: Final = re.compile(rb":(?!(?:80|443)$)[0-9]{1,5}$")  # a port other than 80 and 443
 
@@ -27,7 +28,7 @@ class RouteOptions:
     """The route options of one set of instances. It is replaced whenever the set changes."""
 
     def __init__(self, service: str, instances: Sequence[Instance], route: str = "") -> None:
-        """`route` is given if only these instances of the service accept that route."""
+        """`route` is given if these instances are its candidates, and the service has others."""
         relevant_instances = [instance for instance in instances if instance.is_ready] or list(instances)
         targets = {instance.redirect_to for instance in relevant_instances}
         self.is_redirect_disputed = len(targets) > 1
@@ -50,7 +51,7 @@ class RouteOptions:
         those that the instances list."""
         if routes is None:
             if self._instance_routes is None:
-                self._instance_routes = _listed_routes(self._service, self._instances)
+                self._instance_routes = listed_routes(self._service, self._instances)
             routes = self._instance_routes
         path = text(request.target).partition("?")[0]
         for route, _ in routes.for_host(request_host(text(request.authority))):
@@ -81,7 +82,7 @@ class RouteOptions:
                 if value in self._ids and name.startswith(self._cookie_prefix):
                     if name == self._cookie_name:
                         return self._ids[value]
-                    fallback_id = self._ids[value]
+                    fallback_id = fallback_id or self._ids[value]
         return fallback_id
 
     def cookie_header(self, instance_id: str, request: Request, peer: Peer) -> bytes:
@@ -106,16 +107,6 @@ def slash_location(request: Request, prefix: bytes) -> bytes:
     if not request.headers.get(b"accept", b"").startswith(b"text/html"):
         return b""
     return b"./%b/%b%b" % (path.rpartition(b"/")[2], mark, query)
-
-
-def _listed_routes(service: str, instances: Sequence[Instance]) -> RouteTable:
-    claims = []
-    for route_text in {route for instance in instances for route in instance.routes}:
-        try:
-            claims.append(Claim(service, parse_route(route_text), 0))
-        except InvalidRoute:
-            continue  # any client may have written the instance
-    return RouteTable(claims)
 
 
 def _is_https(request: Request, peer: Peer) -> bool:

@@ -2,7 +2,7 @@
 
 What happens to a request:
 
-- Only an instance that accepts the request's route is tried, unless the route is an operator's (listings.py).
+- Only the candidates of the request's route are tried, and their standbys as a last resort (candidates.py).
 - No connection to an instance: the next one is tried, whatever the method, because nothing was sent.
 - Connection reset before the response began: another instance is tried, at most MAX_RESETS times, if the method is
   idempotent and the body can be sent again.
@@ -23,11 +23,11 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from kvstore.services.routing.builtin.balance import Algorithm, LoadBalancer
+from kvstore.services.routing.builtin.balance import Algorithm, LoadBalancer, Rotation
 from kvstore.services.routing.builtin.ejection import EjectionPolicy
 from kvstore.services.routing.builtin.exchange import Exchange, RequestFailed, UpstreamFailed
 from kvstore.services.routing.builtin.headers import NO_PROXIES, TrustedProxies
@@ -36,8 +36,10 @@ from kvstore.services.routing.builtin.listings import Listings
 from kvstore.services.routing.builtin.retry import Fault, RetryBudget, may_retry
 from kvstore.services.routing.builtin.route_options import slash_location
 from kvstore.services.routing.builtin.upstreams import LOOP_DETECTED, Timeouts, Upstream
+from kvstore.services.routing.candidates import listed_path
 from kvstore.shared.instance import Instance
 from kvstore.shared.routes import Route, RouteTable
+from kvstore.shared.shares import TrafficSplit
 from kvstore.shared.system.own_ports import OwnPorts
 
 MAX_RESETS: Final = 2
@@ -80,7 +82,6 @@ class ServiceProxy:
     ) -> None:
         """`is_for_all` returns whether a route leads to all instances of this service, whatever they list."""
         self.service = service
-        self.listings = Listings(service, is_for_all, options.hold_s, empty_since)
         self.empty_since = empty_since  # when the last ready instance left; math.inf while there is one
         self._refusing_since = math.inf  # since when no ready instance has accepted a connection
         self._update_count = 0
@@ -93,14 +94,15 @@ class ServiceProxy:
             algorithm=options.algorithm,
             zone=options.zone,
         )
+        self.listings = Listings(service, self.balancer, is_for_all, options.hold_s, empty_since)
         self.retry_budget = RetryBudget(options.retry_budget.share, options.retry_budget.min_per_s)
         self.request_count = 0  # since the start
         self._in_flight_count = 0
 
-    def update(self, instances: Sequence[Instance]) -> None:
-        removed = self.balancer.set_instances(instances)
+    def update(self, instances: Sequence[Instance], split: TrafficSplit | None = None) -> None:
         now = time.monotonic()
-        self.empty_since = min(self.empty_since, now) if self.balancer.is_empty(now) else math.inf
+        removed = self.listings.update(instances, split, now)
+        self.empty_since = min(self.empty_since, now) if self.balancer.rotation.is_empty() else math.inf
         self._refusing_since = math.inf
         self._update_count += 1
         for upstream in self.balancer.candidates():
@@ -110,11 +112,10 @@ class ServiceProxy:
         self._retired_upstreams = {
             upstream for upstream in (*self._retired_upstreams, *removed) if upstream.in_flight_count
         }
-        self.listings.update(instances, now)
 
     def gap_since(self, route: Route | None) -> float:
-        """Returns when a route lost its last ready instance, or math.inf if it has one."""
-        since = self.listings.unlisted_since(route)
+        """Returns when a route lost its last candidate, or math.inf if it has one."""
+        since = self.listings.gap_since(route)
         return self.empty_since if since is None else since
 
     @property
@@ -155,7 +156,7 @@ class ServiceProxy:
             if options.is_redirect_disputed:
                 self.listings.warn_of_dispute()
             exchange.route_path = matched.path.encode()
-        if self.balancer.is_empty(now):
+        if self.balancer.rotation.is_empty():
             return self._no_instance(route)
         if 2 * self._in_flight_count > max_descriptors:
             log.warning("503: %s has too many open connections; raise the limit on open files", self.service)
@@ -172,18 +173,16 @@ class ServiceProxy:
             self._in_flight_count -= 1
 
     def _no_instance(self, route: Route | None) -> Gap:
-        is_empty = self.balancer.is_empty(time.monotonic())
         text = (
             f"no instance of {self.service} is ready"
-            if is_empty
+            if self.balancer.rotation.is_empty()
             else f"no ready instance of {self.service} lists this route"
         )
         return Gap(503, text, self.gap_since(route))
 
-    def _skipped(self, route: Route | None, tried: list[str]) -> Collection[str]:
-        """Returns the IDs of the instances that must not get a request now, which may change between attempts."""
-        excluded = self.listings.audience(route).excluded_ids
-        return excluded.union(tried) if excluded else tried
+    def _rotation(self, route: Route | None) -> Rotation[Upstream]:
+        """Returns the rotation of a route's candidates, which may change between the attempts of one request."""
+        return self.listings.audience(route).rotation
 
     async def _try_instances(self, exchange: Exchange, route: Route | None) -> Gap | None:
         """Tries one instance after another until one answers or no retry is allowed. Raises RequestFailed."""
@@ -194,6 +193,11 @@ class ServiceProxy:
         session_id = self._session_id(exchange, route)
         slow_id = ""  # an instance that did not accept in time while there were others to try
         while (upstream := self._pick(exchange, route, tried, session_id)) is not None:
+            if upstream.instance.strip_prefix and route is not None:
+                is_covered = self.listings.audience(route).is_covered
+                exchange.route_path = (
+                    listed_path(upstream.instance, route) if is_covered else route.path
+                ).encode()
             if upstream.instance.strip_prefix and (
                 location := slash_location(exchange.request, exchange.route_path)
             ):
@@ -217,10 +221,10 @@ class ServiceProxy:
                     or exchange.reset_count > MAX_RESETS
                 ):
                     break
-                has_other = self.balancer.has_other(time.monotonic(), self._skipped(route, tried))
+                has_other = self._rotation(route).has_other(tried)
                 if error.fault is Fault.CONNECT_FAILED and isinstance(error.__cause__, TimeoutError):
                     slow_id = upstream.instance.id if has_other else ""
-                elif not has_other and self.balancer.usable(slow_id, time.monotonic()) is not None:
+                elif not has_other and self._rotation(route).usable(slow_id, time.monotonic()) is not None:
                     tried.remove(slow_id)
                     slow_id = ""
                     continue
@@ -233,7 +237,7 @@ class ServiceProxy:
                     detail += "; the retry budget is used up"
                     may_hold = self._holds_requests and (
                         update_count != self._update_count
-                        or self.balancer.all_refuse(time.monotonic(), self._skipped(route, []))
+                        or self._rotation(route).all_refuse(time.monotonic())
                     )
                     break
         if not tried:
@@ -264,15 +268,11 @@ class ServiceProxy:
     ) -> Upstream | None:
         """Returns the next instance to try. If it starts a sticky session, the exchange gets the cookie."""
         audience, now = self.listings.audience(route), time.monotonic()
-        options, skipped = audience.options, self._skipped(route, tried) if audience.excluded_ids else tried
+        options, rotation = audience.options, audience.rotation
         exchange.cookie_header = b""
-        if (
-            session_id
-            and session_id not in skipped
-            and (own := self.balancer.usable(session_id, now)) is not None
-        ):
+        if session_id and session_id not in tried and (own := rotation.usable(session_id, now)) is not None:
             return own
-        upstream = self.balancer.pick(now, skipped)
+        upstream = rotation.pick(now, tried)
         if upstream is not None and options is not None:
             exchange.cookie_header = options.cookie_header(
                 upstream.instance.id, exchange.request, exchange.peer
@@ -300,11 +300,11 @@ class ServiceProxy:
             if (
                 waited_s >= timeout_s
                 or not upstream.is_listed_as_ready()
-                or instance.id in self._skipped(route, [])
+                or not self._rotation(route).includes(instance.id)
             ):
                 return False
             now = time.monotonic()
-            can_fail_over = self.balancer.has_other(now, self._skipped(route, tried)) and (
+            can_fail_over = self._rotation(route).has_other(tried) and (
                 is_session or self.retry_budget.has_retry(now)
             )
             return not can_fail_over or (is_session and waited_s < SESSION_CONNECT_S)

@@ -13,7 +13,8 @@ from aiohttp import web
 from kvstore.client import Client
 from kvstore.services.readiness.checks.probe import SLOW
 from kvstore.services.readiness.stored import load, load_routes
-from kvstore.shared.instance import ROOT, receives_route
+from kvstore.services.routing.candidates import route_candidates
+from kvstore.shared.instance import ROOT
 from kvstore.shared.routes import CLAIM_VALUE, ROUTES_ROOT, claim_key, claims_prefix, parse_route
 from kvstore.shared.system.address_guard import RUN_VARIABLE
 from tests.support.fixtures.docker import document, published
@@ -88,9 +89,8 @@ class Host:
             served.clear()
             table = await load_routes(self.client)
             for route, owner in table.owners.items():
-                names = [
-                    one.name for one in ready if one.service == owner and receives_route(one, route, table)
-                ]
+                members = [one for one in ready if one.service == owner]
+                names = [one.name for one in route_candidates(route, table, members, None).instances]
                 served[str(route)] = " ".join(sorted(names))
             return served == expected
 

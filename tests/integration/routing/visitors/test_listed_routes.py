@@ -1,16 +1,18 @@
-"""Each decision of the built-in proxy considers all instances that list the request's route, and no others."""
+"""Each decision of the built-in proxy considers all candidates of the request's route, and no other instances."""
 
 import asyncio
 import math
 from dataclasses import replace
 
 import pytest
+from aiohttp import web
 
 from kvstore.services.routing.builtin.retry import RetryBudget
 from kvstore.services.routing.builtin.startup.details import served_sites
 from kvstore.services.routing.builtin.upstreams import Timeouts
 from kvstore.services.routing.directory import Directory
 from kvstore.shared.routes import Claim, RouteTable, parse_route
+from kvstore.shared.shares import TrafficSplit
 from tests.support.routing.instances import close_immediately, local_proxy, name_responder
 from tests.support.tcp_server import busy_server
 from tools.launcher.ports import free_ports
@@ -18,6 +20,7 @@ from tools.launcher.waiting import until
 
 TIMEOUTS = Timeouts(connect_s=0.05)
 SHOP, BLOG = "shop.example", "blog.example"
+API = f"{SHOP}/api"
 ROUTES = RouteTable([Claim("web", parse_route(route), 1, is_announced=True) for route in (SHOP, BLOG)])
 
 
@@ -29,9 +32,13 @@ def list_routes(local, *routes, **fields):
     local.proxy.update(Directory({"web": instances}, ROUTES), {"web"})
 
 
-async def visit(local, host, **headers):
+async def visit(local, route, **headers):
     """Returns the name of the instance that responds. The client sends all its cookies to both hosts."""
-    async with asyncio.timeout(10), local.client.get("/", headers={"Host": host, **headers}) as response:
+    host, _, path = route.partition("/")
+    async with (
+        asyncio.timeout(10),
+        local.client.get(f"/{path}", headers={"Host": host, **headers}) as response,
+    ):
         local.client.cookie_jar.update_cookies(response.cookies)
         return await response.text() if response.status == 200 else response.status
 
@@ -92,3 +99,91 @@ async def test_a_request_waits_for_a_busy_instance_only_while_it_lists_the_route
             assert not (await asyncio.wait([request], timeout=0.2))[0]
             list_routes(local, BLOG, BLOG)
             assert await request == 503
+
+
+def deploy(local, owners, listed, **fields):
+    """Sets the owner of each route, and the routes that each instance lists. Its key is SERVICE/NAME."""
+    table = RouteTable(Claim(owner, parse_route(route), 1, True) for route, owner in owners.items())
+    directory = Directory({}, table, **fields)
+    for key, routes in listed.items():
+        service, name = key.split("/")
+        member = replace(local.instances[name], service=service, routes=tuple(routes), tags=(name,))
+        directory.services.setdefault(service, []).append(member)
+    local.proxy.update(directory, {"web", "api"})
+
+
+BOTH = {SHOP: "web", API: "web"}
+
+
+async def held_visit(local, route):
+    request = asyncio.create_task(visit(local, route))
+    await until(lambda: local.proxy.held.count or request.done())
+    assert not request.done()
+    return request
+
+
+async def test_a_dropped_path_is_served_before_and_after_its_claim_ends():
+    async with local_proxy(*map(name_responder, "ab"), only_service="", hold_s=60.0) as local:
+        deploy(local, BOTH, {"web/a": [SHOP, API], "web/b": [SHOP]})
+        assert {await visit(local, API) for _ in range(3)} == {"a"}
+        for owners in (BOTH, {SHOP: "web"}):
+            deploy(local, owners, {"web/b": [SHOP]})
+            assert await visit(local, API) == "b"
+
+
+@pytest.mark.parametrize("successor", ["web", "api"])
+async def test_a_request_waits_for_a_starting_instance_instead_of_using_the_covering_route(successor):
+    async with local_proxy(*map(name_responder, "ab"), only_service="", hold_s=60.0) as local:
+        deploy(local, BOTH, {"web/a": [SHOP]}, starting_routes={successor: {API}})
+        request = await held_visit(local, API)
+        for owners in (BOTH, {SHOP: "web", API: successor}):
+            deploy(local, owners, {"web/a": [SHOP], f"{successor}/b": [API]})
+            assert await visit(local, SHOP) == "a"
+        assert await request == "b"
+
+
+@pytest.mark.parametrize("hold_s", [0.0, 0.3])
+async def test_the_covering_route_serves_if_the_start_takes_too_long(hold_s):
+    async with local_proxy(name_responder("a"), only_service="", hold_s=hold_s) as local:
+        deploy(local, BOTH, {"web/a": [SHOP]}, starting_routes={"web": {API}})
+        assert await visit(local, API) == "a"
+
+
+async def test_only_a_route_that_appears_during_the_gap_replaces_a_removed_route():
+    async with local_proxy(*map(name_responder, "abc"), only_service="", hold_s=60.0) as local:
+        wildcard = {"*.example": "web"}
+        deploy(local, wildcard | {API: "api"}, {"web/a": wildcard, "api/b": [API]})
+        deploy(local, wildcard, {"web/a": wildcard})
+        request = await held_visit(local, API)
+        deploy(local, wildcard | {SHOP: "web"}, {"web/a": wildcard, "web/c": [SHOP]})
+        assert await request == "c"
+
+
+@pytest.mark.parametrize(("listed", "expected"), [(SHOP, "/api/v2/x"), (API, "/v2/x"), (f"{API}/v2", "/x")])
+async def test_only_the_path_that_the_instance_lists_is_stripped(listed, expected):
+    async def respond(request):
+        return web.Response(text=request.path)
+
+    async with local_proxy(respond, only_service="") as local:
+        local.instances["a"] = replace(local.instances["a"], strip_prefix=True)
+        deploy(local, {f"{API}/v2": "web"}, {"web/a": [listed]})
+        assert await visit(local, f"{API}/v2/x") == expected
+
+
+async def test_a_split_holds_on_each_route_despite_updates_and_requests_for_other_routes():
+    async with local_proxy(*map(name_responder, "abc"), only_service="") as local:
+        seen = {SHOP: [], API: []}
+        for route in [SHOP, API] * 20:
+            listed = {"web/a": [SHOP], "web/b": [SHOP, API], "web/c": [SHOP, API]}
+            deploy(local, BOTH, listed, splits={"web": TrafficSplit("c", 25)})
+            seen[route].append(await visit(local, route))
+        assert [names.count("c") for names in seen.values()] == [5, 5]
+
+
+async def test_sessions_on_routes_with_different_instances_do_not_displace_each_other():
+    async with local_proxy(*map(name_responder, "abcd"), only_service="") as local:
+        list_routes(local, SHOP, SHOP, sticky=True)
+        first = await visit(local, SHOP)
+        list_routes(local, SHOP, SHOP, BLOG, BLOG, sticky=True)
+        second = await visit(local, BLOG)
+        assert [await visit(local, host) for host in (SHOP, BLOG) * 3] == [first, second] * 3

@@ -17,25 +17,16 @@ def served_sites(proxy: BuiltinProxy) -> dict[str, list[str]] | None:
     """Returns the names of the instances that can serve each route, or None if there are too many to report."""
     sites, count = {}, 0
     for route, owner in proxy.routes.owners.items() if proxy.routes else ():
-        upstreams = proxy.services[owner].balancer.candidates() if owner in proxy.services else []
+        service = proxy.services.get(owner)
+        upstreams = service.balancer.by_id if service else {}
         count += 1 + len(upstreams)
         if count > ENTRIES_MAX:
             return None
-        instances = (upstream.instance for upstream in upstreams if not upstream.loop_problem())
-        excluded_ids = (
-            proxy.services[owner].listings.audience(route).excluded_ids if upstreams else frozenset()
-        )
-        usable = (
-            instance for instance in instances if instance.id not in excluded_ids and _is_usable(instance)
-        )
+        receivers = service.listings.audience(route).candidates.receivers if service else []
+        usable = (one for one in receivers if _is_usable(one) and not upstreams[one.id].loop_problem())
         sites[str(route)] = sorted(instance.name or instance.id for instance in usable)
     return sites if len(json.dumps(sites)) < DETAILS_BYTES_MAX // 2 else None
 
 
 def _is_usable(instance: Instance) -> bool:
-    return (
-        instance.is_ready
-        and instance.weight > 0
-        and not instance.is_https
-        and not address_guard.is_stale(instance)
-    )
+    return not instance.is_https and not address_guard.is_stale(instance)

@@ -1,0 +1,121 @@
+"""Decides which instances receive the requests of a route. Every router and every report uses this decision. Pure.
+
+An instance is *usable* if it is ready, not drained, and neither its weight nor a traffic split gives it 0%. It is a
+*standby* if only the split does. The *candidates* of a route are instances of its owner:
+
+1. the usable instances that list the route;
+2. if there are none, the usable instances that list the most specific covering route;
+3. if there are still none, the standbys, chosen in the same way.
+
+The traffic split and the preferred zone then apply among the candidates. An operator's route counts as listed by every
+instance of its owner.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from kvstore.shared.instance import Instance
+from kvstore.shared.routes import Claim, InvalidRoute, Route, RouteTable, parse_route
+from kvstore.shared.shares import TrafficSplit, weighted
+
+
+class Candidates(NamedTuple):
+    """The instances to which a route leads."""
+
+    instances: Sequence[Instance]
+    """The candidates with their effective weights, and the instances that would be candidates if they were usable."""
+    standby_ids: frozenset[str]
+    """The instances whose weight is 0 only because of the split. A proxy may try them if all candidates fail."""
+    is_covered: bool
+    """Whether the candidates list only a covering route."""
+
+    @property
+    def receivers(self) -> list[Instance]:
+        """The instances that receive new requests."""
+        return [instance for instance in self.instances if instance.is_ready and instance.weight]
+
+
+def route_candidates(
+    route: Route,
+    table: RouteTable,
+    instances: Sequence[Instance],
+    split: TrafficSplit | None,
+    zone: str = "",
+) -> Candidates:
+    """Returns the candidates of a route in a table, given the instances and the split of its owner."""
+    return candidates(route if table.is_announced(route) else None, instances, split, zone)
+
+
+def candidates(
+    route: Route | None, instances: Sequence[Instance], split: TrafficSplit | None, zone: str = ""
+) -> Candidates:
+    """Returns the candidates of an announced route, or of the whole service if `route` is None. `instances` belong to
+    one service and have their announced weights. Drained instances must have the state DRAINING."""
+    best_rank = 0
+    if route is not None:
+        covering = covering_routes(route)
+        ranked = [(one, rank) for one in instances if (rank := _listing_rank(one, covering)) is not None]
+        ready = [(not has_share(one, split), rank) for one, rank in ranked if one.is_ready and one.weight]
+        _, best_rank = min(ready, default=(False, 0))
+        instances = [one for one, rank in ranked if rank <= best_rank]
+    if split is None:
+        return Candidates(in_zone(instances, zone), frozenset(), best_rank > 0)
+    adjusted = weighted(instances, split)
+    standby_ids = frozenset(old.id for old, new in zip(instances, adjusted) if old.weight and not new.weight)
+    return Candidates(in_zone(adjusted, zone), standby_ids, best_rank > 0)
+
+
+def listed_routes(service: str, instances: Sequence[Instance]) -> RouteTable:
+    """Returns a table in which a service owns the routes that its instances list."""
+    claims = []
+    for text in {route for instance in instances for route in instance.routes}:
+        with contextlib.suppress(InvalidRoute):  # Any client may have written the instance.
+            claims.append(Claim(service, parse_route(text), 0, is_announced=True))
+    return RouteTable(claims)
+
+
+def has_share(instance: Instance, split: TrafficSplit | None) -> bool:
+    """Returns whether an instance's weight and its side of the split are both above 0."""
+    if split is None or not instance.weight:
+        return instance.weight > 0
+    return split.percent > 0 if split.tag in instance.tags else split.percent < 100
+
+
+def covering_routes(route: Route) -> list[str]:
+    """Returns a route, followed by the routes that match all of its requests, in order of precedence."""
+    paths = [route.path]
+    while paths[-1]:
+        paths.append(paths[-1].rpartition("/")[0])
+    hosts = [route.host] if route.is_wildcard else [route.host, f"*.{route.host.partition('.')[2]}"]
+    return [host + path for host in hosts for path in paths]
+
+
+def listed_path(instance: Instance, route: Route) -> str:
+    """Returns the path of the route that makes an instance a candidate of `route`."""
+    covering = covering_routes(route)
+    _, slash, path = covering[_listing_rank(instance, covering) or 0].partition("/")
+    return slash + path
+
+
+def _listing_rank(instance: Instance, covering: Sequence[str]) -> int | None:
+    """Returns the index of the first of covering_routes() that an instance lists, or None if it lists none of them."""
+    if instance.serves_all_routes:
+        return 0
+    for rank, route in enumerate(covering):
+        if route in instance.routes:
+            return rank
+    return None
+
+
+def in_zone(instances: Sequence[Instance], zone: str) -> Sequence[Instance]:
+    """Returns the zone's instances if one of them is ready with a weight above 0, and otherwise all instances.
+
+    The zone's total weight is ignored, so its last instance gets all of the zone's traffic. Draining instances are
+    always included, because they get no new requests.
+    """
+    if not zone or not any(one.zone == zone and one.is_ready and one.weight for one in instances):
+        return instances
+    return [instance for instance in instances if instance.zone == zone or not instance.is_ready]
