@@ -171,6 +171,10 @@ class Connection(asyncio.BufferedProtocol):
             self._is_paused = False
             self.transport.resume_reading()
 
+    def release_upload(self) -> None:
+        """Stops counting the memory of a request's body, which the proxy has forwarded completely."""
+        self.resume_reading()  # A paused connection counts as stalled.
+
     def take(self, count: int) -> bytearray:
         """Removes and returns at most `count` bytes of the buffer."""
         data = self.buffer[:count]

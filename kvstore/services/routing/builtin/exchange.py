@@ -286,6 +286,8 @@ class Exchange:
             if request.is_chunked:
                 instance.write(LAST_CHUNK)
             self._is_sent = True
+            await instance.drain()
+            self._client.release_upload()
         except InvalidMessage as error:
             self.is_replayable = False
             instance.end(RequestFailed(400, f"the body cannot be read: {error}"))

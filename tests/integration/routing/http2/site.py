@@ -35,6 +35,7 @@ class Site:
     def __init__(self, ca_file, stack):
         self.ca_file, self._stack = ca_file, stack
         self.may_finish = asyncio.Event()
+        self.is_processing = asyncio.Event()
 
     @property
     def url(self):
@@ -56,12 +57,16 @@ class Site:
                 content_type = "text/event-stream" if kind == "events" else "text/plain"
                 response = web.StreamResponse(headers={"Content-Type": content_type})
                 await response.prepare(request)
-                await response.write(b"data: tick\n\n")
+                await response.write(b"data: tick\n\n" + b"\n" * int(request.query.get("padding", 0)))
                 if kind == "events":
                     await until(lambda: request.transport is None, timeout_s=600)
                 elif kind == "broken":
                     request.transport.close()
                 return response
+            case ["process", count]:
+                await request.content.readexactly(int(count))
+                self.is_processing.set()
+                await self.may_finish.wait()
             case ["slow"]:
                 await self.may_finish.wait()
         lines = [f"{name.lower()}: {value}" for name, value in request.headers.items()]

@@ -1,14 +1,18 @@
 """A connection's streams share one memory budget, and a slow client or instance is slowed down instead of cut off."""
 
 import asyncio
+import math
+import ssl
 
+import aiohttp
 import pytest
 from ngh2 import ErrorCode
 
-from kvstore.services.routing.builtin.connection import Connection
+from kvstore.services.routing.builtin.clients import CHECK_S
 from kvstore.services.routing.builtin.http2 import admission
 from kvstore.services.routing.builtin.http2.budget import BUDGET_BYTES, MIN_READ_BYTES
 from kvstore.services.routing.builtin.http2.codec import STREAM_WINDOW_BYTES
+from kvstore.services.routing.builtin.http2.stream import RESPONSE_S, active_streams
 from kvstore.services.routing.builtin.upstreams import Timeouts
 from tests.integration.routing.http2.site import DATA, digest
 from tools.launcher.waiting import until
@@ -114,14 +118,84 @@ async def test_a_client_with_a_large_window_gets_time_to_read_it(start, limit):
     assert (await reply.closed()).error_code == ErrorCode.INTERNAL_ERROR
 
 
+async def test_paused_downloads_leave_the_budget_to_others(start):
+    site = await start()
+    client = await site.connect()
+    replies = [client.request("/bytes/200000", is_paused=True) for _ in range(60)]
+    await until(lambda: all(len(reply.body) == STREAM_WINDOW_BYTES for reply in replies))
+    assert only_session(site)._budget.free_bytes > BUDGET_BYTES // 2
+
+
+@pytest.mark.parametrize(("size", "is_last"), [(1_000_000, True), (100, False)], ids=["finished", "idle"])
+async def test_an_upload_that_the_instance_has_read_holds_no_budget(start, size, is_last):
+    site = await start()
+    client = await site.connect()
+    client.send(client.request(f"/process/{size}", has_body=True), DATA[:size], is_last)
+    await until(site.is_processing.is_set)
+    await until(lambda: only_session(site)._budget.free_bytes == BUDGET_BYTES)
+    assert only_session(site).streams
+
+
 @pytest.fixture
-async def crowded(start):
-    """A site whose proxy has more requests in progress than its memory allows."""
-    site = await start(max_memory_bytes=16 << 20)
-    others = {Connection() for _ in range(50)}
-    site.local.proxy.busy_connections |= others
-    yield site
-    site.local.proxy.busy_connections -= others
+async def small(start, monkeypatch):
+    """A site whose proxy has memory for fewer than 50 stalled responses."""
+    monkeypatch.setattr(admission, "_warned_at", -math.inf)
+    return await start(max_memory_bytes=16 << 20)
+
+
+async def fill(site, path):
+    """Opens 54 requests, on so many connections that none is delayed. Returns the clients."""
+    clients = [await site.connect() for _ in range(9)]
+    for client in 6 * clients:
+        client.request(path, is_paused=True)
+    await until(lambda: len(site.local.proxy.busy_connections) == 54)
+    return clients
+
+
+async def is_page_delayed(site, caplog):
+    client = await site.connect()
+    replies = [client.request() for _ in range(20)]
+    assert all([(await reply.closed()).status == 200 for reply in replies])
+    return "delaying HTTP/2 requests" in caplog.text
+
+
+@pytest.mark.parametrize("path", ["/slow", "/events?padding=65500"])
+async def test_idle_streams_delay_no_request(small, caplog, path):
+    await fill(small, path)
+    await asyncio.sleep(RESPONSE_S)
+    now = asyncio.get_running_loop().time
+    await until(lambda: not any(stream.is_active(now(), needs_window=False) for stream in active_streams))
+    assert not await is_page_delayed(small, caplog)
+
+
+@pytest.mark.parametrize("count", [54, 160])
+async def test_idle_websockets_count_with_what_they_hold(small, caplog, count):
+    connector = aiohttp.TCPConnector(limit=0, ssl=ssl.create_default_context(cafile=small.ca_file))
+    async with aiohttp.ClientSession(connector=connector) as session:
+        sockets = [await session.ws_connect(small.url + "/socket") for _ in range(count)]
+        await asyncio.sleep(2 * CHECK_S)
+        assert await is_page_delayed(small, caplog) == (count == 160)
+        assert len(small.local.proxy.busy_connections) == len(sockets)
+
+
+@pytest.mark.parametrize("are_closed", [False, True])
+async def test_stalled_downloads_delay_requests_until_they_are_closed(small, caplog, are_closed):
+    clients = await fill(small, "/bytes/300000")
+    if are_closed:
+        for client in clients:
+            client.transport.abort()
+        await until(lambda: not active_streams)
+    else:
+        await asyncio.sleep(2 * RESPONSE_S)
+    assert await is_page_delayed(small, caplog) != are_closed
+
+
+@pytest.fixture
+async def crowded(small):
+    """A site whose proxy is short of memory."""
+    await fill(small, "/bytes/300000")
+    small.local.proxy.services["web"].request_count = 0
+    return small
 
 
 async def test_a_crowded_proxy_forwards_requests_as_the_client_reads_and_starves_none(crowded):
@@ -131,7 +205,7 @@ async def test_a_crowded_proxy_forwards_requests_as_the_client_reads_and_starves
     replies = [client.request(f"/bytes/{len(DATA)}") for _ in range(admission.PARALLEL_REQUESTS + 3)]
     service = crowded.local.proxy.services["web"]
     await until(lambda: service.request_count)
-    await asyncio.sleep(admission.RESPONSE_S + 3 * admission.CHECK_S)
+    await asyncio.sleep(RESPONSE_S + 3 * admission.CHECK_S)
     assert service.request_count == admission.PARALLEL_REQUESTS
 
     await until(lambda: service.request_count > admission.PARALLEL_REQUESTS)

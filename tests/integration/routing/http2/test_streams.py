@@ -70,7 +70,7 @@ async def test_the_limit_on_descriptors_counts_streams(start):
 async def test_the_limit_on_memory_counts_streams(start):
     client = await (await start(max_memory_bytes=1 << 20)).connect()
     assert (await client.request(f"/bytes/{len(DATA)}").closed()).body == DATA
-    for _ in range(20):
+    for _ in range(100):
         client.request(f"/bytes/{len(DATA)}", is_paused=True)
     await until(client.transport.is_closing)
 

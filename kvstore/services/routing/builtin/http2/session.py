@@ -222,7 +222,7 @@ class Http2Session(Receiver):
             return
         if self._admission.must_wait(self._busy_count):
             await self._admission.wait(stream)
-        stream.awaited_since = self._loop.time()
+        stream.await_response()
         request, problem = StreamRequest(stream), ""
         self._count_busy(1)
         try:

@@ -9,10 +9,14 @@ from typing import Final
 
 from kvstore.services.routing.builtin.connection import CONNECTION_BYTES, Connection
 from kvstore.services.routing.builtin.exchange import BUFFER_BYTES
-from kvstore.services.routing.builtin.http2.budget import BUDGET_BYTES, Budget
+from kvstore.services.routing.builtin.http2.budget import BUDGET_BYTES, MIN_READ_BYTES, Budget
 from kvstore.services.routing.builtin.http2.codec import INTERNAL_ERROR, STREAM_WINDOW_BYTES, Codec, Field
 
 WAITING_BYTES: Final = 6 * 1024  # estimated memory of a stream whose request has not been forwarded yet
+RESPONSE_S: Final = 1.0  # a stream is idle once its instance has been silent for this time
+WINDOW_GROWTH: Final = 64  # the window of an upload of unknown length, as a multiple of what has arrived
+
+active_streams: Final[set[Stream]] = set()  # whose responses may fill socket buffers; see admission.py
 
 
 class Stream(Connection):
@@ -51,6 +55,7 @@ class Stream(Connection):
         self._is_interleaved = False
         self._is_eof_pending = False
         self._is_backlogged = False  # whether the latest read from the instance was followed by a pause
+        self._advanced_at = -math.inf  # when a part of it was last encoded
         self._reserved_bytes = 0  # for reading it completely
         self._buffered_bytes = 0  # in the connection to the instance
         self._queued_bytes = 0  # in the codec
@@ -75,13 +80,22 @@ class Stream(Connection):
             self.task.cancel()
             self.task = None
 
+    def await_response(self) -> None:
+        self.awaited_since = self._loop.time()
+        active_streams.add(self)
+
     def widen_window(self, length: int | None) -> None:
         """Gives a streamed upload as large a window as the budget allows. A window cannot be taken back."""
-        size_bytes = min(self._budget.window_bytes(self._upload_bytes), length or BUDGET_BYTES)
+        wanted_bytes = length or WINDOW_GROWTH * self.received_bytes
+        size_bytes = min(self._budget.window_bytes(self._upload_bytes), wanted_bytes)
         if size_bytes > self._window_bytes and not self.is_ended and not self.is_finished:
             self._upload_bytes = size_bytes
             self._update_budget()
             self.set_window(size_bytes)
+
+    def release_upload(self) -> None:
+        self._upload_bytes = 0
+        self._update_budget()
 
     def acknowledge(self, offset: int) -> None:
         """Returns the request's body up to `offset` to the client's window."""
@@ -99,12 +113,16 @@ class Stream(Connection):
             self._on_output(self)
 
     def read_bytes(self) -> int:
-        return self._budget.read_bytes()
+        """Stays within the client's window, so that a paused stream leaves the budget to the others."""
+        window_bytes = 0 if self.is_finished else self._codec.window_bytes(self.id)
+        return min(self._budget.read_bytes(), max(window_bytes, MIN_READ_BYTES))
 
     def charge(self, buffered_bytes: int) -> bool:
         self._buffered_bytes = buffered_bytes
         self._update_budget()
-        self._is_backlogged = buffered_bytes + self._queued_bytes >= self._budget.read_bytes()
+        self._is_backlogged = buffered_bytes + self._queued_bytes >= self.read_bytes()
+        if self._is_backlogged and not self.is_finished:
+            active_streams.add(self)
         return self._is_backlogged
 
     def reserve_response(self, size_bytes: int) -> bool:
@@ -167,7 +185,7 @@ class Stream(Connection):
             self._codec.interleave(self.id)
 
     def _has_room(self) -> bool:
-        return self._queued_bytes <= self._budget.read_bytes() // 2
+        return self._queued_bytes <= self.read_bytes() // 2
 
     def write_eof(self) -> None:
         if not self.is_finished:
@@ -188,10 +206,13 @@ class Stream(Connection):
     def unsent_bytes(self) -> int:
         return self._queued_bytes
 
-    def is_sending(self) -> bool:
-        """Returns whether more of the response is ready, and waits only for its turn on the connection."""
-        has_data = self._queued_bytes > 0 or self._is_backlogged
-        return has_data and self._codec.window_bytes(self.id) > 0 and self._codec.window_bytes(0) > 0
+    def is_active(self, now: float, needs_window: bool) -> bool:
+        """Returns whether the response is expected soon, or more of it is ready. With `needs_window`, data counts only
+        if it waits for nothing but its turn on the connection."""
+        has_data = self._queued_bytes > 0 or (self._is_backlogged and now < self._advanced_at + RESPONSE_S)
+        if has_data and needs_window:
+            has_data = self._codec.window_bytes(self.id) > 0 and self._codec.window_bytes(0) > 0
+        return has_data or now < self.awaited_since + RESPONSE_S
 
     def max_unread_bytes(self) -> int:
         """Returns how much of the response the client may have received without having read it."""
@@ -204,6 +225,7 @@ class Stream(Connection):
             return False
         self._update_budget()
         if self._is_streamed:
+            self._advanced_at = self._loop.time()
             if self._has_room():
                 self.resume_writing()
             self._send_eof_if_due()
@@ -241,6 +263,7 @@ class Stream(Connection):
 
     def _finish(self) -> None:
         self.is_finished, self._is_backlogged = True, False
+        active_streams.discard(self)
         self._update_budget()
         if self.received_bytes:
             self.acknowledge(self.received_bytes)
