@@ -152,7 +152,7 @@ class DirectoryWatcher:
         else:
             self._directory.services.pop(service, None)
         if not self.listed.is_set():
-            self._before_listed(service, instances)
+            self._before_listed(service, self._directory.weighted(service))
         self._report({service})
         if self._routes is not None:
             self._routes.service_changed(service)

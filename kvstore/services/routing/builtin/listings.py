@@ -54,7 +54,7 @@ class Listings:
         self._split: TrafficSplit | None = None
         self._everyone = Audience(service, candidates(None, (), None), balancer.rotation)
         self._audiences: dict[str, Audience] = {}  # by route; computed on demand
-        # Rotations outlast updates, because a new one would always begin with the same instance.
+        # A listed route's rotation outlasts updates, because a new one always begins with the same instance.
         self._rotations: dict[str, Rotation[Upstream]] = {}
         self._has_warned = False
         self._listed_at: dict[
