@@ -93,8 +93,8 @@ class Clients:
             self._enforce_limit()
 
     def could_exhaust_memory(self, request_count: int) -> bool:
-        """Returns whether the responses to this many requests could exceed the limit if they all stalled."""
-        return request_count * (CONNECTION_BYTES + STALLED_BYTES) > self.max_memory_bytes
+        """Returns whether the limit could be exceeded if this many further responses stalled."""
+        return self._checked_bytes + request_count * (CONNECTION_BYTES + STALLED_BYTES) > self.max_memory_bytes
 
     def warn(self, message: str) -> None:
         """Logs that a limit was reached, unless that was logged recently."""

@@ -14,7 +14,6 @@ from collections import deque
 from typing import Final
 
 from kvstore.services.routing.builtin.clients import WARNING_S
-from kvstore.services.routing.builtin.connection import STALLED_BYTES
 from kvstore.services.routing.builtin.http2.stream import Stream, active_streams
 from kvstore.services.routing.builtin.proxy import BuiltinProxy
 
@@ -77,12 +76,12 @@ class Admission:
 
     def _has_memory(self) -> bool:
         global _pruned_at
-        now, clients = self._loop.time(), self._proxy.clients
+        now = self._loop.time()
         if now >= _pruned_at + CHECK_S:
             _pruned_at = now
             idle = [stream for stream in active_streams if not stream.is_active(now, needs_window=False)]
             active_streams.difference_update(idle)
-        return not clients.could_exhaust_memory(len(active_streams) + clients._checked_bytes // STALLED_BYTES)
+        return not self._proxy.clients.could_exhaust_memory(len(active_streams))
 
     def _check(self) -> None:
         self.admit()
