@@ -5,7 +5,7 @@
 
 Not every service name is valid in DNS or accepted by every resolver, and two names may differ only in case. The name
 under _id has none of these problems, and no other service can take it. That name's SRV targets are always in this zone,
-so a client needs no other name server.
+so a client needs no other name server. A pool uses its service's targets, because Caddy binds a session to the target.
 """
 
 from __future__ import annotations
@@ -48,24 +48,26 @@ class DirectoryZone(Zone):
         }
         # The arguments of ServiceRecords.update(), by lowercase name and then by the exact name of the service.
         self._spellings: dict[str, dict[str, tuple[Sequence[Instance], Mapping[str, str]]]] = {}
+        self._pools: dict[str, dict[str, Sequence[Instance]]] = {}  # the instances, by service and pool
 
     def update(self, directory: Directory, changed: Set[str]) -> None:
-        for service in changed:
+        for pool in changed:
+            if service := directory.pools.get(pool):
+                if pool in directory.services:
+                    self._pools.setdefault(service, {})[pool] = directory.services[pool]
+                elif self._pools.get(service, {}).pop(pool, None):
+                    self.remove(identifier(pool) + ID_SUFFIX)
+        for service in {directory.pools.get(name, name) for name in changed}:
             if (instances := directory.services.get(service, ())) or self._only:
                 if service not in self._updates:
-                    self._add_service(service, is_pool=service in directory.pools)
+                    self._add_service(service)
                 self._updates[service](instances)
             elif service in self._updates:
                 self._remove_service(service)
         self.is_known = True
 
-    def _add_service(self, service: str, *, is_pool: bool) -> None:
-        self._updates[service] = with_resolved(
-            partial(self._set_pool if is_pool else self._set_instances, service)
-        )
-        self.add(identifier(service) + ID_SUFFIX)
-        if is_pool:
-            return
+    def _add_service(self, service: str) -> None:
+        self._updates[service] = with_resolved(partial(self._set_instances, service))
         name, problem = service.lower(), ""
         spellings = self._spellings.setdefault(name, {})
         if name.endswith(ID_SUFFIX):
@@ -84,9 +86,8 @@ class DirectoryZone(Zone):
     def _remove_service(self, service: str) -> None:
         self._updates.pop(service)(())  # stops the lookups of its host names
         self.remove(identifier(service) + ID_SUFFIX)
+        self._pools.pop(service, None)
         name = service.lower()
-        if service not in self._spellings.get(name, ()):  # A pool has no other name.
-            return
         del self._spellings[name][service]
         if self._spellings[name]:
             self._publish(name)
@@ -95,18 +96,15 @@ class DirectoryZone(Zone):
             if not name.endswith(ID_SUFFIX):
                 self.remove(name)
 
-    def _set_pool(self, name: str, instances: Sequence[Instance], resolved: Mapping[str, str]) -> None:
-        addresses = (
-            (instance, numeric(instance.address) or resolved.get(instance.address)) for instance in instances
-        )
-        self.services[identifier(name) + ID_SUFFIX].update(
-            [replace(instance, address=address) for instance, address in addresses if address]
-        )
-
     def _set_instances(
         self, service: str, instances: Sequence[Instance], resolved: Mapping[str, str]
     ) -> None:
-        self._set_pool(service, instances, resolved)
+        """Updates a service and its pools. They share the resolved names, so a new pool waits for no lookup."""
+        for name, members in {service: instances, **self._pools.get(service, {})}.items():
+            label = identifier(name) + ID_SUFFIX
+            records = self.services.get(label) or self.add(label, identifier(service) + ID_SUFFIX)
+            addresses = ((one, numeric(one.address) or resolved.get(one.address)) for one in members)
+            records.update([replace(one, address=address) for one, address in addresses if address])
         self._spellings[service.lower()][service] = instances, resolved
         self._publish(service.lower())
 

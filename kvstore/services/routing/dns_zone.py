@@ -16,6 +16,7 @@ CNAME record cannot be used, because it cannot coexist with the records of other
 from __future__ import annotations
 
 import ipaddress
+import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -71,31 +72,37 @@ class Records:
 class ServiceRecords:
     """The records of one service."""
 
-    def __init__(self, zone: Zone, name: dns.name.Name, srv_name: dns.name.Name) -> None:
+    def __init__(
+        self, zone: Zone, name: dns.name.Name, srv_name: dns.name.Name, target_parent: dns.name.Name
+    ) -> None:
         self._zone = zone
         self._name = name
         self._srv_name = srv_name
+        self._target_parent = target_parent
         self._records: dict[tuple[str, int, str], Records] = {}  # by announced address, weight and IP:PORT
         self._addresses: dict[bytes, AddressRecords] = {}  # by label
-        self._former_targets: dict[bytes, tuple[float, RRset]] = {}  # the expiry and the record, by label
+        self._targets: dict[bytes, tuple[float, RRset]] = {}  # the expiry and the record, by label
 
     def update(self, instances: Sequence[Instance], resolved: Mapping[str, str] | None = None) -> None:
         """Replaces the instances. `resolved` maps announced HOST:PORT addresses to IP:PORT."""
-        ready = [instance for instance in instances if instance.is_ready and instance.weight > 0]
         keys = [
-            (instance.address, instance.weight, (resolved or {}).get(instance.address, ""))
-            for instance in ready
+            (one.address, one.weight, (resolved or {}).get(one.address, ""))
+            for one in instances
+            if one.is_ready
         ]
         self._records = {key: self._records.get(key) or self._make(*key) for key in keys}
-        addresses = {
-            records.label: records.addresses for records in self._records.values() if records.addresses
-        }
         now = self._zone.clock()
         expiry = now + self._zone.ttl_s + FORMER_TARGET_S
-        self._former_targets = {label: kept for label, kept in self._former_targets.items() if kept[0] > now}
-        for label in self._addresses.keys() - addresses.keys():
-            self._former_targets[label] = expiry, self._addresses[label].of_target
-        self._addresses = addresses
+        self._targets = {
+            label: (min(at, expiry), record) for label, (at, record) in self._targets.items() if at > now
+        }
+        self._addresses = {}
+        for (_, weight, _), records in self._records.items():
+            if records.addresses:
+                # An instance with weight 0 has a target too, because it may serve a pool as a standby.
+                self._targets[records.label] = math.inf, records.addresses.of_target
+                if weight:
+                    self._addresses[records.label] = records.addresses
         self._zone.serial += 1
         self._zone.is_known = True
 
@@ -109,7 +116,7 @@ class ServiceRecords:
         if kind not in (SRV, ANY):
             return NO_DATA
         chosen_records = self._zone.chosen(
-            {records: weight for (_, weight, _), records in self._records.items()}
+            {records: weight for (_, weight, _), records in self._records.items() if weight}
         )
         addresses = [
             records.addresses.of_target
@@ -120,11 +127,8 @@ class ServiceRecords:
 
     def target_answer(self, label: bytes, kind: dns.rdatatype.RdataType) -> Answer | None:
         """Returns the answer for ADDRESS.SERVICE.zone, an SRV target, or None if that name does not exist."""
-        if current := self._addresses.get(label.lower()):
-            address = current.of_target
-        elif (former := self._former_targets.get(label.lower())) and former[0] > self._zone.clock():
-            _, address = former
-        else:
+        expiry, address = self._targets.get(label.lower(), (0.0, None))
+        if address is None or expiry <= self._zone.clock() or self._target_parent != self._name:
             return None
         return ([address], ()) if kind in (address.rdtype, ANY) else NO_DATA
 
@@ -132,7 +136,7 @@ class ServiceRecords:
         host, port = split_address(address)
         has_host_name = not canonical_ip(host)
         ip = canonical_ip(split_address(resolved or address)[0])
-        name = dns.name.from_text(_label(ip), self._name) if ip else self._name
+        name = dns.name.from_text(_label(ip), self._target_parent) if ip else self._name
         target = dns.name.from_text(host) if has_host_name else name
         srv = self._zone.record(self._srv_name, SRV, f"0 {weight} {port} {target.to_text()}")
         if not ip:
@@ -177,8 +181,9 @@ class Zone:
         self._name_server = self._name(self._name_server_label())
         self._descendants.update(self._parents(self._name_server))
 
-    def add(self, service: str) -> ServiceRecords:
-        """Adds a service without instances. Raises ValueError if its name is in use or is not valid in DNS."""
+    def add(self, service: str, targets_of: str = "") -> ServiceRecords:
+        """Adds a service without instances, which may use the SRV targets of the service `targets_of`. Raises
+        ValueError if its name is in use or is not valid in DNS."""
         if service.lower() in self.services:
             raise ValueError(f"{service!r} is given twice: DNS ignores upper and lower case")
         try:
@@ -188,7 +193,7 @@ class Zone:
         except dns.exception.DNSException as error:
             zone = self.origin.to_text(omit_final_dot=True)
             raise ValueError(f"{service!r} is not a valid name in {zone}: {error}") from None
-        records = ServiceRecords(self, name, srv_name)
+        records = ServiceRecords(self, name, srv_name, self._name(targets_of or service))
         self.services[service.lower()] = self._by_name[name] = self._by_srv_name[srv_name] = records
         self._descendants.update([*self._parents(name), *self._parents(srv_name)])
         return records

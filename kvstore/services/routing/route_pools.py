@@ -1,22 +1,25 @@
-"""Keeps the requests of an external proxy from instances that do not accept their route. Pure.
+"""Presents the candidates of each route (candidates.py) to an external proxy as a service.
 
     Directory ─► RoutePools ─► Directory in which routes lead to pools ─► HAProxy, Traefik, templates, xDS, DNS
 
-External proxies know only routes and services. A *pool* is a derived service that consists of the instances that
-accept one route. An operator's route applies to its whole service, and has no pool. The preferred zone and the standbys
-of a traffic split are chosen for each pool. The built-in proxy needs no pools, because it checks each request.
+External proxies know only routes and services. A *pool* is a derived service that consists of the candidates of one
+announced route. A pool's name includes its service, so a proxy's rules for one service never lead to another service.
 """
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
+import math
+import time
 from collections.abc import Sequence, Set
 
 from kvstore.services.routing.candidates import candidates
 from kvstore.services.routing.directory import Directory, DirectoryUpdate
 from kvstore.shared.instance import Instance
-from kvstore.shared.routes import Route, RouteTable
-from kvstore.shared.shares import TrafficSplit
+from kvstore.shared.routes import InvalidRoute, Route, RouteTable, parse_route
+
+FORMER_POOL_S = 300.0  # the minimum time for which a pool outlives its route, so that a proxy can reload
 
 
 def pool_name(service: str, route: Route) -> str:
@@ -25,23 +28,23 @@ def pool_name(service: str, route: Route) -> str:
 
 
 class RoutePools:
-    """Passes on a directory in which every announced route leads only to instances that accept it."""
+    """Passes on a directory in which every announced route leads to its candidates."""
 
     def __init__(self, pass_on: DirectoryUpdate, *, always: bool = False, zone: str = "") -> None:
-        """By default, a route leads to its service while all ready instances accept the route, and routes with the
-        same instances share a pool. The proxy must then change the route before it adds an instance to the service.
-        With `always`, each route has its own pool at all times, so the order of changes does not matter. See in_zone()
-        for `zone`."""
+        """By default, routes with the same candidates share a pool, or use their service if it has no other instances.
+        The proxy must then change a route before it adds an instance to the route's former target. With `always`, each
+        route has its own pool, which exists as soon as an instance lists the route and outlives the route. Routes and
+        instances may then reach the proxy in any order. See in_zone() for `zone`."""
         self._pass_on = pass_on
         self._always = always
         self._zone = zone
         self._derived = Directory()
         self._table = RouteTable()  # the routes of the last update
         self._routes: dict[str, set[Route]] = {}  # the announced routes of each service
-        self._pools: dict[str, set[str]] = {}  # the names of each service's pools
+        self._pools: dict[str, dict[Route, float]] = {}  # when each pool expires, by service and route
 
     def update(self, directory: Directory, changed: Set[str]) -> None:
-        """Applies a change. This method is a DirectoryUpdate."""
+        """Applies a change. While the change is passed on, `pools` still includes the pools that it removes."""
         derived, table, services = self._derived, directory.routes, set(changed)
         targets: dict[Route, str] = {}
         for route, before, after in table.changes_since(self._table):
@@ -50,21 +53,15 @@ class RoutePools:
                 self._routes.setdefault(after, set()).add(route)
             targets[route] = after
             services.update(filter(None, (before, after)))
-        changed_names = set(changed)
+        changed_names, gone = set(changed), set[str]()
         for service in services:
-            instances = directory.services.get(service, ())
-            split = directory.splits.get(service)
-            pools = self._assign(service, instances, split, targets)
-            gone = self._pools.pop(service, set()) - pools.keys()
-            preferred = candidates(None, instances, split, self._zone).instances
-            for name, members in {service: preferred, **dict.fromkeys(gone, ()), **pools}.items():
-                if self._store(name, members):
-                    changed_names.add(name)
-            for name in gone:
-                del derived.pools[name]
-            if pools:
-                derived.pools.update(dict.fromkeys(pools, service))
-                self._pools[service] = set(pools)
+            previous = {pool_name(service, route) for route in self._pools.get(service, ())}
+            members = self._assign(directory, service, targets)
+            gone |= previous - members.keys()
+            changed_names.update(
+                name for name in {*previous, *members} if self._store(name, members.get(name, ()))
+            )
+            derived.pools.update(dict.fromkeys(members.keys() - {service}, service))
         # The table is replaced only if it differs, because a new table makes a proxy compare all its routes.
         if table is not self._table or any(
             derived.routes.owner(route) != name for route, name in targets.items()
@@ -74,31 +71,38 @@ class RoutePools:
             )
         self._table, derived.is_restricted = table, directory.is_restricted
         self._pass_on(derived, changed_names)
+        for name in gone:
+            derived.pools.pop(name, None)
 
     def _assign(
-        self,
-        service: str,
-        instances: Sequence[Instance],
-        split: TrafficSplit | None,
-        targets: dict[Route, str],
+        self, directory: Directory, service: str, targets: dict[Route, str]
     ) -> dict[str, Sequence[Instance]]:
-        """Sets the target of each of the service's announced routes, and returns the pools that they need."""
-        if not self._routes.get(service):
+        """Sets the targets of a service's announced routes. Returns the instances of the service and of its pools."""
+        instances, split = directory.services.get(service, ()), directory.splits.get(service)
+        owned, previous = self._routes.get(service, set()), self._pools.pop(service, {})
+        if not owned:
             self._routes.pop(service, None)
-            return {}
-        pools: dict[str, Sequence[Instance]] = {}
-        names = (
-            {}
-            if self._always
-            else {_weights(candidates(None, instances, split, self._zone).instances): service}
-        )
-        for route in sorted(self._routes[service], key=str):
-            members = candidates(route, instances, split, self._zone).instances
-            name = pool_name(service, route)
-            targets[route] = name if self._always else names.setdefault(_weights(members), name)
-            if targets[route] == name:
-                pools[name] = members
-        return pools
+        expiries = dict.fromkeys(owned, math.inf)
+        if self._always and instances and not directory.is_restricted:
+            now = time.monotonic()
+            expiries = {
+                route: min(at, now + FORMER_POOL_S) for route, at in previous.items() if at > now
+            } | expiries
+            for text in {text for instance in instances for text in instance.routes}:
+                with contextlib.suppress(InvalidRoute):
+                    expiries[parse_route(text)] = math.inf
+        if expiries:
+            self._pools[service] = expiries
+        members = {service: candidates(None, instances, split, self._zone).instances}
+        shared_names = {_weights(members[service]): service}
+        for route in sorted(expiries, key=str):
+            name, pool = pool_name(service, route), candidates(route, instances, split, self._zone).instances
+            if not self._always:
+                name = shared_names.setdefault(_weights(pool), name)
+            members.setdefault(name, pool)
+            if route in owned:
+                targets[route] = name
+        return members
 
     def _store(self, name: str, instances: Sequence[Instance]) -> bool:
         """Sets the instances of a service or pool, and returns whether they have changed."""

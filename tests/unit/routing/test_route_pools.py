@@ -1,21 +1,22 @@
-"""Invariant: in every proxy, an announced route leads to exactly the ready instances that list it, and to those that
-list no route and are not containers. An operator's route leads to all ready instances of its service."""
+"""Invariant: in every external proxy, a route leads to exactly its candidates."""
 
 import random
+from types import SimpleNamespace
 
+import dns.message
 import pytest
 
-from kvstore.services.routing.builtin.connection import Connection
-from kvstore.services.routing.builtin.headers import Peer
-from kvstore.services.routing.builtin.listings import Listings
-from kvstore.services.routing.builtin.messages import Request
+from kvstore.services.routing import route_pools
+from kvstore.services.routing.candidates import route_candidates
 from kvstore.services.routing.directory import Directory
+from kvstore.services.routing.dns_directory import DirectoryZone
+from kvstore.services.routing.host_names import identifier
 from kvstore.services.routing.route_pools import RoutePools, pool_name
 from kvstore.services.routing.template import TemplateUpdater
-from kvstore.services.routing.template_rendering import as_template_instances, variables
+from kvstore.services.routing.template_rendering import variables
 from kvstore.shared.instance import Instance, State
 from kvstore.shared.routes import parse_route
-from kvstore.shared.shares import TrafficSplit, weighted
+from kvstore.shared.shares import TrafficSplit
 from tests.support.depth import scaled
 
 SERVICES = ("shop", "blog")
@@ -38,13 +39,15 @@ def history(seed):
                     number,
                     rng.sample(ROUTES, rng.choice([0, 1, 2, 3, 3])),
                     state=state,
-                    name=rng.choice(["", "container"]),
+                    listed_routes_only=rng.random() < 0.5,
+                    tags=rng.choice([(), ("v2",)]),
                 )
                 for number, state in enumerate(
                     rng.choices([State.READY, State.DRAINING], [4, 1], k=rng.randrange(4))
                 )
             ]
             directory.services = {name: members for name, members in directory.services.items() if members}
+            directory.splits[service] = TrafficSplit("v2", rng.choice([0, 30, 100]))
             changed = {service}
         if rng.random() < 0.5:
             route, owner = rng.choice(ROUTES), rng.choice([service, service, ""])
@@ -54,16 +57,9 @@ def history(seed):
 
 
 def expected(directory, route):
-    return {
-        one.key
-        for one in directory.services.get(directory.routes.owner(route), ())
-        if one.is_ready
-        and (
-            str(route) in one.routes
-            or not (one.routes or one.name)
-            or not directory.routes.is_announced(route)
-        )
-    }
+    owner = directory.routes.owner(route)
+    instances, split = directory.services.get(owner, ()), directory.splits.get(owner)
+    return route_candidates(route, directory.routes, instances, split).receivers
 
 
 @pytest.mark.parametrize("always", [False, True])
@@ -81,9 +77,11 @@ def test_external_proxy_that_applies_only_the_changes_has_the_right_instances(se
         derived = passed.pop()
         assert derived.routes.owners.keys() == directory.routes.owners.keys()
         for route, name in derived.routes.items():
-            assert {one.key for one in known.get(name, ()) if one.is_ready} == expected(directory, route)
+            assert [one for one in known.get(name, ()) if one.is_ready and one.weight] == expected(
+                directory, route
+            )
             assert derived.pools.get(name, name) == directory.routes.owner(route)
-        assert derived.pools.keys() <= set(derived.routes.owners.values())
+        assert always or derived.pools.keys() <= set(derived.routes.owners.values())
         assert {name for name in known if known[name]} == derived.services.keys()
         assert sorted(one.key for one in derived.instances) == sorted(one.key for one in directory.instances)
 
@@ -98,43 +96,9 @@ def test_replicas_need_no_pool_and_no_new_table():
     assert set(passed[0].owners.values()) == {"shop"} and all(table is passed[0] for table in passed)
 
 
-@pytest.mark.parametrize("seed", range(scaled(10)))
-def test_built_in_proxy_excludes_the_other_instances(seed):
-    listings = {
-        name: Listings(name, lambda route: not directory.routes.is_announced(route), 10, 0)
-        for name in SERVICES
-    }
-    for directory, changed in history(seed):
-        for name in changed:
-            listings[name].update(directory.services.get(name, ()), 0)
-        for route, name in directory.routes.items():
-            excluded_ids = listings[name].audience(route).excluded_ids
-            ready = [one for one in directory.services.get(name, ()) if one.is_ready]
-            assert {one.key for one in ready if one.id not in excluded_ids} == expected(directory, route)
-
-
-def test_options_and_gaps_follow_the_instances_that_list_the_route():
-    landing, app = instance("firm", 1, ROUTES[:1], redirect_to="b.example"), instance("firm", 2, ROUTES[1:2])
-    listings = Listings("firm", lambda route: False, 10, 0)
-    listings.update([landing, app], 5)
-    assert listings.audience(ROUTES[1]).options is None
-    listings.update([landing], 7)
-    assert listings.audience(ROUTES[1]).options is None and listings.audience(ROUTES[0]).options is not None
-    assert [listings.unlisted_since(route) for route in ROUTES] == [float("inf"), 7, 0]
-
-
-def test_a_route_has_no_gap_while_a_replica_without_routes_is_ready():
-    lister, replica = instance("shop", 1, ROUTES), instance("shop", 2, [])
-    listings, gaps = Listings("shop", lambda route: False, 10, 0), []
-    for now, instances in enumerate([[lister, replica], [replica], []]):
-        listings.update(instances, now)
-        gaps.append(listings.unlisted_since(ROUTES[0]))
-    assert gaps == [float("inf"), float("inf"), 2]
-
-
-def pooled(instances, **options):
+def pooled(instances, split=None, **options):
     """Returns the directory that an external proxy gets if the service of these instances announces all routes."""
-    passed, directory = [], Directory({"shop": instances})
+    passed, directory = [], Directory({"shop": instances}, splits={"shop": split} if split else {})
     directory.routes = directory.routes.with_owners(dict.fromkeys(ROUTES, "shop"), set(ROUTES))
     RoutePools(lambda derived, changed: passed.append(derived), **options).update(directory, {"shop"})
     return passed[0]
@@ -155,13 +119,9 @@ def test_another_zone_serves_only_the_routes_that_the_own_zone_does_not_list(alw
 
 
 @pytest.mark.parametrize("always", [False, True])
-async def test_standbys_serve_only_the_routes_that_no_other_instance_can(always):
-    old, new = instance("shop", 1, ROUTES[:1]), instance("shop", 2, ROUTES[:2], tags=("v2",))
-    split = weighted([old, new, instance("shop", 3, ROUTES, weight=0)], TrafficSplit("v2", 0))
-    converted = []
-    as_template_instances(converted.extend)(split)
-    for instances in (split, converted):
-        assert receivers(pooled(instances, always=always)) == [["i1"], ["i2"], []]
+def test_standbys_serve_only_the_routes_that_no_other_instance_can(always):
+    old, new = instance("shop", 1, ROUTES[:1]), instance("shop", 2, ROUTES, tags=("v2",))
+    assert receivers(pooled([old, new], TrafficSplit("v2", 0), always=always)) == [["i1"], ["i1"], ["i2"]]
 
 
 def test_templates_see_pools_only_through_the_fields_that_name_them():
@@ -174,25 +134,46 @@ def test_templates_see_pools_only_through_the_fields_that_name_them():
     }
 
 
-async def test_sessions_on_routes_with_different_instances_do_not_displace_each_other():
-    instances = [instance("shop", number, [ROUTES[number % 2]], sticky=True) for number in range(4)]
-    listings, request, jar = Listings("shop", lambda route: False, 10, 0), Request(Connection()), {}
+def test_a_pool_precedes_its_route_and_outlives_it(monkeypatch):
+    host, path, _ = ROUTES
+    passed, directory = [], Directory()
+    pools = RoutePools(lambda derived, changed: passed.append(derived), always=True)
 
-    def bind(route, instance_id):
-        header = listings.audience(route).options.cookie_header(
-            instance_id, request, Peer("", b"http", False)
-        )
-        name, _, value = header.split()[1].rstrip(b";").partition(b"=")
-        jar[name] = value
-        request.headers[b"cookie"] = b"; ".join(b"%b=%b" % cookie for cookie in jar.items())
+    def members(now, owner, *instances):
+        monkeypatch.setattr(route_pools, "time", SimpleNamespace(monotonic=lambda: now))
+        directory.services["shop"] = instances
+        directory.routes = directory.routes.with_owners({path: owner}, {path} if owner else set())
+        pools.update(directory, {"shop"})
+        return list(passed[-1].services.get(pool_name("shop", path), ()))
 
-    def session(route):
-        return listings.audience(route).options.sticky_id(request)
+    old, new, unrelated = (
+        instance("shop", 1, [path]),
+        instance("shop", 2, [host]),
+        instance("shop", 3, ["b.test", "?"]),
+    )
+    for now, owner in enumerate(["blog", "shop", "blog"]):
+        assert members(now, owner, old, unrelated) == [old]
+    assert members(1000, "", new, unrelated) == [new]
+    assert members(999 + route_pools.FORMER_POOL_S, "", new) == [new]
+    assert members(1001 + route_pools.FORMER_POOL_S, "", new) == []
+    assert pool_name("shop", path) not in passed[-1].pools
 
-    listings.update(instances[::2], 0)
-    bind(ROUTES[0], "i0")
-    listings.update(instances, 1)
-    bind(ROUTES[1], "i1")
-    assert (session(ROUTES[0]), session(ROUTES[1])) == ("i0", "i1")
-    bind(ROUTES[0], "i2")
-    assert (session(ROUTES[0]), session(ROUTES[1])) == ("i2", "i1")
+
+@pytest.mark.parametrize("seed", range(scaled(3)))
+def test_dns_gives_a_candidate_one_resolvable_target_on_all_routes(seed):
+    zone = DirectoryZone("kv", ttl_s=0, random=random.Random(seed))
+    pools = RoutePools(zone.update, always=True)
+
+    def ask(name, kind):
+        reply = zone.answer(dns.message.make_query(name, kind).to_wire(), "127.0.0.1", True)
+        return [record for records in dns.message.from_wire(reply).answer for record in records]
+
+    for directory, changed in history(seed):
+        pools.update(directory, changed)
+        for route, service in directory.routes.items():
+            name = pool_name(service, route) if directory.routes.is_announced(route) else service
+            targets = [record.target for record in ask(f"{identifier(name)}._id.kv", "SRV")]
+            assert {str(target.parent()) for target in targets} <= {f"{identifier(service)}._id.kv."}
+            assert {f"{ask(target, 'A')[0]}:80" for target in targets} == {
+                one.address for one in expected(directory, route)
+            }
