@@ -18,9 +18,11 @@ from kvstore.discovery import announce
 from kvstore.services.routing.directory import Directory
 from kvstore.services.routing.haproxy import pool
 from kvstore.services.routing.haproxy.runtime_api import ask
+from kvstore.services.routing.route_pools import RoutePools
 from kvstore.shared.instance import Instance
 from kvstore.shared.routes import ROUTES_ROOT, Claim, RouteTable, parse_route
 from tests.support.routing import sites
+from tests.support.routing.instances import name_responder
 from tests.support.routing.site_proxies import PooledHaproxy
 from tools.launcher.proxies import Haproxy
 from tools.launcher.routing import http_server
@@ -187,3 +189,36 @@ async def test_service_and_backend_are_required_together(env, option):
     router = await env.kvctl("router", "route", "haproxy", "--socket=unused", option)
     assert await router.wait_exit() != 0
     assert "--backend" in router.tail()
+
+
+@pytest.mark.slow
+async def test_every_route_is_served_after_each_command_while_pools_change(env, tmp_path, monkeypatch):
+    """The preferred zone has only the instance of one route, so the service's backend changes all of its servers."""
+    proxy, responses = PooledHaproxy(env, tmp_path), set()
+    await proxy.start()
+    updater, routes = pool.PoolUpdater(proxy.socket), {parse_route("a.test"), parse_route("b.test")}
+    directory = Directory(routes=RouteTable().with_owners(dict.fromkeys(routes, "shop"), routes))
+    pools, ask_together = RoutePools(updater.update, zone="here"), pool.Connection.ask
+
+    async def ask_singly(connection, commands):
+        answers = []
+        for command in commands:
+            answers += await ask_together(connection, [command])
+            for route in [*routes] * 2:
+                async with session.get(proxy.url, headers={"Host": route.host}) as response:
+                    responses.add((route.host, (await response.text()).strip()))
+        return answers
+
+    async with aiohttp.ClientSession() as session, contextlib.AsyncExitStack() as stack:
+
+        async def start(name, zone, *listed):
+            address = await stack.enter_async_context(http_server(name_responder(name)))
+            return Instance("shop", name, address, zone=zone, routes=listed)
+
+        remote = await start("remote", "there", "a.test", "b.test")
+        for local in ([], [await start("a", "here", "a.test")], [await start("b", "here", "b.test")], []):
+            directory.services["shop"] = [remote, *local]
+            pools.update(directory, {"shop"})
+            await updater.converge(updater.directory)
+            monkeypatch.setattr(pool.Connection, "ask", ask_singly)
+    assert responses == {("a.test", "a"), ("a.test", "remote"), ("b.test", "b"), ("b.test", "remote")}

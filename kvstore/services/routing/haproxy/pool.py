@@ -11,7 +11,7 @@ Four rules keep requests from reaching the wrong service:
 - A comparison holds a lock, so two kvctl processes cannot give one backend to different services.
 - A backend is assigned only if it is not in the map, and has no enabled server and no request in progress. HAProxy's
   configuration rejects a request that reaches a backend after the backend has been unassigned.
-- A backend that loses a route gets new servers only afterward, because they may not list that route.
+- A backend that loses a route changes its servers only afterward, because the new ones may not list that route.
 """
 
 from __future__ import annotations
@@ -39,6 +39,7 @@ from kvstore.services.routing.haproxy.pool_plan import (
     parse_pool,
     plan_map,
     split_states,
+    unblocked,
 )
 from kvstore.services.routing.haproxy.runtime_api import ANSWER_TIMEOUT_S, COMMANDS_PER_WRITE, Connection
 from kvstore.services.routing.haproxy.updater import ANSWER_DELAY_S, HaproxyUpdater, abridged, log_commands
@@ -48,6 +49,7 @@ from kvstore.shared.routes import RouteTable
 
 NO_SLOTS = "/"  # a slot prefix that no server's name can have
 LOCK_POLL_S = 0.002
+RELEASE_DELAY_S = 0.02  # lets a request that has just looked up its route still find the backend
 EARLY_TIMEOUT_S = 0.003
 """Seconds for which update() may block while it waits for HAProxy, which usually responds in a tenth of that time."""
 CONFIGURATION_HINT = "without --service, HAProxy needs the configuration in `kvctl route haproxy --help`"
@@ -163,39 +165,40 @@ class PoolUpdater(HaproxyUpdater):
             raise ProxyError(f"HAProxy has no backends named kv-1, kv-2 and so on ({CONFIGURATION_HINT})")
         servers = {name: parse_state(text, NO_SLOTS) for name, text in split_states(states, pool).items()}
         routes, services = directory.routes, dict(directory.services)
-        wanted_services, assigned_backends = (
-            needing_backends(routes, services, len(pool)),
-            assignments(entries, pool),
-        )
-        backends = {
-            service: assigned_backends[service] for service in wanted_services if service in assigned_backends
-        }
-        if unassigned_services := [
-            service for service in wanted_services if service not in assigned_backends
-        ]:
+        wanted_services = needing_backends(routes, services, len(pool))
+        assigned = assignments(entries, pool)
+        backends = {service: assigned[service] for service in wanted_services if service in assigned}
+        if unassigned_services := [service for service in wanted_services if service not in assigned]:
             # The arguments of `show stat` select all proxies, only their backends, and all servers.
-            idle_backends = parse_idle(*await haproxy.ask(["show stat -1 2 -1"])) - set(
-                assigned_backends.values()
-            )
+            idle_backends = parse_idle(*await haproxy.ask(["show stat -1 2 -1"])) - set(assigned.values())
             free_backends = [
                 name for name in pool if name in idle_backends and not _has_enabled(servers[name])
             ]
             backends.update(zip(unassigned_services, free_backends))
         # A backend gets its servers before the map leads to it, and loses them only afterwards.
         instances = {backend: services.get(service, ()) for service, backend in backends.items()}
-        late_backends = [
-            backends[service] for service in losing_routes(entries, routes) if service in backends
-        ]
-        known_instances = {name: _known(instances[name], servers[name]) for name in late_backends}
-        await self._set_servers(haproxy, servers, instances | known_instances)
-        await self._change_map(haproxy, plan_map(entries, routes, backends))
-        if late_backends:
-            late_states = await haproxy.ask([f"show servers state {name}" for name in late_backends])
-            servers |= {name: parse_state(text, NO_SLOTS) for name, text in zip(late_backends, late_states)}
-            await self._set_servers(haproxy, servers, {name: instances[name] for name in late_backends})
+        outdated = set(backends)
+        while True:
+            losing = outdated & losing_routes(entries, routes)
+            due = [backends[service] for service in sorted(outdated - losing)]
+            await self._set_servers(haproxy, servers, {name: instances[name] for name in due})
+            commands, outdated = plan_map(entries, routes, assigned | backends), losing
+            if not (step := unblocked(commands, outdated)):
+                # Any remaining backends wait for each other, so they keep only the servers that suit both maps.
+                for name in (backends[service] for service in outdated):
+                    await self._set_servers(haproxy, servers, {name: _known(instances[name], servers[name])})
+                    (state,) = await haproxy.ask([f"show servers state {name}"])
+                    servers[name] = parse_state(state, NO_SLOTS)
+            await self._change_map(haproxy, step or commands)
+            if not outdated:
+                break
+            entries = parse_map(*await haproxy.ask([f"show map {MAP}"]))
         if READY_KEY not in entries:
             await self._change_map(haproxy, [f"add map {MAP} {READY_KEY} yes"])
         await haproxy.ask([RELEASE_WAITING])  # repeated, in case another kvctl exited just before this step
+        if released := sorted(assigned.keys() - backends.keys()):
+            await asyncio.sleep(RELEASE_DELAY_S)
+            await self._change_map(haproxy, [f"del map {MAP} {backend_key(name)}" for name in released])
         await self._set_servers(haproxy, servers, {name: () for name in pool if name not in instances})
         self._owners, self._backends = set(routes.owners.values()), backends
         unserved = [

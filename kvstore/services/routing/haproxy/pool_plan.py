@@ -106,6 +106,12 @@ def plan_map(entries: Mapping[str, str], routes: RouteTable, backends: Mapping[s
     return commands + [f"del map {MAP} {key}" for key in stale_keys]
 
 
+def unblocked(commands: list[str], outdated: Collection[str]) -> list[str]:
+    """Returns the commands from plan_map() that can run while the services in `outdated` have their old servers."""
+    allowed = [command for command in commands if command.split()[-1] not in outdated]
+    return commands if allowed == commands else [one for one in allowed if not one.startswith("del ")]
+
+
 def _deletion_order(key: str) -> tuple[bool, bool, int, str]:
     """Orders wildcard routes before exact ones, shorter routes first, and the backends of services last."""
     return key.endswith(_BACKEND_SUFFIX), not key.startswith("*."), len(key), key
