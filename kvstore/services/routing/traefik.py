@@ -17,18 +17,10 @@ from kvstore.client import Client, ClientError
 from kvstore.client.compare import Compare, Op
 from kvstore.client.errors import LeaseNotFound, PermissionDenied, TooManyOperations
 from kvstore.services.readiness.traefik_schema import ROOT, WRITER_KEY
+from kvstore.services.routing import traefik_plan
 from kvstore.services.routing.directory import Directory
 from kvstore.services.routing.proxy_updater import ProxyError, ProxyUpdater
-from kvstore.services.routing.traefik_plan import (
-    PREFIXES,
-    Change,
-    Objects,
-    all_objects,
-    batches,
-    plan,
-    service_objects,
-    stored_objects,
-)
+from kvstore.services.routing.traefik_plan import PREFIXES, Change, Objects, all_objects, batches, plan
 from kvstore.shared.routes import RouteTable
 
 WRITER_TTL_S = 5  # how long changes are delayed after the writer has crashed
@@ -59,6 +51,7 @@ class TraefikUpdater(ProxyUpdater):
         self._owners: set[str] = set()
         self._compare_all_at = 0.0
         self._written_objects: dict[str, Objects] = {}  # by service
+        self._settings: dict[str, dict[str, str]] = {}  # see service_settings()
 
     async def use_client(self, client: Client) -> None:
         """Provides the client until it is canceled, and then lets another process take over."""
@@ -125,12 +118,17 @@ class TraefikUpdater(ProxyUpdater):
             log.info("standing by, because another kvctl on %r writes Traefik's keys", host)
         self._is_writer, self._renew_at = is_writer, now + RENEW_S
 
+    def _objects(self, directory: Directory, name: str) -> Objects:
+        service = directory.pools.get(name)
+        settings = self._settings.get(traefik_plan.service_prefix(service), {}) if service else {}
+        return traefik_plan.service_objects(name, directory.services.get(name, ()), settings)
+
     def _service_changes(self, directory: Directory, services: set[str]) -> list[Change]:
         changes = []
         for service in services:
             before = self._written_objects.pop(service, {})
             if service in directory.services or service in self._owners:
-                self._written_objects[service] = service_objects(service, directory.services.get(service, ()))
+                self._written_objects[service] = self._objects(directory, service)
             changes += plan(before, self._written_objects.get(service, {}))
         return changes
 
@@ -138,14 +136,13 @@ class TraefikUpdater(ProxyUpdater):
         """Reads and corrects all keys. Returns the routes that Traefik now has."""
         self._compare_all_at = asyncio.get_running_loop().time() + COMPARE_ALL_S
         kvs = [kv for prefix in PREFIXES for kv in (await client.get(prefix, prefix=True)).kvs]
-        stored = stored_objects(
-            (kv.key.decode(), kv.value.decode(errors="replace")) for kv in kvs if kv.key.isascii()
-        )
+        by_key = {kv.key.decode(): kv for kv in kvs if kv.key.isascii()}
+        values = {key: kv.value.decode(errors="replace") for key, kv in by_key.items()}
+        stored = traefik_plan.stored_objects(values, {key: kv.mod_revision for key, kv in by_key.items()})
+        self._settings = traefik_plan.service_settings(values)
         routes, services = directory.routes, directory.services
         self._owners = set(routes.owners.values())
-        self._written_objects = {
-            name: service_objects(name, services.get(name, ())) for name in {*services, *self._owners}
-        }
+        self._written_objects = {name: self._objects(directory, name) for name in {*services, *self._owners}}
         await self._write(client, plan(stored, all_objects(self._written_objects, routes, self._entrypoints)))
         return routes
 

@@ -8,6 +8,7 @@
 
 No service's name begins with an underscore, so these keys never collide with those of `kvctl announce --traefik`
 (readiness/traefik_schema.py). Other keys under the same names, such as a router's TLS settings, belong to the user.
+A pool (route_pools.py) gets a copy of the user's keys of its service.
 
 Keys are grouped into objects: a middleware, a service, a server or a router. Traefik reads the keys after every
 transaction, so an object is never split between transactions.
@@ -38,6 +39,7 @@ _SCHEMES = {"https": "https", "h2c": "h2c", "h2": "h2c", "http2": "h2c", "grpc":
 # The headers that Traefik accepts from any client. It accepts other forwarding headers only from the entry point's
 # trusted addresses.
 _UNCHECKED_HEADERS = ("Forwarded", "X-Forwarded-Protocol", "X-Forwarded-Scheme", "X-Forwarded-Ssl")
+_PASS_HOST = "loadbalancer/passhostheader"  # the one key that every service has
 # Matches the keys that this module writes. The group that matches is the key prefix of the object.
 _MANAGED_KEY = re.compile(
     rf"({_MIDDLEWARES}retry/)retry/attempts"
@@ -46,6 +48,8 @@ _MANAGED_KEY = re.compile(
     rf"|({_SERVICES}[^/]+/loadbalancer/servers/[^/]+/)(?:url|weight)"
     rf"|({_ROUTERS}[^/]+/)(?:rule|priority|service|middlewares/9[89]|entrypoints/\d+)"
 )
+_SERVICE_KEY = re.compile(rf"({_SERVICES}[^/]+/)(?!loadbalancer/servers/)(.+)", re.IGNORECASE)
+_POOL_PREFIX = re.compile(rf"{_SERVICES}[^/]+--[0-9a-f]{{10}}(?:_[0-9a-f]+)?/")
 
 
 def safe_name(text: str) -> str:
@@ -59,7 +63,15 @@ def service_prefix(service: str) -> str:
     return f"{ROOT}/services/{safe_name(service)}/"
 
 
-def service_objects(service: str, instances: Iterable[Instance]) -> Objects:
+def service_settings(keys: Mapping[str, str]) -> dict[str, dict[str, str]]:
+    """Returns the values of the services' keys other than servers, by the service's prefix and the rest of the key."""
+    settings: dict[str, dict[str, str]] = {}
+    for match in filter(None, map(_SERVICE_KEY.fullmatch, keys)):
+        settings.setdefault(match[1], {})[match[2]] = keys[match[0]]
+    return settings
+
+
+def service_objects(service: str, instances: Iterable[Instance], settings: Mapping[str, str]) -> Objects:
     """Returns a service and its servers. Traefik cannot drain a server, so draining instances are left out."""
     prefix = service_prefix(service)
     weights: Counter[str] = Counter()
@@ -68,7 +80,8 @@ def service_objects(service: str, instances: Iterable[Instance]) -> Objects:
             weights[f"{_SCHEMES.get(instance.protocol.lower(), 'http')}://{instance.address}"] += (
                 instance.weight
             )
-    objects = {prefix: {f"{prefix}loadbalancer/passhostheader": "true"}}
+    fields = {**settings, _PASS_HOST: "true"}
+    objects = {prefix: {prefix + field: value for field, value in fields.items()}}
     for url, weight in weights.items():
         server = f"{prefix}loadbalancer/servers/{safe_name(url)}/"
         objects[server] = {f"{server}url": url, f"{server}weight": str(weight)}
@@ -101,31 +114,34 @@ def _rule(route: Route) -> str:
     return f"{host} && (Path(`{route.path}`) || PathPrefix(`{route.path}/`))" if route.path else host
 
 
-def stored_objects(keys: Iterable[tuple[str, str]]) -> Objects:
-    """Groups stored keys and values into objects, and leaves out the keys that belong to the user."""
+def stored_objects(keys: Mapping[str, str], revisions: Mapping[str, int]) -> Objects:
+    """Groups stored keys and values into objects, and leaves out the keys that belong to the user. The copies in a
+    pool are recognized by their modification revision, because an object is written in one transaction."""
     objects: Objects = {}
-    for key, value in keys:
+    for key, value in keys.items():
         if match := _MANAGED_KEY.fullmatch(key):
             objects.setdefault(match[match.lastindex or 0], {})[key] = value
+        elif (pool := _POOL_PREFIX.match(key)) and revisions[key] == revisions.get(pool[0] + _PASS_HOST):
+            objects.setdefault(pool[0], {})[key] = value
     return objects
 
 
 def plan(stored: Objects, desired: Objects) -> list[Change]:
     """Returns the changes that turn `stored` into `desired`. Deletions come last, beginning with the least specific
-    router, so that a request always goes to either its previous service or its new one."""
+    router, so that a request always goes to either its previous service or its new one. A service that loses a router
+    gets new servers only afterward, because they may not list that route."""
+    names = [name for name in desired | stored if stored.get(name) != desired.get(name)]
+    losing = {f"{ROOT}/services/{stored[name].get(name + 'service')}/" for name in names if name in stored}
 
-    def deletion_order(name: str) -> tuple[int, str]:
+    def order(name: str) -> tuple[int, str]:
+        service, is_server, _ = name.partition("loadbalancer/servers/")
+        if name in desired:
+            return (2 if is_server and service in losing else 0), ""
         if name.startswith(_ROUTERS):
-            return 0, stored[name].get(f"{name}priority", "")
-        return (1 if "/servers/" in name else 2), name
+            return 1, stored[name].get(f"{name}priority", "")
+        return (3 if is_server else 4), name
 
-    changes: list[Change] = [
-        {**dict.fromkeys(stored.get(name, ())), **keys}
-        for name, keys in desired.items()
-        if stored.get(name) != keys
-    ]
-    stale_names = sorted(stored.keys() - desired.keys(), key=deletion_order)
-    return changes + [dict.fromkeys(stored[name]) for name in stale_names]
+    return [dict.fromkeys(stored.get(name, ())) | desired.get(name, {}) for name in sorted(names, key=order)]
 
 
 def batches(changes: Iterable[Change], max_keys: int) -> Iterator[Change]:

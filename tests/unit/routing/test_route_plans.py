@@ -4,6 +4,7 @@ import random
 
 from kvstore.services.routing import traefik_plan
 from kvstore.services.routing.haproxy.pool_plan import plan_map, split_states
+from kvstore.shared.instance import Instance
 from kvstore.shared.routes import Claim, RouteTable, parse_route
 
 PATHS = ("", "/a", "/a/b")
@@ -42,11 +43,33 @@ def test_traefik_transactions_are_small_and_never_split_a_router():
         for batch in traefik_plan.batches(traefik_plan.plan(current, desired), 7):
             assert len(batch) <= 7
             keys = {key: value for key, value in (keys | batch).items() if value is not None}
-            for name, fields in traefik_plan.stored_objects(keys.items()).items():
+            for name, fields in traefik_plan.stored_objects(keys, {}).items():
                 assert fields in (current.get(name), desired.get(name))
-        assert traefik_plan.stored_objects(keys.items()) == desired
+        assert traefik_plan.stored_objects(keys, {}) == desired
 
 
 def test_each_backend_gets_only_its_own_servers():
     states = split_states("1\n# header\n3 kv-1 1 a\n4 other 1 b", ["kv-1", "kv-2"])
     assert states == {"kv-1": "1\n# header\n3 kv-1 1 a", "kv-2": "1\n# header"}
+
+
+def test_a_traefik_router_leaves_its_service_before_the_service_gets_another_server():
+    def objects(target, **services):
+        by_name = {
+            name: traefik_plan.service_objects(name, members, {}) for name, members in services.items()
+        }
+        return traefik_plan.all_objects(by_name, RouteTable([Claim(target, ROUTES[0], 1)]), [])
+
+    old, new = Instance("shop", "old", "old:1"), Instance("shop", "new", "new:1")
+    changes = traefik_plan.plan(objects("shop", shop=[old]), objects("pool", shop=[old, new], pool=[old]))
+    values = [
+        value for change in changes for key, value in change.items() if key.endswith(("/url", "/service"))
+    ]
+    assert values == ["http://old:1", "_kv-pool", "http://new:1"]
+
+
+def test_only_the_copies_among_the_extra_keys_of_a_traefik_pool_are_managed():
+    prefix = traefik_plan.service_prefix("shop--0123456789")
+    revisions = {prefix + "loadbalancer/passhostheader": 5, prefix + "copy": 5, prefix + "own": 6}
+    stored = traefik_plan.stored_objects(dict.fromkeys(revisions, ""), revisions)
+    assert revisions.keys() - stored[prefix].keys() == {prefix + "own"}
