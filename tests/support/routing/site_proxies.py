@@ -127,7 +127,7 @@ class PooledHaproxy(Haproxy):
         return sorted(re.findall(r"(\S+)@backend (\S+)", text))
 
 
-async def start_haproxy(env, folder, https=False, rules="", one_service=False):
+async def start_haproxy(env, folder, https=False, rules="", one_service=False, zone=""):
     """`rules` are added to the frontend of the HTTPS configuration. `one_service` selects deploy/haproxy.cfg."""
     haproxy = Haproxy(env, folder, mode="-W") if one_service else PooledHaproxy(env, folder)
     ca_file = redirect_port = None
@@ -159,10 +159,10 @@ async def start_haproxy(env, folder, https=False, rules="", one_service=False):
         await haproxy.reload()
         await haproxy.running.wait_line("Proxy (sites|web) stopped", start=line_count)
 
-    return SiteProxy(haproxy.port, await haproxy.route(), reload, ca_file, redirect_port)
+    return SiteProxy(haproxy.port, await haproxy.route(f"--zone={zone}"), reload, ca_file, redirect_port)
 
 
-async def start_nginx(env, folder, https=False, one_service=False):
+async def start_nginx(env, folder, https=False, one_service=False, zone=""):
     """`one_service` selects the guide's configuration for the environment's service."""
     port, redirect_port = free_ports(2)
     text, ca_file = (env.tree / "deploy/nginx-routes.conf.j2").read_text(), None
@@ -197,7 +197,7 @@ async def start_nginx(env, folder, https=False, one_service=False):
     template.write_text(text)
     (folder / "nginx.conf").write_text(f"daemon off;\n{main}")
     nginx = f"{require_program('nginx')} -c {folder}/nginx.conf -e {folder}/error.log"
-    commands = [f"--check={nginx} -t", f"--reload={nginx} -s reload"]
+    commands = [f"--check={nginx} -t", f"--reload={nginx} -s reload", f"--zone={zone}"]
     commands += [f"--service={env.service}"] if one_service else []
     router = await env.kvctl("router", "route", "template", str(template), f"--output={output}", *commands)
     await router.wait_line("wrote ")
@@ -287,20 +287,21 @@ async def _has_certificate_from(port, ca_file):
     return True
 
 
-async def start_envoy(env, folder, https=False):
+async def start_envoy(env, folder, https=False, zone=""):
     envoy = Envoy(env, folder)
     port, redirect_port = free_ports(2)
     listener = [] if https else [f"--envoy-listener=127.0.0.1:{port}"]
-    router = await env.kvctl("router", "route", *envoy.route_arguments(), *listener)
+    preference = ["--prefer-zone"] if zone else []
+    router = await env.kvctl("router", "route", *envoy.route_arguments(), *listener, *preference)
     await router.wait_line("listening on")
     if not https:
-        await envoy.start()
+        await envoy.start(f"--zone={zone}")
         return SiteProxy(port, router, envoy.reload)
     ca_file, pair = certificate(folder)
     ports = {"port_value: 443": f"port_value: {port}", "port_value: 80}": f"port_value: {redirect_port}}}"}
     text = (env.tree / "deploy/https/envoy.yaml").read_text()
     envoy.options = ["--config-yaml", replaced(text, {"0.0.0.0": "127.0.0.1", **ports, **guide_paths(pair)})]
-    await envoy.start()
+    await envoy.start(f"--zone={zone}")
     return SiteProxy(port, router, envoy.reload, ca_file, redirect_port)
 
 

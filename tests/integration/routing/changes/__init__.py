@@ -1,0 +1,1 @@
+"""Sends traffic through every proxy during generated deployments, and compares the responses with a model."""
