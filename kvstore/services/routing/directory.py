@@ -97,7 +97,10 @@ class DirectoryWatcher:
             )
             for key_prefix in self._unread_prefixes
         ]
-        self._routes = None if only else RouteFeed(client, keep_s, self._is_listed_by, self._set_routes)
+        flush = self._followers[0].flush  # With routes, there is only one follower.
+        self._routes = (
+            None if only else RouteFeed(client, keep_s, self._is_listed_by, self._set_routes, flush)
+        )
         self._latest_routes = self._directory.routes if only else None
 
     @property

@@ -32,12 +32,15 @@ class RouteFeed(PrefixFollower):
         keep_s: float,
         is_listed_by: Callable[[Route, str], bool],
         pass_on: Callable[[RouteTable], None],
+        flush: Callable[[str], None] = lambda service: None,
     ) -> None:
-        """`is_listed_by` returns whether an instance of a service lists a route."""
+        """`is_listed_by` returns whether an instance of a service lists a route. `flush` passes on a service's
+        postponed changes, which its new routes must not overtake."""
         super().__init__(client, ROUTES_ROOT.encode())
         self._keep_s = keep_s
         self._is_listed_by = is_listed_by
         self._pass_on = pass_on
+        self._flush = flush
         self._claims: dict[bytes, Claim] = {}
         self._claimants: dict[Route, list[Claim]] = {}
         self._losers: dict[Route, list[str]] = {}  # the conflicts that were logged
@@ -50,9 +53,10 @@ class RouteFeed(PrefixFollower):
         self._update(self._store((dict.fromkeys(self._claims) | {kv.key: kv for kv in kvs}).items()))
 
     def apply(self, events: Sequence[Event], revision: int) -> None:
-        self._update(
-            self._store((event.kv.key, event.kv if event.type == "PUT" else None) for event in events)
-        )
+        routes = self._store((event.kv.key, event.kv if event.type == "PUT" else None) for event in events)
+        for service in {claim.service for route in routes for claim in self._claimants.get(route, ())}:
+            self._flush(service)
+        self._update(routes)
 
     def service_changed(self, service: str) -> None:
         """Drops the service's lost claims to routes that it no longer lists."""

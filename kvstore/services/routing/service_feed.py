@@ -86,6 +86,11 @@ class ServicesFollower(PrefixFollower):
         """See View.set_local()."""
         self._feed(service_from_key(item.key)).set_local(item, ttl_s)
 
+    def flush(self, service: str) -> None:
+        """Passes on a service's changes that the rate limit has postponed."""
+        if service in self._feeds:
+            self._feeds[service].flush()
+
     def _on_hint(self, hint: Hint) -> None:
         self._feed(service_from_key(hint.key)).on_hint(hint)
 
@@ -153,6 +158,10 @@ class ServiceFeed:
     def set_local(self, item: Item, ttl_s: float) -> None:
         self._view.set_local(item, self._now() + ttl_s)
         self._update()
+
+    def flush(self) -> None:
+        if self._update_timer is not None:
+            self._update_now()
 
     def _update(self) -> None:
         """Passes changes on as soon as possible, while spending at most a fifth of the time on updates."""

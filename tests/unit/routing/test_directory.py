@@ -143,6 +143,18 @@ async def test_another_service_does_not_wait_for_a_backlog(monkeypatch, backlog)
     assert updates == [("web", 1), ("web", 2), ("api", 1), ("web", backlog)]
 
 
+async def test_a_new_route_does_not_overtake_a_postponed_instance():
+    updater = RecordingUpdater(took_s=0.02)
+    watcher = DirectoryWatcher(Store(), updater.update)
+    (instances,), routes = watcher._followers, watcher._routes
+    instances.load([], 1)
+    routes.load([], 1)
+    for number in (2, 3):
+        instances.apply([Event("PUT", instance_kv(number))], number)
+    routes.apply([Event("PUT", KeyValue(b"/kvstore/routes/web/a.example/", b"", create_revision=4))], 4)
+    assert updater.updates[-1] == ["i002", "i003"]
+
+
 async def test_a_failed_update_is_retried():
     class Failing(RecordingUpdater):
         def update(self, directory, changed):

@@ -94,7 +94,9 @@ class Clients:
 
     def could_exhaust_memory(self, request_count: int) -> bool:
         """Returns whether the limit could be exceeded if this many further responses stalled."""
-        return self._checked_bytes + request_count * (CONNECTION_BYTES + STALLED_BYTES) > self.max_memory_bytes
+        return (
+            self._checked_bytes + request_count * (CONNECTION_BYTES + STALLED_BYTES) > self.max_memory_bytes
+        )
 
     def warn(self, message: str) -> None:
         """Logs that a limit was reached, unless that was logged recently."""
