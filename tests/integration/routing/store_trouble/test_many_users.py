@@ -17,6 +17,7 @@ import pytest
 from aiohttp import web
 
 from kvstore.client import Client, ClientError
+from kvstore.client.endpoints import parse_endpoints
 from kvstore.client.rpc.methods import MOVE_LEADER, USER_ADD
 from kvstore.member.api.tokens import SWEEP_EVERY_S
 from kvstore.member.settings.config import load
@@ -157,7 +158,8 @@ class Troubles:
         if (leader := await self._leader()) is not busiest:
             successor_id = (await self._root.status(busiest.endpoint)).member_id
             request = MoveLeaderRequest(targetID=successor_id)
-            await self._root.caller.at(leader.endpoint, MOVE_LEADER, request, write=True)
+            [endpoint] = parse_endpoints(leader.endpoint)
+            await self._root.caller.at(endpoint, MOVE_LEADER, request, write=True)
         await asyncio.sleep(TOKEN_TTL_S + SWEEP_EVERY_S)
         await self.leader_kill()
 
