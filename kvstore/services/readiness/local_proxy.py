@@ -1,4 +1,4 @@
-"""Tells the proxy of `kvctl up` about the ready instances that the store has not confirmed.
+"""Tells the proxy of `kvctl up` about the announcements and withdrawals that the store has not confirmed.
 
 While the store works, nothing is sent. system/local_instances.py describes the channel.
 """
@@ -6,13 +6,18 @@ While the store works, nothing is sent. system/local_instances.py describes the 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import socket
 import time
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 
+from kvstore.client import Client, ClientError
+from kvstore.client.errors import PermissionDenied
+from kvstore.client.threads.cancellation import race
 from kvstore.services.readiness.registration import Registration
-from kvstore.shared.instance import Instance, encode
+from kvstore.shared.instance import Instance, InvalidInstance, State, decode, encode
 from kvstore.shared.system import local_instances
 
 CHECK_S = 0.25
@@ -29,15 +34,40 @@ log = logging.getLogger(__name__)
 class LocalProxy:
     """Sends the unconfirmed instances of `registrations` through the channel while run() runs."""
 
-    def __init__(self, channel: socket.socket, registrations: Callable[[], Iterable[Registration]]) -> None:
+    def __init__(
+        self, channel: socket.socket, client: Client, registrations: Callable[[], Iterable[Registration]]
+    ) -> None:
         self._channel = channel
+        self._client = client
         self._registrations = registrations
         self._unconfirmed: set[bytes] = set()  # the keys at the previous check
-        self._sent: dict[
-            bytes, tuple[Instance, float]
-        ] = {}  # what the proxy may still use, and when it was sent
+        self._ready: dict[bytes, Instance] = {}  # at the previous check
+        # The instances that are no longer ready although the store may say so, and since when.
+        self._withdrawn: dict[bytes, tuple[Instance, float]] = {}
+        # What the proxy may still use, and when it was sent.
+        self._sent: dict[bytes, tuple[Instance, float]] = {}
 
     async def run(self) -> None:
+        await race(self._keep_checking(), self._confirm_withdrawals())
+
+    async def _confirm_withdrawals(self) -> None:
+        """Forgets each withdrawal that the store shows. A stopped container has no registration that could tell."""
+        while True:
+            await asyncio.sleep(CHECK_S)
+            for key, withdrawal in list(self._withdrawn.items()):
+                with contextlib.suppress(ClientError):
+                    if not await self._is_stored(withdrawal[0]) and self._withdrawn.get(key) is withdrawal:
+                        del self._withdrawn[key]
+
+    async def _is_stored(self, instance: Instance) -> bool:
+        """Returns whether the store shows an instance of this host as ready. Raises ClientError."""
+        try:
+            stored = [decode(kv.key, kv.value) for kv in (await self._client.get(instance.key)).kvs]
+        except (InvalidInstance, PermissionDenied):
+            return False
+        return any(one.is_ready and (one.host, one.name) == (instance.host, instance.name) for one in stored)
+
+    async def _keep_checking(self) -> None:
         while True:
             try:
                 await self._check()
@@ -54,22 +84,31 @@ class LocalProxy:
         }
         unconfirmed = {key for key, (_, registration) in ready.items() if not registration.is_confirmed}
         overdue, self._unconfirmed = unconfirmed & self._unconfirmed, unconfirmed
+        for key in self._ready.keys() - ready.keys():
+            self._withdrawn[key] = replace(self._ready[key], state=State.DRAINING), now
+        self._ready = {key: instance for key, (instance, _) in ready.items()}
+        self._withdrawn = {key: entry for key, entry in self._withdrawn.items() if key not in ready}
         # A confirmed instance is not retracted, because the proxy may not have read it from the store yet.
-        for key, (_, sent_at) in list(self._sent.items()):
-            if key not in ready or now >= sent_at + TTL_S:
+        for key, (instance, sent_at) in list(self._sent.items()):
+            if key not in (ready if instance.is_ready else self._withdrawn) or now >= sent_at + TTL_S:
                 await self._send(now, key, None)
                 del self._sent[key]
         for key in overdue:
             instance, registration = ready[key]
-            sent_instance, sent_at = self._sent.get(key, (None, 0.0))
-            if instance != sent_instance or now >= sent_at + REPEAT_S:
-                if key not in self._sent:
-                    log.info(
-                        "%s/%s is not in the store; telling this host's proxy", instance.service, instance.id
-                    )
-                registration.keep_routes()
-                self._sent[key] = instance, now
-                await self._send(now + TTL_S, key, encode(instance))
+            registration.keep_routes()
+            await self._report(instance, now)
+        for instance, since in list(self._withdrawn.values()):
+            if now >= since + 2 * CHECK_S:  # By then, a working store has been asked.
+                await self._report(instance, now)
+
+    async def _report(self, instance: Instance, now: float) -> None:
+        sent_instance, sent_at = self._sent.get(instance.key, (None, 0.0))
+        if sent_instance is None:
+            where = "not in the store" if instance.is_ready else "still in the store"
+            log.info("%s/%s is %s; telling this host's proxy", instance.service, instance.id, where)
+        if instance != sent_instance or now >= sent_at + REPEAT_S:
+            self._sent[instance.key] = instance, now
+            await self._send(now + TTL_S, instance.key, encode(instance))
 
     async def _send(self, expires_at: float, key: bytes, value: bytes | None) -> None:
         """Waits while the channel is full, for example because the proxy is restarting."""

@@ -14,7 +14,7 @@ Hints. A member sends a hint as soon as it receives an announcement or withdrawa
 (kvstore/member/api/services/hints.py). The hint applies until a later event for its key confirms or replaces it, and
 for HINT_TTL_S at most.
 
-Local instances. The announcer on the proxy's host reports the ready instances that it cannot store
+Local instances. The announcer on the proxy's host reports the instances that it cannot store or withdraw
 (kvstore/services/readiness/local_proxy.py). Such an instance applies until the next event for its key, or its expiry.
 """
 

@@ -38,6 +38,8 @@ class Site:
     allows_local_addresses: bool = False  # the user has stated that all proxies run on this host
     store_addresses: tuple[str, ...] = ()  # the IP addresses of the store's members
     is_local: bool = False  # whether the announcer runs in the network of the engine's host
+    is_podman: bool = False
+    is_rootless: bool = False
     guard: Guard | None = None  # the announcer's boot, network namespace and run
     bridges: dict[str, str] = field(
         default_factory=dict

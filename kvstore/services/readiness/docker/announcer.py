@@ -19,6 +19,7 @@ from kvstore.services.readiness.docker.containers import Containers
 from kvstore.services.readiness.docker.engine import Engine
 from kvstore.services.readiness.docker.handover import take_over
 from kvstore.services.readiness.docker.lineage import Listing
+from kvstore.services.readiness.docker.listeners import ListenerWatch
 from kvstore.services.readiness.docker.plans import ONLY_HOST_TTL_MS, ContainerPlans
 from kvstore.services.readiness.docker.store_contact import StoreContact
 from kvstore.services.readiness.docker.succession import Succession
@@ -76,6 +77,7 @@ async def _follow(
     is_prepared = is_provisional = False
 
     def announce() -> None:
+        listeners.update()
         if is_prepared:
             pool.announce(plans())
             succession.set_listed(plans.listed)
@@ -89,7 +91,7 @@ async def _follow(
             if not is_prepared:
                 is_provisional = True
                 announce()
-            await LocalProxy(channel, pool.registrations).run()
+            await LocalProxy(channel, pool.client, pool.registrations).run()
 
     def claims_changed(changed: list[Listing]) -> None:
         services = {listing.service for listing in plans.listed}
@@ -109,6 +111,7 @@ async def _follow(
         lambda: plans.details(pool.problem),
     )
     async with asyncio.TaskGroup() as group:
+        listeners = ListenerWatch(containers, announce, group)
         if sd_notify.watchdog_s():
             group.create_task(heartbeat.run())
             group.create_task(contact.run())

@@ -25,6 +25,7 @@ A container that has received a stop signal has no instance until it is restarte
 
 from __future__ import annotations
 
+import contextlib
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
@@ -33,7 +34,12 @@ from typing import Any
 from kvstore.services.readiness.docker.address import Site
 from kvstore.services.readiness.docker.checking import check_replaces_healthcheck, with_check
 from kvstore.services.readiness.docker.description import Container, Phase, read_container
-from kvstore.services.readiness.docker.healthcheck import EVENT_VERDICTS, Verdict
+from kvstore.services.readiness.docker.healthcheck import (
+    EVENT_VERDICTS,
+    START_PROBE_S,
+    AwaitedListener,
+    Verdict,
+)
 from kvstore.services.readiness.docker.host_ports import port_conflict
 from kvstore.services.readiness.docker.labels import (
     PREFIX,
@@ -116,6 +122,31 @@ class Containers:
         started_ms = {container.name: container.started_at.timestamp() * 1000 for container in self.running()}
         return {each.key for each in left_ready if started_ms.get(each.name, math.inf) < each.since_ms}
 
+    def awaited_listeners(self) -> Iterator[AwaitedListener]:
+        """Yields the ports of the containers that could be served if their HEALTHCHECK has failed only too early."""
+        for container, prefix in self._declared():
+            if container.verdict is Verdict.HEALTHY or container.listening_since is not None:
+                continue
+            with contextlib.suppress(InvalidLabel, InvalidInstance):
+                labels = self._desired_instance(container, prefix)
+                if check_replaces_healthcheck(container, labels, has_healthy_replica=False):
+                    tcp = with_check(
+                        self.site, container, labels._replace(check="tcp"), labels.instance.address
+                    )
+                    yield AwaitedListener(
+                        container.id, container.started_at, at_host(labels.instance).address, tcp.target
+                    )
+
+    def set_listening(self, listener: AwaitedListener, accepted_at: float, *, was_refused: bool) -> None:
+        """Records the Unix time of the first connection that an application has accepted.
+
+        Unless an earlier connection `was_refused`, the application may have listened all along, so its failures count.
+        The exception is Podman's first probe, which can be over before the announcer knows the container."""
+        container = self._containers.get(listener.container_id)
+        if container is not None and container.started_at == listener.started_at:
+            presumed_at = container.started_at.timestamp() + (START_PROBE_S if self.site.is_podman else 0)
+            container.listening_since = accepted_at if was_refused else min(accepted_at, presumed_at)
+
     def has_exited(self, container_id: str) -> bool:
         container = self._containers.get(container_id)
         return container is not None and container.phase is Phase.EXITED
@@ -183,7 +214,9 @@ class Containers:
                 container.exit_code = int(attributes["exitCode"])
             self._apply_signals(container)
             if kind == "health_status" and health in EVENT_VERDICTS and container.phase is Phase.RUNNING:
-                container.verdict, container.needs_polling = EVENT_VERDICTS[health], False
+                # The next poll shows when a failed probe began.
+                container.reported_verdict, container.last_failure_at = EVENT_VERDICTS[health], math.inf
+                container.may_change_silently = container.reported_verdict is Verdict.UNHEALTHY
                 self._new_version(container_id)
                 return ""
         return self._new_version(container_id) if kind in INSPECT_EVENTS else ""
@@ -238,6 +271,8 @@ class Containers:
             and container_id in self._missed_events
         ):
             self._forget_run(container_id)
+        if previous is not None and previous.started_at == container.started_at:
+            container.listening_since = previous.listening_since
         self._missed_events.discard(container_id)
         if is_labeled(container.labels):
             self._containers[container_id] = container

@@ -10,7 +10,12 @@ from datetime import datetime
 from enum import Enum, auto
 from typing import Any
 
-from kvstore.services.readiness.docker.healthcheck import Verdict, may_change_silently, read_verdict
+from kvstore.services.readiness.docker.healthcheck import (
+    Verdict,
+    last_failure_at,
+    may_change_silently,
+    read_verdict,
+)
 from kvstore.services.readiness.docker.kinds import doubtful_services, exclusion
 from kvstore.shared.instance import State
 
@@ -37,8 +42,9 @@ class Container:
     created: str
     labels: Mapping[str, str]
     phase: Phase
-    verdict: Verdict
-    needs_polling: bool  # whether `verdict` can change without an event
+    reported_verdict: Verdict  # according to all results of the HEALTHCHECK
+    may_change_silently: bool  # whether `reported_verdict` can change without an event
+    last_failure_at: float  # see last_failure_at()
     exit_code: int
     start_error: str  # why the engine could not start the container, or ""
     restart_count: int  # how often the restart policy has restarted the container
@@ -58,6 +64,29 @@ class Container:
     first_network: str  # the network with which the container was created
     healthcheck_interval_s: float
     interfaces: Mapping[str, str] = field(default_factory=dict)  # network name -> the host's veth interface
+    listening_since: float | None = None  # a Unix time; None until the application has been seen to listen
+
+    @property
+    def verdict(self) -> Verdict:
+        """The HEALTHCHECK's verdict, without the failures from before the application listened."""
+        is_early = self.listening_since is not None and self.last_failure_at < self.listening_since
+        return (
+            Verdict.NO_RESULT
+            if is_early and self.reported_verdict is not Verdict.HEALTHY
+            else self.reported_verdict
+        )
+
+    @property
+    def needs_polling(self) -> bool:
+        """Whether `verdict` can change without an event."""
+        return self.may_change_silently or self.verdict is not self.reported_verdict
+
+    def has_new_result(self, document: Mapping[str, Any]) -> bool:
+        """Returns whether a later description of the container shows a HEALTHCHECK result that matters."""
+        return (read_verdict(document), last_failure_at(document)) != (
+            self.reported_verdict,
+            self.last_failure_at,
+        )
 
     @property
     def state(self) -> State | None:
@@ -111,8 +140,9 @@ def read_container(
             created=document.get("Created", ""),
             labels=document["Config"].get("Labels") or {},
             phase=_phase(state),
-            verdict=read_verdict(document),
-            needs_polling=may_change_silently(document),
+            reported_verdict=read_verdict(document),
+            may_change_silently=may_change_silently(document),
+            last_failure_at=last_failure_at(document),
             exit_code=int(state.get("ExitCode") or 0),
             start_error=str(state.get("Error") or ""),
             restart_count=int(document.get("RestartCount") or 0),

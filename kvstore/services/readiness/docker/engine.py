@@ -21,7 +21,6 @@ from kvstore.client.threads.cancellation import spawn, stop
 from kvstore.services.readiness.docker.api import Api, EngineError, connect
 from kvstore.services.readiness.docker.containers import Containers
 from kvstore.services.readiness.docker.description import Container, network_container
-from kvstore.services.readiness.docker.healthcheck import read_verdict
 from kvstore.services.readiness.docker.labels import is_labeled, service_prefixes
 from kvstore.services.readiness.docker.veth import find_interface
 from kvstore.services.readiness.own_address import is_own_address, resolve
@@ -67,7 +66,6 @@ class Engine:
         self._inspecting: dict[str, asyncio.Task[None]] = {}  # by container ID
         self._exited_ids: set[str] = set()  # the containers of the last list that had exited
         self._interfaces: dict[str, str] = {}  # the veth interfaces found so far, by Docker's endpoint ID
-        self._is_rootless = False
 
     @property
     def is_inspecting(self) -> bool:
@@ -153,7 +151,7 @@ class Engine:
             with contextlib.suppress(*_EXPECTED_ERRORS):  # The next poll tries again.
                 async with self._inspections, asyncio.timeout(POLL_TIMEOUT_S):
                     document = await _describe(docker, container.id)
-                if document and read_verdict(document) is not container.verdict:
+                if document and container.has_new_result(document):
                     self._start_inspection(docker, container.id, inspecting)
 
         while True:
@@ -179,7 +177,7 @@ class Engine:
             site.remote_host = "" if is_here else f"[{host}]" if ":" in host else host
         is_own_host = not site.host or any(map(is_own_address, await resolve(site.host.strip("[]"))))
         site.is_local = is_own_host and not site.remote_host and not site.is_announcer_in_container
-        self._is_rootless = "name=rootless" in (info.get("SecurityOptions") or ())
+        site.is_rootless = "name=rootless" in (info.get("SecurityOptions") or ())
 
     async def _read_networks(self, docker: Api) -> None:
         async with self._networks_lock, asyncio.timeout(REQUEST_TIMEOUT_S):
@@ -252,7 +250,7 @@ class Engine:
     async def _find_interfaces(self, docker: Api, document: Mapping[str, Any]) -> dict[str, str] | None:
         """Returns a container's veth interfaces by network, or None if its networks have changed meanwhile."""
         site, endpoints, found = self._containers.site, _endpoints(document), {}
-        if not site.is_local or self._is_rootless:
+        if not site.is_local or site.is_rootless:
             return {}  # A bridge with the same name would belong to another engine.
         async with self._networks_lock:  # The container's network may be new.
             bridges = site.bridges

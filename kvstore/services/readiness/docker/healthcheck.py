@@ -2,18 +2,33 @@
 
 Docker's summary (State.Health.Status) is not enough. It stays "starting" while probes fail during the start period, and
 it is "unhealthy" from a pause until the next probe passes. Docker sends an event only if a probe changes the summary.
+
+Invariant: a failure counts only if the application was already listening when the probe began (listeners.py).
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from datetime import datetime
 from enum import Enum
-from typing import Any
+from typing import Any, NamedTuple
 
+from kvstore.services.readiness.checks.probe import CheckTarget
 from kvstore.shared.instance import State
 
 DEFAULT_RETRIES = 3
+START_PROBE_S = 2.0
+"""Podman begins its first probe within this many seconds of a container's start."""
+
+
+class AwaitedListener(NamedTuple):
+    """A port on which one run of a container has not been seen to listen yet."""
+
+    container_id: str
+    started_at: datetime
+    address: str
+    target: CheckTarget
 
 
 class Verdict(Enum):
@@ -49,6 +64,14 @@ def read_verdict(document: Mapping[str, Any]) -> Verdict:
     if 0 in exit_codes[-retries:]:
         return Verdict.HEALTHY
     return Verdict.ONLY_FAILURES if exit_codes else Verdict.NO_RESULT
+
+
+def last_failure_at(document: Mapping[str, Any]) -> float:
+    """Returns the Unix time at which the latest probe began if it has failed, and otherwise math.inf."""
+    results = _health(document).get("Log")
+    if not results or not results[-1]["ExitCode"]:
+        return math.inf
+    return datetime.fromisoformat(results[-1]["Start"]).timestamp()
 
 
 def may_change_silently(document: Mapping[str, Any]) -> bool:

@@ -86,7 +86,7 @@ async def host(tmp_path, monkeypatch):
         async with Client(cluster.endpoints, wait_for_endpoints=False) as client:
             host = Host(cluster.members[0], client, tmp_path, sender)
             monkeypatch.setattr(address_guard, "has_interface", host.interfaces.__contains__)
-            offers = local_proxy.LocalProxy(sender, lambda: [host.registration])
+            offers = host.offers = local_proxy.LocalProxy(sender, client, lambda: [host.registration])
             tasks = [asyncio.create_task(job.run()) for job in (host.registration, offers)]
             async with http_server(name_responder("a")) as host.address:
                 await host.start_proxy()
@@ -131,6 +131,26 @@ async def test_a_restarted_container_is_served_without_a_member_even_by_a_restar
     for upstream in host.server.proxy.upstreams:
         upstream.pool.close()
     await host.wait_status(503)  # The guard applies, although the announcer still offers the instance.
+
+
+async def test_a_withdrawal_applies_without_a_member_until_the_container_is_ready_again(host):
+    await until(lambda: host.offers._ready)
+    host.member.kill()
+    for _ in range(2):
+        host.registration.want(None)
+        await host.wait_status(503)
+        await host.start_proxy()
+        await until(lambda: [one.instance.state for one in host.server.proxy.upstreams] == [State.DRAINING])
+        host.registration.want(host.instance)
+        await host.wait_status(200)
+
+
+async def test_a_withdrawal_is_forgotten_once_the_store_shows_it(host):
+    await until(lambda: host.offers._ready)
+    host.registration.want(None)
+    await until(lambda: not host.offers._ready and not host.offers._withdrawn)
+    await host.client.put(host.instance.key, encode(replace(host.instance, host="other")))
+    await host.wait_status(200)
 
 
 async def test_a_forbidden_or_expired_instance_gets_no_requests(host):
