@@ -85,7 +85,8 @@ class LocalProxy:
         unconfirmed = {key for key, (_, registration) in ready.items() if not registration.is_confirmed}
         overdue, self._unconfirmed = unconfirmed & self._unconfirmed, unconfirmed
         for key in self._ready.keys() - ready.keys():
-            self._withdrawn[key] = replace(self._ready[key], state=State.DRAINING), now
+            draining = replace(self._ready[key], state=State.DRAINING, answer=local_instances.WITHDRAWN)
+            self._withdrawn[key] = draining, now
         self._ready = {key: instance for key, (instance, _) in ready.items()}
         self._withdrawn = {key: entry for key, entry in self._withdrawn.items() if key not in ready}
         # A confirmed instance is not retracted, because the proxy may not have read it from the store yet.

@@ -27,6 +27,7 @@ from kvstore.services.routing.directory import Directory, DirectoryUpdate
 from kvstore.shared import disk_sync, instance
 from kvstore.shared.routes import Claim, RouteTable, parse_route
 from kvstore.shared.system.durable import write_file
+from kvstore.shared.system.local_instances import WITHDRAWN
 
 VERSION = 2
 """Version 1 has no patches, and is read in the same way."""
@@ -199,7 +200,7 @@ class SavedDirectory:
         by_id = {restored.id: restored for restored in self._restored_instances.get(service, ())}
         for current in known:
             saved = self._from_file.get(current.key, current)
-            state = saved.state if current.is_ready else current.state
+            state = saved.state if current.is_ready and saved.answer != WITHDRAWN else current.state
             by_id[current.id] = replace(current, state=state, weight=saved.weight)
         self._restored.services[service] = [by_id[instance_id] for instance_id in sorted(by_id)]
         if not by_id:
