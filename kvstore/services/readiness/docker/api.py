@@ -45,10 +45,13 @@ class Api:
     def __init__(self, request: Requester) -> None:
         self._request = request
         self._prefix = ""
+        self.is_podman = False  # known after negotiate()
 
     async def negotiate(self) -> None:
         """Selects the engine's own version of the API for later requests."""
-        self._prefix = f"/v{(await self.get('/version'))['ApiVersion']}"
+        version = await self.get("/version")
+        self._prefix = f"/v{version['ApiVersion']}"
+        self.is_podman = any(part.get("Name") == "Podman Engine" for part in version.get("Components") or ())
 
     async def get(self, path: str, **query: str) -> Any:
         async with self._open(path, query) as body:

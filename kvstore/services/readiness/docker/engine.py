@@ -101,6 +101,7 @@ class Engine:
         Events are requested from a time before the containers are listed, so that none is missed."""
         async with asyncio.timeout(REQUEST_TIMEOUT_S):
             await docker.negotiate()
+            self._containers.site.is_podman = docker.is_podman
             info = await docker.get("/info")
         since = datetime.fromisoformat(info["SystemTime"]).timestamp()
         if not self.listed.is_set():
