@@ -57,6 +57,18 @@ class Site:
         """Whether the announcer is a part of `kvctl up`, and no other host can reach the store."""
         return self.is_supervised and all(map(self._is_local, self.store_addresses))
 
+    @property
+    def program(self) -> str:
+        """The engine's command, for use in advice."""
+        return "podman" if self.is_podman else "docker"
+
+    @property
+    def needs_published_ports(self) -> bool:
+        """Whether the proxy is known to run outside the network namespace that has a rootless engine's networks. Under
+        rootless Docker it may run inside, because `--network host` means that namespace there."""
+        is_proxy_on_host = self.is_supervised and not self.is_announcer_in_container
+        return self.is_podman and self.is_rootless and is_proxy_on_host
+
     def set_networks(self, networks: Iterable[Mapping[str, Any]]) -> None:
         """Applies the response to GET /networks. Networks that it does not list are treated as bridges."""
         self._routed_networks, self._bridge_subnets, self.bridges = set(), [], {}
@@ -89,14 +101,15 @@ class Site:
         3. the published port, unless the only proxy can reach the container directly;
         4. the container's IP address in the network that network_of() chooses.
 
-        If no address can be chosen, raises InvalidLabel with the remedy.
+        With `needs_published_ports`, only 2 and 3 apply. If no address can be chosen, raises InvalidLabel with the
+        remedy.
         """
         port = labels.port or _only_port(container, labels.prefix)
         if container.has_lost_network:
             raise InvalidLabel(
                 "the container whose network it uses was restarted: restart this container too"
             )
-        if labels.network:
+        if labels.network and not self.needs_published_ports:
             ip = container.networks.get(self.network_of(container, labels))
             if ip is None:
                 network_names = ", ".join(sorted(container.networks)) or "none"
@@ -113,6 +126,8 @@ class Site:
             # Prefer an address that other hosts can reach, and IPv4 to IPv6.
             ip, host_port = min(bindings, key=lambda binding: (self._is_local(binding[0]), ":" in binding[0]))
             return self._at_host(host_port) if ip in ALL_ADDRESSES else join_address(ip, host_port)
+        if self.needs_published_ports or (self.is_rootless and self.is_local and not container.networks):
+            raise InvalidLabel(f"port {port} is not published; {self.publishing_advice(container, port)}")
         if len(container.networks) == 1 or (container.networks and not self.is_announcer_in_container):
             return f"{container.networks[self.network_of(container, labels)]}:{port}"
         if container.networks:  # A proxy in a container reaches only its own networks.
@@ -124,6 +139,12 @@ class Site:
             f"port {port} is not published, and the container has no IP address: connect it to a "
             "network, and do not use `network_mode: none`"
         )
+
+    def publishing_advice(self, container: Container, port: int) -> str:
+        """Returns how to make a port of a rootless container reachable for the proxies."""
+        owner = "its pod, or the container whose network it uses," if container.network_of else "it"
+        binding = f"127.0.0.1::{port}" if self._are_proxies_local() else port
+        return f"the host cannot reach a rootless container's own address, so recreate {owner} with `-p {binding}`"
 
     def network_of(self, container: Container, labels: Labels) -> str:
         """Returns the network named by kvstore.network, or else the best of the container's networks, or ""."""
