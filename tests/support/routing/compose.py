@@ -30,9 +30,9 @@ class Project:
 
     check = healthcheck(interval_s=1, retries=1)
 
-    def __init__(self, stack, rng, labels=("", "", "firm")):
+    def __init__(self, stack, rng, labels=("", "", "firm"), engine=ChangingEngine):
         self.stack, self.rng, self.labels = stack, rng, labels
-        self.engine, self.misrouted = ChangingEngine(), []
+        self.engine, self.misrouted = engine(), []
         self.services = {}  # the Compose file
         self.routes, self.conditions, self.applications = {}, {}, {}  # by container
 

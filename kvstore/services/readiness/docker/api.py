@@ -57,9 +57,16 @@ class Api:
         async with self._open(path, query) as body:
             return json.loads(b"".join([part async for part in body]))
 
-    async def stream(self, path: str, deliver: Callable[[Any], None], **query: str) -> None:
-        """Delivers each line of a response as a JSON value, until the response ends."""
+    async def stream(
+        self,
+        path: str,
+        deliver: Callable[[Any], None],
+        opened: Callable[[], None] = lambda: None,
+        **query: str,
+    ) -> None:
+        """Calls opened() when the response begins, then delivers each line as a JSON value until the response ends."""
         async with self._open(path, query) as body:
+            opened()
             rest = b""
             async for part in body:
                 *lines, rest = (rest + part).split(b"\n")

@@ -50,11 +50,12 @@ from kvstore.services.readiness.docker.labels import (
     opt_out,
     read_identity,
     read_labels,
+    routes_of,
     service_prefixes,
     unknown_label_lines,
 )
 from kvstore.services.readiness.docker.lineage import Listing, Origin
-from kvstore.services.readiness.docker.outages import Outage, outage_of
+from kvstore.services.readiness.docker.outages import STOP_STATUSES, Outage, outage_of
 from kvstore.services.readiness.docker.projects import services_by_project
 from kvstore.shared.instance import Instance, InvalidInstance, State, at_host, check, default_id
 
@@ -66,7 +67,7 @@ INSPECT_EVENTS = {"start", "unpause", "restart", "rename", "update", "kill", "he
 PODMAN_EVENTS = {"died": "die", "cleanup": "die", "remove": "destroy"}  # Podman's names -> Docker's
 MAX_VERSIONS = 4096  # number of containers, current and former, whose version is remembered
 NO_ADDRESS = "unknown.invalid:1"  # An instance needs an address. This one never resolves (RFC 6761).
-UNCONFIRMED = "the Docker engine does not confirm the container's address: check that Docker is running"
+UNCONFIRMED = "the engine does not confirm the container's address: check that the engine is running"
 
 
 def subject_of(name: str, prefix: str) -> str:
@@ -112,7 +113,7 @@ class Containers:
             (container, outage)
             for container in self._containers.values()
             if not container.exclusion and service_prefixes(container.labels)
-            if (outage := outage_of(container, self._was_stopped.get(container.id)))
+            if (outage := outage_of(container, self._was_stopped.get(container.id), self.site.program))
         ]
         return sorted(found, key=lambda pair: pair[0].started_at, reverse=True)
 
@@ -157,16 +158,14 @@ class Containers:
 
     def lose_engine(self) -> None:
         """Records that containers may change unnoticed until they are inspected again."""
-        self._unconfirmed = set(self._containers)
+        self._unconfirmed, self._missed_events = set(self._containers), set(self._containers)
 
     def fail_inspection(self, container_id: str, reason: str) -> None:
         """Records that the engine has not described a container."""
         if container_id in self._containers:
             self._unconfirmed.add(container_id)
         else:
-            self._invalid[container_id] = (
-                f"the Docker engine cannot inspect it ({reason}): restart or remove it"
-            )
+            self._invalid[container_id] = f"the engine cannot inspect it ({reason}): restart or remove it"
 
     def remove_unplugged(self, has_interface: Callable[[str], bool]) -> None:
         """Withdraws the unconfirmed containers that have lost a veth interface, and with it their address."""
@@ -186,7 +185,7 @@ class Containers:
         attributes = actor.get("Attributes") or {}
         action = str(event.get("Action", ""))
         if event.get("Type") == "network" and action in ("connect", "disconnect"):
-            return self._new_version(str(attributes.get("container", "")))
+            return self._new_version(str(attributes.get("container") or actor.get("ID", "")))
         if event.get("Type") != "container":
             return ""
         container_id = str(actor.get("ID", ""))
@@ -204,7 +203,9 @@ class Containers:
         elif kind == "kill" and attributes.get("signal"):  # Podman does not report the signal.
             self._signals.setdefault(container_id, set()).add(str(attributes["signal"]))
         elif kind == "die":
-            self._was_stopped.setdefault(container_id, self._has_stop_signal(container_id))
+            # After `podman stop`, the exit status can be the only trace of the signal.
+            was_signaled = self.site.is_podman and attributes.get("exitCode") in map(str, STOP_STATUSES)
+            self._was_stopped.setdefault(container_id, was_signaled or self._has_stop_signal(container_id))
             self._signals.pop(container_id, None)
         elif kind == "stop":
             self._was_stopped[container_id] = True
@@ -224,8 +225,8 @@ class Containers:
     def sharing_network(self, event: Mapping[str, Any]) -> list[str]:
         """Returns the IDs of containers to inspect because the network that they share has changed or disappeared."""
         actor, action = event.get("Actor") or {}, event.get("Action")
-        if event.get("Type") == "network":
-            changed_id = (actor.get("Attributes") or {}).get("container")
+        if event.get("Type") == "network":  # Podman's actor is the container, and Docker's is the network.
+            changed_id = (actor.get("Attributes") or {}).get("container") or actor.get("ID")
         else:
             changed_id = actor.get("ID") if action in ("start", "die", "died") else None
         affected = [
@@ -301,7 +302,7 @@ class Containers:
             if container.state is State.READY
         }
         by_key: dict[bytes, Labels] = {}
-        holders: dict[tuple[str, str], str] = {}  # container names by service and address
+        holders: dict[tuple[str, str], Container] = {}  # by service and address
         problems: dict[str, str] = {cid[:12]: problem for cid, problem in self._invalid.items()}
         for container, prefix in self._declared():
             subject = subject_of(container.name, prefix)
@@ -325,9 +326,14 @@ class Containers:
                     f"set another name with the label {prefix}id"
                 )
                 continue
-            holder = holders.setdefault((instance.service, instance.address), container.name)
-            if holder != container.name and not has_id:
-                problems[subject] = f"container {holder} is already announced at {instance.address}"
+            holder = holders.setdefault((instance.service, instance.address), container)
+            if holder is not container and not has_id:
+                # `podman kube play` copies a pod's labels to all its containers, which is no mistake of the user.
+                is_same_pod = self.site.is_podman and container.network_of == holder.network_of != ""
+                if not is_same_pod or routes_of(container.labels) != routes_of(holder.labels):
+                    problems[subject] = f"container {holder.name} is already announced at {instance.address}"
+                elif instance.state is State.FAILED:
+                    problems[subject] = f"{instance.answer}, but its pod is announced as {holder.name}"
                 continue
             is_unconfirmed = (
                 self.site.is_supervised and labels.needs_engine and container.id in self._unconfirmed

@@ -65,6 +65,7 @@ class Container:
     healthcheck_interval_s: float
     interfaces: Mapping[str, str] = field(default_factory=dict)  # network name -> the host's veth interface
     listening_since: float | None = None  # a Unix time; None until the application has been seen to listen
+    pid: int = 0  # of the main process, in the engine's PID namespace
 
     @property
     def verdict(self) -> Verdict:
@@ -163,6 +164,7 @@ def read_container(
             doubtful_services=doubtful_services(document, image),
             first_network="bridge" if mode == "default" else mode,
             healthcheck_interval_s=interval_ns / 1e9,
+            pid=int(state.get("Pid") or 0),
         )
     except (KeyError, TypeError, AttributeError, ValueError) as error:
         raise ValueError(f"cannot parse the engine's description: {error!r}") from None
@@ -191,6 +193,8 @@ def _signal_number(name: str) -> str:
 def _phase(state: Mapping[str, Any]) -> Phase:
     if state.get("Restarting"):
         return Phase.RESTARTING
+    if state.get("Status") == "stopping":  # Only Podman has this status.
+        return Phase.STOPPING
     if state.get("Paused"):
         return Phase.PAUSED
     return Phase.RUNNING if state["Running"] and not state.get("Dead") else Phase.EXITED

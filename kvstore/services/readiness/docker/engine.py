@@ -1,26 +1,27 @@
-"""Follows a Docker engine: lists its containers, then reads its events.
+"""Follows a Docker or Podman engine: reads its events, and lists its containers at first and after each silence.
 
-Engine reconnects after a lost connection, and also after `silence_s` without events, because a connection to a
-partitioned host stays open. While the Docker engine is unreachable, the containers stay announced, because they can run
-without the engine. Containers decides on the exceptions.
+Invariant: a slow engine is no evidence against a running container. Events are applied while a list or an inspection is
+late, and the engine is lost only if it fails a request or its event stream does not work. Even then the containers stay
+announced, because they can run without the engine. Containers decides on the exceptions.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 import logging
 import os
+import time
 from collections.abc import Awaitable, Callable, Mapping
 from datetime import datetime
-from typing import Any
+from typing import Any, NoReturn
 from urllib.parse import urlsplit
 
 from kvstore.client.threads.cancellation import spawn, stop
 from kvstore.services.readiness.docker.api import Api, EngineError, connect
 from kvstore.services.readiness.docker.containers import Containers
 from kvstore.services.readiness.docker.description import Container, network_container
+from kvstore.services.readiness.docker.event_stream import EventStream
 from kvstore.services.readiness.docker.labels import is_labeled, service_prefixes
 from kvstore.services.readiness.docker.veth import find_interface
 from kvstore.services.readiness.own_address import is_own_address, resolve
@@ -32,16 +33,21 @@ LOG_INTERVAL_S = 30.0  # between log lines about the same failure
 STABLE_S = 5.0  # a connection that lasted this long resets the retry backoff
 MAX_INSPECTIONS = 8  # the maximum number of concurrent container inspections
 REQUEST_TIMEOUT_S = 10.0
+LATE_WAITS = 6  # A late list is requested again after this many timeouts, in case its connection is dead.
 FIRST_LIST_S = 2.0  # how long the containers of the first list wait for a slow inspection
 POLL_S = 0.5  # between requests for the HEALTHCHECK results that cause no event
+PROBE_POLL_S = 2.0  # how long a container is polled after Podman has reported a probe
 POLL_TIMEOUT_S = 2.0  # how long a slow response may delay the next poll of the other containers
 SILENCE_S = 25.0  # shorter than the idle timeouts of usual proxies and firewalls
 _EXPECTED_ERRORS = (EngineError, OSError, TimeoutError, ValueError)
-_REMEDY = (
-    "check that Docker is running and that this user may use its socket, and if the socket is mounted into this "
-    "container, restart the container"
+_REMEDIES = {
+    "Docker": "check that Docker is running and that this user may use its socket",
+    "Podman": "run `systemctl enable --now podman.socket`, with --user if Podman is rootless",
+}
+_MOUNT_REMEDY = "if the socket is mounted into this container, restart the container"
+_BUSY_PODMAN_REMEDY = (
+    "wait for the command that blocks `podman ps`, such as `podman export`, or stop that command"
 )
-_FILTERS = json.dumps({"type": ["container", "network"]})
 
 log = logging.getLogger(__name__)
 
@@ -57,7 +63,7 @@ class Engine:
         self._url = url
         self._containers = containers
         self._changed = changed
-        self._silence_s = silence_s
+        self._events = EventStream(silence_s)
         self._inspections = asyncio.Semaphore(MAX_INSPECTIONS)
         self._networks_lock = asyncio.Lock()  # so that an older response never replaces a newer one
         self._logged_count: int | None = None  # the number of labelled containers that was last logged
@@ -66,6 +72,19 @@ class Engine:
         self._inspecting: dict[str, asyncio.Task[None]] = {}  # by container ID
         self._exited_ids: set[str] = set()  # the containers of the last list that had exited
         self._interfaces: dict[str, str] = {}  # the veth interfaces found so far, by Docker's endpoint ID
+        self._newer_than_list: set[str] | None = (
+            None  # the containers with events since the pending list was requested
+        )
+        self._readdressed_ids: set[str] = (
+            set()
+        )  # the containers whose network has changed since their inspection
+        self._poll_until: dict[str, float] = {}  # monotonic times, by container ID
+
+    @property
+    def _name(self) -> str:
+        """The engine's product name. The URL is the only clue until the engine has responded."""
+        url = self._url or os.environ.get("DOCKER_HOST", "")
+        return "Podman" if self._containers.site.is_podman or url.endswith("podman.sock") else "Docker"
 
     @property
     def is_inspecting(self) -> bool:
@@ -79,12 +98,14 @@ class Engine:
             started_at = clock()
             try:
                 async with connect(self._url) as docker:
-                    problem = await self._follow(docker)
+                    await self._follow(docker)
             except* Exception as caught:  # containers stay announced whatever the engine sends
                 problem = _first_error_message(caught)
-            if not problem:
-                continue
-            self.problem = f"cannot watch the Docker engine ({problem}); {_REMEDY}"
+                is_busy_podman = self._name == "Podman" and caught.subgroup(TimeoutError) is not None
+            remedy = (
+                _BUSY_PODMAN_REMEDY if is_busy_podman else f"{_REMEDIES[self._name]}, and {_MOUNT_REMEDY}"
+            )
+            self.problem = f"cannot watch the {self._name} engine ({problem}); {remedy}"
             self._containers.lose_engine()
             self._containers.remove_unplugged(has_interface)
             self._changed()
@@ -93,54 +114,42 @@ class Engine:
                 logged_at = -LOG_INTERVAL_S
             if clock() - logged_at >= LOG_INTERVAL_S:
                 logged_at = clock()
-                log.warning("cannot watch the Docker engine: %s; trying again", problem)
+                log.warning("cannot watch the %s engine: %s; trying again", self._name, problem)
             await asyncio.sleep(backoff.next_s())
 
-    async def _follow(self, docker: Api) -> str:
-        """Applies events until the connection closes. Returns the reason, or "" if the connection was merely idle.
-        Events are requested from a time before the containers are listed, so that none is missed."""
+    async def _follow(self, docker: Api) -> None:
+        """Applies events until the engine is lost, and raises the reason. Events are requested from a time before the
+        containers are listed, so that none is missed."""
         async with asyncio.timeout(REQUEST_TIMEOUT_S):
             await docker.negotiate()
             self._containers.site.is_podman = docker.is_podman
             info = await docker.get("/info")
-        since = datetime.fromisoformat(info["SystemTime"]).timestamp()
+        self._events.since = _system_time(info)
         if not self.listed.is_set():
             await self._locate(docker, info)
-        events: asyncio.Queue[dict[str, Any] | None] = asyncio.Queue()
-        event_task = spawn(
-            docker.stream("/events", events.put_nowait, since=f"{since:.6f}", filters=_FILTERS)
-        )
-        event_task.add_done_callback(lambda _: events.put_nowait(None))
         try:
             async with asyncio.TaskGroup() as inspecting:
-                await self._list(docker, inspecting)
-                polling = inspecting.create_task(self._keep_polling(docker, inspecting))
-                try:
-                    while True:
-                        async with asyncio.timeout(self._silence_s):
-                            event = await events.get()
-                        if event is None:
-                            break
-                        self._apply(event, docker, inspecting)
-                except TimeoutError:
-                    return ""
-                finally:
-                    polling.cancel()
-                    for inspection in self._inspecting.values():  # The next list repeats them.
-                        inspection.cancel()
-            await event_task  # raises the error that ended the event stream
+                inspecting.create_task(self._keep_listing(docker, inspecting))
+                inspecting.create_task(self._keep_polling(docker, inspecting))
+                await self._events.run(docker, lambda event: self._apply(event, docker, inspecting))
         finally:
-            self._inspecting.clear()
-            await stop(event_task)
-        return "the engine closed the connection"
+            self._inspecting.clear()  # The next list repeats the inspections.
+            self._readdressed_ids.clear()
 
     def _apply(self, event: dict[str, Any], docker: Api, inspecting: asyncio.TaskGroup) -> None:
-        if event.get("Type") == "network" and event.get("Action") in ("create", "destroy"):
+        is_network_event = event.get("Type") == "network"
+        if is_network_event and event.get("Action") in ("create", "destroy"):
             inspecting.create_task(self._read_networks(docker))
+        if docker.is_podman and event.get("Action") in ("health_status", "exec_died"):
+            # Podman 4.3 sends these events when a probe begins and ends, and records the result after both.
+            self._poll_until[event["Actor"]["ID"]] = time.monotonic() + PROBE_POLL_S
         container_id = self._containers.apply_event(event)
-        for affected_id in [container_id, *self._containers.sharing_network(event)]:
-            if affected_id:
-                self._start_inspection(docker, affected_id, inspecting)
+        for affected_id in filter(None, [container_id, *self._containers.sharing_network(event)]):
+            if is_network_event or affected_id != container_id:
+                self._readdressed_ids.add(affected_id)
+            if self._newer_than_list is not None:
+                self._newer_than_list.add(affected_id)
+            self._start_inspection(docker, affected_id, inspecting)
         if not str(event.get("Action")).startswith("exec_"):  # Every probe causes three such events.
             self._changed()
 
@@ -157,9 +166,11 @@ class Engine:
 
         while True:
             await asyncio.sleep(POLL_S)
+            probed, now = self._poll_until, time.monotonic()
+            self._poll_until = {key: until for key, until in probed.items() if until > now}
             async with asyncio.TaskGroup() as polls:
                 for container in self._containers.running():
-                    if container.needs_polling:
+                    if container.needs_polling or container.id in probed:
                         polls.create_task(poll(container))
 
     async def _locate(self, docker: Api, info: Mapping[str, Any]) -> None:
@@ -178,26 +189,61 @@ class Engine:
             site.remote_host = "" if is_here else f"[{host}]" if ":" in host else host
         is_own_host = not site.host or any(map(is_own_address, await resolve(site.host.strip("[]"))))
         site.is_local = is_own_host and not site.remote_host and not site.is_announcer_in_container
-        site.is_rootless = "name=rootless" in (info.get("SecurityOptions") or ())
+        site.is_rootless = bool(info.get("Rootless")) or "name=rootless" in (
+            info.get("SecurityOptions") or ()
+        )
+
+    async def _get_patiently(self, docker: Api, path: str, **query: str) -> Any:
+        """Returns a response however late it is, as long as events keep the known containers up to date."""
+        while True:
+            request = spawn(docker.get(path, **query))
+            try:
+                for _ in range(LATE_WAITS):
+                    await asyncio.wait((request,), timeout=REQUEST_TIMEOUT_S)
+                    if request.done():
+                        return request.result()
+                    if not (self._events.is_working and self.listed.is_set()):
+                        raise TimeoutError
+            finally:
+                await stop(request)
+            log.warning(
+                "the %s engine does not respond to GET %s; still following its events", self._name, path
+            )
 
     async def _read_networks(self, docker: Api) -> None:
-        async with self._networks_lock, asyncio.timeout(REQUEST_TIMEOUT_S):
-            self._containers.site.set_networks(await _optional(docker.get("/networks")) or ())
+        async with self._networks_lock:
+            self._containers.site.set_networks(
+                await _optional(self._get_patiently(docker, "/networks")) or ()
+            )
         self._changed()
+
+    async def _keep_listing(self, docker: Api, inspecting: asyncio.TaskGroup) -> NoReturn:
+        self._events.renewed.clear()
+        await self._list(docker, inspecting)
+        while True:
+            await self._events.renewed.wait()
+            self._events.renewed.clear()
+            since = self._events.since
+            info = await self._get_patiently(docker, "/info")
+            await self._list(docker, inspecting)
+            if self._events.since == since:  # The engine's clock may have been set back since the last event.
+                self._events.since = _system_time(info)
 
     async def _list(self, docker: Api, inspecting: asyncio.TaskGroup) -> None:
         await self._read_networks(docker)
-        async with asyncio.timeout(REQUEST_TIMEOUT_S):
-            # The engine cannot filter by the prefix of a label.
-            listed = list(filter(_may_be_labeled, await docker.get("/containers/json", all="1")))
+        newer_ids: set[str] = set()
+        self._newer_than_list = newer_ids
+        # The engine cannot filter by the prefix of a label.
+        listed = list(filter(_may_be_labeled, await self._get_patiently(docker, "/containers/json", all="1")))
+        self._newer_than_list = None
         ids = [container["Id"] for container in listed if not _has_exited(container)]
         self._exited_ids = {container["Id"] for container in listed if _has_exited(container)}
         unchanged_ids = set(filter(self._containers.has_exited, self._exited_ids))
-        self._containers.remove_all_but([*ids, *unchanged_ids])
+        self._containers.remove_all_but([*ids, *unchanged_ids, *newer_ids])
         self.problem = ""
         if len(ids) != self._logged_count:
             self._logged_count = len(ids)
-            log.info("the Docker engine runs %d labelled containers", len(ids))
+            log.info("the %s engine runs %d labelled containers", self._name, len(ids))
         inspections = [self._start_inspection(docker, container_id, inspecting) for container_id in ids]
         inspecting.create_task(self._finish_list(inspections))
         for container_id in self._exited_ids - unchanged_ids:
@@ -226,12 +272,19 @@ class Engine:
                 async with self._inspections, asyncio.timeout(REQUEST_TIMEOUT_S):
                     is_applied = await self._inspect(docker, container_id)
             except Exception as error:
-                self._containers.fail_inspection(container_id, _first_error_message(error))
-                self._containers.remove_unplugged(has_interface)
-                self._changed()
+                if not (isinstance(error, TimeoutError) and self._events_confirm(container_id)):
+                    self._containers.fail_inspection(container_id, _first_error_message(error))
+                    self._containers.remove_unplugged(has_interface)
+                    self._changed()
                 await asyncio.sleep(backoff.next_s())
         del self._inspecting[container_id]
+        self._readdressed_ids.discard(container_id)
         self._changed()
+
+    def _events_confirm(self, container_id: str) -> bool:
+        """Returns whether the events show that a container still runs at the address of its last description."""
+        is_running = any(container.id == container_id for container in self._containers.running())
+        return is_running and self._events.is_working and container_id not in self._readdressed_ids
 
     async def _inspect(self, docker: Api, container_id: str) -> bool:
         """Applies the container's description. Returns False if the container has changed meanwhile."""
@@ -253,6 +306,8 @@ class Engine:
         site, endpoints, found = self._containers.site, _endpoints(document), {}
         if not site.is_local or site.is_rootless:
             return {}  # A bridge with the same name would belong to another engine.
+        if site.is_podman:
+            return {}  # Podman reuses the names of its interfaces.
         async with self._networks_lock:  # The container's network may be new.
             bridges = site.bridges
         for name, (endpoint_id, ip, mac) in endpoints.items():
@@ -270,6 +325,10 @@ class Engine:
         return {
             name: self._interfaces[key] for name, (key, _, _) in endpoints.items() if key in self._interfaces
         }
+
+
+def _system_time(info: Mapping[str, Any]) -> float:
+    return datetime.fromisoformat(info["SystemTime"]).timestamp()
 
 
 def _endpoints(document: Mapping[str, Any]) -> dict[str, tuple[str, str, str]]:

@@ -21,6 +21,7 @@ from kvstore.client import Client
 from kvstore.client.threads.cancellation import stop
 from kvstore.shared.system.address_guard import RUN_VARIABLE
 from tests.support.depth import scaled
+from tests.support.fixtures.docker_engine import ChangingEngine, PodmanEngine
 from tests.support.routing.compose import PROBLEMS, ROUTES, Project
 from tools.launcher.ports import free_ports
 from tools.launcher.process import Programs
@@ -29,13 +30,14 @@ from tools.launcher.routing import http_server
 from tools.launcher.waiting import until
 
 STORES = ("kvstore",)
+ENGINES = {"docker": ChangingEngine, "podman": PodmanEngine}
 
 
 class Deployment(Project):
     """A Compose project with its announcer, its proxy and their visitors."""
 
-    def __init__(self, stack, client, endpoint, rng, state_dir, labels):
-        super().__init__(stack, rng, labels)
+    def __init__(self, stack, client, endpoint, rng, state_dir, labels, engine):
+        super().__init__(stack, rng, labels, engine)
         self.client, self.endpoint, self.state_dir, self.reported = client, endpoint, state_dir, {}
         (self.port,) = free_ports(1)
 
@@ -148,10 +150,10 @@ class Deployment(Project):
         await until(agrees, lambda: f"{last[0]}\n{self.announcer.tail(25)}")
 
 
-async def play(env, tmp_path, seed, steps, labels=("", "", "firm")):
+async def play(env, tmp_path, engine, seed, steps, labels=("", "", "firm")):
     async with Client(env.endpoint) as client, contextlib.AsyncExitStack() as stack:
         await client.delete("/kvstore/", prefix=True)
-        deployment = Deployment(stack, client, env.endpoint, random.Random(seed), tmp_path, labels)
+        deployment = Deployment(stack, client, env.endpoint, random.Random(seed), tmp_path, labels, engine)
         await deployment.start()
         await deployment.settle()
         for step in steps:
@@ -161,16 +163,21 @@ async def play(env, tmp_path, seed, steps, labels=("", "", "firm")):
 
 
 @pytest.mark.slow
-async def test_a_short_history(env, tmp_path):
-    await play(env, tmp_path, 0, ["split", "disturb", "recover"], labels=["firm"])
+@pytest.mark.parametrize("engine", ENGINES)
+async def test_a_short_history(env, tmp_path, engine):
+    await play(env, tmp_path, ENGINES[engine], 0, ["split", "disturb", "recover"], labels=["firm"])
 
 
 @pytest.mark.deep
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize("seed", range(scaled(6)))
-async def test_generated_history(env, tmp_path, seed):
+@pytest.mark.parametrize(("seed", "engine"), list(zip(range(scaled(6)), itertools.cycle(ENGINES))))
+async def test_generated_history(env, tmp_path, seed, engine):
     rng = random.Random(seed)
     steps = "add split move swap scale disturb disturb recover restart_announcer restart_proxy".split()
     await play(
-        env, tmp_path, seed, itertools.chain.from_iterable(rng.sample(steps, len(steps)) for _ in range(3))
+        env,
+        tmp_path,
+        ENGINES[engine],
+        seed,
+        itertools.chain.from_iterable(rng.sample(steps, len(steps)) for _ in range(3)),
     )
