@@ -12,7 +12,6 @@ import ssl
 from kvstore.services.readiness.checks.probe import Answer, NotReady, Probe
 from kvstore.shared.instance import is_loopback, join_address, split_address
 
-_FORWARDING_S = 0.1  # how long Docker's proxy may take to pass on a refusal
 _ERRNO = re.compile(r"\[Errno (\d+)\]")
 _NOT_TLS = {"WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG", "HTTP_REQUEST"}
 _CLIENT_CERTIFICATE_REQUIRED = {"TLSV13_ALERT_CERTIFICATE_REQUIRED", "SSLV3_ALERT_HANDSHAKE_FAILURE"}
@@ -84,25 +83,6 @@ class TcpProbe(NetworkProbe):
         _, writer = await self._connect()
         writer.transport.abort()
         return Answer(True)
-
-
-class ForwardedTcpProbe(TcpProbe):
-    """Checks a published port. Docker's proxy accepts every connection, and closes it if the container refuses."""
-
-    async def _ask(self) -> Answer:
-        reader, writer = await self._connect()
-        try:
-            async with asyncio.timeout(min(_FORWARDING_S, self._timeout_s / 2)):
-                is_open = bool(await reader.read(1))
-        except TimeoutError:
-            is_open = True
-        except OSError:
-            is_open = False
-        finally:
-            writer.transport.abort()
-        return Answer(
-            is_open, "" if is_open else f"nothing listens behind the published port {self._address}"
-        )
 
 
 def tls_reason(error: ssl.SSLError, host: str) -> str:

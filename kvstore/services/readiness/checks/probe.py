@@ -28,12 +28,28 @@ class Answer:
 
 
 @dataclass(frozen=True, slots=True)
+class Forwarding:
+    """Describes the container behind a port forwarder."""
+
+    container_id: str
+    pid: int  # of the container's main process, in the engine's PID namespace
+    ports: tuple[tuple[int, int], ...]  # pairs of a published port and the port in the container
+    is_rootless: bool
+
+    def container_port(self, published_port: int) -> int:
+        """Returns the container's port to which a published port leads, or 0 unless there is exactly one."""
+        ports = {port for published, port in self.ports if published == published_port}
+        return ports.pop() if len(ports) == 1 else 0
+
+
+@dataclass(frozen=True, slots=True)
 class CheckTarget:
     """Adapts a network check to a container."""
 
     address: str = ""  # the address to check instead of the announced one
     host: str = ""  # the Host header of an HTTP check, instead of the address
     is_forwarded: bool = False  # whether a forwarder accepts connections even if the application does not
+    forwarding: Forwarding | None = None  # only for Podman and rootless Docker
 
 
 AS_ANNOUNCED = CheckTarget()

@@ -23,8 +23,9 @@ import signal
 from collections.abc import Callable, Sequence
 from typing import IO
 
+from kvstore.services.readiness.checks.forwarded_probe import ForwardedTcpProbe
 from kvstore.services.readiness.checks.http_probe import HttpProbe
-from kvstore.services.readiness.checks.network_probe import ForwardedTcpProbe, TcpProbe
+from kvstore.services.readiness.checks.network_probe import TcpProbe
 from kvstore.services.readiness.checks.notify import NotifyProbe
 from kvstore.services.readiness.checks.probe import (
     AS_ANNOUNCED,
@@ -36,7 +37,7 @@ from kvstore.services.readiness.checks.probe import (
     without_password,
 )
 from kvstore.services.readiness.process import Children, CommandNotStarted
-from kvstore.shared.instance import InvalidInstance
+from kvstore.shared.instance import InvalidInstance, is_loopback, split_address
 from kvstore.shared.system.memory_files import memory_file
 
 SHELL = "/bin/sh"
@@ -170,11 +171,17 @@ def make_network_probe(
     if check == "none":
         return NoProbe(timeout_s)
     if check == "tcp":
-        return (ForwardedTcpProbe if target.is_forwarded else TcpProbe)(address, timeout_s)
+        if target.is_forwarded:
+            return ForwardedTcpProbe(address, timeout_s, target.forwarding)
+        return TcpProbe(address, timeout_s)
     if check.startswith("/"):
         return HttpProbe(f"http://{address}{check}", timeout_s, host=target.host)
     try:
         if kind == "tcp":
+            host, port = split_address(rest)
+            is_same_host = is_loopback(host) or rest.rpartition(":")[0] == address.rpartition(":")[0]
+            if is_same_host and target.forwarding and target.forwarding.container_port(port):
+                return ForwardedTcpProbe(rest, timeout_s, target.forwarding)
             return TcpProbe(rest, timeout_s)
         if kind == "grpc":
             from kvstore.services.readiness.checks.grpc_probe import GrpcProbe

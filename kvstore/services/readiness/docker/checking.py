@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING
 
-from kvstore.services.readiness.checks.probe import AND, CheckTarget, split_checks
+from kvstore.services.readiness.checks.probe import AND, CheckTarget, Forwarding, split_checks
 from kvstore.services.readiness.docker.address import Site
 from kvstore.services.readiness.docker.labels import Labels
 from kvstore.shared.instance import Instance
@@ -34,10 +34,12 @@ def with_check(site: Site, container: Container, labels: Labels, address: str) -
         is_reachable or labels.prefix in container.doubtful_services
     ):
         check = "tcp"
+    is_forwarded = is_forwarded and not direct_address
     target = CheckTarget(
         address=direct_address if check == "tcp" else "",
         host=_routed_host(labels.instance) if _is_for_container(labels.check) else "",
-        is_forwarded=is_forwarded and not direct_address,
+        is_forwarded=is_forwarded,
+        forwarding=_forwarding(site, container) if is_forwarded else None,
     )
     return labels._replace(check=check, target=target)
 
@@ -45,13 +47,21 @@ def with_check(site: Site, container: Container, labels: Labels, address: str) -
 def check_replaces_healthcheck(container: Container, labels: Labels, *, has_healthy_replica: bool) -> bool:
     """Returns whether the effective check decides while the container's HEALTHCHECK has no result yet."""
     is_tcp = labels.check.partition(":")[0] == "tcp"
-    if not labels.check or (is_tcp and labels.target.is_forwarded):
+    if not labels.check or (is_tcp and labels.target.is_forwarded and labels.target.forwarding is None):
         return False
     if labels.prefix + "check" in container.labels:
         return True
     # The HEALTHCHECK knows more than the default check, so it is skipped only if waiting would leave a site down.
     is_prompt = container.healthcheck_interval_s <= PROMPT_HEALTHCHECK_S
     return bool(labels.instance.routes) and not has_healthy_replica and not is_prompt
+
+
+def _forwarding(site: Site, container: Container) -> Forwarding | None:
+    """Describes the published ports under the engines whose containers never have a direct address."""
+    if not (site.is_podman or site.is_rootless):
+        return None
+    ports = [(host_port, port) for port, bindings in container.published.items() for _, host_port in bindings]
+    return Forwarding(container.id, container.pid, tuple(sorted(ports)), site.is_rootless)
 
 
 def _is_for_container(check: str) -> bool:
