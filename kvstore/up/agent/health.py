@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import time
 from collections.abc import Iterator
 from typing import NamedTuple
@@ -24,6 +25,7 @@ class _Failure(NamedTuple):
     since: float  # by the monotonic clock
     problem: str
     is_rejection: bool
+    unreachable_at: float  # when the job last found no member to connect to, or -inf
 
 
 class Health:
@@ -68,13 +70,18 @@ class Health:
             yield
         except Exception as error:
             problem = f"cannot {job}: {' '.join(str(error).split()) or type(error).__name__}"
-            if is_rejection := _is_rejection(error):
+            now = time.monotonic()
+            since, _, _, unreachable_at = self._failures.get(job, _Failure(now, "", False, -math.inf))
+            if isinstance(error, Unreachable) and not error.by_tls:
+                unreachable_at = now
+            # A member that keeps exiting, as on a full disk, can interrupt a handshake, which looks like a rejection.
+            may_be_restart = isinstance(error, Unreachable) and now - unreachable_at < TOLERANCE_S
+            if is_rejection := _is_rejection(error) and not may_be_restart:
                 problem = (
                     f"the cluster rejects this host ({problem}); if the host was removed, or has missed a CA rotation "
                     "or a restore, restart `kvctl up` with a new join token"
                 )
-            since = self._failures[job].since if job in self._failures else time.monotonic()
-            self._failures[job] = _Failure(since, problem, is_rejection)
+            self._failures[job] = _Failure(since, problem, is_rejection, unreachable_at)
             is_bug = not isinstance(error, _EXPECTED)
             if (is_bug or time.monotonic() - since >= TOLERANCE_S) and self._logged.get(job) != problem:
                 self._logged[job] = problem
