@@ -1,4 +1,4 @@
-"""Finds the host's Docker engine, and the containers that only this host can reach."""
+"""Finds the host's Docker or Podman engine, and the containers that only this host can reach."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import os
 
 from kvstore.hosts.records import HostsError
 from kvstore.services.readiness.docker import ENGINE_SCHEMES
+from kvstore.up import podman
 
 SOCKET = "/var/run/docker.sock"
 NONE = "none"
@@ -20,7 +21,8 @@ def find_engine(flag_value: str) -> str:
     url = (
         flag_value
         or os.environ.get("DOCKER_HOST")
-        or (f"unix://{SOCKET}" if os.path.exists(SOCKET) else NONE)
+        or (f"unix://{SOCKET}" if os.path.exists(SOCKET) else podman.find_engine())
+        or NONE
     )
     if url == NONE:
         return ""

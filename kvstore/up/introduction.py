@@ -26,7 +26,7 @@ def introduce(directory: HostDirectory, host: Host, launch: Launch, proxy_option
         launch.starts_quietly = True
         log.say("creating a member; KVSTORE_LOG_LEVEL=info shows the full log of a first start")
     if not launch.engine:
-        log.say("running without Docker")
+        log.say("running without a container engine")
     if directory.context_file.exists() and location(os.environ) != str(directory.context_file):
         log.say(f"to use kvctl with this cluster: export KVCTL_CONFIG={directory.context_file}")
     rows = [*_addresses(host, proxy_options), *_next_steps(directory, launch)]
@@ -45,7 +45,10 @@ def _addresses(host: Host, proxy_options: Mapping[str, Any]) -> Iterator[tuple[s
 
 
 def _next_steps(directory: HostDirectory, launch: Launch) -> Iterator[tuple[str, str]]:
-    if launch.engine:
+    if launch.engine.endswith("/podman.sock"):
+        # The published port is necessary if Podman is rootless, which only the announcer finds out.
+        yield "Add a site", "podman run -d -p 127.0.0.1::80 -l kvstore.route=shop.example nginx"
+    elif launch.engine:
         yield "Add a site", "docker run -d -l kvstore.route=shop.example nginx"
     else:
         yield "Add a site", "kvctl announce shop --route shop.example --address :8000"

@@ -42,7 +42,7 @@ class Parts:
         if launch.setup:
             command = [*_PYTHON, "kvstore.up.unmanaged.setup", launch.directory, *launch.setup]
             programs.append(Program(SETUP, command, _environment({})))
-        if launch.engine and (not launch.awaited_path or os.path.exists(launch.awaited_path)):
+        if launch.current_engine:
             programs.append(self._announcer())
         elif self.host.runs_agent:
             programs.append(
@@ -68,7 +68,7 @@ class Parts:
         environment = self._client_environment(ANNOUNCER_USER)
         if self.host.runs_agent:
             environment[layout.AGENT_VARIABLE] = self._launch.directory
-        command = [*_KVCTL, "announce", "docker", f"--engine={self._launch.engine}"]
+        command = [*_KVCTL, "announce", "docker", f"--engine={self._launch.current_engine}"]
         return Program(ANNOUNCER, command, environment, self.host.read_at_start(ANNOUNCER))
 
     def _proxy(self) -> Program:

@@ -22,17 +22,24 @@ class Launch:
         self.directory = directory
         self.lock = -1  # the descriptor of the lock file, which also gets a summary of the state
         self.is_new = False  # whether the run fails if the member cannot start
+        self.is_first_start = False  # whether the directory has never been used
         self.warnings: list[str] = []
         self.starts_quietly = False  # whether the member's info lines are omitted until the host has started
         self.greeting = ""  # logged when all parts are ready for the first time
         self.engine = ""
-        self.awaited_path = ""  # The announcer is added only once this path exists.
+        self.awaited_path = ""  # `engine` is used only once this path exists.
+        self.podman_engine = ""  # the URL that is used until then, once Podman's socket has been found
         self.given = Given()
         self.setup: list[str] = []  # the name and address for the setup of a new cluster, if that is pending
         self.proxy_flags: list[str] = []  # empty without a proxy
         self.has_https_flag = False
         self.sockets: dict[str, list[int]] = {}  # the listening sockets for each of the proxy's flags
         self.confined_state = ""  # the proxy's state directory, if the proxy runs as another user
+
+    @property
+    def current_engine(self) -> str:
+        """The URL of the engine whose containers are announced now, or ""."""
+        return self.podman_engine if self.awaited_path else self.engine
 
     def pack(self) -> bytes:
         return marshal.dumps(vars(self) | {"given": vars(self.given)})

@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 
 from kvstore.shared.system import listening, local_instances
-from kvstore.up import confinement
+from kvstore.up import confinement, podman
 from kvstore.up.decisions import ANNOUNCER, PROXY
 from kvstore.up.parts import INPUTS, Parts
 from kvstore.up.plan import Launch, Program
@@ -32,7 +32,9 @@ class Planner:
         launch = self._launch
         if os.path.exists(launch.awaited_path):
             launch.awaited_path = ""  # The announcer outlasts a restart of the engine.
-        stamps = [launch.awaited_path, *(_stamp(os.path.join(launch.directory, name)) for name in INPUTS)]
+        if launch.awaited_path and not launch.podman_engine:
+            launch.podman_engine = podman.find_engine()
+        stamps = [launch.current_engine, *(_stamp(os.path.join(launch.directory, name)) for name in INPUTS)]
         if stamps == self._stamps:
             return {}
         parts = Parts(launch)
@@ -52,6 +54,12 @@ class Planner:
                 program.sockets.append(descriptor)
                 program.environment[local_instances.VARIABLE] = str(descriptor)
         self._stamps, self._definitions, self.warnings = stamps, definitions, parts.host.warnings()
+        if launch.awaited_path:
+            self.warnings += podman.warnings(launch.podman_engine, is_first_start=launch.is_first_start)
+        elif launch.podman_engine:
+            self.warnings.append(
+                "Docker's socket has appeared and is used instead of Podman's; choose one with --engine"
+            )
         return changes
 
     def _give_sockets(self, proxy: Program, needs_https: bool) -> None:

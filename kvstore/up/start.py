@@ -26,6 +26,7 @@ def prepare(
     """Completes `launch`, which has the validated flags. `proxy_options` are the values of all flags of the proxy, or
     {} without a proxy, and `addresses` are those on which it listens."""
     os.environ[RUN_VARIABLE] = os.urandom(8).hex()
+    launch.is_first_start = not (directory.path / layout.LOCK).exists()
     launch.lock = directory.lock()
     if proxy_options and not launch.has_https_flag and identify(directory.path).needs_https:
         addresses = {**addresses, "listen_https": [ports.HTTPS]}

@@ -254,7 +254,7 @@ class Supervisor:
                 "settings": given.settings,
                 "archive": given.archive,
                 "address": given.address,
-                "engine": "" if launch.awaited_path else launch.engine,
+                "engine": launch.current_engine,
                 "variables": {name: value for name, value in os.environ.items() if name.startswith("AWS_")},
             },
         }

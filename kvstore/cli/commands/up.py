@@ -65,7 +65,8 @@ _PORT = click.IntRange(1, 65535)
 )
 @flag(
     "--engine URL",
-    f"Docker engine: unix:///PATH, tcp://HOST:PORT or none.  [default: DOCKER_HOST, or {docker.SOCKET} if it exists]",
+    "Docker or Podman engine: unix:///PATH, tcp://HOST:PORT or none.  "
+    f"[default: DOCKER_HOST, or {docker.SOCKET} if it exists, or else this user's Podman socket]",
 )
 @flag(
     "--address HOST",
@@ -127,8 +128,10 @@ def _prepare(
         )
     _export_client_flags(settings)
     start.prepare(directory, launch, request, proxy_options, addresses)
-    if not (launch.engine or options["engine"] or os.environ.get("DOCKER_HOST")):
-        launch.engine, launch.awaited_path = f"unix://{docker.SOCKET}", docker.SOCKET
+    docker_url = f"unix://{docker.SOCKET}"
+    if launch.engine != docker_url and not (options["engine"] or os.environ.get("DOCKER_HOST")):
+        # Docker may only be late, so it takes precedence as soon as its socket appears.
+        launch.engine, launch.awaited_path = docker_url, docker.SOCKET
     return launch
 
 

@@ -13,7 +13,7 @@ from kvstore import client as aio
 from kvstore.certs.directory import Directory
 from kvstore.certs.names import CertsError, Member, ip_address
 from kvstore.shared.instance import ROOT, is_loopback, split_address
-from kvstore.up import docker
+from kvstore.up import docker, status
 from kvstore.up.directory import DEFAULT_PATH, HostDirectory
 from kvstore.up.unmanaged.certificates import USERS, Certificates
 
@@ -22,6 +22,14 @@ def belongs_to_up(directory: Directory) -> bool:
     """Returns whether this is the certificate directory of a host that has run `kvctl up`."""
     host = HostDirectory(directory.path.resolve().parent)
     return Certificates(host).path == directory.path.resolve() and host.lock_file.exists()
+
+
+def runs_without_engine(directory: Directory) -> bool:
+    """Returns whether the `kvctl up` that owns the certificate directory is running and announces no containers."""
+    try:
+        return not status.query(str(directory.path.resolve().parent))["flags"]["engine"]
+    except (OSError, KeyError):
+        return False
 
 
 async def check_move(old_url: str, new: Member, engine: str | None = None) -> None:

@@ -41,7 +41,8 @@ def test_an_interrupted_renewal_leaves_all_old_or_all_new_files(tmp_path):
     assert allowed > 6 and found() == ["new"] * 6 and len(os.listdir(tmp_path)) == 2
 
 
-def test_a_change_restarts_only_the_affected_part(tmp_path):
+def test_a_change_restarts_only_the_affected_part(tmp_path, monkeypatch):
+    monkeypatch.setattr("kvstore.up.podman.find_engine", lambda: "")
     files, launch = HostFiles(tmp_path), Launch(str(tmp_path))
     launch.proxy_flags, launch.has_https_flag, launch.sockets = (
         ["--listen-https=:1"],

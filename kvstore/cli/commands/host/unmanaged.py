@@ -120,6 +120,7 @@ def _change_host(
     (new,) = parse_members([new_text])
     directory.authority()
     is_from_kvctl_up = growth.belongs_to_up(directory)
+    engine = "" if is_from_kvctl_up and growth.runs_without_engine(directory) else None
     if is_from_kvctl_up and has_default_validity():
         valid_for = VALIDITY
     only_member = _only_member(directory, old_text) if change is _move else None
@@ -133,7 +134,7 @@ def _change_host(
             # The member may be unable to listen at its old address. It records its new URL itself when it starts.
             ports, old_name, old_url = only_member
             if is_from_kvctl_up:
-                await growth.check_move(old_url, new)
+                await growth.check_move(old_url, new, engine)
             return ports, [], old_name
         if (await client.get(CLUSTER_KEY)).kvs:  # The directory is a copy from before the adoption.
             raise CertsError(f"{IS_MANAGED}: use `kvctl host token` and `kvctl host remove` on a member host")
@@ -171,7 +172,7 @@ def _change_host(
                 for warning in await growth.check_add(client, client_urls, new):
                     click.echo(f"Warning: {warning}", err=True)
             elif is_from_kvctl_up and old is not None:
-                await growth.check_move(old.url, new)
+                await growth.check_move(old.url, new, engine)
             await change(client, url, old)
         return ports, [peer for peer in others if peer != peer_at_new_url], old_name
 
