@@ -29,7 +29,7 @@ from kvstore.shared.shares import TrafficSplit
 
 SERVED, NOT_SERVED, REMOVED, UNKNOWN = "served", "not served", "removed", "unknown"
 SECTIONS = ("parts", "sites", "services", "containers")
-LOG = "`docker logs kvstore` or `journalctl -u kvstore-up`"
+LOG = "`docker logs kvstore`, `podman logs kvstore` or `journalctl -u kvstore-up`"
 EXPIRY_WARNING_MS = 14 * 86_400_000
 """The time before its expiry from which a supplied certificate, which is not renewed automatically, gets a warning."""
 
@@ -59,6 +59,11 @@ class Facts:
         """Whether the store can be read, and can be expected to have the latest changes of this host."""
         has_failing_part = any(self.part(name).get("problem") for name in ("member", "announcer"))
         return not (self.is_outdated or self.alarms or has_failing_part)
+
+    @property
+    def program(self) -> str:
+        """The command of this host's container engine, for use in advice."""
+        return str(self.part("announcer").get("program", "docker"))
 
     @property
     def is_proxy_down(self) -> bool:
@@ -108,7 +113,7 @@ def build(facts: Facts, now_ms: int) -> dict[str, Any]:
         return is_rejected or any(route in sites for route in _valid(instance.routes))
 
     services = [
-        _service(name, instances)
+        _service(name, instances, facts.program)
         for name, instances in sorted(by_service.items())
         if name not in shown_services and not all(map(is_shown, instances))
     ]
@@ -164,14 +169,14 @@ def _site(
         site.warnings.append(
             f"no instance is running; start one, wait for the route to expire, or run `{release}`"
         )
-    elif not _add_instances(site, owned):
+    elif not _add_instances(site, owned, facts.program):
         site.state = NOT_SERVED
     elif facts.is_proxy_down:
         site.fail("the proxy of this host is not ready")
     if proxy := facts.part("proxy"):
         _add_unusable(site, [instance for instance in owned if not _why_idle(instance)], proxy)
     for other in (instance for instance in listing if instance.service != owner):
-        if reason := _why_idle(other):
+        if reason := _why_idle(other, facts.program):
             _add_reason(site, other, reason, is_needed=site.state == NOT_SERVED)
         elif owner:
             site.problems.append(
@@ -233,19 +238,19 @@ def _correct_by_proxy(sites: dict[Route, Entry], facts: Facts) -> list[Entry]:
     return [Entry(name, "running", ", ".join(ready[name])) for name in sorted(ready.keys() - named)]
 
 
-def _service(name: str, instances: list[Instance]) -> Entry:
+def _service(name: str, instances: list[Instance], program: str) -> Entry:
     entry = Entry(name, "ready")
-    if not _add_instances(entry, instances):
+    if not _add_instances(entry, instances, program):
         entry.state = "not ready"
     return entry
 
 
-def _add_instances(entry: Entry, instances: list[Instance]) -> bool:
+def _add_instances(entry: Entry, instances: list[Instance], program: str) -> bool:
     """Adds a service's instances to an entry. Returns whether one of them gets requests."""
     serving = sorted(_name(instance) for instance in instances if not _why_idle(instance))
     entry.summary = ", ".join(serving)
     for instance in instances:
-        if reason := _why_idle(instance):
+        if reason := _why_idle(instance, program):
             _add_reason(entry, instance, reason, is_needed=not serving)
     return bool(serving)
 
@@ -260,7 +265,7 @@ def _name(instance: Instance) -> str:
     return instance.name or instance.id
 
 
-def _why_idle(instance: Instance) -> str:
+def _why_idle(instance: Instance, program: str = "docker") -> str:
     """Returns why an instance gets no requests and what to do, or "" if it gets requests."""
     if instance.is_ready:
         return "" if instance.weight else "its weight is 0; announce it with a higher weight"
@@ -268,7 +273,7 @@ def _why_idle(instance: Instance) -> str:
         return f"draining; unless it is stopping, run `kvctl drain {instance.service}/{instance.id} --undo`"
     if instance.address == NO_ADDRESS:  # The labels are invalid, so the container's log would not help.
         return instance.answer
-    log = f"`docker logs {instance.name}`" if instance.name else "its log"
+    log = f"`{program} logs {instance.name}`" if instance.name else "its log"
     answer = f" ({instance.answer})" if instance.answer else ""
     return f"{instance.state.value}{answer}; see {log}"
 

@@ -76,7 +76,7 @@ async def read_report(settings: Settings, directory: str) -> dict[str, Any]:
 async def _ask_supervisor(directory: str, facts: Facts) -> None:
     if not directory:
         return
-    restart = "`docker restart kvstore` or `systemctl restart kvstore-up`"
+    restart = "`docker restart kvstore`, `podman restart kvstore` or `systemctl restart kvstore-up`"
     try:
         state = await asyncio.to_thread(status.query, directory)
     except PermissionError:

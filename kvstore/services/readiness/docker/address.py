@@ -127,7 +127,7 @@ class Site:
             ip, host_port = min(bindings, key=lambda binding: (self._is_local(binding[0]), ":" in binding[0]))
             return self._at_host(host_port) if ip in ALL_ADDRESSES else join_address(ip, host_port)
         if self.needs_published_ports or (self.is_rootless and self.is_local and not container.networks):
-            raise InvalidLabel(f"port {port} is not published; {self.publishing_advice(container, port)}")
+            raise InvalidLabel(f"port {port} is not published; {self.publishing_advice(container, labels)}")
         if len(container.networks) == 1 or (container.networks and not self.is_announcer_in_container):
             return f"{container.networks[self.network_of(container, labels)]}:{port}"
         if container.networks:  # A proxy in a container reaches only its own networks.
@@ -140,11 +140,13 @@ class Site:
             "network, and do not use `network_mode: none`"
         )
 
-    def publishing_advice(self, container: Container, port: int) -> str:
-        """Returns how to make a port of a rootless container reachable for the proxies."""
+    def publishing_advice(self, container: Container, labels: Labels) -> str:
+        """Returns how to make the port of a rootless container reachable for the proxies."""
+        port = labels.port or _only_port(container, labels.prefix)
         owner = "its pod, or the container whose network it uses," if container.network_of else "it"
         binding = f"127.0.0.1::{port}" if self._are_proxies_local() else port
-        return f"the host cannot reach a rootless container's own address, so recreate {owner} with `-p {binding}`"
+        option = f"`-p {binding}`" + (" or a hostPort" if container.network_of and self.is_podman else "")
+        return f"the host cannot reach a rootless container's own address, so recreate {owner} with {option}"
 
     def network_of(self, container: Container, labels: Labels) -> str:
         """Returns the network named by kvstore.network, or else the best of the container's networks, or ""."""

@@ -9,7 +9,9 @@ from dataclasses import replace
 from typing import Any
 
 from kvstore.services.readiness.announcer import Plan, validate
+from kvstore.services.readiness.checks.forwarded_probe import is_guess
 from kvstore.services.readiness.checks.probe import InvalidCheck
+from kvstore.services.readiness.docker.address import Site
 from kvstore.services.readiness.docker.containers import Containers, subject_of
 from kvstore.services.readiness.docker.description import Container
 from kvstore.services.readiness.docker.labels import (
@@ -30,6 +32,10 @@ RETRY_S = 0.5
 """The longest pause in seconds after a failed check."""
 OUTAGES_MAX = 100
 """The number of outages that `kvctl status` shows at most, because the details must fit into one datagram."""
+UNVERIFIED = (
+    "cannot tell whether the application listens, because the engine's port forwarder accepts every connection; "
+    "set the label {prefix}check to a path, such as /"
+)
 
 log = logging.getLogger(__name__)
 
@@ -77,14 +83,21 @@ class ContainerPlans:
 
         "containers" has an entry for each service of a container about which there is something to say. An entry's
         "absence" is a problem only while the site is not served. "ready" has the routes of the other containers.
+        "program" is the engine's command.
         """
+        site = self._containers.site
         running = {container.name: container for container in self._containers.running()}
         problems = {
-            subject_of(labels.instance.name, labels.prefix): _with_remedy(text, labels, container)
+            subject_of(labels.instance.name, labels.prefix): _with_remedy(text, labels, container, site)
             for key, labels in self._desired.items()
             if (container := running.get(labels.instance.name)) and (text := problem_of(key))
         }
         problems |= self._problems
+        unverified = {
+            (labels.instance.name, labels.prefix)
+            for labels in self._desired.values()
+            if _is_unverified(labels, site)
+        }
         entries: list[dict[str, Any]] = []
         ready: dict[str, list[str]] = defaultdict(list)
         for name, container in running.items():
@@ -92,6 +105,8 @@ class ContainerPlans:
                 problem, warnings = problems.pop(subject_of(name, prefix), ""), self._warnings.get(name, [])
                 if container.exclusion and problem:  # Such a container needs no remedy.
                     problem, warnings = "", [f"not announced: {container.exclusion}"]
+                if not problem and (name, prefix) in unverified:
+                    warnings = [*warnings, UNVERIFIED.format(prefix=prefix)]
                 identity = read_identity(container.labels, prefix)
                 routes = list(identity.routes) if identity else []
                 if not (problem or warnings):
@@ -104,7 +119,8 @@ class ContainerPlans:
             reason = "; ".join([*self._containers.port_conflicts(container.id), outage.reason])
             entry = _entry(container.name, routes_of(container.labels), "", [])
             entries.append(entry | {"absence" if outage.may_be_intended else "problem": reason})
-        return {"containers": sorted(entries, key=lambda entry: entry["name"]), "ready": ready}
+        entries.sort(key=lambda entry: entry["name"])
+        return {"containers": entries, "ready": ready, "program": site.program}
 
     def _plan(self, labels: Labels) -> Plan:
         instance = labels.instance
@@ -180,10 +196,20 @@ def _entry(name: str, routes: list[str], problem: str, warnings: list[str]) -> d
     return {"name": name, "routes": routes, "problem": problem, "warnings": warnings}
 
 
-def _with_remedy(problem: str, labels: Labels, container: Container) -> str:
+def _is_unverified(labels: Labels, site: Site) -> bool:
+    """Returns whether an instance can be ready although only a rootless engine's port forwarder listens."""
+    if not labels.check:
+        return site.is_rootless and labels.target.is_forwarded
+    return labels.check.partition(":")[0] == "tcp" and is_guess(labels.target)
+
+
+def _with_remedy(problem: str, labels: Labels, container: Container, site: Site) -> str:
     """Adds the likely remedy to the reason why a running container is not ready."""
     if count := container.restart_count:
-        return f"{problem}; Docker has restarted it (restarts: {count}): see `docker logs {container.name}`"
+        logs = f"`{site.program} logs {container.name}`"
+        return f"{problem}; {site.program.title()} has restarted it (restarts: {count}): see {logs}"
+    if site.is_rootless and "unreachable" in problem and not container.published:
+        return f"{problem}; {site.publishing_advice(container, labels)}"
     if "nothing listens" not in problem:
         return problem
     return (
