@@ -165,7 +165,8 @@ async def play(env, tmp_path, engine, seed, steps, labels=("", "", "firm")):
 @pytest.mark.slow
 @pytest.mark.parametrize("engine", ENGINES)
 async def test_a_short_history(env, tmp_path, engine):
-    await play(env, tmp_path, ENGINES[engine], 0, ["split", "disturb", "recover"], labels=["firm"])
+    changes = random.Random(engine).sample(["add", "move", "swap", "scale"], 4)
+    await play(env, tmp_path, ENGINES[engine], 0, ["split", *changes, "disturb", "recover"], labels=["firm"])
 
 
 @pytest.mark.deep
