@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections.abc import Callable
 
+from kvstore.services.readiness.checks.forwarded_probe import ROOTLESS_RETRY_S, is_guess
 from kvstore.services.readiness.checks.probes import make_network_probe
 from kvstore.services.readiness.docker.containers import Containers
 from kvstore.services.readiness.docker.healthcheck import AwaitedListener
@@ -41,5 +42,7 @@ class ListenerWatch:
                 break
             was_refused |= not answer.is_timeout
             await asyncio.sleep(backoff.next_s())
+        if is_guess(listener.target):  # The forwarder may have connected only at its last retry.
+            tried_at += ROOTLESS_RETRY_S
         self._containers.set_listening(listener, tried_at, was_refused=was_refused)
         self._changed()
