@@ -17,7 +17,7 @@ from kvstore.services.readiness.announcer import Plan
 from kvstore.services.readiness.announcer_pool import AnnouncerPool, announcing_many
 from kvstore.services.readiness.docker.containers import Containers
 from kvstore.services.readiness.docker.engine import Engine
-from kvstore.services.readiness.docker.handover import take_over
+from kvstore.services.readiness.docker.handover import take_over, withdraw_unadopted
 from kvstore.services.readiness.docker.lineage import Listing
 from kvstore.services.readiness.docker.listeners import ListenerWatch
 from kvstore.services.readiness.docker.plans import ONLY_HOST_TTL_MS, ContainerPlans
@@ -122,24 +122,26 @@ async def _follow(
         group.create_task(succession.run())
         await succession.loaded.wait()
         containers.forget_services()
-        await _prepare(pool.client, containers, engine)
+        inherited = await _prepare(pool.client, containers, engine)
+        group.create_task(withdraw_unadopted(pool.client, containers, inherited))
         is_prepared = True
         announce()
         heartbeat.set_ready()
 
 
-async def _prepare(client: Client, containers: Containers, engine: Engine) -> None:
-    """Reads from the store the data that determines instance IDs and addresses. Retries until the store responds."""
+async def _prepare(client: Client, containers: Containers, engine: Engine) -> dict[bytes, bytes]:
+    """Reads from the store the data that determines instance IDs and addresses. Retries until the store responds.
+    Returns the result of take_over()."""
     backoff = RetryBackoff("retrying")
     while True:
         try:
             host = await _locate_store(client, containers)
-            await take_over(client, containers, host, is_complete=not engine.is_inspecting)
+            inherited = await take_over(client, containers, host, is_complete=not engine.is_inspecting)
         except ClientError as error:
             await backoff.failed(error)
         else:
             backoff.succeeded()
-            return
+            return inherited
 
 
 async def _locate_store(client: Client, containers: Containers) -> str:

@@ -72,12 +72,10 @@ class Engine:
         self._inspecting: dict[str, asyncio.Task[None]] = {}  # by container ID
         self._exited_ids: set[str] = set()  # the containers of the last list that had exited
         self._interfaces: dict[str, str] = {}  # the veth interfaces found so far, by Docker's endpoint ID
-        self._newer_than_list: set[str] | None = (
-            None  # the containers with events since the pending list was requested
-        )
-        self._readdressed_ids: set[str] = (
-            set()
-        )  # the containers whose network has changed since their inspection
+        # The containers with events since the pending list was requested.
+        self._newer_than_list: set[str] | None = None
+        # The containers whose network has changed since their inspection.
+        self._readdressed_ids: set[str] = set()
         self._poll_until: dict[str, float] = {}  # monotonic times, by container ID
 
     @property

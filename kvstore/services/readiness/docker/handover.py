@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import logging
 from collections.abc import Iterable
 
-from kvstore.client import Client, Compare, Op
+from kvstore.client import Client, ClientError, Compare, Op
 from kvstore.client.errors import PermissionDenied
 from kvstore.services.readiness.docker.address import Site
 from kvstore.services.readiness.docker.containers import Containers
@@ -24,16 +25,21 @@ from kvstore.shared.instance import (
 )
 from kvstore.shared.system.address_guard import is_stale
 
+ADOPTION_POLL_S = 1.0
+"""The seconds between checks of inherited instances. Most are replaced before the first check."""
+
 log = logging.getLogger(__name__)
 
 
-async def take_over(client: Client, containers: Containers, own_host: str, *, is_complete: bool) -> None:
+async def take_over(
+    client: Client, containers: Containers, own_host: str, *, is_complete: bool
+) -> dict[bytes, bytes]:
     """Keeps the instance IDs that are in use, and deletes the instances that the earlier run left in the store
     if their containers have stopped or moved. `is_complete` is false while some containers await their inspection.
 
     Older releases named an instance after its address. A running container keeps such an ID if the container is
     announced or drained under that ID, so that an upgrade does not cancel a drain. `own_host` is the address of this
-    host. Raises ClientError.
+    host. Returns the stored values of the inherited instances that still serve, by key. Raises ClientError.
     """
     desired_labels = containers.desired()[0].values()
     # Those releases announced only the service whose labels have the plain prefix "kvstore.".
@@ -71,6 +77,20 @@ async def take_over(client: Client, containers: Containers, own_host: str, *, is
             with contextlib.suppress(PermissionDenied):
                 await client.txn([Compare.value(key) == stored_values[key]], [Op.delete(key)])
                 log.info("withdrew %s/%s, whose container no longer serves", instance.service, instance.id)
+    inherited = (each for each in containers.left_ready if _is_left_behind(each, containers.site))
+    return {instance.key: stored_values[instance.key] for instance in inherited}
+
+
+async def withdraw_unadopted(client: Client, containers: Containers, inherited: dict[bytes, bytes]) -> None:
+    """Deletes the inherited instances whose containers stop before this announcer has replaced the stored values."""
+    while inherited:
+        await asyncio.sleep(ADOPTION_POLL_S)
+        wanted = containers.desired()[0]
+        for key, value in list(inherited.items()):
+            with contextlib.suppress(ClientError):  # The next round tries again.
+                deletions = [] if key in wanted else [Op.delete(key)]
+                if not (await client.txn([Compare.value(key) == value], deletions)).succeeded:
+                    del inherited[key]
 
 
 def _is_left_behind(instance: Instance, site: Site) -> bool:

@@ -254,3 +254,17 @@ async def test_only_safe_addresses_outlive_the_engine_and_the_announcer(host):
     host.engine.remove("fixed")
     await host.announcer()
     assert "fixed" not in await host.instances()
+
+
+async def test_a_container_that_stops_before_its_instance_is_adopted_is_withdrawn(host):
+    await host.run("a", {"route": "a.example", "check": "/", "check-timeout": "30s"}, mode="host")
+    await host.run("b", {"route": "b.example"}, mode="host")
+    announcer = await host.announcer()
+    await host.until_served({"a.example": "a", "b.example": "b"})
+    await announcer.stop()
+    host.engine.advance(60)
+    host.engine.start_again("a")  # After a restart, the instance is adopted only when its check passes.
+    host.hung.add("a")
+    await host.announcer()
+    host.engine.remove("a")
+    await host.until_served({"a.example": "", "b.example": "b"})
