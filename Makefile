@@ -310,7 +310,7 @@ verify-speed: $(STAMP) ## compare only a member's CPU time with the last release
 	$(COMPARE) --parts costs --areas store watch
 	$(PYTEST) tests/unit/benchmarks
 
-verify-containers: $(STAMP) ## test the image, labels and Compose file with a real Docker engine; needs root (15 minutes)
+verify-containers: $(STAMP) ## test the image, labels and Compose file with real Docker and Podman engines; needs root (20 minutes); ROUNDS=n
 	CONTAINERS=1 $(PYTEST) tests/system/containers --timeout 1200
 
 chaos: $(STAMP)  ## inject concurrent faults into real clusters; needs root (25 minutes); HOURS=n, JOBS=n, SEED=n, SERVER=/path/of/etcd, RECORD=1
