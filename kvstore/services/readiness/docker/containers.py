@@ -204,7 +204,7 @@ class Containers:
             self._signals.setdefault(container_id, set()).add(str(attributes["signal"]))
         elif kind == "die":
             # After `podman stop`, the exit status can be the only trace of the signal.
-            was_signaled = self.site.is_podman and attributes.get("exitCode") in map(str, STOP_STATUSES)
+            was_signaled = self.site.is_podman and str(attributes.get("exitCode")) in map(str, STOP_STATUSES)
             self._was_stopped.setdefault(container_id, was_signaled or self._has_stop_signal(container_id))
             self._signals.pop(container_id, None)
         elif kind == "stop":
