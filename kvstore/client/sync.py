@@ -20,7 +20,7 @@ from typing import Any, ParamSpec, Self, TypeVar, cast, overload
 from kvstore import client as aio
 from kvstore.client.arguments import constructed_from
 from kvstore.client.recipes import _job_thread, singleton
-from kvstore.client.recipes.holds import NO_SITE
+from kvstore.client.recipes.holds import NO_SITE, Attempt
 from kvstore.client.requests import Key
 from kvstore.client.results import Entry, KeyValue, WatchBatch
 from kvstore.client.rpc.caller import Caller
@@ -119,7 +119,7 @@ class Leased(BlockingContext[aio.Leased], of=aio.Leased):
 
     def acquire(self, timeout_s: float | EllipsisType | None = ...) -> int:
         site = self._of._holds.site(sys._getframe().f_back)
-        return run(self._of._acquire(timeout_s, site), lambda token: self._of._release(token, site))
+        return run(self._of._acquire(timeout_s, Attempt(site)), lambda token: self._of._release(token, site))
 
     def release(self, token: int | None = None) -> None:
         site = NO_SITE
@@ -133,8 +133,12 @@ class Leased(BlockingContext[aio.Leased], of=aio.Leased):
     is_lost: bool = shown(aio.Leased.is_lost)
     held: aio.Compare = shown(aio.Leased.held)
     is_held: bool = shown(aio.Leased.is_held)
-    wait_lost = awaited(aio.Leased.wait_lost)
-    sleep = awaited(aio.Leased.sleep)
+
+    def wait_lost(self) -> None:
+        run(self._of._wait_lost(self._of._holds.own()))
+
+    def sleep(self, seconds: float) -> None:
+        run(self._of._sleep(seconds, self._of._holds.own()))
 
 
 class Lock(Leased, of=aio.Lock): ...

@@ -10,13 +10,16 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import sys
+import weakref
 from collections import deque
 from collections.abc import Coroutine
+from contextvars import ContextVar
 from dataclasses import dataclass
 from types import FrameType
 from typing import Any, NamedTuple
 
-from kvstore.client.errors import ClientClosed, LeaseLost
+from kvstore.client.errors import ClientClosed, ClientError, LeaseLost
 from kvstore.client.lease import LeaseSession
 from kvstore.client.threads._flag import Flag
 from kvstore.client.threads.cancellation import race
@@ -36,6 +39,8 @@ class Hold:
         self.is_released = False
         self.admitted = Flag()
         self.interrupted = Flag()  # set when a holder is told of a loss, or a waiter is told to give up
+        self.ended = Flag()  # set when it is interrupted or released
+        self.outage: ClientError | None = None  # what another caller found while this one waited at the gate
 
     @property
     def is_inherited(self) -> bool:
@@ -49,6 +54,10 @@ class Hold:
     @property
     def is_lost(self) -> bool:
         return self.interrupted.is_set or self.has_expired
+
+    @property
+    def is_held(self) -> bool:
+        return not (self.is_released or self.is_inherited or self.is_lost)
 
     async def wait_for(self, waiting: Coroutine[Any, Any, None]) -> None:
         """Awaits the coroutine. Raises LeaseLost if the lease is lost first, or ClientClosed."""
@@ -80,6 +89,18 @@ class CallSite(NamedTuple):
 
 NO_SITE = CallSite()
 
+_attempts: ContextVar[tuple[weakref.ref[Attempt], ...]] = ContextVar("attempts", default=())
+
+
+class Attempt:
+    """A call of acquire(). It knows the earlier attempts of its context, because a caller whose attempt has failed may
+    try again from another function, or through wait_for() or to_thread()."""
+
+    def __init__(self, site: CallSite) -> None:
+        self.site = site
+        self.earlier = tuple(attempt for attempt in _attempts.get() if attempt() is not None)
+        _attempts.set((*self.earlier, weakref.ref(self)))
+
 
 class Holds:
     """The acquisitions of one object, of which `places` can be inside the gate. None admits all of them."""
@@ -87,9 +108,9 @@ class Holds:
     def __init__(self, places: int | None) -> None:
         self._places = places
         self._queues: dict[int, list[Hold]] = {}  # by process ID, so that a forked process has an open gate
-        self._failures: deque[CallSite] = deque(
-            maxlen=256
-        )  # bounded, because a frame keeps its variables alive
+        # The length is limited because a frame keeps its variables alive.
+        self._failures: deque[Attempt] = deque(maxlen=256)
+        self.was_shared = False  # whether it has ever had several acquisitions at the same time
         self.blocks: list[Block] = []
         self.last_released: list[Hold] = []  # at most one
         self.ended = Flag()
@@ -103,9 +124,18 @@ class Holds:
         """Returns the acquisitions of this process that were granted and not released, oldest first."""
         return [hold for hold in self._queue[: self._places] if hold.guard is not None]
 
+    def own(self) -> Hold | None:
+        """Returns the acquisition of the innermost block on the caller's stack, if there is one."""
+        blocks = self.site(sys._getframe(1)).blocks
+        return blocks[-1].hold if blocks else None
+
     def described(self) -> list[Hold]:
-        """Returns the acquisitions that the lock's properties describe. A lost acquisition counts until its block
-        exits, so that the block cannot pass the fence with the token of a successor."""
+        """Returns the acquisitions that the lock's properties describe for the caller."""
+        return [own] if (own := self.own()) else self._of_object()
+
+    def _of_object(self) -> list[Hold]:
+        """Returns the acquisitions that describe the object. A lost acquisition counts until its block exits, so that a
+        task that the block has started cannot pass the fence with the token of a successor."""
         lost = [block.hold for block in self.open_blocks() if block.hold.is_released and block.hold.is_lost]
         inherited = (hold for queue in list(self._queues.values()) for hold in queue.copy() if hold.guard)
         return lost + self.granted() or list(inherited)
@@ -113,9 +143,16 @@ class Holds:
     def open_blocks(self) -> list[Block]:
         return [block for block in self.blocks.copy() if not block.hold.is_inherited]
 
-    def is_held(self) -> bool:
-        holds = self.described()
+    def is_held(self, own: Hold | None = None) -> bool:
+        """Returns whether a block's `own` acquisition is held, or by default whether the object is."""
+        if own is not None:
+            return own.is_held
+        holds = self._of_object()
         return bool(holds) and not any(hold.is_inherited or hold.is_lost for hold in holds)
+
+    def is_occupied(self) -> bool:
+        """Returns whether callers of this object certainly hold all places."""
+        return sum(hold.is_held for hold in self.granted()) == self._places
 
     def site(self, frame: FrameType | None) -> CallSite:
         """Describes the call that `frame` is making. Only the thread that runs the frame may call this method."""
@@ -125,6 +162,8 @@ class Holds:
 
     def enqueue(self, hold: Hold) -> None:
         self._queue.append(hold)
+        if len(self._queue) > 1:
+            self.was_shared = True
         self._admit()
 
     def remove(self, hold: Hold) -> bool:
@@ -136,8 +175,7 @@ class Holds:
         hold.is_released = True
         if hold.guard is not None:
             self.last_released = [hold]
-        if not self._queue:
-            self._failures.clear()
+        hold.ended.set()
         self._wake_sleepers()
         self._admit()
         return True
@@ -149,8 +187,17 @@ class Holds:
     def interrupt(self, hold: Hold) -> None:
         """Tells a holder that the lock is lost, or a waiter that it must give up."""
         hold.interrupted.set()
+        hold.ended.set()
         hold.admitted.set()
         self._wake_sleepers()
+
+    def report_outage(self, error: ClientError) -> None:
+        """Fails all callers that wait at the gate, which would otherwise discover the outage one after another."""
+        waiters = [hold for hold in self._queue.copy() if not hold.admitted.is_set]
+        for hold in waiters:
+            hold.outage = error
+        for hold in waiters:
+            hold.admitted.set()
 
     def _wake_sleepers(self) -> None:
         if not self.is_held():
@@ -168,14 +215,22 @@ class Holds:
             return block.hold
         return None
 
-    def record_failure(self, site: CallSite) -> None:
-        if self._queue:
-            self._failures.append(site)
+    def record_failure(self, attempt: Attempt) -> None:
+        self.take_failure(attempt.site.frame)
+        self._failures.append(attempt)
+
+    def record_success(self, attempt: Attempt) -> None:
+        """Forgets the caller's earlier failures, so that its release() takes effect."""
+        self.take_failure(attempt.site.frame)
+        self._forget([failure for earlier in attempt.earlier if (failure := earlier()) is not None])
 
     def take_failure(self, frame: FrameType | None) -> CallSite | None:
         """Returns the acquire() that last failed in this frame, if there is one, and forgets it."""
-        failures = [site for site in self._failures.copy() if site.frame is frame]
-        for site in failures:
+        failures = [attempt for attempt in self._failures.copy() if attempt.site.frame is frame]
+        self._forget(failures)
+        return failures[-1].site if failures else None
+
+    def _forget(self, failures: list[Attempt]) -> None:
+        for attempt in failures:
             with contextlib.suppress(ValueError):
-                self._failures.remove(site)
-        return failures[-1] if failures else None
+                self._failures.remove(attempt)

@@ -5,18 +5,19 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import copy
 import functools
 import logging
 import sys
 from collections.abc import Awaitable, Callable
 from types import EllipsisType, FrameType
-from typing import Self
+from typing import Self, TypeGuard
 
 from kvstore.client.arguments import to_bytes, to_text
 from kvstore.client.compare import Compare, all_of
-from kvstore.client.errors import ClientClosed, ClientError, LeaseLost, RequestTimeout
+from kvstore.client.errors import ClientClosed, ClientError, LeaseLost, OutcomeUnknown, RequestTimeout
 from kvstore.client.recipes._lock_queue import GUARD_DELAY_S, LockQueue, exists
-from kvstore.client.recipes.holds import Block, CallSite, Hold, Holds
+from kvstore.client.recipes.holds import Attempt, Block, CallSite, Hold, Holds
 from kvstore.client.threads import _shutdown
 from kvstore.client.threads.cancellation import GRACE_S, cancel_from_any_thread, finish, race, spawn
 from kvstore.client.values import ValueClient
@@ -25,14 +26,21 @@ from kvstore.shared.lock_keys import key_of
 log = logging.getLogger("kvstore.client.locks")
 
 
+def _is_outage(error: BaseException) -> TypeGuard[ClientError]:
+    return isinstance(error, OutcomeUnknown) or (isinstance(error, ClientError) and error.elsewhere)
+
+
 class Leased:
     """The base class of locks, semaphores and leadership, which a client holds through a lease. `async with` acquires
     the lock on entry and releases it on exit. The lease is renewed three times per `ttl_s`.
 
-    Threads or tasks that share this object take turns, as with `threading.Lock`, and its properties are the same for
-    all of them. If it has several holders, as a semaphore can, a loss is reported to all. A block that another caller
-    releases has lost the lock, and the object reports that loss until the block exits. A forked process can use `held`
-    and `token`, but never releases its parent's lock. Closing the client or exiting the process releases the lock.
+    Threads or tasks that share this object take turns, as with `threading.Lock`. Inside a `with` block and the
+    functions that it calls, the properties, `sleep()` and `wait_lost()` describe that block's own acquisition.
+    Everywhere else they describe the object, and a loss of any holder counts. That includes a thread or task that the
+    block starts, and a lock that an `ExitStack` or another context manager has entered.
+
+    A block that another caller releases has lost the lock. A forked process can use `held` and `token`, but never
+    releases its parent's lock. Closing the client or exiting the process releases the lock.
 
     A holder loses the lock if it cannot reach the store for `ttl_s` seconds, or if its key is deleted. The loss is
     logged, `is_held` becomes false, another client may acquire the lock, and exiting the block raises `LeaseLost`. Two
@@ -55,6 +63,7 @@ class Leased:
         self._timeout_s = timeout_s
         self._on_queued: Callable[[], None] = lambda: None
         self._last_key = self._value = b""
+        self._has_warned = False
         self._keys = LockQueue(client, self._name + b"/" + self._queue, self._subqueues, self._limit)
         # Readers do not wait for the keys of other readers, so their gate has no limit.
         self._holds = Holds(self._limit if self._own.startswith(self._queue) else None)
@@ -74,14 +83,15 @@ class Leased:
         lease expires first, and `ClientError` if a request fails. A slow store extends `timeout_s` by at most the
         client's `timeout_s`. The lock is not reentrant: a caller that would wait for its own `with` block gets
         `RuntimeError`, and a second `acquire()` waits for a `release()`, even if the lock was lost."""
-        return await self._acquire(timeout_s, self._holds.site(sys._getframe().f_back))
+        return await self._acquire(timeout_s, Attempt(self._holds.site(sys._getframe().f_back)))
 
     async def release(self, token: int | None = None) -> None:
         """Ends the acquisition with this fencing token, if the object still has it. `is_lost` then tells whether the
         lock had been lost. If the store does not respond within the client's `timeout_s`, the lease is left to expire.
 
         Without a token, this method ends the acquisition of any thread or task, as with `threading.Lock`. It does
-        nothing if the calling function's own `acquire()` has just failed, as in a `finally` clause."""
+        nothing if the calling function's own `acquire()` has just failed, as in a `finally` clause. If several callers
+        use the object at once, this form is ambiguous, and logs one warning."""
         await self._release(token, self._holds.site(sys._getframe().f_back))
 
     @property
@@ -96,8 +106,9 @@ class Leased:
 
     @property
     def is_held(self) -> bool:
-        """Whether the lock was acquired, and has been neither released nor lost."""
-        return self._holds.is_held()
+        """Whether the lock was acquired, and has been neither released nor lost. Outside a `with` block, it describes
+        the object, like `threading.Lock.locked()`, and so does not tell whether the caller is the holder."""
+        return self._holds.is_held(self._holds.own())
 
     @property
     def is_lost(self) -> bool:
@@ -107,7 +118,7 @@ class Leased:
 
     @property
     def held(self) -> Compare:
-        """A condition for `txn()` that is true only while this object holds the lock."""
+        """A condition for `txn()` that is true only while this block, or else this object, holds the lock."""
         holds = self._holds.described()
         if holds and not any(hold.is_released or hold.has_expired for hold in holds):
             return all_of([exists(hold) for hold in holds])
@@ -122,20 +133,26 @@ class Leased:
     async def wait_lost(self) -> None:
         """Waits until the lock is lost or released, or the client is closed. Raises `RuntimeError` if the lock was
         not acquired."""
-        ended = self._holds.ended
-        if self.is_held:
-            await ended.wait()
-        elif not self.is_lost and not self._holds.open_blocks():
-            raise RuntimeError(f"{to_text(self._name)!r} is not held")
+        await self._wait_lost(self._holds.own())
 
     async def sleep(self, seconds: float) -> None:
         """Sleeps while the lock is held. Raises `LeaseLost` as soon as it is lost or released, or the client is
         closed."""
+        await self._sleep(seconds, self._holds.own())
+
+    async def _wait_lost(self, own: Hold | None) -> None:
+        ended = own.ended if own else self._holds.ended
+        if self._holds.is_held(own):
+            await ended.wait()
+        elif not self.is_lost and not self._holds.open_blocks():
+            raise RuntimeError(f"{to_text(self._name)!r} is not held")
+
+    async def _sleep(self, seconds: float, own: Hold | None) -> None:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
-                await self.wait_lost()
+                await self._wait_lost(own)
             raise self._loss()
-        if not self.is_held:
+        if not self._holds.is_held(own):
             raise self._loss()
 
     async def _enter(self, site: CallSite) -> Block:
@@ -153,13 +170,14 @@ class Leased:
             if hold.is_lost and not hold.is_inherited and error is None:
                 raise self._loss()
 
-    async def _acquire(self, timeout_s: float | EllipsisType | None, site: CallSite) -> int:
+    async def _acquire(self, timeout_s: float | EllipsisType | None, attempt: Attempt) -> int:
+        site = attempt.site
         try:
             hold = await self._take(timeout_s, site)
         except BaseException:
-            self._holds.record_failure(site)
+            self._holds.record_failure(attempt)
             raise
-        self._holds.take_failure(site.frame)
+        self._holds.record_success(attempt)
         # A block that has released the lock and acquires it again releases the new acquisition when it exits.
         vacant = [block for block in site.blocks if block.hold.is_released and not block.hold.is_lost]
         if vacant:
@@ -169,16 +187,34 @@ class Leased:
     async def _release(self, token: int | None, site: CallSite) -> None:
         failure = self._holds.take_failure(site.frame)
         # A pool's worker makes the calls of unrelated callers from one frame, but also from one instruction.
-        if token is None and failure is not None and failure.instruction != site.instruction:
-            return
+        has_failed = failure is not None and failure.instruction != site.instruction
         granted = [hold for hold in self._holds.granted() if token in (None, hold.token)]
         in_blocks = [block.hold for block in self._holds.open_blocks()]
         own = [block.hold for block in site.blocks if block.hold in granted]
-        for hold in [hold for hold in granted if hold not in in_blocks] + own + granted:
+        # Lost and older acquisitions are released last, so that a remaining holder cannot pass the fence with a key
+        # that was written after its loss.
+        outside_blocks = [hold for hold in reversed(granted) if hold not in in_blocks]
+        outside_blocks.sort(key=lambda hold: hold.is_lost)
+        if token is None:
+            is_exact = bool(own) and not outside_blocks
+            if not is_exact and (self._holds.was_shared or (has_failed and granted)):
+                self._warn_of_ambiguity(site)
+            if has_failed:
+                return
+        for hold in outside_blocks + own + granted:
             if hold in in_blocks and hold not in own:
                 self._lose(hold, "another caller released it")
             if await self._end(hold):
                 return
+
+    def _warn_of_ambiguity(self, site: CallSite) -> None:
+        if not self._has_warned and site.frame is not None:
+            self._has_warned = True
+            log.warning(
+                "%s:%s: several callers share the lock %r, so release() without a token cannot tell whose "
+                "acquisition to end; use a `with` block, or one object per caller",
+                *(site.frame.f_code.co_filename, site.frame.f_lineno, to_text(self._name)),
+            )
 
     async def _take(self, timeout_s: float | EllipsisType | None, site: CallSite) -> Hold:
         """Returns a granted acquisition whose lease is alive, or raises an exception and leaves nothing behind."""
@@ -196,17 +232,19 @@ class Leased:
             async with limit:
                 await self._wait_for_turn(hold, wait_s)
         except BaseException as error:
-            is_exiting = _shutdown.is_exiting()
+            is_exiting, failure = _shutdown.is_exiting(), error
+            if limit.expired() and isinstance(error, TimeoutError):
+                failure = RequestTimeout(f"the store did not grant {to_text(self._name)!r} in {limit_s:g} s")
+            if hold.outage is None and _is_outage(failure):
+                self._holds.report_outage(failure)
             # The cleanup must not add its own time limit to the caller's.
             deadline = limit.when() if isinstance(error, Exception) else None
             await self._end(hold, max((deadline or 0) - hold.loop.time(), GRACE_S))
             if is_exiting and isinstance(error, ClientClosed):
                 # Only daemon threads still wait. They should end with the process instead of printing a traceback.
                 await asyncio.sleep(2 * _shutdown.TOTAL_WAIT_S)
-            if limit.expired() and isinstance(error, TimeoutError):
-                raise RequestTimeout(
-                    f"the store did not grant {to_text(self._name)!r} in {limit_s:g} s"
-                ) from None
+            if failure is not error:
+                raise failure from None
             raise
         hold.guard = spawn(self._guard(hold), f"guard of {hold.key!r}")
         return hold
@@ -224,7 +262,17 @@ class Leased:
         if not hold.admitted.is_set:
             if any(holder.is_lost for holder in self._holds.granted()):
                 log.warning("waiting for the release() of %r, which was lost", to_text(self._name))
-            await wait_for_others(hold.admitted.wait())
+            try:
+                await wait_for_others(hold.admitted.wait())
+            except TimeoutError:
+                if (
+                    not self._holds.is_occupied()
+                ):  # The callers ahead may be waiting for a store that is down.
+                    await race(hold.admitted.wait(), self._client.get(self._keys.prefix, count_only=True))
+                if not hold.admitted.is_set:
+                    raise
+        if hold.outage is not None:
+            raise copy.copy(hold.outage)
         self._require_open(hold)
         await hold.session._open()
         hold.key = self._last_key = key_of(self._name + b"/" + self._own, hold.session.id)
