@@ -8,7 +8,7 @@ from typing import TypedDict, TypeVar, Unpack
 
 from kvstore.client.arguments import made_from, to_bytes
 from kvstore.client.requests import EVERYTHING as EVERYTHING  # re-exported for compatibility
-from kvstore.client.requests import Key, delete_request, key_range, put_request, range_request
+from kvstore.client.requests import Key, delete_request, key_range, put_request, range_request, require_opened
 from kvstore.client.requests import prefix_end as prefix_end
 from kvstore.pb import etcdserverpb_pb2 as pb
 
@@ -101,6 +101,7 @@ class Comparable:
         else:
             if not isinstance(operand, int):
                 raise TypeError(f"a {self._field} is compared with int, not {type(operand).__name__}")
+            require_opened(operand)
             setattr(message, self._field, operand)
         return Compare(message)
 

@@ -16,6 +16,7 @@ from kvstore.client.errors import ClientError, LeaseLost
 from kvstore.client.etcd_api import EtcdClient
 from kvstore.client.recipes.election import observe_key
 from kvstore.client.recipes.own_keys import first_matching, wait_event, write_own
+from kvstore.client.requests import require_opened
 from kvstore.client.results import Header, KeyValue
 from kvstore.client.rpc.repeat import until_known
 from kvstore.shared.lock_keys import is_holder, key_of
@@ -34,6 +35,7 @@ class Turn:
     `header` is the header of the response that showed that this client holds the lock."""
 
     def __init__(self, client: EtcdClient, name: str | bytes, lease_id: int) -> None:
+        require_opened(lease_id)
         self.prefix = to_bytes(name) + b"/"
         self.key = key_of(self.prefix, lease_id)
         self.revision = 0

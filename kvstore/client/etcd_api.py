@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Self
 
 from kvstore.client import lease as leases
@@ -38,10 +38,21 @@ from kvstore.client.watch_state import WatchState
 from kvstore.pb import etcdserverpb_pb2 as pb
 
 
+def _build_settings(build: Callable[..., Settings], /, *arguments: object, **named: object) -> Settings:
+    """Calls `build`, but first rejects `host` and `port`, which other etcd clients take, with an example."""
+    for name in ("host", "port"):
+        if name in named:
+            raise TypeError(
+                f"Client() got an unexpected keyword argument {name!r}: "
+                'pass HOST:PORT as one string, as in Client("127.0.0.1:2379")'
+            )
+    return build(*arguments, **named)
+
+
 class EtcdClient(AuthMethods, QuotaMethods, MaintenanceMethods):
     """Methods for keys, transactions, watches, leases, members, users and quotas. Client documents the settings."""
 
-    @constructed_from(Settings)
+    @constructed_from(Settings, _build_settings)
     def __init__(self, settings: Settings) -> None:
         settings = resolve(settings)
         endpoints = parse_endpoints(settings.endpoints)
@@ -193,7 +204,8 @@ class EtcdClient(AuthMethods, QuotaMethods, MaintenanceMethods):
             async with client.lease(10) as lease:
                 await client.put("workers/1", "ready", lease=lease.id)
 
-        `ttl_s` is rounded up to whole seconds. If `lease_id` is 0, the server chooses the ID."""
+        `ttl_s` is rounded up to whole seconds. If `lease_id` is 0, the server chooses the ID when the block is entered,
+        and using the lease in a write or a comparison before then raises `ValueError`."""
         return LeaseSession(self.caller, ttl_s, lease_id)
 
     async def members(self) -> list[Member]:

@@ -27,6 +27,7 @@ from kvstore.client.errors import (
     RequestTimeout,
     repeatable,
 )
+from kvstore.client.requests import UnopenedId
 from kvstore.client.rpc.caller import Caller, summary
 from kvstore.client.rpc.methods import LEASE_GRANT, LEASE_KEEP_ALIVE, LEASE_REVOKE
 from kvstore.client.rpc.repeat import ATTEMPTS_MAX, until_known
@@ -176,7 +177,7 @@ class LeaseSession(Resource):
         self._requested_ttl_s = ttl_s
         self._requested_id = lease_id  # 0 lets the server choose
         self._task: asyncio.Task[None] | None = None
-        self.id = lease_id
+        self.id: int = lease_id or UnopenedId()
         self.ttl_s = math.ceil(ttl_s)
         self.lost = asyncio.Event()
         """An event that is set when the lease is lost."""

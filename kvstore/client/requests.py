@@ -29,6 +29,19 @@ class HasId(Protocol):
     def id(self) -> int: ...
 
 
+class UnopenedId(int):
+    """The ID of a lease that has not been granted yet. It equals 0, but must not be mistaken for "no lease"."""
+
+
+def require_opened(lease_id: object) -> None:
+    """Raises ValueError if this is the ID of a lease whose block has not been entered."""
+    if isinstance(lease_id, UnopenedId):
+        raise ValueError(
+            "the lease has not been granted yet: enter it first, as in `with client.lease(10) as lease:` "
+            "(or `async with`), or call client.lease_grant(10) for a lease that is not renewed"
+        )
+
+
 def prefix_end(prefix: bytes) -> bytes:
     """Returns the range end for this prefix, or a zero byte ("to the last key") if the prefix has no successor."""
     stripped = prefix.rstrip(b"\xff")
@@ -94,10 +107,12 @@ def put_request(
     ignore_value: bool = False,
     ignore_lease: bool = False,
 ) -> pb.PutRequest:
+    lease_id = getattr(lease, "id", lease)
+    require_opened(lease_id)
     return pb.PutRequest(
         key=to_bytes(key),
         value=to_bytes(value),
-        lease=getattr(lease, "id", lease),  # type: ignore[arg-type]
+        lease=lease_id,  # type: ignore[arg-type]
         prev_kv=prev_kv,
         ignore_value=ignore_value,
         ignore_lease=ignore_lease,

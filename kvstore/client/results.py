@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from itertools import starmap
 from operator import attrgetter
-from typing import Literal
+from typing import TYPE_CHECKING, Literal, NoReturn
 
 from kvstore.client.arguments import to_text
 from kvstore.pb import etcdserverpb_pb2 as pb
@@ -42,6 +42,17 @@ class Entry(KeyValue):
     key: str  # type: ignore[assignment]
 
 
+class _MissingValue:
+    """Explains that RangeResult has no `value`, which users of other etcd clients expect. A `__getattr__` method would
+    slow down the access to every field, and a property would appear in the reference."""
+
+    def __get__(self, instance: object, owner: type | None = None) -> NoReturn:
+        raise AttributeError(
+            "'RangeResult' object has no attribute 'value': use client.value(key) to read one value, "
+            "or result.kvs[0].value (kvs is empty if the key does not exist)"
+        )
+
+
 @dataclass(slots=True)
 class RangeResult:
     """The result of `get()`. `revision` is the store's current revision, even if an older one was read. `count` is the
@@ -52,6 +63,9 @@ class RangeResult:
     more: bool
     count: int
     header: Header = field(default_factory=Header)
+
+    if not TYPE_CHECKING:  # Type checkers must still report the attribute as missing.
+        value = _MissingValue()
 
 
 @dataclass(slots=True)
