@@ -205,9 +205,11 @@ class Holds:
             ended.set()
 
     def exit_block(self, frame: FrameType | None) -> Hold | None:
-        """Closes the innermost block of this frame or else, as for an ExitStack, the oldest. Returns its hold."""
-        blocks = self.blocks.copy()
-        for block in [b for b in reversed(blocks) if b.frame is frame] + self.open_blocks() + blocks:
+        """Closes the innermost block of this frame or else, as for an ExitStack, the oldest. Returns its hold.
+        Blocks that the same module has entered come first, so that an ExitStack closes no `with` statement's block."""
+        blocks, opened = self.blocks.copy(), self.open_blocks()
+        related = [b for b in opened if b.frame and frame and b.frame.f_globals is frame.f_globals]
+        for block in [b for b in reversed(blocks) if b.frame is frame] + related + opened + blocks:
             try:
                 self.blocks.remove(block)
             except ValueError:  # Another thread has just closed it.

@@ -91,7 +91,8 @@ class Leased:
 
         Without a token, this method ends the acquisition of any thread or task, as with `threading.Lock`. It does
         nothing if the calling function's own `acquire()` has just failed, as in a `finally` clause. If several callers
-        use the object at once, this form is ambiguous, and logs one warning."""
+        use the object at once, this form is ambiguous, and logs one warning. A shared semaphore or read lock then
+        reports a holder's loss until all its holders have released it."""
         await self._release(token, self._holds.site(sys._getframe().f_back))
 
     @property
@@ -158,6 +159,7 @@ class Leased:
     async def _enter(self, site: CallSite) -> Block:
         block = Block(site.frame, await self._take(..., site))
         self._holds.blocks.append(block)
+        self._holds.take_failure(site.frame)
         return block
 
     async def _undo_enter(self, block: Block) -> None:
@@ -257,6 +259,9 @@ class Leased:
                 async with asyncio.timeout_at(deadline):
                     await waiting
             except TimeoutError:
+                # Writing the key has cleared any earlier outage.
+                if hold.token and (outage := self._client.caller.outage) is not None:
+                    raise copy.copy(outage) from None
                 raise TimeoutError(f"the lock is still held by another client after {wait_s:g} s") from None
 
         if not hold.admitted.is_set:

@@ -11,6 +11,7 @@ import pytest
 from kvstore.client import Client, ClientError, LeaseLost, sync
 from kvstore.client.lease import LeaseSession
 from tests.support.depth import scaled
+from tools.launcher.cluster import running_cluster
 from tools.launcher.ports import free_ports
 
 KINDS = {"lock": (), "semaphore": (3,), "read_lock": ()}
@@ -132,3 +133,31 @@ async def test_waiters_behind_another_client_time_out_separately(client):
         errors = await asyncio.gather(*hasty, return_exceptions=True)
         assert [type(error) for error in errors] == [TimeoutError] * 2
     assert await patient
+
+
+async def test_a_block_can_release_early_after_a_failed_attempt(client):
+    lock = client.lock("job")
+    async with client.lock("job"):
+        with pytest.raises(TimeoutError):
+            await lock.acquire(0)
+    async with lock:
+        await lock.release()
+        assert await client.leader("job") is None
+
+
+async def test_an_exit_stack_does_not_end_the_acquisition_of_a_block(client):
+    async with client.semaphore("job", 2) as shared:
+        fence = shared.held
+        async with contextlib.AsyncExitStack() as stack:
+            await stack.enter_async_context(shared)
+        assert (await client.txn([fence])).succeeded
+
+
+@pytest.mark.slow
+async def test_a_queued_waiter_reports_an_outage_instead_of_a_holder():
+    with running_cluster() as cluster:
+        async with Client(cluster.endpoints, timeout_s=2) as own, own.lease(60) as lease:
+            await own.put(f"job/{lease.id:x}", "", lease=lease)
+            asyncio.get_running_loop().call_later(0.3, cluster.members[0].kill)
+            with pytest.raises(ClientError):
+                await own.lock("job").acquire(1.5)
