@@ -9,7 +9,7 @@ import functools
 import inspect
 import types
 import typing
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
 
 _MARKS = (
@@ -24,6 +24,30 @@ class Field(NamedTuple):
     attribute: str
     annotation: Any
     declared: Any = None
+
+
+class Call(NamedTuple):
+    """A default whose arguments are known, because its factory is a record class or a `partial` of one."""
+
+    kind: Any
+    arguments: dict[str, Any]
+
+
+def class_of(default: object) -> Any:
+    return default.kind if isinstance(default, Call) else type(default)
+
+
+def create(kind: Any, arguments: dict[str, Any]) -> Any:
+    return kind.model_validate(arguments) if hasattr(kind, "model_validate") else kind(**arguments)
+
+
+def tracks_given_fields(kind: Any) -> bool:
+    """Returns whether this is a pydantic model without a hook that could add to `model_fields_set`."""
+    return hasattr(kind, "model_fields") and not (
+        kind.__pydantic_decorators__.model_validators
+        or kind.__pydantic_post_init__
+        or kind.__pydantic_custom_init__
+    )
 
 
 def is_record(kind: Any) -> bool:
@@ -129,36 +153,76 @@ def is_instance(value: object, kind: Any) -> bool:
     """Returns whether the value is a record or mapping of this type."""
     if is_subclass(kind, Mapping):
         return isinstance(value, Mapping)
-    return is_record(kind) and isinstance(value, typing.get_origin(kind) or kind)
+    return is_record(kind) and issubclass(class_of(value), typing.get_origin(kind) or kind)
 
 
-def parts(value: Any) -> dict[Any, Any]:
-    """Returns the arguments that would rebuild a record or mapping, or no arguments for None."""
+def parts(value: Any, preferred: Collection[str] = ()) -> dict[Any, Any]:
+    """Returns the parts of a default by argument name. A field with several names gets the one in `preferred`."""
     if getattr(value, "__pydantic_root_model__", False):
         return dict(value.root) if isinstance(value.root, Mapping) else {}
     if value is None or isinstance(value, Mapping):
         return dict(value or {})
-    return {name: getattr(value, field.attribute) for name, field in fields(type(value)).items()}
+    known = fields(class_of(value))
+    names = {field.attribute: name for name, field in reversed(known.items())}
+    names |= {known[name].attribute: name for name in preferred if name in known}
+    if isinstance(value, Call):
+        return {
+            names[known[name].attribute] if name in known else name: item
+            for name, item in value.arguments.items()
+        }
+    if not hasattr(value, "model_fields_set"):
+        return {name: getattr(value, field.attribute) for name, field in known.items()}
+    # pydantic does not validate a class's own defaults, so omit them.
+    extra = dict(value.model_extra or {})
+    given = [attribute for attribute in type(value).model_fields if attribute in value.model_fields_set]
+    if unnamed := set(given) - names.keys():
+        raise TypeError(f"cannot keep the default of {min(unnamed)}: an AliasPath is not supported")
+    return {names[attribute]: getattr(value, attribute) for attribute in given} | extra
 
 
-def default(field: Field, parent: Any) -> object:
-    """Returns the value that a nested record or mapping has if no key sets it. `parent` is the default of the record
-    that has this field, or None. A default factory that fails or needs arguments counts as no default."""
-    if not any(is_record(kind) or is_subclass(kind, Mapping) for kind in alternatives(field.annotation)):
+def tags(default: Any, given: Collection[str]) -> dict[str, Any]:
+    """Returns the fields, other than the given ones, by which pydantic may recognize a member of a union."""
+    kind = class_of(default)
+    known = fields(kind) if is_record(kind) else {}
+    seen = {known[name].attribute for name in given if name in known}
+    found = {}
+    for name, field in known.items():
+        if typing.get_origin(field.annotation) is typing.Literal and field.attribute not in seen:
+            seen.add(field.attribute)
+            value = getattr(field.declared, "default", field.declared)
+            if value in typing.get_args(field.annotation):
+                found[name] = value
+    return found
+
+
+def default(kind: Any, name: str, arguments: Mapping[str, object]) -> object:
+    """Returns the default of a nested record or mapping, in a record that is built with these arguments.
+
+    A default factory that fails or needs arguments counts as no default."""
+    field = fields(kind)[name]
+    if not any(is_record(part) or is_subclass(part, Mapping) for part in alternatives(field.annotation)):
         return None
-    if isinstance(parent, Mapping):
-        if field.attribute in parent:
-            return parent[field.attribute]
-    elif parent is not None:
-        return getattr(parent, field.attribute)
+    for spelling in (name, field.attribute):
+        if spelling in arguments:
+            return arguments[spelling]
     declared = field.declared
     try:
         if isinstance(declared, dataclasses.Field):
             if declared.default_factory is not dataclasses.MISSING:
-                return declared.default_factory()
+                return _from_factory(declared.default_factory)
             declared = declared.default
         if type(declared).__name__ == "FieldInfo":  # pydantic
-            return declared.get_default(call_default_factory=True)
-        return declared.factory() if type(declared).__name__ == "Factory" else declared  # attrs and msgspec
+            return _from_factory(declared.default_factory or declared.get_default)
+        if type(declared).__name__ == "Factory":  # attrs and msgspec
+            return _from_factory(declared.factory)
+        return declared
     except Exception:
         return None
+
+
+def _from_factory(factory: Any) -> object:
+    call = functools.partial(factory)  # This flattens a factory that is already a partial.
+    kind: Any = call.func
+    if not isinstance(kind, type) or not is_record(kind) or issubclass(kind, Mapping) or not fields(kind):
+        return factory()
+    return Call(kind, dict(zip(inspect.signature(kind).parameters, call.args)) | call.keywords)

@@ -6,6 +6,8 @@ Invariants, at any depth:
 - A key changes only the setting that it names. Every other setting keeps the default that the outermost class declares
   for it, and an unknown key changes nothing. A JSON object changes only the fields that it names, but replaces a whole
   mapping, or a value that can have several types.
+- A nested record is built by its constructor, from the keys and the arguments that its default was given, so computed
+  fields follow the keys.
 """
 
 from __future__ import annotations
@@ -14,6 +16,7 @@ import contextlib
 import dataclasses
 import datetime
 import enum
+import functools
 import inspect
 import json
 import re
@@ -26,6 +29,7 @@ from pathlib import PurePath
 from typing import Any, Literal, TypeVar
 
 from kvstore.client.recipes import _records
+from kvstore.client.recipes._arguments import Arguments
 from kvstore.client.recipes._records import is_record, is_subclass, part_type
 from kvstore.shared.durations import parse_duration
 
@@ -34,6 +38,15 @@ T = TypeVar("T")
 _BOOLEANS = {
     **dict.fromkeys(("true", "yes", "on", "1"), True),
     **dict.fromkeys(("false", "no", "off", "0"), False),
+}
+_JSON_TYPES: dict[type, str] = {
+    str: "a quoted JSON string",
+    int: "a JSON number",
+    float: "a JSON number with a fraction or exponent",
+    bool: "a JSON boolean",
+    list: "a JSON array",
+    dict: "a JSON object",
+    types.NoneType: "JSON null",
 }
 
 
@@ -117,18 +130,24 @@ def _is_known(path: list[str], annotation: Any) -> bool:
 
 
 def _record(entries: Mapping[str, object], kind: Any, prefix: str, base: Any) -> Any:
-    """Builds a record. The fields that `entries` omits come from the record `base`, unless that is None."""
-    built = kind if base is None or isinstance(base, Mapping) else type(base)
+    """Builds a record. The arguments that `entries` omits are those of the default `base`, unless that is None."""
+    built, arguments = _class_to_build(kind, base), Arguments(base, entries)
+    constructor = functools.partial(_records.create, built)
     if hasattr(kind, "model_validate"):
-        return built.model_validate(_pydantic_fields(entries, kind, base))
-    fields, arguments = _records.fields(kind), _records.parts(base)
-    for name, field in fields.items():
+        return arguments.build(_pydantic_changes(entries, kind, built, arguments.given), constructor)
+    changes = {}
+    for name, field in _records.fields(kind).items():
         if name in entries:
-            default = _records.default(field, base)
-            arguments[name] = _convert(entries[name], field.annotation, prefix + name, default)
-        elif name not in arguments and issubclass(kind, dict) and _records.is_required(kind, name):
+            default = _records.default(built, name, arguments.given)
+            changes[name] = _convert(entries[name], field.annotation, prefix + name, default)
+        elif name not in arguments.given and issubclass(kind, dict) and _records.is_required(kind, name):
             raise _Invalid(f"missing value for {prefix}{name}")
-    return built(**arguments)
+    return arguments.build(changes, constructor)
+
+
+def _class_to_build(kind: Any, base: Any) -> Any:
+    """Returns the class of the default, which may be a subclass of the declared type."""
+    return kind if base is None or isinstance(base, Mapping) else _records.class_of(base)
 
 
 def _candidates(data: object, annotation: Any, default: object) -> list[tuple[Any, Any]]:
@@ -233,7 +252,7 @@ def _parse_item(item: object, kind: Any) -> object:
         return item
     is_mismatch = kind in (str, int, bool) or (kind is float and type(item) is not int)
     if is_mismatch or not isinstance(item, str | int | float):
-        raise ValueError(f"expected items of type {getattr(kind, '__name__', kind)}")
+        raise ValueError(f"expected {getattr(kind, '__name__', kind)}, not {_JSON_TYPES[type(item)]}")
     return str(item).encode() if kind is bytes else _parse_text(str(item), kind)
 
 
@@ -271,26 +290,32 @@ def _choose(text: str, choices: Mapping[str, T]) -> T:
     return choices[text]
 
 
-def _pydantic_fields(entries: Mapping[str, object], kind: Any, base: Any) -> dict[str, object]:
-    """Returns the input for a pydantic model, or for a mapping or another class inside a model."""
-    fields = _records.fields(kind) if is_record(kind) else {}
-    kept = _records.parts(base)
-    if hasattr(base, "model_fields_set") and not base.__pydantic_root_model__:
-        own = _records.fields(type(base))
-        given = {fields[name].attribute for name in entries if name in fields}
-        # pydantic does not validate a class's own defaults, so omit them, except for the tag of a union.
-        tags = {field.attribute for field in own.values() if typing.get_origin(field.annotation) is Literal}
-        names = {field.attribute: name for name, field in reversed(own.items())}
-        kept = dict(base.model_extra or {})
-        for attribute in (base.model_fields_set | tags) - given - kept.keys():
-            if attribute not in names:
-                raise TypeError(f"cannot keep the default of {attribute}: an AliasPath is not supported")
-            kept[names[attribute]] = getattr(base, attribute)
-    by_name = {str(getattr(index, "value", index)): value for index, value in kept.items()}
+def _pydantic_changes(
+    entries: Mapping[str, object], kind: Any, built: Any, given: Mapping[str, object]
+) -> dict[str, object]:
+    """Returns the entries as input for a pydantic model, or for a mapping or another class inside a model."""
+    fields = _records.fields(built) if is_record(built) else {}
+    by_name = {str(getattr(index, "value", index)): value for index, value in given.items()}
+    changes = {}
     for name, data in entries.items():
-        default = _records.default(fields[name], base) if name in fields else by_name.get(name)
-        kept[name] = _pydantic_input(data, part_type(kind, name) or str, default)
-    return kept
+        default = _records.default(built, name, given) if name in fields else by_name.get(name)
+        changes[name] = _pydantic_input(data, part_type(kind, name) or str, default)
+    return changes
+
+
+def _pydantic_part(entries: Mapping[str, object], kind: Any, base: Any, alternatives: list[Any]) -> object:
+    """Returns a record or mapping inside a model. It is a dict if pydantic would build the right object from one."""
+    built, arguments = _class_to_build(kind, base), Arguments(base, entries)
+    changes = _pydantic_changes(entries, kind, built, arguments.given)
+    with contextlib.suppress(ValueError):  # The outer model reports the error, with its whole path.
+        if hasattr(_records.class_of(base), "model_validate"):
+            # pydantic might choose a class other than the default's.
+            if arguments.lost or [built] != alternatives:
+                return arguments.build(changes, built.model_validate)
+        elif arguments.lost:
+            return arguments.build(changes, sys.modules["pydantic"].TypeAdapter(built).validate_python)
+    fields = arguments.merged(changes)
+    return _records.tags(base, fields) | fields
 
 
 def _pydantic_input(data: object, annotation: Any, default: object) -> object:
@@ -300,13 +325,7 @@ def _pydantic_input(data: object, annotation: Any, default: object) -> object:
     for kind, base in _candidates(data, annotation, default):
         if base is not None or (has_keys and (is_record(kind) or is_subclass(kind, Mapping))):
             with contextlib.suppress(ValueError):
-                fields = _pydantic_fields(_entries(data), kind, base)
-                if hasattr(base, "model_validate") and [type(base)] != alternatives:
-                    with contextlib.suppress(
-                        ValueError
-                    ):  # pydantic might choose a class other than the default's.
-                        return type(base).model_validate(fields)
-                return fields
+                return _pydantic_part(_entries(data), kind, base, alternatives)
     if not isinstance(data, _Stored):
         return data
     value = data.value or b""

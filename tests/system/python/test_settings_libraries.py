@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support import generated_settings
+from tests.support import computed_settings, generated_settings
 
 pytestmark = pytest.mark.deep
 
@@ -88,6 +88,10 @@ for decoder, values in [
 
 def test_generated_keys_change_only_the_settings_that_they_name(frameworks):
     frameworks.python(generated_settings.__file__, "200")
+
+
+def test_generated_classes_are_built_as_their_constructors_build_them(frameworks):
+    frameworks.python(computed_settings.__file__, "200")
 
 
 def test_defaults_survive_aliases_unions_and_subclasses(frameworks):

@@ -3,16 +3,17 @@ that it names."""
 
 import json
 import random
-from dataclasses import dataclass, field, make_dataclass
+from dataclasses import InitVar, dataclass, field, make_dataclass
 from datetime import timedelta
 from decimal import Decimal
+from functools import partial
 from typing import Annotated, Any, Literal, NamedTuple, NewType, NotRequired, Required, TypedDict
 
 import attrs
 import pytest
 
 from kvstore.client.recipes.fields import construct
-from tests.support import generated_settings
+from tests.support import computed_settings, generated_settings
 from tests.support.depth import scaled
 
 LEAVES = [
@@ -153,3 +154,83 @@ def test_qualifiers_of_a_typed_dict_apply_in_postponed_annotations():
     assert construct(Settings, {"host": b"a"}) == {"host": "a"}
     with pytest.raises(ValueError, match="missing value for host"):
         construct(Settings, {"port": b"1"})
+
+
+def test_generated_classes_are_built_as_their_constructors_build_them():
+    computed_settings.check(scaled(60), [computed_settings.dataclass, computed_settings.attrs_class])
+
+
+@attrs.frozen
+class Cluster:
+    name: str
+    hosts: str = attrs.field(default="a,b", converter=lambda text: text.split(","))
+    title: str = attrs.Factory(lambda self: self.name.upper(), takes_self=True)
+    lock: object = attrs.field(init=False, factory=object, eq=False)
+
+
+@dataclass
+class Search:
+    name: str = "a"
+    path: list[str] = field(default_factory=list)
+
+    def __post_init__(self):
+        self.path.append(self.name)
+
+
+@pytest.mark.parametrize(
+    ("factory", "expected"),
+    [
+        (lambda: Cluster("old"), Cluster("new")),
+        (lambda: Cluster("old", "c,d"), Cluster("new", "c,d")),
+        (lambda: Cluster("old", title="given"), Cluster("new", title="given")),
+        (lambda: Cluster("old", title="OLD"), Cluster("new")),
+        (partial(Cluster, "old", "c,d", "OLD"), Cluster("new", "c,d", "OLD")),
+        (lambda: Search("old"), Search("new")),
+        (partial(Search, path=["first"]), Search("new", ["first"])),
+    ],
+)
+def test_constructors_that_reject_their_own_values_or_modify_arguments(factory, expected):
+    kind = make_dataclass("Settings", [("x", type(expected), field(default_factory=factory))])
+    for _ in range(2):
+        assert construct(kind, {"x/name": b"new"}).x == expected
+
+
+def test_a_computed_object_without_equality_is_rebuilt_and_a_given_one_is_kept():
+    class Pool:
+        def __init__(self, host):
+            self.host = host
+
+    @attrs.frozen
+    class Server:
+        host: str
+        pool: Pool = attrs.Factory(lambda self: Pool(self.host), takes_self=True)
+
+    given = Pool("other")
+    kind = make_dataclass("Settings", [("x", Server, Server("a")), ("y", Server, Server("a", given))])
+    settings = construct(kind, {"x/host": b"b", "y/host": b"b"})
+    assert (settings.x.pool.host, settings.y.pool) == ("b", given)
+
+
+def test_a_field_that_needs_an_unknown_init_var_is_an_error():
+    @dataclass
+    class Site:
+        host: str = "a"
+        url: str = ""
+        scheme: InitVar[str] = "http"
+
+        def __post_init__(self, scheme):
+            self.url = self.url or f"{scheme}://{self.host}"
+
+    def url(factory):
+        kind = make_dataclass("Settings", [("x", Site, field(default_factory=factory))])
+        return construct(kind, {"x/host": b"b"}).x.url
+
+    assert url(lambda: Site("c")) == "http://b"
+    assert url(partial(Site, scheme="https")) == "https://b"
+    with pytest.raises(ValueError, match="original value of scheme is unknown"):
+        url(lambda: Site(scheme="https"))
+
+
+def test_the_error_for_a_quoted_number_mentions_the_quotes():
+    with pytest.raises(ValueError, match="x/port: expected int, not a quoted JSON string"):
+        construct(make_dataclass("Settings", [("x", Database)]), {"x": b'{"port": "6432"}'})

@@ -76,7 +76,7 @@ def test_values_are_converted_to_the_type_of_their_field(annotation, value, expe
         (bool, b"maybe", "expected one of true, yes"),
         (Literal["fast", "safe"], b"slow", "expected one of fast, safe, not 'slow'"),
         (list[str], b'"abc"', "expected a JSON array"),
-        (list[int], b'["a"]', "expected items of type int"),
+        (list[int], b'["a"]', "expected int, not a quoted JSON string"),
         (str, b"\xff", "can't decode"),
     ],
 )
