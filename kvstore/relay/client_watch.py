@@ -113,6 +113,10 @@ class ClientWatch:
             if not watcher.behind:
                 history.request_progress()  # Without it, the source would stop at the range's last event.
             await asyncio.wait((self._interrupted,), timeout=REJOIN_INTERVAL_S)
+        # The client will list the range again, possibly before the live source has reconnected and seen the compaction.
+        compact_revision = history.failure.compact_revision if isinstance(history.failure, Compacted) else 0
+        if live.revision + 1 < compact_revision and not live.users:  # A user is loading a new cache.
+            live.cache = None
 
     @contextmanager
     def _subscribed(self, source: WatchSource) -> Iterator[None]:

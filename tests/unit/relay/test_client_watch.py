@@ -185,3 +185,12 @@ async def test_only_a_quiet_source_refreshes_its_revision(store, is_quiet):
     )
     await settle()
     assert bool(store.progress_requests) == is_quiet
+
+
+@pytest.mark.parametrize(("compact_revision", "is_kept"), [(90, True), (105, False)])
+async def test_a_client_that_learns_of_a_compaction_reads_no_older_cache(store, compact_revision, is_kept):
+    await store.connect()
+    (live,) = store.relay.pool.sources
+    live.cache, store.rejection = object(), Compacted(compact_revision=compact_revision)
+    assert last_response(await store.connect(start_revision=50)).compact_revision == compact_revision
+    assert (live.cache is not None) == is_kept
