@@ -64,10 +64,11 @@ def compare(old, new, area, seed, directory):
     if not failures(new, suite, files, f"-n{2 * cores}", "--dist=worksteal", "--tb=no"):
         return
     print("Repeating the failed tests under less load, and then on the release")
+    # Other styles of traceback parse the source, which can raise SystemError in early releases of Python 3.11.
     if confirmed := failures(
-        new, suite, files, "--last-failed", f"-n{cores}", "--tb=short", "--show-capture=no"
+        new, suite, files, "--last-failed", f"-n{cores}", "--tb=native", "--show-capture=no"
     ):
-        broken = failures(old, suite, files, "--last-failed", f"-n{cores}", "--tb=short")
+        broken = failures(old, suite, files, "--last-failed", f"-n{cores}", "--tb=native")
         yield from ((test, "passes on the release, and failed twice") for test in sorted(confirmed - broken))
         yield from (
             (f"not-compared/{test}", "fails on the release too") for test in sorted(confirmed & broken)
