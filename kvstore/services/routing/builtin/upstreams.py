@@ -22,6 +22,7 @@ from kvstore.shared.system import address_guard
 from kvstore.shared.system.own_ports import OwnPorts
 
 LOOP_DETECTED: Final = 508
+FORWARDING_S: Final = 0.5  # how long a rootless engine's port forwarder may take to pass on a refusal
 _IS_PROXY: Final = "the proxy itself listens on this address"
 
 log = logging.getLogger(__name__)
@@ -92,12 +93,21 @@ class Upstream(Candidate):
         raise ConnectionRefusedError("the address may no longer belong to the container")
 
     async def accepts_connections(self) -> bool:
+        """Returns whether the application still listens. A container without a known interface may be behind a port
+        forwarder, which accepts every connection and closes it if the application refuses."""
         try:
             connection = await self.connect()
         except OSError:
             return False
-        connection.abort()
-        return True
+        guard = self.instance.guard
+        is_listening = True
+        try:
+            if guard is not None and not guard.interface:
+                await asyncio.sleep(FORWARDING_S)
+                is_listening = not connection.is_ended and self.is_listed_as_ready()
+        finally:
+            connection.abort()
+        return is_listening
 
     def end_request(self) -> None:
         self.in_flight_count -= 1
