@@ -82,8 +82,8 @@ class Host:
         return []
 
 
-class Unmanaged(Host):
-    """A host whose certificates are files in certs/, as in 0.2.0. An empty directory is such a host too."""
+class Unenrolled(Host):
+    """The base of the kinds that have no identity from a managed cluster. Their certificates, if any, are in certs/."""
 
     @property
     def has_certs(self) -> bool:
@@ -100,12 +100,16 @@ class Unmanaged(Host):
         return self.given.acme_options | {"secret_file": secret}
 
 
-class Joining(Unmanaged):
+class Unmanaged(Unenrolled):
+    """A host of a cluster without host records, as in 0.2.0, or an empty directory. Only this kind founds a cluster."""
+
+
+class Joining(Unenrolled):
     """A host that belongs to a managed cluster, but has not been enrolled yet. It never founds a cluster. If it was
     unmanaged before, it runs with its old certificates meanwhile."""
 
 
-class External(Unmanaged):
+class External(Unenrolled):
     """A host without a member that uses the operator's endpoints. Its parts do not follow the members, which may be
     behind a gateway."""
 
@@ -127,6 +131,7 @@ class Managed(Host):
         self._state = state
         self._settings = layout.read_object(directory, layout.SETTINGS)
         self._archive = layout.read_object(directory, layout.ARCHIVE)
+        self._proxy_secret = layout.read_text(directory, layout.PROXY_SECRET)
         self._is_half_recovered = os.path.exists(self.path(layout.RECOVERY_MARKER))
         self.needs_https = bool(self._settings.get("acme_email") or self._settings.get("https"))
 
@@ -173,7 +178,11 @@ class Managed(Host):
         return {
             "member": self._archive,
             "announcer": (self._state["name"], self._state["address"]),
-            "proxy": (self._settings.get("acme_cacert"), self._settings.get("acme_eab_key")),
+            "proxy": (
+                self._settings.get("acme_cacert"),
+                self._settings.get("acme_eab_key"),
+                self._proxy_secret,
+            ),
         }[part]
 
     def warnings(self) -> list[str]:

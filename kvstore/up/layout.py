@@ -1,7 +1,7 @@
 """The names in the directory of `kvctl up`.
 
 Every host:
-    member.etcd/     the member's data
+    member.etcd/     the member's data; member.etcd.TIME/ is data that has been set aside
     proxy/           the proxy's saved state
     proxy-root/      the same, while the proxy runs as root and cannot use proxy/
     kvctl.yaml       a context for kvctl on this host
@@ -53,9 +53,18 @@ UNCONFINED_PROXY_STATE = "proxy-root"
 SETUP_MARKER, FORCED_MARKER = "setup-pending", "cluster-forced"
 CERTS, LOCK = "certs", "up.lock"
 RECOVERY_MARKER, LAST_PEER_URLS = f"{MEMBER_DATA}/recovery-pending", f"{MEMBER_DATA}/member/peer-urls"
-LAST_MEMBERS = f"{MEMBER_DATA}/member/members"
+LAST_MEMBERS, LOG_IN_DATA = f"{MEMBER_DATA}/member/members", "member/wal"
 AGENT_VARIABLE = "_KVSTORE_AGENT_DIR"
 """The variable that tells the Docker announcer to run the agent of a directory too."""
+
+
+def read_text(directory: str | os.PathLike[str], name: str) -> str:
+    """Returns a file's text, or "" if the file does not exist. Raises OSError."""
+    try:
+        with open(os.path.join(directory, name), errors="replace") as file:
+            return file.read()
+    except FileNotFoundError:
+        return ""
 
 
 def read_object(directory: str | os.PathLike[str], name: str) -> dict[str, Any]:

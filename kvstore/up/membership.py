@@ -20,7 +20,7 @@ from kvstore.shared.certs_layout import CA_KEY
 from kvstore.up import layout, unit_identities
 from kvstore.up.directory import HostDirectory
 from kvstore.up.flags import with_keys
-from kvstore.up.kinds import External, Host, Joining, Managed, Unmanaged, identify
+from kvstore.up.kinds import External, Host, Joining, Managed, Unenrolled, Unmanaged, identify
 from kvstore.up.managed import address, generation, join, known_members
 from kvstore.up.output import Log
 from kvstore.up.plan import Launch
@@ -84,13 +84,13 @@ def settle(directory: HostDirectory, request: Request, launch: Launch) -> Host:
         _update(directory, request, launch)
     if request.token:
         _join(directory, host, request, request.token)
-    elif type(host) is Unmanaged:
+    elif isinstance(host, Unmanaged):
         _create_cluster(directory, host, request, launch)
 
     host = identify(directory.path, launch.given)
     if isinstance(host, Managed):
         _resume(directory, request, launch)
-    elif isinstance(host, Unmanaged) and host.has_certs:
+    elif isinstance(host, Unenrolled) and host.has_certs:
         unmanaged.resume(directory, launch)
     else:
         raise Refused(
@@ -163,7 +163,7 @@ def _check_token(directory: HostDirectory, host: Host, token: Token) -> None:
     files, is_foreign = directory.files, False
     if isinstance(host, Managed):
         is_foreign = files.state().cluster != token.cluster_uid
-    elif isinstance(host, Unmanaged) and host.has_certs:
+    elif isinstance(host, Unenrolled) and host.has_certs:
         is_foreign = _certificates(unmanaged.trusted(directory)).isdisjoint(_certificates(token.trusted))
         if not is_foreign and files.has_member_data and token.role != MEMBER:
             raise Refused("this host has a member, so it needs a token from `kvctl host token --member`")
@@ -188,10 +188,10 @@ def _join(directory: HostDirectory, host: Host, request: Request, token: Token) 
         return
     files.write_state(replace(state, cluster=token.cluster_uid, seeds=list(token.seeds)))
     wanted = join.Join(token.text(), request.name, request.address, request.client_port, request.peer_port)
-    if isinstance(host, Unmanaged) and not host.has_certs:
+    if isinstance(host, Unenrolled) and not host.has_certs:
         state = asyncio.run(join.until_joined(files, wanted, log.say))
     else:
-        if isinstance(host, Unmanaged):
+        if isinstance(host, Unenrolled):
             wanted = unmanaged.with_old_member(directory, wanted)
         elif not state.member and (aside := files.set_member_data_aside()):
             log.say(f"moved the former member's data to {aside}")

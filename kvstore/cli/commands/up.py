@@ -110,7 +110,7 @@ def _prepare(
     launch, host = Launch(str(directory.path)), identify(directory.path)
     directory.files.state()  # raises CertsError if a later release has written the directory
     request, given = _request(options, host), launch.given
-    is_joined = type(host) is not Unmanaged or bool(request.token)
+    is_joined = not isinstance(host, Unmanaged) or bool(request.token)
     proxy_options = _configure_proxy(launch, options, extra_flags, is_joined)
     addresses = _addresses(proxy_options) if proxy_options else {}
     given.address, given.archive = request.address, archive_settings(options["archive"])

@@ -17,7 +17,7 @@ from kvstore.hosts.records import HostsError
 from kvstore.up import unit_identities
 from kvstore.up.directory import HostDirectory
 from kvstore.up.flags import with_keys
-from kvstore.up.kinds import ROOT_USER, Unmanaged, identify
+from kvstore.up.kinds import ROOT_USER, Unenrolled, identify
 from kvstore.up.status import query
 from kvstore.up.unmanaged import adoption
 from kvstore.up.unmanaged.certificates import USERS
@@ -25,7 +25,7 @@ from kvstore.up.unmanaged.certificates import USERS
 
 async def _set_up(directory: HostDirectory, name: str, address: str) -> None:
     host = identify(directory.path)
-    if isinstance(host, Unmanaged):  # Otherwise, an earlier run was interrupted during the adoption.
+    if isinstance(host, Unenrolled):  # Otherwise, an earlier run was interrupted during the adoption.
         endpoints, root = directory.files.endpoints(), host.identity(ROOT_USER)
         async with Client(endpoints, certs_dir=root, timeout_s=adoption.TIMEOUT_S) as client:
             await users.add_with_presets(client, USERS)

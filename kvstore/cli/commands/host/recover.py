@@ -24,7 +24,7 @@ from kvstore.shared.context_file import location
 from kvstore.up import layout
 from kvstore.up.directory import DEFAULT_PATH, HostDirectory
 from kvstore.up.flags import checked_address
-from kvstore.up.kinds import Unmanaged, identify
+from kvstore.up.kinds import Unenrolled, identify
 from kvstore.up.managed.address import require_own
 
 if TYPE_CHECKING:
@@ -94,7 +94,7 @@ def recover(
         stack.callback(os.close, _lock(directory))
         scratch = Path(stack.enter_context(work_directory(str(directory.path))))
         host = identify(directory.path)
-        if isinstance(host, Unmanaged) and host.has_certs:
+        if isinstance(host, Unenrolled) and host.has_certs:
             if address or name or new_ca:
                 raise HostsError(
                     f"{directory.path} has an installation that was never adopted, to which --address, --name and "
