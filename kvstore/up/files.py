@@ -25,6 +25,8 @@ from kvstore.up import layout
 from kvstore.up.kinds import identify
 from kvstore.up.managed.state import HostState
 
+_FORMER_LOG = "former-log-"
+
 
 class HostFiles:
     """The files in the directory of `kvctl up` at `path`."""
@@ -34,10 +36,7 @@ class HostFiles:
 
     def read(self, name: str) -> str:
         """Returns a file's text, or "" if the file does not exist."""
-        try:
-            return (self.path / name).read_text(errors="replace")
-        except FileNotFoundError:
-            return ""
+        return layout.read_text(self.path, name)
 
     def write(self, name: str, text: str) -> None:
         """Replaces a file unless it already has this text, so that its readers reload only real changes."""
@@ -145,8 +144,38 @@ class HostFiles:
 
     def set_member_data_aside(self) -> Path | None:
         """Renames the data of a member that has stopped. Returns the new path, or None if there is no data."""
+        with contextlib.suppress(OSError):  # A log disk that has failed must not prevent a recovery.
+            _vacate_log_directory(self.path / layout.MEMBER_DATA / layout.LOG_IN_DATA)
         aside = self.path / f"{layout.MEMBER_DATA}.{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}"
         with contextlib.suppress(FileNotFoundError):
             move_into_place(str(self.path / layout.MEMBER_DATA), aside)
             return aside
         return None
+
+
+def is_log_set_aside(path: Path) -> bool:
+    """Returns whether a path is the directory into which a former member's log was moved on a log disk."""
+    return path.name.startswith(_FORMER_LOG)
+
+
+def _vacate_log_directory(link: Path) -> None:
+    """Moves a log that KVSTORE_WAL_DIR has put on another disk into a subdirectory, so that the next member can use
+    that variable too. After every step, `link` leads to the complete log, and a repetition finishes the move."""
+    if not link.is_symlink():
+        return
+    if not is_log_set_aside(log := link.resolve()):
+        log /= f"{_FORMER_LOG}{link.lstat().st_mtime_ns}"
+        log.mkdir(0o700, exist_ok=True)
+        for file in log.iterdir():
+            file.unlink()
+        for segment in log.parent.glob("*.wal"):
+            (log / segment.name).hardlink_to(segment)
+        sync_directory(log)
+        sync_directory(log.parent)
+        (new_link := link.with_suffix(".new")).unlink(missing_ok=True)
+        new_link.symlink_to(log)
+        move_into_place(str(new_link), link)
+    for segment in log.glob("*.wal"):
+        if (original := log.parent / segment.name).exists() and original.samefile(segment):
+            original.unlink()
+    sync_directory(log.parent)

@@ -25,7 +25,7 @@ from kvstore.up.agent.health import FOLLOW, Health
 from kvstore.up.agent.presence import Presence
 from kvstore.up.agent.view import View
 from kvstore.up.files import HostFiles
-from kvstore.up.managed import address, generation, known_members, settings
+from kvstore.up.managed import address, former_member, generation, known_members, settings
 from kvstore.up.managed.state import HostState
 from kvstore.up.status import part_of
 from kvstore.version import VERSION
@@ -106,6 +106,12 @@ class ManagedFollower(Follower):
             return
         cluster = view.fleet.managed()
         self._save_endpoints(view, state)
+        if state.role != MEMBER and not _needs_enrollment(state, view):
+            with self._health.attempt("delete the former member's secrets"):
+                if former_member.delete_secrets(files):
+                    log.info(
+                        "deleted cluster.secret and the archive's settings, which only member hosts need"
+                    )
         if state.member and not view.has_member_of(state):
             log.warning("this host's member no longer belongs to the cluster; the host continues without one")
             state = replace(state, member={}, member_id=0)

@@ -53,6 +53,14 @@ def test_former_members_that_return_together_follow_the_recovered_cluster(hosts)
         host.wait(lambda host=host: host.voters() == ["h3"])
     assert first.kvctl("put", "greeting", "forged")[0] != 0
 
+    for host in (first, second):
+        host.wait(lambda host=host: not host.files.read(layout.CLUSTER_SECRET))
+        assert not host.files.keys().keys() & {"admin", "member", "backup"}
+        assert "member.etcd." in host.kvctl("status")[1].decode()
+    second.process.stop()
+    second.launch(KVCTL_JOIN=third.token("--member")).wait(lambda: third.voters() == ["h2", "h3"])
+    assert second.files.secret() == third.files.secret()
+
 
 def test_a_restore_changes_nothing_until_it_succeeds_and_can_be_repeated(hosts, tmp_path):
     host, empty, *_ = hosts

@@ -10,9 +10,11 @@ import contextlib
 import os
 import time
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 from kvstore import client as aio
+from kvstore.certs.names import CertsError
 from kvstore.cli.commands.services.routes import GRANT_READ
 from kvstore.cli.commands.status.report import LOG, Facts, build
 from kvstore.cli.failures import CommandFailed, bad_arguments
@@ -27,6 +29,8 @@ from kvstore.shared.instance import ROOT, prefix
 from kvstore.shared.instance_table import InstanceTable, Item
 from kvstore.shared.routes import ROUTES_ROOT, read_table
 from kvstore.up import layout, status
+from kvstore.up.files import HostFiles
+from kvstore.up.managed import former_member
 
 DEFAULT_DIRECTORY, CONTEXT_FILE = os.path.split(UP_FILE)
 
@@ -96,6 +100,8 @@ async def _ask_supervisor(directory: str, facts: Facts) -> None:
         facts.parts = state["parts"]
         facts.problems[:0] = state.get("findings", ())
         facts.warnings[:0] = state["warnings"]
+        with contextlib.suppress(CertsError, OSError):  # The parts report files that they cannot use.
+            facts.warnings += former_member.warnings(HostFiles(Path(directory)))
 
 
 def _is_locked(path: str) -> bool:
