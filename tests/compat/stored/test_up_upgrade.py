@@ -1,4 +1,4 @@
-"""The hosts of a managed cluster that 0.3.0 has founded are upgraded one at a time under writes, and downgraded."""
+"""The hosts of a managed cluster that a release has founded are upgraded one at a time under writes, and downgraded."""
 
 import json
 import subprocess
@@ -18,14 +18,15 @@ from tests.compat.stored.up_hosts import UpHost, join, write_until
 from tools.launcher.hosts import OWN_NAMESPACES, make_bridge, require_namespaces
 from tools.launcher.waiting import wait_for
 
-RELEASE = "040c5237"
+RELEASES = {"040c5237": "0.3.0", "02b32844": "0.4.0"}
 
 
 @pytest.mark.deep
 @pytest.mark.timeout(600)
-def test_hosts_of_both_versions_work_together(tmp_path):
+@pytest.mark.parametrize("release", RELEASES)
+def test_hosts_of_both_versions_work_together(tmp_path, release):
     require_namespaces()
-    subprocess.run([*OWN_NAMESPACES, sys.executable, "-m", __name__, tmp_path], cwd=ROOT, check=True)
+    subprocess.run([*OWN_NAMESPACES, sys.executable, "-m", __name__, tmp_path, release], cwd=ROOT, check=True)
 
 
 def restart(host, installation, token=""):
@@ -56,13 +57,13 @@ def remove_and_rejoin(host, administrator, member_address):
     wait_for(lambda: hosts_seen_by(administrator, "id").get(host.name, old_id) != old_id, host.up.log_tail)
 
 
-def check(directory):
+def check(directory, release):
     make_bridge()
-    with tarfile.open(Path(__file__).with_name(f"up-{RELEASE}") / "4-host.tar.xz") as packed:
+    with tarfile.open(Path(__file__).with_name(f"up-{release}") / "4-host.tar.xz") as packed:
         packed.extractall(directory)
     mount_archive(directory)
     expected = json.loads((directory / "expected.json").read_text())
-    old, new = Installation(export(RELEASE, directory / "release"), directory), Installation(ROOT, directory)
+    old, new = Installation(export(release, directory / "release"), directory), Installation(ROOT, directory)
     first, second, third, plain = hosts = [UpHost(old, number) for number in range(1, 5)]
     for host in hosts:
         host.start()
@@ -81,7 +82,8 @@ def check(directory):
             join(late := UpHost(new, 6), expected["token"])
             second.kvctl("host", "settings", "--archive-retention=0")
             second.kvctl("certs", "rotate-ca", "start")
-            wait_for(lambda: are_only_outdated(first, [first, third]), first.up.log_tail)
+            outdated = [] if RELEASES[release] == VERSION else [first, third]
+            wait_for(lambda: are_only_outdated(first, outdated), first.up.log_tail)
             for host in (third, first):
                 restart(host, new)
         finally:
@@ -102,4 +104,4 @@ def check(directory):
 
 
 if __name__ == "__main__":
-    check(Path(sys.argv[1]))
+    check(Path(sys.argv[1]), sys.argv[2])
