@@ -81,6 +81,10 @@ class Directory:
             if path.is_dir()
         ]
 
+    def has_ended(self, holder: Holder) -> bool:
+        """Returns whether a change in the cluster has invalidated a certificate, so create() may replace it."""
+        return False
+
     def find(self, names: Sequence[str]) -> list[Holder]:
         """Returns the directories with these names or labels."""
         self.trusted()
@@ -152,7 +156,7 @@ class Directory:
         additional files for its directory, as {file name: text}."""
         authority, trusted = self.authority(), self.trusted()
         for holder in identities:
-            if holder.path.exists():
+            if holder.path.exists() and not self.has_ended(holder):
                 raise CertsError(
                     f"{holder.path} already exists: renew its certificate with `kvctl certs renew`, "
                     "or delete the directory first"
@@ -174,6 +178,8 @@ class Directory:
                 files.write_certificates(draft.path / CA_CERT, trusted)
                 for name, text in (extra_files or {}).get(holder, {}).items():
                     files.write(draft.path / name, text.encode())
+                if self.has_ended(holder):
+                    shutil.rmtree(holder.path)
                 draft.path.rename(holder.path)
             finally:
                 shutil.rmtree(draft.path, ignore_errors=True)

@@ -105,10 +105,12 @@ def _first_values(
     }
 
 
-async def replace_ca(client: aio.Client, secret: str, authority: Authority) -> None:
-    """Makes a CA the only one, without a rotation. Every other certificate and token of the cluster stops working."""
+async def replace_ca(
+    client: aio.Client, secret: str, authority: Authority, values: Mapping[str, bytes]
+) -> None:
+    """Makes a CA the only one, without a rotation, and writes `values` in the same transaction. `secret` encrypts the
+    CA's key. Every other certificate and token of the cluster stops working."""
     fleet, certificate = await store.load(client), pem.of_certificates(authority.certificate)
-    vault.check_secret(fleet, secret)
     cluster = replace(
         fleet.managed(),
         trusted=(certificate,),
@@ -117,7 +119,7 @@ async def replace_ca(client: aio.Client, secret: str, authority: Authority) -> N
         rotation_target="",
     )
     changes: dict[str, bytes | None] = {key: None for key in fleet.values if key.startswith(store.CA_KEYS)}
-    changes |= {CLUSTER_KEY: cluster.encode(), **vault.sealed_ca_key(secret, authority)}
+    changes |= {CLUSTER_KEY: cluster.encode(), **vault.sealed_ca_key(secret, authority), **values}
     if not await store.commit(client, fleet, changes):
         raise HostsError("the cluster's records have changed meanwhile: repeat the command")
 

@@ -43,10 +43,10 @@ class ManagedDirectory(Directory):
         """Returns the client directories, without those that a revocation or rotation on another host has ended.
         Members get their certificates by enrollment."""
         return [
-            holder for holder in super().holders() if holder.kind == "client" and not self._has_ended(holder)
+            holder for holder in super().holders() if holder.kind == "client" and not self.has_ended(holder)
         ]
 
-    def _has_ended(self, holder: Holder) -> bool:
+    def has_ended(self, holder: Holder) -> bool:
         if not holder.named():
             return False
         certificate = holder.certificate()

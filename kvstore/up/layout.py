@@ -19,8 +19,9 @@ A managed host (layout 2):
     identity/NAME/   a certificate directory for each identity; `identity` is a link that is replaced atomically
     id.key           signs enrollments; the host's ID is the hash of its public key
     join.json        a join that the agent repeats until it succeeds
-    new-keys.json    the private keys of an enrollment that has not finished
+    new-keys.json    unused private keys that 0.4.0 may have left
     cluster.secret   decrypts the CA key in the store; only on member hosts
+    cluster.secret.ID   a replaced secret or archive key, which older backups may need
     proxy.secret     encrypts the private keys of sites
     settings.json    the cluster's HTTPS settings, with acme-ca.crt and acme-eab.key
     archive.json     the cluster's archive settings, with archive.key; only on member hosts

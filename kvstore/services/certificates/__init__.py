@@ -17,6 +17,7 @@
     probe.py      checks whether a name reaches a proxy; reachability.py repeats the check
     context.py    the TLS settings
     secret.py     the secret that encrypts private keys
+    rekeying.py   replaces that secret
     keys.py       creates and encrypts private keys, and reads certificates
 
 The worker is a child process. Only the worker imports `acme`, and the worker exits when idle. See

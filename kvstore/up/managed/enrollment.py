@@ -1,7 +1,7 @@
 """Makes the keys for an enrollment, and turns the cluster's reply into the host's directory.
 
-Invariant: keys are on disk before they are sent, so an interrupted enrollment is repeated as the same host. Operations
-raise CertsError, HostsError and OSError.
+Invariants: the ID key is on disk before it is used, so an interrupted enrollment is repeated as the same host. Other
+keys are new, so an earlier copy of the directory has none of them. Operations raise CertsError, HostsError and OSError.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from kvstore.hosts import joining
 from kvstore.hosts.records import IDENTITIES, MEMBER, PLAIN, Unavailable
 from kvstore.up import layout
 from kvstore.up.files import HostFiles
-from kvstore.up.managed import settings
+from kvstore.up.managed import kept_secrets, settings
 from kvstore.up.managed.state import HostState
 
 if TYPE_CHECKING:
@@ -43,11 +43,7 @@ def prepare(
     """Returns the host's application, with new keys. `ports` are those for clients and peers; 0 keeps a port."""
     if not files.read(layout.ID_KEY):
         files.write(layout.ID_KEY, joining.new_key())
-    keys = layout.read_object(files.path, layout.NEW_KEYS)
-    keys |= {
-        each: joining.new_key() for each in IDENTITIES[MEMBER if is_member else PLAIN] if each not in keys
-    }
-    files.write_object(layout.NEW_KEYS, keys)
+    keys = {each: joining.new_key() for each in IDENTITIES[MEMBER if is_member else PLAIN]}
     return joining.Applicant(
         files.read(layout.ID_KEY),
         keys,
@@ -65,11 +61,13 @@ def install(files: HostFiles, reply: EnrollResponse, applicant: joining.Applican
     if reply.cluster_uid == old.cluster and reply.generation < old.generation:
         raise Unavailable("the member that has responded was left behind by a recovery")
     member = dict(reply.member_settings)
+    # A plain host can tell only from the proxy secret that the cluster's secret has changed.
+    if member or reply.proxy_secret != files.read(layout.PROXY_SECRET).strip():
+        kept_secrets.replace_current(files, reply.cluster_secret)
     if member:
         # These settings must never found a cluster, even if the member's data is lost.
         member.pop("ETCD_INITIAL_CLUSTER_TOKEN", None)
         member["ETCD_INITIAL_CLUSTER_STATE"] = "existing"
-        files.write(layout.CLUSTER_SECRET, f"{reply.cluster_secret}\n")
         if _is_same_member(old, reply) and files.has_member_data:
             member = old.member  # A newer list of peers would restart all members during a rotation.
         else:

@@ -13,8 +13,8 @@ import time
 from collections.abc import Callable
 from dataclasses import asdict, dataclass, field, replace
 
-from kvstore.hosts import joining
-from kvstore.hosts.records import MEMBER, Refused, Removed, Unavailable
+from kvstore.hosts import joining, pem
+from kvstore.hosts.records import MEMBER, Refused, Removed, Unavailable, fingerprint
 from kvstore.hosts.token import Token
 from kvstore.shared.system import sd_notify
 from kvstore.up import layout
@@ -56,10 +56,19 @@ def require_unexpired(token: Token) -> None:
         )
 
 
+def _require_current_ca(token: Token, state: HostState) -> None:
+    """Raises Refused if a recovery has replaced the token's CA, because whoever has that CA's key could respond."""
+    if state.issuer and 0 < token.generation < state.generation:
+        trusted = [fingerprint(pem.of_certificates(ca)) for ca in pem.certificates(token.trusted)]
+        if state.issuer not in trusted:
+            raise Refused("the join token is from before the cluster's CA was replaced: remove the token")
+
+
 async def attempt(files: HostFiles, join: Join, timeout_s: float = ATTEMPT_S) -> HostState:
     """Asks each known member once. Raises Unavailable if a later attempt may succeed."""
     token, state = Token.parse(join.token), files.state()
     require_unexpired(token)
+    _require_current_ca(token, state)
 
     async def own_address() -> str:
         return join.address or state.address or await asyncio.to_thread(address.detect, token.seeds)

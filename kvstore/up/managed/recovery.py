@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
@@ -23,12 +23,14 @@ from kvstore.shared.system.durable import move_into_place, write_file
 from kvstore.transport.tls.verification import new_context
 from kvstore.up import layout
 from kvstore.up.files import HostFiles
-from kvstore.up.managed import enrollment
+from kvstore.up.managed import enrollment, new_secrets, review
 from kvstore.up.managed.founding import CA_VALIDITY
 from kvstore.up.private_member import private_member
 
 PROBE_S = 3.0
 """A former member that does not accept a connection within this many seconds counts as stopped."""
+_NEW_SECRETS = b"--new-secrets"
+"""The content of the recovery marker while the data may be encrypted with several secrets."""
 
 
 @dataclass(frozen=True)
@@ -39,6 +41,7 @@ class Request:
     name: str
     address: str
     replaces_ca: bool
+    replaces_secrets: bool  # implies replaces_ca
 
 
 @dataclass(frozen=True)
@@ -49,35 +52,46 @@ class Recovered:
     key_count: int
     former_members: list[str]  # the names of the other hosts that had a member
     old_data: Path | None  # where the data that a backup has replaced is now
+    to_review: Sequence[str] = ()  # what has survived a replacement of the secrets
 
 
 async def recover(files: HostFiles, request: Request, scratch: Path, restored: Path | None) -> Recovered:
     """Recovers from the data directory `restored`, or from the host's own if that is None. `scratch` is a private
     directory. The caller holds the lock of the host's directory."""
-    old, secret, data = files.state(), request.secret, files.path / layout.MEMBER_DATA
+    old, data = files.state(), files.path / layout.MEMBER_DATA
     copy = read_copy(files.path / layout.RECORDS_COPY)
     if restored is None:  # Starting the member cannot be undone, so the checks come first.
+        if files.read(layout.RECOVERY_MARKER).encode() == _NEW_SECRETS and not request.replaces_secrets:
+            raise HostsError(
+                "a replacement of the secrets has not finished: repeat the command with --new-secrets"
+            )
         if copy.cluster is not None:
-            _check_ca(copy, request)
+            _checked_secret(copy, files, request)
         await _require_stopped(_member_hosts(copy), files.endpoints())
-        write_file(files.path / layout.RECOVERY_MARKER, b"")
+        write_file(files.path / layout.RECOVERY_MARKER, _NEW_SECRETS if request.replaces_secrets else b"")
     async with private_member(restored or data, scratch) as client:
         fleet = await store.load(client)
         if fleet.cluster is None:
             raise HostsError(
-                "the data has no host records, because its cluster was never adopted or they were deleted: choose "
-                f"another backup, or put that cluster's certs/ into {files.path} and repeat the command"
+                "the data has no host records, because it is from before an adoption or they were deleted: choose "
+                f"another backup, or replace {files.path} with a directory that has only certs/ as it was before the "
+                "adoption, and repeat the command with only --from"
             )
         if old.id and old.cluster != fleet.cluster.uid:
             raise HostsError(
                 f"{files.path} belongs to another cluster than the backup: move the directory away"
             )
-        _check_ca(fleet, request)
+        secret, to_review = _checked_secret(fleet, files, request), list[str]()
         member_hosts = [*_member_hosts(fleet), *_member_hosts(copy)]
         if restored is not None:
             await _require_stopped(member_hosts, files.endpoints())
-        if request.replaces_ca:
-            await founding.replace_ca(client, secret, Authority.create(new_key(), CA_VALIDITY))
+        if request.replaces_secrets:
+            secret = await new_secrets.replace_all(
+                client, files, secret, Authority.create(new_key(), CA_VALIDITY)
+            )
+            to_review = await review.lines(client)
+        elif request.replaces_ca:
+            await founding.replace_ca(client, secret, Authority.create(new_key(), CA_VALIDITY), {})
         if label("host", old.id) in await users.revoked(client):
             files.remove(layout.ID_KEY)  # A removed ID is refused forever, so this becomes a new host.
         applicant = enrollment.prepare(
@@ -98,22 +112,27 @@ async def recover(files: HostFiles, request: Request, scratch: Path, restored: P
         move_into_place(str(restored), data)
     files.remove(layout.RECOVERY_MARKER)
     former = {host.name for host in member_hosts if host.id not in (state.id, old.id)}
-    return Recovered(f"{state.name} at {state.address}", key_count, sorted(former), old_data)
+    return Recovered(f"{state.name} at {state.address}", key_count, sorted(former), old_data, to_review)
 
 
 def _member_hosts(fleet: Fleet) -> list[Host]:
     return [host for host in fleet.hosts.values() if host.role == MEMBER]
 
 
-def _check_ca(fleet: Fleet, request: Request) -> None:
-    """Raises HostsError if the secret is wrong, or if the CA is to stay although it is not valid now."""
-    ca, now = vault.authority(fleet, request.secret).certificate, datetime.now(UTC)
+def _checked_secret(fleet: Fleet, files: HostFiles, request: Request) -> str:
+    """Returns the secret that decrypts the records. Raises HostsError if there is none, or if the CA is to stay
+    although it is not valid now."""
+    secret = request.secret
+    if request.replaces_secrets:  # No other recovery may fall back to a secret that has leaked.
+        secret = new_secrets.secret_of(fleet, files) or secret
+    ca, now = vault.authority(fleet, secret).certificate, datetime.now(UTC)
     if not (request.replaces_ca or ca.not_valid_before_utc <= now < ca.not_valid_after_utc):
         raise HostsError(
             f"the cluster's CA is valid from {ca.not_valid_before_utc:%Y-%m-%d %H:%M} to "
             f"{ca.not_valid_after_utc:%Y-%m-%d %H:%M} UTC, but this host's clock shows {now:%Y-%m-%d %H:%M}: correct "
             "the clock, or replace the CA with --new-ca"
         )
+    return secret
 
 
 async def _require_stopped(hosts: Iterable[Host], endpoints: Iterable[str]) -> None:

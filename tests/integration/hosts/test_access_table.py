@@ -1,4 +1,5 @@
-"""The table of stolen hosts in SECURITY.md: what each identity can do, before and after its host is removed.
+"""The table of stolen hosts in SECURITY.md: what each identity can do, before and after its host is removed or
+the secrets are replaced.
 
 Every attempt ends as allowed or as refused. Any other outcome, such as a timeout, fails the test.
 """
@@ -6,6 +7,8 @@ Every attempt ends as allowed or as refused. Any other outcome, such as a timeou
 import asyncio
 import socket
 import ssl
+from dataclasses import replace
+from datetime import timedelta
 from functools import partial
 
 import pytest
@@ -13,9 +16,12 @@ import pytest
 from kvstore import client as aio
 from kvstore.client.endpoints import parse_endpoints
 from kvstore.client.rpc import methods
-from kvstore.hosts import joining
-from kvstore.hosts.records import IDENTITIES, MEMBER, PLAIN
+from kvstore.hosts import invitations, joining
+from kvstore.hosts.records import IDENTITIES, MEMBER, PLAIN, Refused
+from kvstore.hosts.registrar import Registrar
 from kvstore.rpc import Status
+from kvstore.up.files import HostFiles
+from kvstore.up.managed import join
 
 TIMEOUT_S = 20
 
@@ -102,7 +108,7 @@ class Visitor:
             "renew its host": partial(self.enroll, self.machine),
             "renew another host": partial(self.enroll, site.first),
             "save a snapshot": self.save_snapshot,
-            "use the peer port": partial(asyncio.to_thread, self.use_peer_port),
+            "use the peer port": partial(asyncio.to_thread, get_version, self.tls, site.ports.peer),
         }
         for name, text in keys_by_name(self.machine.id, site.first.id).items():
             key = text.encode()
@@ -145,21 +151,22 @@ class Visitor:
         finally:
             stream.cancel()
 
-    def use_peer_port(self):
-        context = ssl.create_default_context(cafile=self.tls.ca_file)
-        context.load_cert_chain(self.tls.cert_file, self.tls.key_file)
-        with (
-            socket.create_connection(("127.0.0.1", self.site.ports.peer), TIMEOUT_S) as plain,
-            context.wrap_socket(plain, server_hostname="127.0.0.1") as connection,
-        ):
-            try:
-                connection.sendall(b"GET /version HTTP/1.1\r\nHost: peer\r\n\r\n")
-                response = connection.recv(4096)
-            except (ssl.SSLEOFError, ConnectionResetError, BrokenPipeError):
-                response = b""
-        if not response:
-            raise PeerClosed
-        assert response.startswith(b"HTTP/1.1 200 ")
+
+def get_version(tls, port):
+    context = ssl.create_default_context(cafile=tls.ca_file)
+    context.load_cert_chain(tls.cert_file, tls.key_file)
+    with (
+        socket.create_connection(("127.0.0.1", port), TIMEOUT_S) as plain,
+        context.wrap_socket(plain, server_hostname="127.0.0.1") as connection,
+    ):
+        try:
+            connection.sendall(b"GET /version HTTP/1.1\r\nHost: peer\r\n\r\n")
+            response = connection.recv(4096)
+        except (ssl.SSLEOFError, ConnectionResetError, BrokenPipeError):
+            response = b""
+    if not response:
+        raise PeerClosed
+    assert response.startswith(b"HTTP/1.1 200 ")
 
 
 @pytest.mark.slow
@@ -184,3 +191,39 @@ async def test_each_identity_can_do_only_what_it_needs_and_nothing_after_its_rem
     expected |= {(role, identity): set() for role, identity in visitors if role in hosts}
     expected["no host", "token"] = {"enroll a new host"}
     assert {name: await visitor.allowed() for name, visitor in visitors.items()} == expected
+
+
+@pytest.mark.slow
+async def test_no_identity_can_connect_after_a_backup_is_restored_with_new_secrets(site):
+    first, token = site.first, await site.token(MEMBER)
+    plain = await site.machine("web").join(await site.token())
+    leaked = [site.tls_of(token), await site.add_application("app")]
+    leaked += [*map(first.tls, IDENTITIES[MEMBER]), *map(plain.tls, IDENTITIES[PLAIN])]
+    await first.kvctl("snapshot save backup.db")
+    first.member.stop()
+    successor = site.machine()
+    await first.kvctl(
+        f"host recover --new-secrets --from=backup.db --secret-file={first.path}/cluster.secret "
+        f"--dir={successor.path} --address=127.0.0.1"
+    )
+    files = HostFiles(successor.path)
+    await successor.start_member(files.state().member)
+
+    for port in (site.ports.client, site.ports.peer):
+        get_version(successor.tls("member"), port)
+        for tls in leaked:  # The new CA's certificate is public, so it is the member that must refuse.
+            with pytest.raises((ssl.SSLError, PeerClosed)) as refusal:
+                get_version(replace(tls, ca_file=successor.tls("member").ca_file), port)
+            assert refusal.type is not ssl.SSLCertVerificationError
+    with pytest.raises(Refused, match="before the cluster's CA was replaced"):
+        await join.attempt(files, join.Join(token.text()))
+
+    admin = await site.client(successor.tls("admin"))
+    registrar = Registrar(admin, files.secret(), files.state().id, successor.path / "copy.json")
+    async with registrar.serving(successor.path / "registrar.sock"):
+        new_token = await invitations.create(admin, files.secret(), PLAIN, timedelta(hours=1))
+        await plain.join(new_token)
+        assert await Visitor(site, plain.tls("host"), plain).allowed() == ALLOWED["host"]
+        # A token from before a recovery that has kept the CA still reaches the registrar.
+        with pytest.raises(Refused, match="has a member"):
+            await join.attempt(files, join.Join(replace(new_token, generation=1).text()))

@@ -147,7 +147,7 @@ async def test_any_member_host_administers_and_can_remove_itself(site):
     third.member.kill()
     assert "m3 is down, so start or remove it" in await error_of(first, "host remove m2")
     await first.kvctl("host remove m3")
-    assert "create a new cluster" in (await first.kvctl("host remove first"))[1]
+    assert "--new-secrets" in (await first.kvctl("host remove first"))[1]
     await second.registrar.upkeep()
     assert [row["name"] for row in await rows(second, "host list")] == ["m2"]
     assert [member.name for member in await store.members(second.admin)] == ["m2"]

@@ -151,8 +151,8 @@ def remove(settings: Settings, name: str) -> None:
         )
         if host.role == MEMBER or host.demoted_until_s:
             _warn(
-                "the host's disk can decrypt the CA's key, so erase it; if it was stolen, create a new cluster, as "
-                "the security policy describes"
+                "the host's disk can decrypt the CA's key, so erase it; if it was stolen, run "
+                "`kvctl host recover --new-secrets`, as the security policy describes"
             )
         if _valid_tokens(fleet):
             _warn("a host that has a valid token can join again as a new host: see `kvctl host token --list`")

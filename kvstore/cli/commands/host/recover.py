@@ -42,7 +42,18 @@ Examples:
 
 \b
   # The CA has expired:
-  kvctl host recover --new-ca"""
+  kvctl host recover --new-ca
+
+\b
+  # A secret has leaked:
+  kvctl host recover --new-secrets"""
+_AFTER_NEW_SECRETS = """
+The secrets are new. Follow "A secret has leaked" in the security policy:
+  - Save {secret}. Older backups need the old secret, which is kept as {secret}.*.
+  - The archive and external account binding are off. Set them again, with new credentials and a new archive URL.
+  - The proxies renew the sites' certificates. Replace those that you supply, and have the old ones revoked.
+  - Change all passwords, and check `kvctl services routes` and `kvctl log`.
+Review this list, and remove what you do not recognize:"""
 _PROGRESS = "Checking the data, and making this host the only member"
 
 
@@ -53,6 +64,7 @@ class _Source:
     backup: str | None
     secret_file: str
     flags: dict[str, Any]
+    other_secret_files: tuple[str, ...] = ()  # further keys to try for an archive
 
 
 @click.command("recover", cls=Command, epilog=EXAMPLES)
@@ -76,8 +88,20 @@ class _Source:
     "--new-ca",
     "Replace a CA that has expired. All hosts then need a new token, and all applications a certificate.",
 )
+@switch(
+    "--new-secrets",
+    "After a leak, replace the CA, cluster.secret and the proxy secret. This also turns the archive off, compacts the "
+    "key history, and renews the sites' certificates.",
+)
 def recover(
-    backup: str | None, secret_file: str, address: str, name: str, path: str, new_ca: bool, **flags: Any
+    backup: str | None,
+    secret_file: str,
+    address: str,
+    name: str,
+    path: str,
+    new_ca: bool,
+    new_secrets: bool,
+    **flags: Any,
 ) -> None:
     """Make this stopped host the only member of its cluster.
 
@@ -95,6 +119,10 @@ def recover(
         scratch = Path(stack.enter_context(work_directory(str(directory.path))))
         host = identify(directory.path)
         if isinstance(host, Unenrolled) and host.has_certs:
+            if new_secrets:
+                raise HostsError(
+                    "--new-secrets needs a managed cluster: start this host, and run `kvctl host adopt` first"
+                )
             if address or name or new_ca:
                 raise HostsError(
                     f"{directory.path} has an installation that was never adopted, to which --address, --name and "
@@ -102,7 +130,15 @@ def recover(
                 )
             _recover_unmanaged(directory, source, scratch)
         else:
-            _recover_managed(directory, source, scratch, name, address, replaces_ca=new_ca)
+            _recover_managed(
+                directory,
+                source,
+                scratch,
+                name,
+                address,
+                replaces_ca=new_ca or new_secrets,
+                replaces_secrets=new_secrets,
+            )
     if backup:
         click.echo("Repeat every removal and revocation that came after the backup.")
 
@@ -120,16 +156,27 @@ def _recover_unmanaged(directory: HostDirectory, source: _Source, scratch: Path)
 
 
 def _recover_managed(
-    directory: HostDirectory, source: _Source, scratch: Path, name: str, address: str, *, replaces_ca: bool
+    directory: HostDirectory,
+    source: _Source,
+    scratch: Path,
+    name: str,
+    address: str,
+    *,
+    replaces_ca: bool,
+    replaces_secrets: bool,
 ) -> None:
-    from kvstore.up.managed import recovery
+    from kvstore.up.managed import kept_secrets, recovery
 
     address = _checked_host(directory, address, has_backup=bool(source.backup))
     if not source.secret_file:
         source = replace(source, secret_file=str(directory.path / layout.CLUSTER_SECRET))
         if not os.path.exists(source.secret_file):
             raise HostsError("this host has no cluster.secret: pass your copy with --secret-file")
-    request = recovery.Request(read_secret(source.secret_file).password, name, address, replaces_ca)
+    request = recovery.Request(
+        read_secret(source.secret_file).password, name, address, replaces_ca, replaces_secrets
+    )
+    if replaces_secrets:  # An interrupted attempt may have replaced cluster.secret already.
+        source = replace(source, other_secret_files=tuple(map(str, kept_secrets.read_all(directory.files))))
     # The enrollment replaces the member's name and URL.
     restored = (
         _restore(source.backup, source, scratch, "default", "https://localhost:2380")
@@ -150,6 +197,10 @@ def _recover_managed(
         click.echo(
             "The CA is new: restart every other host with a new token, and create all clients' certificates again."
         )
+    if replaces_secrets:
+        click.echo(_AFTER_NEW_SECRETS.format(secret=directory.path / layout.CLUSTER_SECRET))
+        for line in result.to_review:
+            click.echo(f"  {line if line.isprintable() else ascii(line)}")
 
 
 def _check_flags(backup: str | None, flags: dict[str, Any]) -> None:
@@ -201,7 +252,7 @@ def _restore(backup: str, source: _Source, scratch: Path, name: str, peer_url: s
             f"{backup} is a directory: name a snapshot in it, or an archive as file://{os.path.abspath(backup)}"
         )
     flags, data = dict(source.flags), scratch / layout.MEMBER_DATA
-    key_files = (*flags["archive_key_file"], *filter(None, [source.secret_file]))
+    key_files = (*flags["archive_key_file"], *filter(None, [source.secret_file]), *source.other_secret_files)
     flags["archive_key_file"] = () if flags["archive_key_file"] == ("none",) else key_files
     member = {"name": name, "initial_cluster": f"{name}={peer_url}", "initial_advertise_peer_urls": peer_url}
     # The random token gives each recovery its own IDs.
