@@ -7,6 +7,7 @@ works. The member stops last. The host is healthy only while every part has rece
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from enum import Enum, auto
 
 MEMBER, SETUP, ANNOUNCER, AGENT, PROXY = "member", "setup", "announcer", "agent", "proxy"
 START, TERMINATE, KILL = "start", "terminate", "kill"
@@ -25,31 +26,73 @@ START_HUNG_S = 60.0
 """The same limit for a part that is still starting, which takes long on a host that is booting."""
 
 
+class State(Enum):
+    """The state of a part's process."""
+
+    DOWN = auto()  # It has not started yet, has exited unasked, or was killed.
+    RUNNING = auto()
+    TERMINATING = auto()  # It has been sent SIGTERM.
+    KILLING = auto()  # It has been sent SIGKILL.
+    STOPPED = auto()  # It has exited after SIGTERM.
+
+
+class Readiness(Enum):
+    """Which process of a part has reported that it is ready. The report can also arrive after a signal was sent."""
+
+    NONE = auto()
+    CURRENT = auto()
+    EARLIER = auto()
+
+
+class Intent(Enum):
+    """What the host's settings demand of a part's process."""
+
+    KEEP = auto()
+    REPLACE = auto()
+    RETIRE = auto()
+
+
+_STATE_AFTER = {START: State.RUNNING, TERMINATE: State.TERMINATING, KILL: State.KILLING}
+
+
 class Part:
     """What the supervisor knows about a part."""
 
     def __init__(self, name: str) -> None:
         self.name = name
-        self.is_running = self.is_ready = self.was_ready = False
+        self.state, self.readiness, self.intent = State.DOWN, Readiness.NONE, Intent.KEEP
         self.start_at = self.started_at = self.heard_at = 0.0
         self.delay_s = FIRST_DELAY_S
         self.start_count = 0
-        self.last_action = ""
         self.problem = ""  # as the part has reported it, or the reason for its last exit
         self.agent_problem: str | None = None  # None until an agent in this process has reported
         self.has_failed = False  # whether the process has exited with an error since it was last ready
-        self.is_outdated = False  # whether the process must stop, because its settings have changed
-        self.is_retired = False  # whether the part is dropped once its process has stopped
+
+    @property
+    def is_running(self) -> bool:
+        return self.state not in (State.DOWN, State.STOPPED)
+
+    @property
+    def is_ready(self) -> bool:
+        return self.readiness is Readiness.CURRENT
+
+    @property
+    def was_ready(self) -> bool:
+        return self.readiness is not Readiness.NONE
+
+    @property
+    def is_outdated(self) -> bool:
+        return self.intent is not Intent.KEEP
 
     def condition(self, now: float) -> tuple[str, str]:
         """Returns the part's state, and its problem or ""."""
-        if not self.is_running and self.last_action == TERMINATE:
+        if self.state is State.STOPPED:
             return "stopping", ""
-        if not self.is_running:
+        if self.state is State.DOWN:
             return "restarting" if self.start_count else "starting", self.problem
         if self.is_ready and now - self.heard_at >= STALLED_S:
             return "stalled", f"does not respond; it is restarted after {HUNG_S[self.name]:g} s"
-        if self.last_action == TERMINATE:
+        if self.state is State.TERMINATING:
             return "stopping", ""
         problem = self.agent_problem or self.problem
         return "failing" if problem else "ready" if self.is_ready else "starting", problem
@@ -78,12 +121,13 @@ class Supervision:
     def add(self, name: str) -> None:
         """Adds a part, or restarts it with new settings."""
         part = self.parts.setdefault(name, Part(name))
-        part.is_outdated, part.is_retired, part.start_at = part.is_running, False, 0.0
+        part.intent = Intent.REPLACE if part.is_running else Intent.KEEP
+        part.start_at = 0.0
 
     def retire(self, name: str) -> None:
         """Stops a part permanently."""
         if (part := self.parts.get(name)) and part.is_running:
-            part.is_outdated = part.is_retired = True
+            part.intent = Intent.RETIRE
         else:
             self.parts.pop(name, None)
 
@@ -91,9 +135,9 @@ class Supervision:
         """Returns each due action with the name of its part. The caller reports a failed start with exited()."""
         due = [(action, part) for part in self.parts.values() if (action := self._action(part, now))]
         for action, part in due:
-            part.last_action = action
+            part.state = _STATE_AFTER[action]
             if action == START:
-                part.is_running, part.started_at, part.heard_at = True, now, now
+                part.started_at = part.heard_at = now
                 part.start_count += 1
             elif action == KILL and not self._kills_all:
                 self._log(
@@ -104,19 +148,19 @@ class Supervision:
     def _action(self, part: Part, now: float) -> str:
         if not part.is_running:
             return START if self.exit_status is None and self._may_start(part, now) else ""
-        if part.last_action == KILL:
+        if part.state is State.KILLING:
             return ""
         if self._kills_all or now - part.heard_at >= (HUNG_S[part.name] if part.is_ready else START_HUNG_S):
             return KILL
+        if part.state is State.TERMINATING:
+            return ""
         # An announcer that stops needs the member to keep its instances registered.
         must_wait = part.name == MEMBER and ANNOUNCER in self.parts and self.parts[ANNOUNCER].is_outdated
-        if part.is_outdated and part.last_action == START and SETUP not in self.parts and not must_wait:
+        if part.is_outdated and SETUP not in self.parts and not must_wait:
             return TERMINATE
         # The other parts use the member while they stop.
         is_in_use = part.name == MEMBER and sum(other.is_running for other in self.parts.values()) > 1
-        return (
-            TERMINATE if self.exit_status is not None and part.last_action == START and not is_in_use else ""
-        )
+        return TERMINATE if self.exit_status is not None and not is_in_use else ""
 
     def _may_start(self, part: Part, now: float) -> bool:
         if part.name == ANNOUNCER and AGENT in self.parts:
@@ -139,7 +183,7 @@ class Supervision:
         part = self.parts[name]
         part.heard_at = now
         if variables.get("READY") == "1" and not part.is_ready:
-            part.is_ready = part.was_ready = True
+            part.readiness = Readiness.CURRENT
             part.problem, part.has_failed = "", False
         part.problem = variables.get("STATUS", part.problem)
         if "X_AGENT" in variables:
@@ -148,19 +192,21 @@ class Supervision:
     def exited(self, name: str, status: int, last_line: str, now: float) -> None:
         """Applies the exit of a part. `status` is negative for a signal, and `last_line` is its last output."""
         part = self.parts[name]
-        part.is_running = part.is_ready = False
+        part.state = State.STOPPED if part.state is State.TERMINATING else State.DOWN
+        if part.is_ready:
+            part.readiness = Readiness.EARLIER
         part.agent_problem = None
         reason = f"exited with status {status}" if status >= 0 else f"was killed by signal {-status}"
         # An existing member or an announcer that cannot start must not stop the proxy, which has its saved state.
         is_essential = name in (PROXY, SETUP) or (name == MEMBER and self._is_new)
         if self.exit_status is not None:
             self._log(f"the {name} has stopped")
-        elif part.is_retired:
+        elif part.intent is Intent.RETIRE:
             self._log(f"the {name} has stopped, and is no longer needed")
             del self.parts[name]
-        elif part.is_outdated:
+        elif part.intent is Intent.REPLACE:
             self._log(f"restarting the {name} with new settings")
-            part.is_outdated, part.problem, part.has_failed = False, "", False
+            part.intent, part.problem, part.has_failed = Intent.KEEP, "", False
         elif status == 0 and name in (SETUP, MEMBER):
             if name == MEMBER:
                 self._log("the member has left the cluster, and is not restarted")
