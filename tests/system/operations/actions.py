@@ -6,9 +6,10 @@ An action checks the effects that only it can see. walk.py then compares the who
 from __future__ import annotations
 
 import itertools
+import json
 import os
-import shutil
 from functools import partial
+from pathlib import Path
 
 from kvstore.client import ClientError, NoSpace, Tls, Unreachable
 from kvstore.client.sync import Client
@@ -31,8 +32,7 @@ def found(cluster: Cluster) -> None:
     host = cluster.add_host(1, Model())
     host.start()
     wait_ready(host)
-    shutil.copy(host.directory / "cluster.secret", cluster.directory)
-    cluster.transcript.add(f"cp {host.name}/cluster.secret .")
+    cluster.transcript.shell(f"cp {host.name}/cluster.secret .")
     cluster.run(host, "certs", "create-client", USER)
     cluster.run(host, "user", "add", USER, "--no-password", f"--preset=application={USER}/")
     cluster.application.install(host.directory / "certs/clients" / USER)
@@ -150,23 +150,18 @@ def rotate_ca(cluster: Cluster, step: Step) -> None:
     """Rotates in stages, because the application has a certificate."""
     operator, application = cluster.operator(step.before), cluster.application
     certs, old_identity = operator.directory / "certs/clients" / USER, application.identities[-1]
-    if certs.exists() and (certs / "ca.crt").read_text() != (old_identity / "ca.crt").read_text():
-        # The directory is from another CA than the present one, as after a restore of a backup.
-        cluster.transcript.shell(f"rm -r {certs.relative_to(cluster.directory)}")
-    if not certs.exists():  # The host that has created the certificate is gone or slow.
+    # Another host may have created the certificate, or a restore may have changed the CA.
+    if not certs.exists() or (certs / "ca.crt").read_text() != (old_identity / "ca.crt").read_text():
         cluster.run(operator, "certs", "create-client", USER)
     for stage in ("start", "reissue", "finish"):
         cluster.run(operator, "certs", "rotate-ca", stage)
         application.install(certs)
-
-    old_certificate = Tls(
-        *map(str, (certs / "ca.crt", old_identity / "client.crt", old_identity / "client.key"))
-    )
     for number in sorted(step.after.dependable):
-        eventually(partial(_require_tls_failure, cluster.hosts[number], old_certificate))
+        eventually(partial(require_tls_failure, cluster.hosts[number], old_identity, certs / "ca.crt"))
 
 
-def _require_tls_failure(host: Host, tls: Tls) -> None:
+def require_tls_failure(host: Host, identity: Path, ca: Path) -> None:
+    tls = Tls(*map(str, (ca, identity / "client.crt", identity / "client.key")))
     try:
         with Client([host.endpoint], tls=tls, wait_for_endpoints=False) as client:
             client.get(SETTING)
@@ -248,7 +243,7 @@ def free(cluster: Cluster, step: Step) -> None:
 
 def free_space(cluster: Cluster, operator: Host, has_lost_member: bool = False) -> None:
     cluster.run(operator, "del", BALLAST, "--prefix")
-    revision = cluster.ask(operator, lambda client: client.get(BALLAST)).header.revision
+    revision = json.loads(cluster.run(operator, "get", BALLAST, "-wjson"))["header"]["revision"]
     cluster.run(operator, "compaction", str(revision), "--physical")
     result = operator.kvctl("defrag", "--cluster")
     if not has_lost_member:

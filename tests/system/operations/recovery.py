@@ -1,15 +1,18 @@
-"""The commands of the steps that recover a cluster, from docs/how-to/recovery.md and disaster-recovery.md."""
+"""The commands of the steps that recover a cluster, from recovery.md, disaster-recovery.md and SECURITY.md."""
 
 from __future__ import annotations
 
 import json
+from functools import partial
 
-from tests.system.operations.actions import free_space
-from tests.system.operations.application import ORDERS
+from tests.system.operations.actions import free_space, require_tls_failure
+from tests.system.operations.application import ORDERS, USER
 from tests.system.operations.checks import WrongResult
 from tests.system.operations.cluster import Backup, Cluster, eventually, succeeded
 from tests.system.operations.hosts import Host
 from tests.system.operations.steps import Step
+
+AFTER_A_LEAK = ("replace_secrets", "restore_with_new_secrets")
 
 
 def recover(cluster: Cluster, step: Step) -> None:
@@ -19,12 +22,16 @@ def recover(cluster: Cluster, step: Step) -> None:
     with application.writing:
         _recover_on(cluster, step, host)
         application.acknowledged = {key: at for key, at in application.acknowledged.items() if at <= revision}
-    _rebuild(cluster, step, step.before.is_full, rejoining=step.after.members)
+    rejoining = step.after.hosts if step.action in AFTER_A_LEAK else step.after.members
+    _rebuild(cluster, step, step.before.is_full, rejoining)
 
 
 def restore_snapshot(cluster: Cluster, step: Step) -> None:
     assert cluster.snapshot is not None
     _restore(cluster, step, cluster.snapshot)
+
+
+replace_secrets, restore_with_new_secrets = recover, restore_snapshot
 
 
 def restore_archive(cluster: Cluster, step: Step) -> None:
@@ -55,7 +62,7 @@ def _restore(cluster: Cluster, step: Step, backup: Backup) -> None:
 
 def _recover_on(cluster: Cluster, step: Step, host: Host, *flags: str) -> None:
     """Stops the member hosts, and runs `kvctl host recover`. The first attempt is too early, and must be refused."""
-    words = ("host", "recover", *flags)
+    words = ("host", "recover", *flags, *(["--new-secrets"] if step.action in AFTER_A_LEAK else []))
     others = sorted(step.before.members - step.before.lost - step.hosts)
     for number in step.before.slow:
         cluster.hosts[number].set_slow(False)
@@ -72,11 +79,13 @@ def _rebuild(cluster: Cluster, step: Step, is_full: bool, rejoining: frozenset[i
     """Starts the recovered host, removes the hosts that will not return, and restarts others with a new token."""
     host = cluster.hosts[step.host]
     host.start()
-    cluster.ask(host, lambda client: client.get(ORDERS))
+    eventually(lambda: succeeded(host.query("get", ORDERS), host, "get", ORDERS))
     for number in sorted(eventually(lambda: cluster.host_list(host)).keys() - step.after.hosts):
         cluster.run(host, "host", "remove", cluster.hosts[number].name)
     if is_full:
         free_space(cluster, host)
+    if step.action in AFTER_A_LEAK:
+        _take_new_secrets(cluster, host)
     for role, flags in ((step.after.members, ["--member"]), (step.after.plain, [])):
         if hosts := [cluster.hosts[number] for number in sorted((role & rejoining) - step.hosts)]:
             cluster.give_tokens(host, hosts, *flags)
@@ -84,3 +93,15 @@ def _rebuild(cluster: Cluster, step: Step, is_full: bool, rejoining: frozenset[i
             if other.is_on:
                 other.stop()
             other.start()
+
+
+def _take_new_secrets(cluster: Cluster, host: Host) -> None:
+    """Saves the new secret, gives the application a new certificate, and checks that its old ones are refused."""
+    if (host.directory / "cluster.secret").read_text() == (cluster.directory / "cluster.secret").read_text():
+        raise WrongResult("`kvctl host recover --new-secrets` has kept cluster.secret")
+    cluster.transcript.shell(f"cp {host.name}/cluster.secret .")
+    cluster.run(host, "certs", "create-client", USER)
+    certs = host.directory / "certs/clients" / USER
+    for identity in cluster.application.identities:
+        eventually(partial(require_tls_failure, host, identity, certs / "ca.crt"))
+    cluster.application.install(certs)

@@ -272,3 +272,19 @@ def restore_snapshot(model: Model) -> Iterator[Variant]:
 def restore_archive(model: Model) -> Iterator[Variant]:
     if model.accepts_writes and model.archive_works and model.has_one_history:
         yield from _recoveries(model, model, _restore_candidates(model))
+
+
+def _with_new_secrets(variants: Iterable[Variant]) -> Iterator[Variant]:
+    """The archive is off afterward, and the operator no longer uses the backup that has the leaked secrets."""
+    for variant in variants:
+        yield replace(variant, after=replace(variant.after, archives=False, backup=None))
+
+
+@rule(0.5)
+def replace_secrets(model: Model) -> Iterator[Variant]:
+    yield from _with_new_secrets(_recoveries(model, model, model.dependable))
+
+
+@rule(0.6)
+def restore_with_new_secrets(model: Model) -> Iterator[Variant]:
+    yield from _with_new_secrets(restore_snapshot(model))

@@ -17,11 +17,11 @@ STATES = {
     "a host was removed since the backup": lambda model: model.backup and model.backup.hosts - model.hosts,
 }
 ACTIONS_IN_STATES = {
-    "a member is lost": ["join_member", "remove", "reboot", "enable_archive", "fill"],
+    "a member is lost": ["join_member", "remove", "reboot", "enable_archive", "fill", "replace_secrets"],
     "a member is slow": ["join_member", "remove", "reboot", "rotate_ca", "lose"],
     "a member may have no vote": ["remove", "reboot"],
     "the store is full": ["remove", "reboot", "back_up", "recover", "restore_snapshot"],
-    "the archive works": ["join_member", "rotate_ca", "recover"],
+    "the archive works": ["join_member", "rotate_ca", "recover", "replace_secrets"],
     "the archive fails": ["join_member", "reboot"],
     "a member has joined since the backup": ["restore_snapshot"],
     "a host was removed since the backup": ["restore_snapshot"],

@@ -6,7 +6,7 @@ from tests.system.operations.__main__ import run_seed
 from tests.system.operations.steps import SEEDS, STEPS
 from tools.launcher.hosts import require_namespaces
 
-SHORT_SEED, SHORT_STEPS = 3, 3
+SHORT_SEED, SHORT_STEPS = 77, 3
 
 
 def check_walk(seed, steps, tmp_path):

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from tests.compat.released.secure_cluster import Installation
 from tests.system.operations import actions, checks, recovery
-from tests.system.operations.checks import Outage, Violation, WrongStatus
+from tests.system.operations.checks import Outage, Violation, WrongResult, WrongStatus
 from tests.system.operations.cluster import Cluster, eventually
 from tests.system.operations.model import Model
 from tests.system.operations.steps import RULES, Step, plan
@@ -74,6 +74,14 @@ def check_cluster(cluster: Cluster, model: Model) -> None:
     checks.things_work(model, probes)
     checks.members_are_as_commanded(model, probes)
     checks.archive_is_as_commanded(model, probes)
+    secret = (cluster.directory / "cluster.secret").read_bytes().strip()
+    for number in filter(model.is_ok, model.plain - model.lost):
+        for path in filter(Path.is_file, cluster.hosts[number].directory.glob("*")):
+            with contextlib.suppress(FileNotFoundError):
+                if secret in path.read_bytes():
+                    raise WrongResult(
+                        f"host{number} has no member, but has the cluster's secret in {path.name}"
+                    )
 
 
 def check_reports(cluster: Cluster, model: Model, hosts: list[int]) -> None:
