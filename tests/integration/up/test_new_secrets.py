@@ -7,6 +7,7 @@ import shutil
 import socket
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 from cryptography import x509
@@ -20,6 +21,7 @@ from kvstore.services.certificates.secret import Secret
 from kvstore.shared.routes import CLAIM_VALUE, claim_key, parse_route
 from kvstore.up import layout
 from kvstore.up.managed import kept_secrets
+from tests.integration.kvctl.up_host import pids
 from tests.support.programs import run_kvctl
 from tools.launcher.pebble import running_pebble
 from tools.launcher.ports import free_ports
@@ -160,14 +162,13 @@ def test_an_interrupted_replacement_is_completed_and_keeps_what_backups_need(hos
     assert ARCHIVE_KEY in kept_secrets.read_all(host.files).values()
     assert "eab" not in host.files.read(layout.SETTINGS) and not host.files.read(layout.ACME_EAB_KEY)
 
-    shutil.rmtree(tmp_path / "archive")
     host.launch(**archive).ready()
     leak.check_replaced()
     assert "root" not in host.run("user", "get", proxy_user) and "true" in host.run("auth", "status")
     host.run("certs", "create-client", "shop")
     with Client(host.files.endpoints(), certs_dir=host.directory / "certs/clients/shop") as client:
         client.put("shop/order", "paid")
-    assert host.process.stop() == 0 and not (tmp_path / "archive").exists()
+    assert "KVSTORE_ARCHIVE_URL" not in Path(f"/proc/{pids(host.process)['member']}/environ").read_text()
 
 
 @pytest.mark.deep
