@@ -95,7 +95,7 @@ class Guard:
         """If `certificates` is true, a request without a token runs as the common name of the client certificate."""
         self.tokens = tokens
         self.changed: list[Callable[[], None]] = []
-        """Called when users, roles or permissions have changed, or authentication was turned on or off."""
+        """Called when a change of users or roles may restrict a client, or authentication was turned on or off."""
         self._machine = machine
         self._auth = machine.auth
         self._driver = driver

@@ -30,6 +30,7 @@ from kvstore.member.state.storage.write_buffer import WriteBuffer
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.authpb_pb2 import Permission, Role, User
 from kvstore.pb.internal_pb2 import TokenGrant, UserRecord
+from kvstore.shared.certs_layout import REVOCATION_ROLE
 
 _PERMISSION_TYPES = (Permission.READ, Permission.WRITE, Permission.READWRITE)
 
@@ -118,7 +119,7 @@ class AuthCommands:
             user.password = _decode_password_hash(request.hashedPassword)
         record = self._auth.users[request.name] = UserRecord(user=user)
         record.changed_revision = self._auth.revision + 1
-        return self._user_changed(request.name)
+        return self._user_changed(request.name, may_restrict=False)
 
     def _user_delete(self, payload: bytes) -> bytes:
         name = pb.AuthUserDeleteRequest.FromString(payload).name
@@ -145,7 +146,7 @@ class AuthCommands:
             raise errors.RoleNotFound
         if request.role not in user.roles:
             user.roles[:] = sorted([*user.roles, request.role])
-            self._user_changed(request.user)
+            self._user_changed(request.user, may_restrict=False)
         return b""
 
     def _user_revoke_role(self, payload: bytes) -> bytes:
@@ -173,7 +174,7 @@ class AuthCommands:
         if name in self._auth.roles:
             raise errors.RoleExists
         self._auth.roles[name] = Role(name=name.encode())
-        return self._role_changed(name)
+        return self._role_changed(name, may_restrict=name.startswith(REVOCATION_ROLE))
 
     def _role_delete(self, payload: bytes) -> bytes:
         """Deletes a role, and removes it from all users."""
@@ -202,10 +203,13 @@ class AuthCommands:
             permission for permission in role.keyPermission if not _same_keys(permission, new_permission)
         ]
         permissions.append(new_permission)
+        replaces_another = any(
+            _same_keys(old, new_permission) and old != new_permission for old in role.keyPermission
+        )
         permissions.sort(key=lambda permission: (permission.key, permission.range_end))
         del role.keyPermission[:]
         role.keyPermission.extend(permissions)
-        return self._role_changed(request.name)
+        return self._role_changed(request.name, may_restrict=replaces_another)
 
     def _role_revoke_permission(self, payload: bytes) -> bytes:
         request = pb.AuthRoleRevokePermissionRequest.FromString(payload)
@@ -231,9 +235,14 @@ class AuthCommands:
 
     # Storing
 
-    def _advance_revision(self) -> None:
-        self._auth.revision += 1
+    def _advance_revision(self, *, may_restrict: bool = True) -> None:
+        """Completes a change. Open streams are checked again only if it may restrict a client. Each enrollment adds
+        users and roles, so checking after every change would take time quadratic in the number of hosts."""
+        auth = self._auth
+        needs_check = auth.changed or may_restrict
+        auth.revision += 1
         self._store_state()
+        auth.changed = needs_check
 
     def _store_state(self) -> None:
         auth = self._auth
@@ -246,18 +255,18 @@ class AuthCommands:
         content = None if record is None else record.SerializeToString()
         self._write_buffer.active_memtable.operations[AUTH, user_place(name)] = content
 
-    def _user_changed(self, name: str) -> bytes:
+    def _user_changed(self, name: str, *, may_restrict: bool = True) -> bytes:
         """Stores a changed user, and returns the empty response body."""
         self._store_user(name)
-        self._advance_revision()
+        self._advance_revision(may_restrict=may_restrict)
         return b""
 
-    def _role_changed(self, name: str) -> bytes:
+    def _role_changed(self, name: str, *, may_restrict: bool = True) -> bytes:
         """Stores a changed role, and returns the empty response body."""
         role = self._auth.roles.get(name)
         content = None if role is None else role.SerializeToString()
         self._write_buffer.active_memtable.operations[AUTH, role_place(name)] = content
-        self._advance_revision()
+        self._advance_revision(may_restrict=may_restrict)
         return b""
 
 

@@ -74,8 +74,8 @@ class AuthStore:
         """The tokens of etcd's type "simple". They are granted through the log, and kept only in memory. Their expiry
         is not replicated (kvstore/member/api/tokens.py)."""
         self.changed = False
-        """Set by every change, so that cached authorization decisions can be dropped. StateMachine.turn() resets the
-        flag."""
+        """Set by every change that may restrict a client, so that open streams are checked again. StateMachine.turn()
+        resets the flag."""
         self._accesses: dict[str, Access] = {}
 
     def load(self, store: Tables) -> None:

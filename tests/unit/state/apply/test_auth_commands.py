@@ -10,6 +10,7 @@ from kvstore.member.state.auth.store import Identity
 from kvstore.pb import etcdserverpb_pb2 as pb
 from kvstore.pb.authpb_pb2 import Permission, UserAddOptions
 from kvstore.pb.internal_pb2 import AuthorizedCommand, TokenGrant
+from kvstore.shared.certs_layout import revocation_role
 from tests.unit.state.harness import Replica
 
 HASH = base64.b64encode(b"$2b$04$" + b"a" * 53).decode()
@@ -82,6 +83,52 @@ def test_restart(replica, crash):
     assert after is not before and after.enabled
     assert (after.users, after.roles, after.revision) == (before.users, before.roles, before.revision)
     assert sorted(after.users) == sorted([*long_names, "root"])
+
+
+def count_stream_checks(replica):
+    """Returns a list that grows whenever the member would check all open streams."""
+    checks = []
+    replica.machine.turn()
+    replica.machine.on_auth.append(lambda: checks.append(None))
+    return checks
+
+
+def granting(kind):
+    return Kind.ROLE_GRANT_PERMISSION, pb.AuthRoleGrantPermissionRequest(
+        name="r", perm=permission(kind, b"k")
+    )
+
+
+def test_additions_take_effect_without_a_check_of_all_streams(replica):
+    checks = count_stream_checks(replica)
+    replica.role("r")
+    replica.user("u", "r")
+    assert not replica.machine.auth.access("u").may_read(b"k")
+    for _ in range(2):  # A host that renews its certificates repeats its grants.
+        replica.do(*granting(Permission.READ))
+    replica.machine.turn()
+    assert replica.machine.auth.access("u").may_read(b"k") and not checks
+
+
+@pytest.mark.parametrize(
+    "restriction",
+    [
+        granting(Permission.WRITE),
+        (Kind.ROLE_ADD, pb.AuthRoleAddRequest(name=revocation_role("clients/u", 1))),
+        (Kind.ROLE_DELETE, pb.AuthRoleDeleteRequest(role="r")),
+        (Kind.ROLE_REVOKE_PERMISSION, pb.AuthRoleRevokePermissionRequest(role="r", key=b"k")),
+        (Kind.USER_REVOKE_ROLE, pb.AuthUserRevokeRoleRequest(name="u", role="r")),
+        (Kind.USER_DELETE, pb.AuthUserDeleteRequest(name="u")),
+    ],
+)
+def test_a_restriction_checks_the_streams_even_if_an_addition_follows(replica, restriction):
+    replica.role("r", permission(Permission.READ, b"k"))
+    replica.user("u", "r")
+    checks = count_stream_checks(replica)
+    replica.do(*restriction)
+    replica.user("other")
+    replica.machine.turn()
+    assert len(checks) == 1
 
 
 def test_snapshot_includes_users_and_roles(replica, tmp_path):
