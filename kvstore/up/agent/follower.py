@@ -6,6 +6,7 @@ Invariants: the status key confirms only what is on disk, and nothing is stored 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import time
 from collections.abc import Iterable
@@ -33,6 +34,8 @@ from kvstore.version import VERSION
 PROBE_S, MEMBER_PROBE_S = 60.0, 10.0
 """The seconds between two comparisons with the members' generations and clocks. Members that a recovery has left behind
 can form their old quorum again, and must stop soon."""
+SKIP_TIMEOUT_S = 1.0
+"""The most seconds for deciding to skip a round, which delays the status and the search for other members."""
 
 log = logging.getLogger(__name__)
 
@@ -43,6 +46,7 @@ class Follower:
     def __init__(self, files: HostFiles, certs: Path) -> None:
         self._files, self._certs = files, certs
         self._newcomers: list[str] = []  # the likely client URLs of members that do not vote yet
+        self._settled_view: View | None = None
 
     async def follow(self, client: Client, state: HostState, supervisor: dict[str, Any]) -> None:
         """Runs one round, given the supervisor's report or {}. Raises ClientError, HostsError and OSError."""
@@ -51,6 +55,16 @@ class Follower:
             # `kvctl host adopt` may have moved the member since the round began.
             if state == self._files.state():
                 self._save_endpoints(view, state)
+
+    async def can_skip_round(self, client: Client, state: HostState) -> bool:
+        """Returns whether the last round left a healthy plain host with nothing to do, and the cluster still says the
+        same."""
+        if self._settled_view is None:
+            return False
+        with contextlib.suppress(ClientError, Unavailable, TimeoutError):
+            async with asyncio.timeout(SKIP_TIMEOUT_S):
+                return self._settled_view == await self._read(client, state)
+        return False
 
     async def _read(self, client: Client, state: HostState) -> View:
         return View(await client.members(), Fleet(), client.caller.choice.pinned.name)
@@ -96,6 +110,7 @@ class ManagedFollower(Follower):
         self._probe_due_at = 0.0
 
     async def follow(self, client: Client, state: HostState, supervisor: dict[str, Any]) -> None:
+        self._settled_view = None
         files, is_probe_due = self._files, time.monotonic() >= self._probe_due_at
         if is_probe_due:
             await self._probe_members(state)
@@ -106,12 +121,7 @@ class ManagedFollower(Follower):
             return
         cluster = view.fleet.managed()
         self._save_endpoints(view, state)
-        if state.role != MEMBER and not _needs_enrollment(state, view):
-            with self._health.attempt("delete the former member's secrets"):
-                if former_member.delete_secrets(files):
-                    log.info(
-                        "deleted cluster.secret and the archive's settings, which only member hosts need"
-                    )
+        had_member = bool(state.member)
         if state.member and not view.has_member_of(state):
             log.warning("this host's member no longer belongs to the cluster; the host continues without one")
             state = replace(state, member={}, member_id=0)
@@ -125,14 +135,25 @@ class ManagedFollower(Follower):
         with self._health.attempt("renew the certificates"):
             if _needs_enrollment(state, view) and not self._presence.has_twin:
                 state = await self._renew(state)
+        is_plain = not had_member and state.role != MEMBER and not _needs_enrollment(state, view)
+        if is_plain:
+            with self._health.attempt("delete the former member's secrets"):
+                if former_member.delete_secrets(files):
+                    log.info(
+                        "deleted cluster.secret and the archive's settings, which only member hosts need"
+                    )
         unit_identities.publish(files.path)
         self._health.clear(FOLLOW)
         with self._health.attempt("report the host's status"):
-            await self._presence.report(client, state.id, self._status(state, view, supervisor))
+            status = self._status(state, view, supervisor)
+            await self._presence.report(client, state.id, status)
             if self._presence.has_twin:
                 raise Unavailable(
                     "another host runs with a copy of this host's directory; empty the copy, and join it with a token"
                 )
+            is_healthy = supervisor.get("status") == "ready" and not status.problem
+            if is_healthy and is_plain and not files.has_member_data:
+                self._settled_view = view
 
     async def _read(self, client: Client, state: HostState) -> View:
         return await views.read_managed(client, state)

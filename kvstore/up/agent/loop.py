@@ -14,6 +14,7 @@ import random
 from pathlib import Path
 from typing import Any
 
+from kvstore.client import Client
 from kvstore.hosts.records import Refused
 from kvstore.shared.system import sd_notify
 from kvstore.up import layout
@@ -25,12 +26,24 @@ from kvstore.up.agent.view import following_client
 from kvstore.up.decisions import HEARTBEAT_S, MEMBER
 from kvstore.up.files import HostFiles
 from kvstore.up.kinds import ANNOUNCER_USER, Host, Managed, identify
+from kvstore.up.managed.state import HostState
 from kvstore.up.status import part_of, query
 
 ROUND_S = 1.5
 """The mean seconds between rounds. A new member needs longer to start, so every host hears of it in time."""
+SKIPPED_ROUNDS_MAX = 2
+"""The most consecutive rounds in which an idle plain host only reads the cluster. The next round checks its files and
+parts, and renews its status long before presence.TTL_S has passed."""
 
 log = logging.getLogger(__name__)
+
+
+async def until_next_round(follower: Follower, client: Client, state: HostState) -> None:
+    """Waits for the next round that cannot be skipped."""
+    for skipped_count in range(SKIPPED_ROUNDS_MAX + 1):
+        await asyncio.sleep(ROUND_S * random.uniform(0.8, 1.2))
+        if skipped_count == SKIPPED_ROUNDS_MAX or not await follower.can_skip_round(client, state):
+            return
 
 
 class Agent:
@@ -92,7 +105,7 @@ class Agent:
                     if await self._clear_away_member(host):
                         await self._join(host)
                 self._notify()
-                await asyncio.sleep(ROUND_S * random.uniform(0.8, 1.2))
+                await until_next_round(follower, client, state)
 
     async def _ask_supervisor(self) -> dict[str, Any]:
         """Returns the supervisor's report, or {} if it does not respond."""
