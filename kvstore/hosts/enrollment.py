@@ -22,13 +22,20 @@ from kvstore.shared.certs_layout import is_join_name
 
 
 async def enroll(
-    client: aio.Client, secret: str, caller: str | None, request: EnrollRequest, lock: asyncio.Lock
+    client: aio.Client,
+    secret: str,
+    caller: str | None,
+    request: EnrollRequest,
+    lock: asyncio.Lock,
+    cache: store.RecordCache | None = None,
 ) -> EnrollResponse:
     """Enrolls a host. `caller` is a verified common name, or None for an administrator. `lock` only saves concurrent
     enrollments from repeating their transactions. Raises HostsError and ClientError."""
     host_id, application = verify(request)
     async with lock:
-        fleet, host, members = await _record(client, secret, caller, host_id, application)
+        fleet, host, members = await _record(
+            client, cache or store.RecordCache(), secret, caller, host_id, application
+        )
     try:
         await users.add(client, host_id, credentials.identities(host, application))
     finally:
@@ -42,13 +49,18 @@ async def enroll(
 
 
 async def _record(
-    client: aio.Client, secret: str, caller: str | None, host_id: str, application: HostApplication
+    client: aio.Client,
+    cache: store.RecordCache,
+    secret: str,
+    caller: str | None,
+    host_id: str,
+    application: HostApplication,
 ) -> tuple[Fleet, Host, list[pb.Member]]:
     """Changes the record and the membership, one step at a time, until both agree with the application."""
     token_keys = [TOKENS + caller.removeprefix("join-")] if caller and is_join_name(caller) else []
     host = None
     while True:
-        fleet, now_s = await store.load(client), int(time.time())
+        fleet, now_s = await cache.load(client, [RECORDS + host_id, *token_keys]), int(time.time())
         members, revoked = await asyncio.gather(store.members(client), users.revoked(client))
         vault.check_secret(fleet, secret)
         if host is not None and label("host", host_id) in revoked:

@@ -63,6 +63,7 @@ class Registrar:
         self._copy: Fleet | None = None
         self._passes_to_wait = STALE_COPY_PASSES
         self._lock = asyncio.Lock()
+        self._cache = store.RecordCache()
 
     @contextlib.asynccontextmanager
     async def serving(self, socket_path: str | os.PathLike[str]) -> AsyncIterator[None]:
@@ -101,7 +102,7 @@ class Registrar:
 
         try:
             request = EnrollRequest.FromString(data)
-            response = await enroll(self._client, self._secret, caller, request, self._lock)
+            response = await enroll(self._client, self._secret, caller, request, self._lock, self._cache)
         except Removed as error:
             status = Status.NOT_FOUND if request.knows_removal_status else Status.PERMISSION_DENIED
             return status, str(error).encode()

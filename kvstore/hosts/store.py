@@ -6,9 +6,19 @@ import time
 from collections.abc import Iterable, Mapping
 
 from kvstore import client as aio
+from kvstore.client.results import RangeResult
 from kvstore.client.rpc import methods
 from kvstore.hosts import rotation
-from kvstore.hosts.records import PRIVATE, ROOT, SETTINGS_KEY, Fleet, Host, encode_settings
+from kvstore.hosts.records import (
+    CLUSTER_KEY,
+    PRIVATE,
+    RECORDS,
+    ROOT,
+    SETTINGS_KEY,
+    Fleet,
+    Host,
+    encode_settings,
+)
 from kvstore.pb.etcdserverpb_pb2 import Member, MemberListRequest
 
 ARCHIVE_KEY, PROXY_SECRET_KEY, CA_KEYS = f"{PRIVATE}archive", f"{PRIVATE}proxy-secret", f"{PRIVATE}ca/"
@@ -17,6 +27,37 @@ ARCHIVE_KEY, PROXY_SECRET_KEY, CA_KEYS = f"{PRIVATE}archive", f"{PRIVATE}proxy-s
 async def load(client: aio.Client) -> Fleet:
     result = await client.get(ROOT, prefix=True)
     return Fleet.parse(((kv.key, kv.value) for kv in result.kvs), result.header.revision)
+
+
+class RecordCache:
+    """Remembers the hosts' records, so that each enrollment fetches only those that have changed."""
+
+    def __init__(self) -> None:
+        self._known = Fleet()
+
+    async def load(self, client: aio.Client, keys: Iterable[str]) -> Fleet:
+        """Returns the present cluster, settings, private values and hosts, and the given keys. A record that the
+        caller may commit() must be among these keys."""
+        reads = [aio.Op.get(PRIVATE, prefix=True), *map(aio.Op.get, (CLUSTER_KEY, SETTINGS_KEY, *keys))]
+        known = self._known
+        while True:
+            changed = aio.Op.get(RECORDS, prefix=True, min_mod_revision=known.revision + 1)
+            result = await client.txn(success=[changed, *reads])
+            ranges = [response for response in result.responses if isinstance(response, RangeResult)]
+            fleet = Fleet.parse(
+                ((kv.key, kv.value) for each in ranges for kv in each.kvs), result.header.revision
+            )
+            # A recovery begins another history, and changes the cluster's record.
+            is_continued = fleet.cluster == known.cluster and fleet.revision >= known.revision
+            are_valid = all(
+                kv.key.decode(errors="replace").removeprefix(RECORDS) in fleet.hosts for kv in ranges[0].kvs
+            )
+            fleet.hosts = known.hosts | fleet.hosts
+            is_complete = are_valid and len(fleet.hosts) == ranges[0].count  # The count reveals deletions.
+            if not known.revision or (is_continued and is_complete):
+                self._known = fleet if is_complete else Fleet()
+                return fleet
+            known = Fleet()
 
 
 async def commit(

@@ -194,7 +194,7 @@ async def test_a_removal_wins_at_every_step_of_an_enrollment(site, monkeypatch):
     plain_token, member_token, users_before = await site.token(), await site.token(MEMBER), await site.users()
     for (module, name), skipped in [
         ((users, "add"), 0),
-        *(((store, step), n) for step in ("commit", "load") for n in (0, 1)),
+        *((step, n) for step in ((store, "commit"), (store.RecordCache, "load")) for n in (0, 1)),
     ]:
         web = await site.machine(address="127.0.0.2").join(plain_token)
         step, calls = getattr(module, name), itertools.count(-skipped)
