@@ -7,6 +7,7 @@ processes, when the program exits for any reason.
 from __future__ import annotations
 
 import os
+import socket
 import subprocess
 import sys
 import time
@@ -98,3 +99,22 @@ class Host:
         self._holder.wait()
         # The kernel removes the link asynchronously, but the next host with this name needs it immediately.
         run_shell(f"ip link del {self.name} 2>&1 || true")
+
+
+def pin_neighbors(servers: Sequence[Host], others: Sequence[Host]) -> None:
+    """Lets every host reach the servers and the bridge without ARP. All namespaces share the kernel's limit of usually
+    1,024 learned neighbors, toward which permanent entries do not count."""
+
+    def mac(ip: str) -> str:
+        return f"02:00:{socket.inet_aton(ip).hex(':')}"
+
+    def script(device: str, own: str, peers: Sequence[Host]) -> str:
+        lines = [f"link set {device} address {mac(own)}"]
+        for ip in {CLIENT_ADDRESS, *(peer.address for peer in peers)} - {own}:
+            lines.append(f"neighbor replace {ip} lladdr {mac(ip)} dev {device} nud permanent")
+        return "\n".join(["ip -batch - <<END", *lines, "END"])
+
+    hosts = [*servers, *others]
+    run_shell(script("br0", CLIENT_ADDRESS, hosts))
+    for host in hosts:
+        host.shell(script("eth0", host.address, hosts if host in servers else servers))

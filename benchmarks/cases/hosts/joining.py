@@ -1,9 +1,18 @@
-"""Measures how long hosts that join concurrently with one token take until all of them serve a site.
+"""Measures what real hosts cost while they join, idle, follow changes and boot.
 
+    make compiled
     sudo .venv/bin/python -m benchmarks.cases.hosts.joining [HOSTS]
 
-Each host is a network namespace that runs `kvctl up` without a container engine. The site runs on the first host, which
-has the only member, and is served over plain HTTP. All hosts share this machine's cores and memory.
+Each host is a network namespace that runs `kvctl up`, and all share this machine's cores and memory. real/events.py
+describes the events. The columns are:
+
+    plain ms, members ms   the CPU time per plain host, and that of the three member hosts divided by all hosts
+    net                    the same without what the idle fleet uses in as many seconds
+    terms                  new Raft terms; a restart of the leader and a boot each need one
+    starts                 the parts that the supervisors have started
+    rejected               the hosts that were listed as rejected; a rejected join fails the event
+    failed                 failed and total requests to the proxies and the store
+    MiB                    the memory per plain host afterward
 """
 
 import argparse
@@ -11,120 +20,168 @@ import asyncio
 import compileall
 import contextlib
 import os
-import statistics
+import shutil
 import sys
 import tempfile
 import time
-from collections import Counter
+import traceback
 from pathlib import Path
+from statistics import mean
+from typing import NamedTuple
 
-import kvstore
-from kvstore.client import Client
-from kvstore.hosts.conditions import OK, conditions
-from kvstore.hosts.store import load
-from tools.launcher.hosts import Host, address, isolate, make_bridge
-from tools.launcher.process import ProgramFailed, Programs
-from tools.launcher.programs import KVCTL
-from tools.launcher.waiting import until
+from benchmarks.cases.hosts.real.events import EVENTS
+from benchmarks.cases.hosts.real.fleet import MEMBER_COUNT, Fleet
+from tools.launcher.hosts import isolate, make_bridge
 
 MODULE = "benchmarks.cases.hosts.joining"
-SITE, PAGE = "shop.example", b"served by the shop"
-POLL_S = 0.5
-"""Seconds between the requests to one host. More frequent requests would take CPU time from the hosts."""
+COLUMNS = (
+    "event",
+    "seconds",
+    "plain ms",
+    "net",
+    "members ms",
+    "net",
+    "terms",
+    "starts",
+    "rejected",
+    "failed",
+    "MiB",
+)
+RESERVE_MIB = 1024
+"""The run ends when less memory than this is available, before the kernel kills an arbitrary process."""
 
 
-async def until_serving(host, program, timeout_s):
-    """Returns the monotonic time at which the host's proxy delivers the page. Raises ProgramFailed."""
-    deadline = time.monotonic() + timeout_s
-    while program.status is None and time.monotonic() < deadline:
-        with contextlib.suppress(OSError):
-            async with asyncio.timeout(10):
-                reader, writer = await asyncio.open_connection(host.address, 80)
-                with contextlib.closing(writer):
-                    writer.write(f"GET /page HTTP/1.0\r\nHost: {SITE}\r\n\r\n".encode())
-                    if (await reader.read()).endswith(PAGE):
-                        return time.monotonic()
-        await asyncio.sleep(POLL_S)
-    raise ProgramFailed(f"{host.name} does not serve the site:\n{program.tail()}")
+class Usage(NamedTuple):
+    """The counters behind the columns, or their increase during an event."""
+
+    seconds: float
+    plain_ms: float
+    members_ms: float
+    terms: int
+    starts: int
 
 
-def usage(hosts):
-    """Returns the CPU seconds and the proportional memory in MB of all processes on the hosts. The CPU time includes
-    children that have exited."""
-    namespaces = {os.readlink(f"/proc/{host.pid}/ns/net") for host in hosts}
-    cpu_s = memory_mb = 0.0
-    for process in Path("/proc").glob("[0-9]*"):
-        with contextlib.suppress(OSError):
-            if os.readlink(process / "ns/net") in namespaces:
-                ticks = (process / "stat").read_text().rpartition(")")[2].split()[11:15]
-                cpu_s += sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK")
-                memory_mb += int((process / "smaps_rollup").read_text().split("Pss:")[1].split()[0]) / 1024
-    return cpu_s, memory_mb
+async def read_usage(fleet):
+    _, status = await fleet.leader()
+    return Usage(
+        time.monotonic(),
+        1000 * mean(host.cpu_s() for host in fleet.plain),
+        1000 * sum(host.cpu_s() for host in fleet.members) / len(fleet.hosts),
+        status.raft_term,
+        sum(host.process.log_tail(sys.maxsize).count("started the ") for host in fleet.hosts),
+    )
 
 
-async def measure(count, timeout_s, directory):
-    """Prints the figures for `count` joining hosts. Raises ProgramFailed or AssertionError."""
-    first, *others = (Host(f"host{number}", address(number + 2)) for number in range(count + 1))
-    (directory / "page").write_bytes(PAGE)
-    async with Programs() as programs:
+async def measure(fleet, event, options):
+    """Runs an event, and returns its Usage. Raises TimeoutError and the event's errors."""
+    for host in fleet.hosts:
+        host.resume()
+    fleet.outcomes.clear()
+    fleet.rejected.clear()
+    async with asyncio.timeout(options.timeout + (options.idle if event == "idle" else 0)):
+        before = await read_usage(fleet)
+        await EVENTS[event](fleet, options)
+        return Usage(*(new - old for new, old in zip(await read_usage(fleet), before)))
 
-        async def up(host, *flags, **variables):
-            words = ["up", f"--dir={directory / host.name}", f"--name={host.name}", "--engine=none"]
-            words += ["--listen=:80", *flags]
-            variables["KVCTL_CONFIG"] = os.devnull
-            return await programs.start(host.name, [*host.enter, *KVCTL, *words], variables)
 
-        async def administer(*words):
-            variables = {"KVCTL_CONFIG": str(directory / first.name / "kvctl.yaml")}
-            return await programs.start(words[0], [*first.enter, *KVCTL, *words], variables)
+def print_row(name, *cells):
+    print(f"{name:10}", *(f"{cell:>10}" for cell in cells))
 
-        founder, state = await up(first, f"--address={first.address}"), directory / first.name / "up.lock"
-        await until(lambda: state.exists() and "ready" in state.read_text().splitlines(), founder.tail, 60)
-        server = [sys.executable, "-m", "http.server", "8000", "--directory", str(directory)]
-        await administer(
-            "announce", "shop", f"--route={SITE}", f"--address={first.address}:8000", "--", *server
+
+def report(fleet, event, used, idle):
+    """Prints an event's row. `idle` is the Usage of the idle period, or None."""
+    plain_net = members_net = "-"
+    if idle and event != "boot":  # During a boot, most hosts are off or suspended.
+        fraction = used.seconds / idle.seconds
+        plain_net = f"{used.plain_ms - fraction * idle.plain_ms:.1f}"
+        members_net = f"{used.members_ms - fraction * idle.members_ms:.1f}"
+    failures = list(filter(None, fleet.outcomes))
+    times = f"{used.seconds:.1f}", f"{used.plain_ms:.1f}", plain_net, f"{used.members_ms:.1f}", members_net
+    counts = used.terms, used.starts, len(fleet.rejected), f"{len(failures)}/{len(fleet.outcomes)}"
+    print_row(event, *times, *counts, round(mean(host.memory_mib() for host in fleet.plain)))
+    if event == "idle":
+        plain, members = (cpu_ms / 1000 / used.seconds for cpu_ms in (used.plain_ms, used.members_ms))
+        print(f"  {plain:.3%} of a core per plain host, and {members:.3%} per host on the member hosts")
+    for failure in failures[:5]:
+        print(f"  {failure}")
+
+
+async def guard_memory(fleet):
+    while True:
+        available_kib = int(Path("/proc/meminfo").read_text().split("MemAvailable:")[1].split()[0])
+        if available_kib < RESERVE_MIB * 1024:
+            count = sum(host.process.is_running for host in fleet.hosts)
+            sys.exit(
+                f"stopping, because less than {RESERVE_MIB} MiB are available with {count} hosts running"
+            )
+        await asyncio.sleep(1)
+
+
+async def run(options, directory):
+    """Prints a row for each event, and returns whether all events and their requests have succeeded."""
+    async with contextlib.AsyncExitStack() as stack:
+        fleet = Fleet(options.hosts, directory, options.build.resolve(), stack)
+        stack.callback(asyncio.create_task(guard_memory(fleet)).cancel)
+        await asyncio.wait_for(fleet.found(), options.timeout)
+        print_row(*COLUMNS)
+        idle, has_failed = None, False
+        for event in dict.fromkeys(["join", *options.events]):
+            try:
+                used = await measure(fleet, event, options)
+            except Exception:
+                has_failed = True
+                print(f"{event:10} FAILED; the hosts were last listed as {dict(fleet.conditions)}")
+                traceback.print_exc()
+                continue
+            report(fleet, event, used, idle)
+            has_failed |= any(fleet.outcomes) or bool(fleet.rejected)
+            if event == "idle":
+                idle = used
+        return not has_failed
+
+
+def parse_options():
+    parser = argparse.ArgumentParser(
+        prog=f"python -m {MODULE}",
+        description=__doc__.splitlines()[0],
+        formatter_class=argparse.ArgumentDefaultsHelpFormatter,
+    )
+    add = parser.add_argument
+    add("hosts", nargs="?", type=int, default=20, help="hosts, including the three member hosts")
+    add("--events", nargs="+", choices=EVENTS, default=list(EVENTS), help="what follows the join")
+    add("--build", type=Path, default="build/compiled", help="directory with the package kvstore to measure")
+    add("--idle", type=float, default=300, help="seconds of the idle period")
+    add("--instances", type=int, default=10, help="new instances")
+    add(
+        "--settle", type=float, default=8, help="seconds for reconnections and problem reports after a change"
+    )
+    add("--timeout", type=float, default=600, help="seconds after which an event has failed")
+    add("--keep", action="store_true", help="keep the hosts' directories and logs")
+    options = parser.parse_args()
+    if options.hosts <= MEMBER_COUNT:
+        parser.error(f"expected more than {MEMBER_COUNT} hosts")
+    if not (options.build / "kvstore").is_dir():
+        parser.error(
+            f"{options.build} has no build: run `make compiled`, or measure the source with --build=."
         )
-        await until_serving(first, founder, timeout_s)
-        token_command = await administer("host", "token")
-        await token_command.wait_exit()  # Otherwise its CPU time would count toward the baseline.
-        token = (await token_command.wait_line(r"^\S{200,}$"))[0]
-
-        cpu_before_s, started_at = usage([first])[0], time.monotonic()
-        joiners = [await up(host, KVCTL_JOIN=token) for host in others]
-        waits = [until_serving(host, joiner, timeout_s) for host, joiner in zip(others, joiners)]
-        times_s = [served_at - started_at for served_at in await asyncio.gather(*waits)]
-        print(f"{count} hosts on {len(os.sched_getaffinity(0))} cores")
-        print(f"all serve the site after {max(times_s):.1f} s (median {statistics.median(times_s):.1f} s)")
-
-        async with Client(first.address, certs_dir=directory / first.name / "identity/admin") as client:
-
-            async def are_all_ok():
-                await asyncio.sleep(POLL_S)
-                return Counter(host.condition for host in conditions(await load(client))) == {OK: count + 1}
-
-            await until(are_all_ok, "all hosts report their status", timeout_s)
-        print(f"all are listed as ok after {time.monotonic() - started_at:.1f} s")
-        cpu_s, memory_mb = usage(others)
-        print(f"per joining host: {cpu_s / count:.2f} CPU seconds, {memory_mb / count:.0f} MB")
-        print(f"the first host: {usage([first])[0] - cpu_before_s:.2f} CPU seconds")
+    return options
 
 
 def main():
-    parser = argparse.ArgumentParser(prog=f"python -m {MODULE}", description=__doc__.splitlines()[0])
-    parser.add_argument("hosts", nargs="?", type=int, default=50, help="joining hosts (default: 50)")
-    parser.add_argument("--timeout", type=float, default=300, help="seconds to wait for them (default: 300)")
-    options = parser.parse_args()
-    if options.hosts < 1:
-        parser.error("at least one host must join")
+    options = parse_options()
     isolate(MODULE)
     make_bridge()
+    sys.stdout.reconfigure(line_buffering=True)
     # An installed package has bytecode. Without it, every process of every host would compile the source.
-    compileall.compile_dir(kvstore.__path__[0], quiet=1)
-    with tempfile.TemporaryDirectory(prefix="kvstore-joining-") as directory:
-        try:
-            asyncio.run(measure(options.hosts, options.timeout, Path(directory)))
-        except (ProgramFailed, AssertionError) as error:
-            sys.exit(str(error))
+    compileall.compile_dir(options.build / "kvstore", quiet=1)
+    kind = "compiled" if any(options.build.glob("*__mypyc*.so")) else "uncompiled"
+    directory = Path(tempfile.mkdtemp(prefix="kvstore-joining-"))
+    print(f"{options.hosts} hosts in {directory}, {len(os.sched_getaffinity(0))} cores, {kind} build")
+    try:
+        sys.exit(0 if asyncio.run(run(options, directory)) else 1)
+    finally:
+        if not options.keep:
+            shutil.rmtree(directory, ignore_errors=True)
 
 
 if __name__ == "__main__":
