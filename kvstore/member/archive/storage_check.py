@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from urllib.parse import unquote, urlsplit
 
 from kvstore.member.archive.stores import StoreFailed, open_store
+from kvstore.member.archive.volumes import create_root
 
 RETRY_S = 3.0
 """The seconds for which a bucket's transient failures are retried, which is short because an operator is waiting."""
@@ -23,7 +24,7 @@ def storage_problem(url: str, variables: Mapping[str, str]) -> str:
     try:
         store = open_store(url, retry_s=RETRY_S)
         if url.startswith("file:"):
-            os.makedirs(unquote(urlsplit(url).path), mode=0o700, exist_ok=True)
+            create_root(unquote(urlsplit(url).path))
         store.list(_DIRECTORY)
         store.write(f"{_DIRECTORY}/empty", [b""])
     except OSError as error:

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, BinaryIO, Final, Protocol, cast
 from urllib.parse import unquote, urlsplit
 
+from kvstore.member.archive.volumes import create_root, require_mounted
 from kvstore.member.settings.values import archive_url
 from kvstore.member.settings.values import redacted as redacted
 from kvstore.shared.disk_sync import sync_directory
@@ -85,7 +86,7 @@ def create_folder(url: str, record: str) -> None:
     with contextlib.suppress(OSError):
         previous_url = Path(record).read_text() if os.path.exists(record) else ""
         if url.startswith("file:") and url != previous_url:
-            os.makedirs(unquote(urlsplit(url).path), mode=0o700, exist_ok=True)
+            create_root(unquote(urlsplit(url).path))
             Path(record).write_text(url)
 
 
@@ -173,13 +174,16 @@ class Folder:
                 self.delete(f"{directory}/{name}")
 
     def _check_mounted(self) -> None:
-        """Raises StoreFailed if the root has turned into an empty directory, as a mount point does on unmounting."""
+        """Raises StoreFailed if the root has turned into an empty directory, as a mount point does on unmounting, and
+        OSError if its volume is known to be missing."""
         root = os.stat(self._path)
         if self._root_stat and not os.path.samestat(root, self._root_stat) and not os.listdir(self._path):
             raise StoreFailed(
                 f"{self._path} was replaced by an empty directory: is its disk mounted? "
                 "For a new archive, restart the member"
             )
+        if not (self._root_stat and os.path.samestat(root, self._root_stat)):
+            require_mounted(self._path)
         self._root_stat = root
 
     def _files(self, directory: str) -> builtins.list[tuple[str, int]]:

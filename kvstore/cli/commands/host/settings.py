@@ -8,6 +8,7 @@ import json
 import os
 from collections.abc import Mapping
 from typing import Any
+from urllib.parse import unquote, urlsplit
 
 import click
 
@@ -20,6 +21,7 @@ from kvstore.cli.failures import CommandFailed, bad_arguments
 from kvstore.cli.options import Command, Settings, flag
 from kvstore.shared.durations import parse_duration
 from kvstore.up import status
+from kvstore.up.decisions import MEMBER
 from kvstore.up.files import HostFiles
 from kvstore.up.flags import RETENTION, archive_location, read_certificates, read_keys
 from kvstore.up.managed.settings import EAB_KEY, NONE, with_sealed_key
@@ -95,14 +97,14 @@ async def _apply(files: HostFiles, options: Mapping[str, str], timeout_s: float)
         "acme-eab-kid": acme.get("acme_eab_kid"),
         "archive": redacted(archive.get("url", "")),
     }
-    if archive:
+    if archive.get("url"):
         shown["archive-key-file"] = {"": "cluster.secret", NONE: NONE}.get(archive.get("key", ""), "stored")
         shown["archive-retention"] = archive.get(RETENTION, "30d")
     return {name: text or NONE for name, text in shown.items()}
 
 
 def _try_storage(files: HostFiles, archive: Mapping[str, str]) -> None:
-    """Raises CommandFailed unless this host's member could write to the archive."""
+    """Raises CommandFailed unless this host can write to the archive."""
     from kvstore.member.archive.storage_check import storage_problem
 
     inherited = dict(os.environ)
@@ -110,6 +112,22 @@ def _try_storage(files: HostFiles, archive: Mapping[str, str]) -> None:
         inherited = status.query(str(files.path))["flags"]["variables"]
     if problem := storage_problem(archive["url"], {**inherited, **archive}):
         raise CommandFailed(f"the archive does not work, so no setting was changed: {problem}")
+    if archive["url"].startswith("file:"):
+        _warn_about_directory(files, unquote(urlsplit(archive["url"]).path))
+
+
+def _warn_about_directory(files: HostFiles, path: str) -> None:
+    """Prints what the operator must still do. The setting is accepted, because the units can be changed afterward."""
+    if os.stat(path).st_dev == os.stat("/").st_dev:
+        click.echo(f"Warning: {path} is on the root file system; is the backup volume mounted?", err=True)
+    with contextlib.suppress(OSError, KeyError):
+        member_root = f"/proc/{status.part_of(status.query(str(files.path)), MEMBER)['pid']}/root"
+        if os.path.exists(member_root) and not os.access(member_root + os.path.realpath(path), os.W_OK):
+            click.echo(
+                f"Warning: nothing is backed up yet, because the member cannot write to {path}. On each member host, "
+                f"add ReadWritePaths=-{path} with `systemctl edit kvstore-up`, and restart the unit.",
+                err=True,
+            )
 
 
 def _acme_changes(old: Mapping[str, str], options: Mapping[str, str]) -> dict[str, str]:
