@@ -158,6 +158,14 @@ class Settings:
             given["endpoints"] = ",".join(self.endpoints)
         try:
             name, context_settings = contexts.select(self.context, given, os.environ)
+            has_cluster = (
+                name or given.keys() & {"endpoints", *contexts.PATHS} or "KVCTL_CONFIG" in os.environ
+            )
+            if not has_cluster and (user := os.environ.get("_KVCTL_UNIT_IDENTITY")):
+                from kvstore.cli.unit_identity import wait_for_identity  # Only systemd units need it.
+
+                wait_for_identity(user)
+                name, context_settings = contexts.select(self.context, given, os.environ)
         except ValueError as error:
             raise CommandFailed(str(error)) from None
         self._warn_if_redirected(name)

@@ -80,6 +80,8 @@ class Parts:
             options["listen_https"] = ":443"
         flags += [f"--{name.replace('_', '-')}={value}" for name, value in options.items() if value]
         command = [*_KVCTL, "route", "builtin", *flags, *launch.proxy_flags]
+        if launch.awaited_status_port:
+            command.append("--status-listen=")
         return Program(PROXY, command, self._client_environment(PROXY_USER), host.read_at_start(PROXY))
 
     def _client_environment(self, user: str) -> dict[str, str]:

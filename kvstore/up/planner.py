@@ -34,7 +34,8 @@ class Planner:
             launch.awaited_path = ""  # The announcer outlasts a restart of the engine.
         if launch.awaited_path and not launch.podman_engine:
             launch.podman_engine = podman.find_engine()
-        stamps = [launch.current_engine, *(_stamp(os.path.join(launch.directory, name)) for name in INPUTS)]
+        stamps = [_stamp(os.path.join(launch.directory, name)) for name in INPUTS]
+        stamps += [launch.current_engine, bool(launch.awaited_status_port)]
         if stamps == self._stamps:
             return {}
         parts = Parts(launch)

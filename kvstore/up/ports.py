@@ -19,19 +19,23 @@ from kvstore.shared.system import listening, sd_notify
 RELEASE_S = 2.0
 """How long systemd may take to close a socket that is no longer needed."""
 HTTPS = (listening.ALL_ADDRESSES, 443)
+STATUS = "status_listen"
 _FIRST_DESCRIPTOR = 3  # see sd_listen_fds(3)
 
 Addresses = Mapping[str, Sequence[tuple[str, int]]]
 
 
-def open_ports(addresses: Addresses, takes_over: bool) -> dict[str, list[socket.socket]]:
-    """Returns the sockets for the hosts and ports of each flag. Raises OSError, with a description as its file name."""
+def open_ports(addresses: Addresses, takes_over: bool, optional: str = "") -> dict[str, list[socket.socket]]:
+    """Returns the sockets for the hosts and ports of each flag, also on addresses that the host does not have yet. The
+    `optional` flag gets no sockets if it fails. Raises OSError, with a description as its file name."""
     stored, deadline = _stored(), 0.0
     sockets: dict[str, list[socket.socket]] = {}
     for flag, wanted in addresses.items():
         while flag not in sockets:
             try:
-                sockets[flag] = listening.listen(wanted, takes_over=takes_over, reusable=stored)
+                sockets[flag] = listening.listen(
+                    wanted, takes_over=takes_over, reusable=stored, may_be_late=True
+                )
             except OSError as error:
                 # After a change of the flags, a stored socket may have the same port at another address.
                 ports = {port for _, port in wanted}
@@ -40,6 +44,9 @@ def open_ports(addresses: Addresses, takes_over: bool) -> dict[str, list[socket.
                     _discard(blocking)
                     deadline = time.monotonic() + RELEASE_S
                 if error.errno != errno.EADDRINUSE or time.monotonic() >= deadline:
+                    if flag == optional:
+                        sockets[flag] = []
+                        break
                     where = ", ".join(join_address(*address).lstrip("*") for address in wanted)
                     reason = str(error.strerror).partition(" (while")[0]
                     raise OSError(error.errno, reason, f"cannot listen on {where}") from None

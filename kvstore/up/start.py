@@ -10,7 +10,7 @@ from typing import Any
 
 from kvstore.hosts.records import HostsError
 from kvstore.shared.system.address_guard import RUN_VARIABLE
-from kvstore.up import confinement, introduction, layout, membership, ports
+from kvstore.up import confinement, introduction, layout, membership, ports, unit_identities
 from kvstore.up.directory import HostDirectory
 from kvstore.up.kinds import Host, identify
 from kvstore.up.plan import Launch
@@ -28,11 +28,14 @@ def prepare(
     os.environ[RUN_VARIABLE] = os.urandom(8).hex()
     launch.is_first_start = not (directory.path / layout.LOCK).exists()
     launch.lock = directory.lock()
+    unit_identities.mark_external(bool(launch.given.connection))
     if proxy_options and not launch.has_https_flag and identify(directory.path).needs_https:
         addresses = {**addresses, "listen_https": [ports.HTTPS]}
     # The ports are opened early, so that visitors can already connect.
     sockets = _listen(addresses, proxy_options.get("take_over", False))
     launch.sockets = {name: [sock.detach() for sock in group] for name, group in sockets.items()}
+    if not sockets.get(ports.STATUS):
+        launch.awaited_status_port = [*addresses.get(ports.STATUS, ())]
     host = membership.settle(directory, request, launch)
     if proxy_options:
         proxy_state = proxy_options["state_dir"] or str(directory.proxy_state)
@@ -65,7 +68,7 @@ def _avoid_unusable_state(path: str, host: Host, launch: Launch, proxy_options: 
 
 def _listen(addresses: ports.Addresses, takes_over: bool) -> dict[str, list[socket.socket]]:
     try:
-        return ports.open_ports(addresses, takes_over)
+        return ports.open_ports(addresses, takes_over, optional=ports.STATUS)
     except OSError as error:
         remedies: dict[int | None, str] = {
             errno.EACCES: "run as root, or ",

@@ -7,7 +7,7 @@
      "warnings": ["…"],
      "flags": {…}}
 
-"findings" are the problems that the agent has found although every part works. They do not make the host unhealthy,
+"findings" are the problems that remain although every part works. They do not make the host unhealthy,
 because a restart would not solve them. "flags" is for the agent and `kvctl host`, and can contain credentials, so only
 the directory's owner may connect.
 

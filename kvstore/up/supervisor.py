@@ -21,6 +21,7 @@ from kvstore.shared.system import sd_notify
 from kvstore.shared.system.memory_files import memory_file
 from kvstore.up import status
 from kvstore.up.decisions import HEARTBEAT_S, KILL, MEMBER, START, Supervision
+from kvstore.up.late_ports import LatePorts
 from kvstore.up.output import LineReader, Log, without_info
 from kvstore.up.plan import STOP_SIGNALS, Launch, Program
 from kvstore.up.planner import Planner
@@ -58,6 +59,8 @@ class Supervisor:
     def __init__(self, launch: Launch) -> None:
         self._log = Log()
         self._launch, self._planner = launch, Planner(launch)
+        self._late_ports = LatePorts(launch)
+        self._port_findings: list[str] = []
         self._children: dict[str, Child] = {}
         self._decisions = Supervision((), launch.is_new, self._log.say)
         self._directory, self._lock, self._summary = launch.directory, launch.lock, ""
@@ -97,6 +100,10 @@ class Supervisor:
 
     def _follow_plan(self) -> None:
         """Adds, replaces and retires parts as the host's files demand. Raises OSError."""
+        known, self._port_findings = self._port_findings, self._late_ports.check()
+        for finding in self._port_findings:
+            if finding not in known:
+                self._log.say(f"warning: {finding}")
         for name, program in self._planner.changes().items():
             if program is None:
                 self._decisions.retire(name)
@@ -245,10 +252,11 @@ class Supervisor:
             history = {"restarts": max(part.start_count - 1, 0), "has_failed": part.has_failed}
             parts.append(fields | history | {"details": child.details})
         launch, given = self._launch, self._launch.given
+        findings = [finding for child in self._children.values() for finding in child.findings]
         return {
             "status": self._decisions.status(self._now),
             "parts": parts,
-            "findings": [finding for child in self._children.values() for finding in child.findings],
+            "findings": findings + self._port_findings,
             "warnings": [warning for warnings in self._warnings.values() for warning in warnings],
             "flags": {
                 "settings": given.settings,

@@ -14,16 +14,31 @@ from pathlib import Path
 
 from kvstore.client.tls import CLIENT_FILES
 from kvstore.shared.system.durable import write_file
+from kvstore.shared.system.units import EXTERNAL_MARKER, IDENTITIES
 
 USERS = ("announcer", "router", "backup")
 _CONTEXT = "current-context: up\ncontexts:\n  up:\n    endpoints: '{endpoints}'\n    certs-dir: {mirror}\n"
 
 
+def unit_directory() -> Path | None:
+    """Returns the directory of the mirrors, or None outside kvstore-up.service."""
+    path = Path(os.environ.get("RUNTIME_DIRECTORY", ""))
+    return path if path.name == IDENTITIES.name else None
+
+
+def mark_external(is_external: bool) -> None:
+    """Tells the other units whether they would wait for their identities in vain. Raises OSError."""
+    if runtime_directory := unit_directory():
+        if is_external:
+            (runtime_directory / EXTERNAL_MARKER).touch()
+        else:
+            (runtime_directory / EXTERNAL_MARKER).unlink(missing_ok=True)
+
+
 def publish(directory: Path) -> None:
     """Makes the mirrors equal to the identities in a host's directory. It does nothing outside kvstore-up.service, and
     skips a user whose group does not exist. Raises OSError."""
-    runtime_directory = Path(os.environ.get("RUNTIME_DIRECTORY", ""))
-    if runtime_directory.name != "kvstore-up":
+    if not (runtime_directory := unit_directory()):
         return
     for user in USERS:
         identity, mirror = directory / "identity" / user, runtime_directory / user

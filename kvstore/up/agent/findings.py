@@ -3,21 +3,36 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import time
 from pathlib import Path
 from typing import Any
 
 from kvstore.shared.certs_layout import CA_CERT
+from kvstore.shared.system import units
 from kvstore.transport.tls.der import first_to_expire
 from kvstore.up.kinds import ANNOUNCER_USER, Host, Managed
+from kvstore.up.unit_identities import unit_directory
 
 EXPIRY_WARNING_S = 30 * 86_400
 """The time before the CA's expiry from which it is a problem, as in the console and the shipped alert."""
 
 
 def backup_problem(member: dict[str, Any]) -> str:
-    """Returns what the member has reported about its archive. `member` is the supervisor's report on that part."""
-    return str(member.get("details", {}).get("archive_problem", ""))
+    """Returns the problems of the archive and the snapshots. `member` is the supervisor's report on that part."""
+    problems = [member.get("details", {}).get("archive_problem", "")]
+    if (
+        unit_directory()
+        and os.path.exists(units.SNAPSHOT_FAILED)
+        and units.is_enabled("kvstore-backup.timer")
+    ):
+        remedy = (
+            "see `journalctl -u kvstore-backup`, and run `systemctl start kvstore-backup`"
+            if member
+            else "this host has no member, so disable kvstore-backup.timer here, and enable it on a member host"
+        )
+        problems.append(f"the last hourly snapshot failed: {remedy}")
+    return "; ".join(filter(None, problems))
 
 
 def ca_problem(host: Host) -> str:

@@ -76,7 +76,12 @@ class Health:
                 unreachable_at = now
             # A member that keeps exiting, as on a full disk, can interrupt a handshake, which looks like a rejection.
             may_be_restart = isinstance(error, Unreachable) and now - unreachable_at < TOLERANCE_S
-            if is_rejection := _is_rejection(error) and not may_be_restart:
+            is_rejection = _is_rejection(error) and not may_be_restart
+            if "not yet valid" in problem:
+                problem += (
+                    "; check the hosts' clocks, and if they are right, see `kvctl host recover --new-ca`"
+                )
+            elif is_rejection:
                 problem = (
                     f"the cluster rejects this host ({problem}); if the host was removed, or has missed a CA rotation "
                     "or a restore, restart `kvctl up` with a new join token"

@@ -1,0 +1,15 @@
+"""The files through which kvstore's systemd units learn about each other. Their sandboxes can all see these paths."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+IDENTITIES = Path("/run/kvstore-up")
+EXTERNAL_MARKER = "external"
+"""Exists in IDENTITIES if `kvctl up` uses the operator's endpoints, and so will never have identities to share."""
+SNAPSHOT_FAILED = Path("/run/kvstore-backup/failed")
+CONFIGURATION = Path("/etc/systemd/system")
+
+
+def is_enabled(unit: str) -> bool:
+    return any((wants / unit).is_symlink() for wants in CONFIGURATION.glob("*.wants"))
