@@ -61,9 +61,10 @@ class Follower:
         same."""
         if self._settled_view is None:
             return False
-        with contextlib.suppress(ClientError, Unavailable, TimeoutError):
-            async with asyncio.timeout(SKIP_TIMEOUT_S):
-                return self._settled_view == await self._read(client, state)
+        if self._settled_view is not None:
+            with contextlib.suppress(ClientError, TimeoutError):
+                async with asyncio.timeout(SKIP_TIMEOUT_S):
+                    return await views.seems_current(self._settled_view, client, state)
         return False
 
     async def _read(self, client: Client, state: HostState) -> View:

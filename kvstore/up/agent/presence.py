@@ -36,7 +36,8 @@ class Presence:
             is_alive = False
         if not is_alive:
             self._lease = (await client.lease_grant(TTL_S)).id
-        stored = (await client.get(key := STATUSES + host_id)).kvs
+        # The round has just read from a quorum, so the member has this host's earlier writes.
+        stored = (await client.get(key := STATUSES + host_id, serializable=True)).kvs
         if self._written_lease == self._lease and stored and stored[0].lease != self._lease:
             self._is_shared_until = time.monotonic() + TTL_S
         if [(kv.value, kv.lease) for kv in stored] != [(status.encode(), self._lease)]:

@@ -58,7 +58,7 @@ async def test_an_agent_skips_a_few_rounds_but_only_while_nothing_happens(site, 
             lambda: site.admin.member_add(["https://127.0.0.2:1"], learner=True),
         ):
             await follower.follow(client, state, {"status": "ready"})
-            reads = record_calls(monkeypatch, views, "read_managed")
+            reads = record_calls(monkeypatch, views, "seems_current")
             await loop.until_next_round(follower, client, state)
             assert len(reads) == loop.SKIPPED_ROUNDS_MAX
             await change()

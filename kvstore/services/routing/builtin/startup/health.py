@@ -52,8 +52,9 @@ class StoreCheck:
     async def _check(self) -> str:
         try:
             async with asyncio.timeout(CHECK_S):
-                for prefix in self._prefixes:
-                    await self._client.get(prefix, count_only=True, serializable=True)
+                await asyncio.gather(
+                    *(self._client.get(key, count_only=True, serializable=True) for key in self._prefixes)
+                )
         except (AuthenticationFailed, NoUserName, PermissionDenied, Unauthenticated) as error:
             return (
                 f"the store rejects the proxy ({error.message}), so routes are not updated: "
