@@ -137,6 +137,8 @@ def _changes(
 ) -> dict[str, bytes]:
     cluster = fleet.managed()
     if not cluster.next_signer and new_ca_valid_for is None:
+        if target == rotation.FINISH and _is_old_ca_trusted(directory, fleet):
+            return {}  # The cluster has reached the last stage since the command was interrupted.
         raise HostsError("no rotation is in progress: run `kvctl certs rotate-ca start` first")
     if target == rotation.FINISH and (labels := rotation.stranded(fleet, directory.revoked, time.time())):
         raise HostsError(
@@ -150,6 +152,13 @@ def _changes(
     authority = Authority.create(new_key(), new_ca_valid_for)
     cluster = rotation.started(cluster, pem.of_certificates(authority.certificate), target)
     return {CLUSTER_KEY: cluster.encode(), **vault.sealed_ca_key(directory.secret, authority)}
+
+
+def _is_old_ca_trusted(directory: ManagedDirectory, fleet: Fleet) -> bool:
+    """Returns whether a host or a local client directory trusts more CAs than the cluster does."""
+    counts = [len(status.trusted) for status in fleet.statuses.values()]
+    counts += [len(files.read_certificates(holder.path / CA_CERT)) for holder in directory.holders()]
+    return max(counts, default=0) > len(fleet.managed().trusted)
 
 
 async def _follow(client: aio.Client, target: str) -> Fleet:

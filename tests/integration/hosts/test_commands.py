@@ -118,6 +118,11 @@ async def test_an_application_survives_a_staged_rotation(site):
             assert "clients/app" in await error_of(first, "certs rotate-ca")
         await with_agents(site, [first], first.kvctl(f"certs rotate-ca {stage}"))
         assert await is_accepted(site, copy)
+    # An interrupted `finish` leaves the old CA in the directory.
+    assert "no rotation is in progress" in await error_of(first, "certs rotate-ca finish")
+    shutil.copy(copy / "ca.crt", source)
+    await first.kvctl("certs rotate-ca finish")
+    assert (source / "ca.crt").read_text().count("BEGIN") == 1
     await first.kvctl("certs status")
     assert {row["status"] for row in await rows(first, "certs list")} == {"ok"}
     assert not list(first.path.rglob("ca*.key"))
