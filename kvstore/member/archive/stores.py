@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, BinaryIO, Final, Protocol, cast
 from urllib.parse import unquote, urlsplit
 
-from kvstore.member.archive.volumes import create_root, require_mounted
+from kvstore.member.archive.volumes import create_root, require_mounted, wait_until_mounted
 from kvstore.member.settings.values import archive_url
 from kvstore.member.settings.values import redacted as redacted
 from kvstore.shared.disk_sync import sync_directory
@@ -81,12 +81,13 @@ def open_store(url: str, *, retry_s: float = 300.0, on_retry: Callable[[str], No
 
 def create_folder(url: str, record: str) -> None:
     """Creates the root directory of an archive on a member's first start with this URL. `record` is the path of the
-    file in which the member remembers its previous URL. Errors are ignored, because the archiver reports the missing
-    directory."""
+    file in which the member remembers its previous URL. It blocks while the directory's volume is not mounted. Errors
+    are ignored, because the archiver reports the missing directory."""
     with contextlib.suppress(OSError):
         previous_url = Path(record).read_text() if os.path.exists(record) else ""
         if url.startswith("file:") and url != previous_url:
-            create_root(unquote(urlsplit(url).path))
+            wait_until_mounted(path := unquote(urlsplit(url).path))
+            create_root(path)
             Path(record).write_text(url)
 
 

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import errno
 import os
+import time
 from pathlib import Path
+
+_POLL_S = 1.0
 
 
 def require_mounted(path: str, table: str = "/etc/fstab") -> None:
@@ -22,6 +25,14 @@ def require_mounted(path: str, table: str = "/etc/fstab") -> None:
         mount_point = fields[1].replace("\\040", " ")
         if real_path.is_relative_to(mount_point) and not os.path.ismount(mount_point):
             raise OSError(errno.ENODEV, f"the volume {mount_point} of {table} is not mounted", path)
+
+
+def wait_until_mounted(path: str) -> None:
+    while True:
+        try:
+            return require_mounted(path)
+        except OSError:
+            time.sleep(_POLL_S)
 
 
 def create_root(path: str) -> None:

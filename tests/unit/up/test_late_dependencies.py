@@ -2,6 +2,7 @@
 
 import os
 import socket
+from types import SimpleNamespace
 
 import pytest
 
@@ -49,9 +50,16 @@ def test_archive_is_not_written_under_an_unmounted_volume(tmp_path, monkeypatch)
     volume.mkdir()
     table.write_text(f"/dev/a / ext4 rw\n#/dev/b {tmp_path} ext4 rw\n/dev/c {volume} ext4 nofail 0 0\n")
     monkeypatch.setattr(volumes.require_mounted, "__defaults__", (str(table),))
-    stores.create_folder(f"file://{volume}/kv", str(tmp_path / "record"))
     with pytest.raises(stores.StoreFailed, match="is not mounted"):
         stores.Folder(str(volume)).write("history/file", [b""])
     assert not os.listdir(volume)
     stores.create_folder(f"file://{volume}2", str(tmp_path / "record"))
     stores.Folder(f"{volume}2").write("history/file", [b""])
+
+    def mount(seconds):
+        assert not os.listdir(volume)
+        table.unlink()
+
+    monkeypatch.setattr(volumes, "time", SimpleNamespace(sleep=mount))
+    stores.create_folder(f"file://{volume}/kv", str(tmp_path / "record"))
+    assert not table.exists() and os.listdir(volume) == ["kv"]
