@@ -18,7 +18,9 @@ from kvstore.hosts.records import IDENTITIES, MEMBER, SETTINGS_KEY, TOKENS, Flee
 from kvstore.services.certificates.rekeying import rekey
 from kvstore.services.certificates.secret import SECRET_BYTES, Secret
 from kvstore.up.files import HostFiles
+from kvstore.up.flags import RETENTION
 from kvstore.up.managed import kept_secrets
+from kvstore.up.managed.settings import NONE
 
 COMPACTION_S = 3600.0
 """The time limit for the compaction in seconds, which allows for a long history on a slow disk."""
@@ -40,6 +42,14 @@ async def replace_all(client: Client, files: HostFiles, old: str, authority: Aut
     fleet, new = await store.load(client), secrets.token_hex(SECRET_BYTES)
     kept_secrets.keep(files, old)
     kept_secrets.keep(files, new)
+    archive = {}
+    with contextlib.suppress(
+        HostsError, ValueError
+    ):  # Overwritten settings must not prevent the replacement.
+        archive = vault.archive(fleet, old)
+    for key in set(archive.get("key", "").split()) - {NONE}:
+        kept_secrets.keep(files, key)
+    retention = {RETENTION: archive[RETENTION]} if RETENTION in archive else {}
     earlier = [
         Secret(vault.proxy_secret(fleet, old)),
         *map(_proxy_secret, kept_secrets.read_all(files).values()),
@@ -55,7 +65,7 @@ async def replace_all(client: Client, files: HostFiles, old: str, authority: Aut
     values = {
         SETTINGS_KEY: encode_settings(settings),
         **vault.sealed(new, store.PROXY_SECRET_KEY, _proxy_secret(new).password.encode()),
-        **vault.sealed(new, store.ARCHIVE_KEY, encode_settings(_NO_ARCHIVE)),
+        **vault.sealed(new, store.ARCHIVE_KEY, encode_settings(_NO_ARCHIVE | retention)),
     }
     await founding.replace_ca(client, new, authority, values)
     # Later backups would otherwise contain revisions that the old secrets decrypt.

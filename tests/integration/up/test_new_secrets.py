@@ -136,7 +136,7 @@ def test_an_interrupted_replacement_is_completed_and_keeps_what_backups_need(hos
     host, key_file = hosts[0], tmp_path / "key"
     key_file.write_text(ARCHIVE_KEY)
     archive = {"KVSTORE_ARCHIVE_URL": f"file://{tmp_path}/archive", "KVSTORE_ARCHIVE_KEY_FILE": str(key_file)}
-    host.launch(**archive).ready().token()
+    host.launch(**archive, KVSTORE_ARCHIVE_RETENTION="365d").ready().token()
     acme = ["--acme-email=a@shop.example", "--acme-directory=https://127.0.0.1:1/"]
     host.run("host", "settings", *acme, "--acme-eab-kid=shop", f"--acme-eab-key-file={key_file}")
     host.run("certs", "create-client", "shop")
@@ -147,6 +147,7 @@ def test_an_interrupted_replacement_is_completed_and_keeps_what_backups_need(hos
     host.run("auth", "disable")
     host.process.stop()
     host.files.write_object(layout.NEW_KEYS, old_keys)
+    host.files.remove(layout.ARCHIVE_KEY)  # A new host finds the key only in the data.
 
     assert is_killed(host, "compact")
     assert "repeat the command with --new-secrets" in recover(host)[1]
@@ -169,6 +170,8 @@ def test_an_interrupted_replacement_is_completed_and_keeps_what_backups_need(hos
     with Client(host.files.endpoints(), certs_dir=host.directory / "certs/clients/shop") as client:
         client.put("shop/order", "paid")
     assert "KVSTORE_ARCHIVE_URL" not in Path(f"/proc/{pids(host.process)['member']}/environ").read_text()
+    assert b"need an archive" in host.kvctl("host", "settings", "--archive-retention=1d")[2]
+    assert "365d" in host.run("host", "settings", f"--archive=file://{tmp_path}/new-archive")
 
 
 @pytest.mark.deep

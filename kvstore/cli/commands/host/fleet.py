@@ -152,7 +152,7 @@ def remove(settings: Settings, name: str) -> None:
         if host.role == MEMBER or host.demoted_until_s:
             _warn(
                 "the host's disk can decrypt the CA's key, so erase it; if it was stolen, run "
-                "`kvctl host recover --new-secrets`, as the security policy describes"
+                "`kvctl host recover --new-secrets`, as the security policy describes, or create a new cluster"
             )
         if _valid_tokens(fleet):
             _warn("a host that has a valid token can join again as a new host: see `kvctl host token --list`")

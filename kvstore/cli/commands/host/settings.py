@@ -149,12 +149,12 @@ def _acme_changes(old: Mapping[str, str], options: Mapping[str, str]) -> dict[st
 
 def _new_archive(old: Mapping[str, str], options: Mapping[str, str]) -> dict[str, str]:
     url, key_file, retention = options["archive"], options["archive_key_file"], options["archive_retention"]
-    if url == NONE or not (url or old):
+    if url == NONE or not (url or old.get("url")):
         if key_file or retention:
             raise bad_arguments(
                 "--archive-key-file and --archive-retention need an archive: pass --archive URL"
             )
-        return {}
+        return {} if url == NONE else dict(old)
     archive = dict(old)
     if url:
         location = archive_location(url)
