@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from functools import partial
 
+from kvstore.hosts.store import ARCHIVE_KEY
 from tests.system.operations.actions import free_space, require_tls_failure
 from tests.system.operations.application import ORDERS, USER
 from tests.system.operations.checks import WrongResult
@@ -19,11 +20,18 @@ def recover(cluster: Cluster, step: Step) -> None:
     """Recovers from the loss of the quorum. Only the writes that the host has not stored may be lost."""
     host, application = cluster.hosts[step.host], cluster.application
     revision = cluster.ask(host, lambda client: client.status()).revision
+    stored = cluster.run(host, "get", ARCHIVE_KEY, "--keys-only", "--consistency=s", *_own_member(host))
     with application.writing:
         _recover_on(cluster, step, host)
         application.acknowledged = {key: at for key, at in application.acknowledged.items() if at <= revision}
     rejoining = step.after.hosts if step.action in AFTER_A_LEAK else step.after.members
     _rebuild(cluster, step, step.before.is_full, rejoining)
+    if step.after.archives and not stored.strip():  # The member was behind when the archive was enabled.
+        cluster.run(host, "host", "settings", f"--archive={cluster.archive_url}")
+
+
+def _own_member(host: Host) -> list[str]:
+    return [f"--endpoints={host.endpoint}", f"--certs-dir={host.directory}/identity/admin"]
 
 
 def restore_snapshot(cluster: Cluster, step: Step) -> None:
