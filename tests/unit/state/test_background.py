@@ -81,6 +81,7 @@ def test_catching_up_pauses_until_changed_permissions_are_checked(replica):
     replica.step()
     before = len(sink.received)
     replica.do(Kind.ROLE_ADD, pb.AuthRoleAddRequest(name="role"))
+    replica.do(Kind.ROLE_DELETE, pb.AuthRoleDeleteRequest(role="role"))
     run_jobs_only(replica)
     assert len(sink.received) == before < VERSIONS
     replica.turns()
