@@ -9,6 +9,7 @@ from dataclasses import dataclass
 _FENCED = re.compile(
     r"^```(\w+)(?: (\S+))?\n(.*?)^```\n(?:\n?```(?:text|json)\n(.*?)^```\n)?", re.DOTALL | re.MULTILINE
 )
+_IN_LIST_ITEM = re.compile(r"^( +)```\w.*?^\1```\n", re.DOTALL | re.MULTILINE)
 _INDENTED = re.compile(r"^\n((?:    )(?:kvstore|kvctl) .*\n(?:    .*\n|\n(?=    ))*)", re.MULTILINE)
 
 
@@ -28,6 +29,7 @@ class Block:
 
 def blocks(text: str) -> list[Block]:
     """Returns the blocks of a page in order. An indented block that begins with kvstore or kvctl counts as `sh`."""
+    text = _IN_LIST_ITEM.sub(lambda match: textwrap.dedent(match[0]), text)
     text = _INDENTED.sub(lambda match: f"\n```sh\n{textwrap.dedent(match[1])}```\n", text)
     return [
         Block(language, label, body, output or None)

@@ -6,6 +6,8 @@ paste them.
     ```python           is run by Python.
     ```LANGUAGE FILE    is written to FILE before the first block is run.
 
+A block in a numbered step is indented by four spaces, with its fences.
+
 An indented block that begins with kvstore or kvctl is run, too. If a block has no output on the page, all its
 commands must succeed. The ports on the page are replaced by free ones, and replaced back in the output. If a page
 does not start kvstore, the test starts a member for it.
