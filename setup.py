@@ -1,5 +1,5 @@
 """The build backend. If a C compiler is available, mypyc compiles the modules on the request path. Otherwise, or if
-compilation fails, the wheel is pure Python. See docs/explanation/decisions/0006-compiled.md.
+compilation fails, the wheel is pure Python. See docs/development/decisions/0006-compiled.md.
 
 KVSTORE_COMPILE overrides the choice:
     0         do not compile

@@ -1,6 +1,6 @@
 """Opens a data directory that holds etcd's files, so that kvstore replaces that etcd member, even in a cluster.
 
-The procedure is a state machine (take_over.Phase, docs/explanation/decisions/0008-taking-etcds-place.md). This module
+The procedure is a state machine (take_over.Phase, docs/development/decisions/0008-taking-etcds-place.md). This module
 decides what starting kvstore does in each phase:
 
     ABSENT               copies etcd's database, or a snapshot of it while etcd runs

@@ -39,7 +39,7 @@ Progress = Callable[[str, int, int], object]
 
 
 class Phase(enum.Enum):
-    """The states of a takeover. docs/explanation/decisions/0008-taking-etcds-place.md describes them and their
+    """The states of a takeover. docs/development/decisions/0008-taking-etcds-place.md describes them and their
     transitions."""
 
     ABSENT = enum.auto()  # kvstore has no data yet

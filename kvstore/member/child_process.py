@@ -1,4 +1,4 @@
-"""Starts the helper processes of a member, and classifies their failures. docs/explanation/architecture.md lists
+"""Starts the helper processes of a member, and classifies their failures. docs/development/architecture.md lists
 them."""
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 A log entry holds a batch: all writes that a member received in one iteration of its event loop. That member encodes the
 batch once, and the same bytes go to the leader, the write-ahead log and every follower
-(docs/explanation/decisions/0002).
+(docs/development/decisions/0002).
 
     batch   := origin u64 | incarnation u64 | sequence u64 | count u32 | command * count        (big-endian)
     command := kind u8 | length u32 | payload

@@ -11,6 +11,7 @@ from kvstore.member.settings.flags import ALIASES
 from kvstore.relay.command import FLAGS
 from tests.support.fixtures.cli_options import parse
 from tests.support.pages import MANUAL_PAGES, path_of
+from tools.code_blocks import Block, blocks
 from tools.site import __main__ as site
 
 ROOT = Path(__file__).parents[2]
@@ -89,6 +90,11 @@ def test_every_table_column_has_a_label_and_no_link_shows_a_file_name(page):
     assert re.findall(r"\[[\w/.-]+\.md\]\(", text) == []
 
 
+def test_a_block_in_a_numbered_step_is_read_with_its_output():
+    page = "1. Write:\n\n    ```sh\n    a\n\n    kvctl b \\\n      c\n    ```\n\n    ```text\n    OK\n    ```\n"
+    assert blocks(page) == [Block("sh", "", "a\n\nkvctl b \\\n  c\n", "OK\n")]
+
+
 def test_the_site_has_every_page(tmp_path):
     site.main(tmp_path)
     assert (tmp_path / "site-pages/source/kvstore/member/api/services/kv.py.md").exists(), (
@@ -132,7 +138,7 @@ def test_messages_are_quoted_as_the_product_prints_them(page):
 
 
 def test_the_architecture_page_names_every_package_and_only_existing_functions():
-    text = (ROOT / "docs/explanation/architecture.md").read_text()
+    text = (ROOT / "docs/development/architecture.md").read_text()
     packages = {f"`kvstore/{path.parent.name}/`" for path in (ROOT / "kvstore").glob("*/__init__.py")}
     assert {package for package in packages if package not in text} == set()
     steps = re.findall(r"\[`([\w.]+)`\]\(\.\./\.\./([\w/]+\.py)\)", text)

@@ -49,7 +49,7 @@ def main(folder: Path) -> None:
         str(page) for page in map(place, written) if page.suffix == ".md" and page.parts[0] != "source"
     }
     expected = {page for page in expected if "/decisions/" not in page and not page.endswith("/index.md")}
-    mismatched = in_navigation ^ (expected | {"explanation/decisions/index.md"})
+    mismatched = in_navigation ^ (expected | {"development/decisions/index.md"})
     if mismatched:
         sys.exit(
             f"tools/site/zensical.toml: the navigation is missing these pages, or lists them although they do not "
@@ -109,7 +109,7 @@ def lines(text: str, transform: Callable[[str], str]) -> Iterator[str]:
     """Yields the lines of a page, converted for zensical. `transform` is applied to each line outside code blocks."""
     fence, previous = "", ""
     for line in text.splitlines():
-        mark = re.match(r"(`{3,})(\w*) ?(.*)", line)
+        mark = re.match(r"( *`{3,})(\w*) ?(.*)", line)
         if fence:
             fence = "" if line.startswith(fence) else fence
             yield line

@@ -17,6 +17,6 @@ of one cluster. A base snapshot is a copy of the database, onto which a restore 
     s3*.py          the Store for S3 buckets, its settings and its error messages
     log_tail.py     reads the member's write-ahead log
 
-kvstore/backup/point_in_time.py restores from an archive. docs/explanation/decisions/0009-archive.md explains the
+kvstore/backup/point_in_time.py restores from an archive. docs/development/decisions/0009-archive.md explains the
 design.
 """

@@ -21,5 +21,5 @@
     keys.py       creates and encrypts private keys, and reads certificates
 
 The worker is a child process. Only the worker imports `acme`, and the worker exits when idle. See
-docs/explanation/decisions/0011-certificates.md.
+docs/development/decisions/0011-certificates.md.
 """

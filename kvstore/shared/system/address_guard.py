@@ -1,7 +1,7 @@
 """Verifies that a container's address still leads to that container, without asking the engine or the store.
 
 Docker deletes a container's randomly named veth interface before it reuses the container's address.
-See docs/explanation/decisions/0012-container-addresses.md.
+See docs/development/decisions/0012-container-addresses.md.
 """
 
 from __future__ import annotations

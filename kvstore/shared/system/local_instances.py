@@ -2,7 +2,7 @@
 
 The supervisor creates a pair of datagram sockets, which outlives both parts. Each datagram is "EXPIRY KEY VALUE", with
 the key and value that the store would have. An empty VALUE retracts the instance. EXPIRY is a time.monotonic(), so that
-a restarted proxy ignores old datagrams. See docs/explanation/decisions/0012-container-addresses.md.
+a restarted proxy ignores old datagrams. See docs/development/decisions/0012-container-addresses.md.
 
 The supervisor imports this module, so it imports little.
 """

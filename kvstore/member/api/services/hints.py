@@ -115,7 +115,7 @@ class DelayedProposals:
     Writing a log entry wakes two threads in every member, which compete for the CPU with a router and its proxy on the
     same host. On two cores, the time from a service's readiness notification (READY=1) to its first response through
     the proxy is 4.0 ms without the delay and 2.8 ms with it. The delay makes no difference if members have dedicated
-    hosts, because notified routers do not wait for the log (docs/explanation/decisions/0007-hints.md)."""
+    hosts, because notified routers do not wait for the log (docs/development/decisions/0007-hints.md)."""
 
     def __init__(self, driver: Driver, call_later: Callable[[float, Callable[[], None]], object]) -> None:
         self._driver = driver

@@ -4,7 +4,7 @@ LMDB rounds an entry above 2 KiB up to whole pages, and a key's newest record is
 value of 4,100 bytes would take 16 KiB. A large record is therefore split. The first part, its head, stays in both
 tables, and is marked by the top bit of the record's depth byte. The second part, its body, is stored once in the table
 `bodies`. records.py describes the fields of a record, and checksums.py the checks. See
-docs/explanation/decisions/0010-large-records.md.
+docs/development/decisions/0010-large-records.md.
 
     history: position -> head, without the position
     keys:    key      -> head | check of the whole record | check of the preceding bytes

@@ -1,7 +1,7 @@
 """The storage process: the only writer of LMDB. Receives batches of packed bytes, and commits each in one transaction.
 
 It is a process and not a thread, because py-lmdb releases and reacquires the GIL for every put, so a busy event loop
-would starve a thread (docs/explanation/decisions/0003). The process imports very little (no typing, socket or signal),
+would starve a thread (docs/development/decisions/0003). The process imports very little (no typing, socket or signal),
 which saves 2 MiB per member. Its signals are blocked, so only SIGKILL terminates it. Normally it exits when its socket
 is closed, after the current batch. It keeps the inherited descriptors open, including the data directory's lock, so no
 second member can open the directory before the process has exited.

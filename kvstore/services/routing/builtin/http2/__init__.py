@@ -3,7 +3,7 @@
     tls.py ─► session.py: one connection ─► stream.py, request.py, exchange.py: one request ─► BuiltinProxy
 
 budget.py limits the memory of a connection's streams, and admission.py how many of them a crowded proxy forwards.
-Only codec.py knows the HTTP/2 library. See docs/explanation/decisions/0014-http2.md.
+Only codec.py knows the HTTP/2 library. See docs/development/decisions/0014-http2.md.
 """
 
 import importlib.util
