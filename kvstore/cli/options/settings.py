@@ -1,0 +1,236 @@
+"""The settings that select a cluster, an identity and an output format.
+
+From highest to lowest precedence, a setting comes from a flag, KVCTL_*, ETCDCTL_* or a context (a named set of
+connection settings in the configuration file).
+Importing the client takes most of kvctl's startup time, so this module imports the client only when a command needs it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import getpass
+import os
+import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+import click
+
+from kvstore import client as aio
+from kvstore.cli.failures import BAD_ARGUMENTS, BAD_FEATURE, CommandFailed, bad_arguments
+from kvstore.cli.lazy import output
+from kvstore.client import contexts
+from kvstore.client.endpoints import Endpoint, parse_endpoints
+from kvstore.client.rpc.sources import context_source, followed
+from kvstore.shared.context_file import FIELDS, location
+
+MIN_KEEPALIVE_S = 10.0  # as in Go clients; servers close connections that ping much more often
+MAX_MESSAGE_BYTES = 2**31 - 1
+DEFRAG_TIMEOUT_S = 3600.0
+"""The default time to wait for a defragmentation or a physical compaction, which grows with the database."""
+CONNECTION = (
+    *(key.replace("-", "_") for key in FIELDS),
+    *("discovery_srv", "auth_jwt_token", "insecure_skip_tls_verify"),
+)
+"""The settings that select a cluster or an identity."""
+FORMATS = ("simple", "json", "fields", "table", "protobuf")
+
+
+@dataclass(frozen=True, repr=False)
+class Settings:
+    """The settings from flags and environment. It is ctx.obj of every command."""
+
+    endpoints: tuple[str, ...] = ("127.0.0.1:2379",)
+    context: str = ""
+    discovery_srv: str = ""
+    discovery_srv_name: str = ""
+    insecure_discovery: bool = True
+    command_timeout_s: float = 5.0
+    dial_timeout_s: float = 2.0
+    keepalive_time_s: float = 2.0
+    keepalive_timeout_s: float = 6.0
+    write_out: str = "simple"
+    hex: bool = False
+    debug: bool = False
+    certs_dir: str = ""
+    cacert: str = ""
+    cert: str = ""
+    key: str = ""
+    insecure_skip_tls_verify: bool = False
+    insecure_transport: bool = True
+    user: str = ""  # name, or name:password
+    password: str = ""
+    auth_jwt_token: str = ""
+    max_request_bytes: int = 0  # 0: only the server's limit applies
+    max_recv_bytes: int = 0
+    sources: Mapping[str, str] = field(default_factory=dict, compare=False)
+    """The flag or environment variable that gave each setting, by parameter name."""
+
+    @property
+    def maintenance_timeout_s(self) -> float:
+        """The seconds to wait for work on the whole database, for which the default command timeout is too short."""
+        is_default = self.command_timeout_s == Settings().command_timeout_s
+        return DEFRAG_TIMEOUT_S if is_default else self.command_timeout_s
+
+    def given(self) -> dict[str, str]:
+        """Returns the settings that came from a flag or an environment variable, limited to those that a context can
+        store."""
+        values = {**vars(self), "endpoints": ",".join(self.endpoints)}
+        return {key: values[name] for key in FIELDS if (name := key.replace("-", "_")) in self.sources}
+
+    def with_context(self) -> Settings:
+        """Returns the settings with the missing values filled in from the selected or current context, if one applies.
+        Raises CommandFailed."""
+        if "context" in self.sources and not self.context:  # typically an unset variable in a script
+            raise bad_arguments("--context is empty: `kvctl context list` shows the names")
+        if self.sources.get("context", "").startswith("--"):
+            # A leftover variable must not send `kvctl --context prod`, or that context's password, to another cluster.
+            ignored_names = {name for name in CONNECTION if self._variable(name)}
+            if ignored_names:
+                sources = {name: source for name, source in self.sources.items() if name not in ignored_names}
+                defaults = {name: getattr(Settings(), name) for name in ignored_names}
+                return replace(self, sources=sources, **defaults).with_context()
+        given = self.given()
+        if self.discovery_srv:
+            given["endpoints"] = ",".join(self.endpoints)
+        try:
+            name, context_settings = contexts.select(self.context, given, os.environ)
+            has_cluster = (
+                name or given.keys() & {"endpoints", *contexts.PATHS} or "KVCTL_CONFIG" in os.environ
+            )
+            if not has_cluster and (user := os.environ.get("_KVCTL_UNIT_IDENTITY")):
+                from kvstore.cli.unit_identity import wait_for_identity  # Only systemd units need it.
+
+                wait_for_identity(user)
+                name, context_settings = contexts.select(self.context, given, os.environ)
+        except ValueError as error:
+            raise CommandFailed(str(error)) from None
+        self._warn_if_redirected(name)
+        if not name:
+            return replace(self, context="")
+        if source := self._variable("endpoints"):
+            click.echo(f'Warning: {source} overrides the endpoints of context "{name}"', err=True)
+        changes: dict[str, Any] = {key.replace("-", "_"): value for key, value in context_settings.items()}
+        endpoints = self.endpoints
+        if "endpoints" not in given:
+            origin = context_source(location(os.environ), name, given)
+            endpoints = followed(split_endpoints(context_settings["endpoints"]), origin)
+        changes.update(context=name, endpoints=endpoints)
+        return replace(self, **changes)
+
+    def _variable(self, name: str) -> str:
+        """Returns the environment variable that gave a setting, or "" if none did."""
+        source = self.sources.get(name, "")
+        return "" if source.startswith("--") else source
+
+    def connection_variables(self) -> list[str]:
+        """Returns the environment variables that override the current context."""
+        names = [name.upper() for name in ("context", *CONNECTION) if self._variable(name)]
+        variables = (f"{prefix}_{name}" for name in names for prefix in ("KVCTL", "ETCDCTL"))
+        return list(filter(os.environ.get, variables))
+
+    def _warn_if_redirected(self, selected: str) -> None:
+        """Warns if a variable sends the command to another cluster than the one that `kvctl context use` selected.
+        `selected` is the context that applies, or "". The variable still wins, because scripts rely on it."""
+        name = next((name for name in ("discovery_srv", "endpoints", "context") if name in self.sources), "")
+        path = location(os.environ)
+        if not self._variable(name) or not os.path.isfile(path):
+            return
+        with contextlib.suppress(ValueError):  # A command with its own endpoints does not need a valid file.
+            file = contexts.load(path)
+            if not file.current or file.current == selected:
+                return
+            context_endpoints = split_endpoints(file.contexts.get(file.current, {}).get("endpoints", ""))
+            if name == "endpoints" and set(self.endpoints) <= set(context_endpoints):
+                return
+            value = ",".join(self.endpoints) if name == "endpoints" else getattr(self, name)
+            click.echo(
+                f'Warning: using {self.sources[name]}={value} instead of the current context "{file.current}"; '
+                f"run `unset {' '.join(self.connection_variables())}` or `kvctl context use --none`",
+                err=True,
+            )
+
+    def plain_endpoints(self) -> Sequence[Endpoint]:
+        """Returns the endpoints if a plain TCP connection is enough to make a request, and otherwise an empty tuple."""
+        secure = self.certs_dir or self.cacert or self.cert or self.key or not self.insecure_transport
+        login = self.user or self.auth_jwt_token
+        if secure or login or self.debug or self.max_request_bytes or self.max_recv_bytes:
+            return ()
+        with contextlib.suppress(ValueError):  # Client reports the invalid endpoint later
+            endpoints = parse_endpoints(self.endpoints)
+            if not any(endpoint.secure or endpoint.target.startswith("unix:") for endpoint in endpoints):
+                return endpoints
+        return ()
+
+    def client(self, *, wait_for_endpoints: bool = False) -> aio.Client:
+        """Returns a client that tries the endpoints in the given order. Without `wait_for_endpoints`, the client gives
+        up if all endpoints refuse the connection."""
+        name, password = self.login()
+        return aio.Client(
+            self.endpoints,
+            user=name,
+            password=password,
+            timeout_s=self.command_timeout_s,
+            dial_timeout_s=self.dial_timeout_s,
+            keepalive_s=max(self.keepalive_time_s, MIN_KEEPALIVE_S),
+            keepalive_timeout_s=self.keepalive_timeout_s,
+            wait_for_endpoints=wait_for_endpoints,
+            shuffle=False,
+            tls=self.tls(),
+            token=self.auth_jwt_token,
+            max_message_bytes=self.max_recv_bytes or MAX_MESSAGE_BYTES,
+            max_request_bytes=self.max_request_bytes or MAX_MESSAGE_BYTES,
+        )
+
+    def login(self) -> tuple[str, str]:
+        """Returns (name, password); both are "" if there is no --user or if a token is used instead. Prompts for a
+        missing password, as etcdctl does. With --password, the whole value of --user is the name."""
+        if not self.user or self.auth_jwt_token:
+            return "", ""
+        if self.password:
+            return self.user, self.password
+        name, colon, password = self.user.partition(":")
+        if not colon:
+            if not sys.stdin.isatty():
+                raise CommandFailed(
+                    f"no password for user {name}: --user {name}:PASSWORD or --password", BAD_ARGUMENTS
+                )
+            password = getpass.getpass("Password: ")
+        return name, password
+
+    def printer(self, *, table: bool = False, fields: bool = True, protobuf: bool = True) -> output.Printer:
+        """Returns the printer for --write-out. The arguments say which formats the command supports. Raises
+        CommandFailed for any other format, before the command does anything."""
+        self.check_format()
+        if not {"table": table, "fields": fields, "protobuf": protobuf}.get(self.write_out, True):
+            raise CommandFailed(f"{self.write_out} not supported as output format", BAD_FEATURE)
+        return output.printer(self.write_out, hex_strings=self.hex)
+
+    def check_format(self) -> None:
+        if self.write_out not in FORMATS:
+            raise CommandFailed("unsupported output format", BAD_FEATURE)
+
+    def tls(self) -> aio.Tls | None:
+        """Returns the TLS settings, or None for no TLS. --certs-dir, --cacert, --cert, --key and
+        --insecure-transport=false each enable TLS for endpoints without a scheme. Raises CommandFailed."""
+        if self.certs_dir:
+            from kvstore.client.tls import from_directory
+
+            if other := next((name for name in contexts.TLS_FILES if getattr(self, name)), None):
+                raise bad_arguments(
+                    f"--certs-dir cannot be combined with --{other}: remove one of the flags, or unset its "
+                    f"variable (KVCTL_CERTS_DIR, KVCTL_{other.upper()} or ETCDCTL_{other.upper()})"
+                )
+            try:
+                return from_directory(self.certs_dir, insecure_skip_verify=self.insecure_skip_tls_verify)
+            except ValueError as error:
+                raise CommandFailed(str(error)) from None
+        wants_tls = self.cacert or self.cert or self.key or not self.insecure_transport
+        if not wants_tls and not (self.insecure_skip_tls_verify and "https://" in ",".join(self.endpoints)):
+            return None
+        return aio.Tls(self.cacert, self.cert, self.key, self.insecure_skip_tls_verify)
+
+
+def split_endpoints(text: str) -> tuple[str, ...]:
+    return tuple(word.strip() for word in text.split(",") if word.strip())
