@@ -6,7 +6,7 @@
       WELCOME(rejection, or empty) ────────────► only if the acceptor has sent its own hello
 
 The channel states the purpose of the connection (protocol.py). A member sends nothing else before the other end has
-accepted it. The accepting end is in transport.py, which decides who is accepted."""
+accepted it. The accepting end is in acceptor.py, and transport.py decides who is accepted."""
 
 from __future__ import annotations
 

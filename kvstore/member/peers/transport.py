@@ -13,19 +13,18 @@ import asyncio
 import random
 import socket
 from collections.abc import Callable, Coroutine, Mapping, Sequence
-from dataclasses import dataclass
 from typing import Final
 
 from kvstore import log
 from kvstore.member.peers import protocol
+from kvstore.member.peers.acceptor import Acceptor
+from kvstore.member.peers.callbacks import PeerCallbacks
 from kvstore.member.peers.connection import (
     DIAL_TIMEOUT_S,
     Channel,
     Connection,
     Dialer,
-    PeerRefused,
     Security,
-    dial,
     keep_alive,
     parse_url,
     probe,
@@ -37,9 +36,9 @@ from kvstore.member.peers.link import (
     PeerUnreachable,
     RequestDone,
 )
-from kvstore.member.peers.messages import PeerMessage
-from kvstore.member.peers.protocol import NOTIFY, RAFT, REQUEST, RESPONSE, Frame, PeerProtocolError, refused
-from kvstore.pb.etcdserverpb_pb2 import Member
+from kvstore.member.peers.protocol import Frame, refused
+from kvstore.member.peers.raft_channel import RaftChannel, ResponsesChannel
+from kvstore.member.peers.snapshot_connections import InvitedChannel, SnapshotConnections
 from kvstore.pb.internal_pb2 import PeerHello, PeerWelcome
 from kvstore.shared.meters import PeerMeter
 from raft.messages import Message
@@ -48,219 +47,17 @@ __all__ = ["PeerCallbacks", "PeerDeclined", "PeerRequestTimeout", "PeerTransport
 
 SEND_BUFFER_BYTES_MAX: Final = 64 << 20
 CONNECTIONS_MAX: Final = 512
-HANDSHAKE_TIMEOUT_S: Final = 5.0
-HTTP_METHODS: Final = (b"GET ", b"HEAD", b"POST", b"PUT ", b"DELETE", b"PATCH", b"OPTIONS")
 SILENCE_S: Final = 4.5
 """How many seconds a peer may go without sending a response. When a request times out after a longer silence, the
 connection is closed, provided that the peer's host has acknowledged all data. The value is below the timeout of the
 periodic pings (replication/member_delays.py)."""
 CHECK_S: Final = 1.0  # the interval between calls of PeerLink.check()
-SNAPSHOT_UNACKNOWLEDGED_MS: Final = 30_000
-"""The TCP timeout for snapshot connections. It is longer than for other connections, because a receiver stops reading
-while its disk is slow."""
-INVITATION_S: Final = 3.0  # time allowed for an invited member to dial
 NOT_PROVEN_TEXT: Final = (
     "neither a client certificate nor a data id that the cluster has recorded proves that this is a member: "
     "remove it from the cluster, and add it again with an empty data directory"
 )
 
 AddTls = Callable[[Callable[[str], asyncio.Protocol]], Callable[[], asyncio.Protocol]]
-Reply = Callable[[bytes | None], None]
-
-
-@dataclass(frozen=True, kw_only=True)
-class PeerCallbacks:
-    """The callbacks through which the transport talks to the member. Integers are member IDs unless noted otherwise."""
-
-    on_messages: Callable[[list[Message]], None]
-    on_receiving: Callable[[int], None]  # a part of a large message has arrived from this member
-    on_notify: Callable[[int, int, bytes], None]  # (from_id, kind, payload)
-    on_request: Callable[[int, int, bytes, Reply], None]
-    """Called with (from_id, kind, payload, reply). Call `reply` once, at any time. reply(None) declines the request."""
-    on_unreachable: Callable[[int], None]  # messages to this member may have been lost
-    on_process_ended: Callable[[int], None]  # the peer has no open connection, and its port refuses new ones
-    on_refused: Callable[[int, PeerWelcome], None]  # the peer rejects this member; called on every attempt
-    check_hello: Callable[[PeerHello], PeerWelcome]  # checks the sender against the member list
-    data_id: Callable[[int], int]
-    """Returns the data ID (the random ID of a data directory) that the cluster has recorded for a member, or 0 if none
-    is recorded yet."""
-    members: Callable[[], Sequence[Member]]  # for a new member that wants to join
-    feature_version: Callable[[], int]
-    """Returns the feature version in use. A peer that supports only older feature versions would misread this member's
-    state, so such a peer stops when it sees this value."""
-    snapshot_channel: Callable[[PeerHello, asyncio.Transport], Channel] | None = None
-    on_copy: Callable[[int, asyncio.Future[Connection]], None] | None = None
-    """Called when a member with a corrupt database requests a snapshot on the given connection."""
-    on_bad_copy: Callable[[int], None]
-    """Called when a member that is repairing its database reports that this member's copy was corrupt."""
-    http: Callable[[], asyncio.Protocol | None]
-    """Returns a protocol for a connection that begins with an HTTP request, or None."""
-
-
-class Acceptor(Connection):
-    """The accepting end of a connection. It aborts if the handshake takes longer than HANDSHAKE_TIMEOUT_S."""
-
-    def __init__(self, owner: PeerTransport) -> None:
-        super().__init__()
-        self._owner = owner
-        self._pending_channel: Channel | None = None  # until the dialer has accepted this member
-        loop = asyncio.get_running_loop()
-        self._timeout = loop.call_later(HANDSHAKE_TIMEOUT_S, self.abort)
-
-    def _handshake(self, frames: list[Frame]) -> None:
-        if self.hello is None:
-            self._answer(frames)
-            return
-        if self._pending_channel is None:
-            raise PeerProtocolError("frames after a refusal")
-        channel, self._pending_channel = self._pending_channel, None
-        welcome = protocol.decode_welcome(frames.pop(0))
-        self._timeout.cancel()
-        if refused(welcome):
-            self._owner.report_refusal(self.hello.from_id, welcome)
-            self.close()
-            return
-        self.open(channel)
-        channel.opened()
-        if frames:
-            channel.received(frames)
-
-    def _answer(self, frames: list[Frame]) -> None:
-        if len(frames) != 1:
-            raise PeerProtocolError("frames before the welcome")
-        assert self.transport is not None, "frames on no connection"
-        self.hello = protocol.decode_hello(frames[0])
-        welcome, channel = self._owner.admit(self.hello, self)
-        self.transport.write(protocol.encode_welcome(welcome))
-        if channel is None:
-            self._timeout.cancel()
-            self.transport.close()
-        elif welcome.HasField("hello"):
-            self._pending_channel = channel
-            self._parser.limit = channel.frame_bytes_max  # frames may directly follow the dialer's welcome
-        else:
-            self._timeout.cancel()
-            self.open(channel)
-
-    def _hand_over_http(self, data: bytes) -> bool:
-        """Hands the connection over to the HTTP server if it begins with an HTTP request. Returns whether it did."""
-        request_start = self._parser.unread(data)
-        if self.hello is not None or self.transport is None or not request_start.startswith(HTTP_METHODS):
-            return False
-        server = self._owner.callbacks.http()
-        if server is None:
-            return False
-        self._timeout.cancel()
-        self._owner.accepted.discard(self)
-        self.lost.set_result(None)
-        self.transport.set_protocol(server)
-        server.connection_made(self.transport)
-        server.data_received(request_start)
-        return True
-
-    def connection_lost(self, exc: Exception | None) -> None:
-        super().connection_lost(exc)
-        self._timeout.cancel()
-        self._owner.accepted.discard(self)
-
-
-class RaftChannel:
-    """Receives another member's messages, on a connection that either of the two has dialed."""
-
-    frame_bytes_max = protocol.FRAME_BYTES_MAX
-
-    def __init__(self, owner: PeerTransport, from_id: int, connection: Connection) -> None:
-        assert connection.transport is not None, "the connection has no transport"
-        self._owner = owner
-        self._from_id = from_id
-        self._connection = connection
-        self._transport = connection.transport
-        self._responses: list[bytes] = []
-
-    def opened(self) -> None:
-        self._owner.dialer_accepted(self._from_id, self._connection)
-
-    def received(self, frames: list[Frame]) -> None:
-        messages: list[Message] = []
-        callbacks, from_id, self_id = self._owner.callbacks, self._from_id, self._owner.self_id
-        if not frames:
-            callbacks.on_receiving(from_id)
-        for frame in frames:
-            if frame.kind == RAFT:
-                messages.append(
-                    protocol.decode_message(frame.data, frame.start, frame.end, sender=from_id, to=self_id)
-                )
-            elif frame.kind == RESPONSE:
-                self._owner.responded(from_id, frame)
-            elif frame.kind == NOTIFY:
-                kind, payload = protocol.decode_notify(frame)
-                if kind < protocol.OWN_KINDS:
-                    callbacks.on_notify(from_id, kind, payload)
-                elif kind == PeerMessage.INVITE:
-                    self._owner.invited(from_id, int.from_bytes(payload, "big"))
-            elif frame.kind == REQUEST:
-                number, kind, payload = protocol.decode_request(frame)
-                if kind < protocol.OWN_KINDS:
-                    callbacks.on_request(from_id, kind, payload, self._reply_to(number))
-                else:
-                    self._reply_to(number)(b"")  # BARRIER
-            else:
-                raise PeerProtocolError(f"frame kind {frame.kind} on a raft channel")
-        if messages:
-            callbacks.on_messages(messages)
-
-    def _reply_to(self, number: int) -> Reply:
-        def reply(payload: bytes | None) -> None:
-            if not self._responses:
-                asyncio.get_running_loop().call_soon(self._flush)
-            self._responses.extend(protocol.encode_response(number, payload))
-
-        return reply
-
-    def _flush(self) -> None:
-        responses, self._responses = b"".join(self._responses), []
-        if self._transport.is_closing():
-            return
-        if self._transport.get_write_buffer_size() + len(responses) > self._owner.send_buffer_bytes_max:
-            self._transport.abort()  # the peer sends requests and does not read the responses
-            return
-        self._transport.write(responses)
-
-    def lost(self) -> None:
-        self._owner.lost(self._from_id, self._connection)
-
-
-class ResponsesChannel(RaftChannel):
-    """Receives responses on a connection that this member has dialed, from a peer whose minor protocol version is 0."""
-
-    def received(self, frames: list[Frame]) -> None:
-        for frame in frames:
-            if frame.kind != RESPONSE:
-                raise PeerProtocolError(f"expected a response, not frame kind {frame.kind}")
-            self._owner.responded(self._from_id, frame)
-
-
-class InvitedChannel:
-    """A placeholder channel for a connection that another member dialed at this member's invitation. It is used until
-    connect() returns the connection."""
-
-    frame_bytes_max = protocol.FRAME_BYTES_MAX
-
-    def __init__(self, connection: Connection, connection_future: asyncio.Future[Connection]) -> None:
-        self._connection = connection
-        self._connection_future = connection_future
-
-    def opened(self) -> None:
-        if self._connection_future.done():
-            self._connection.abort()  # connect() has timed out
-        else:
-            self._connection_future.set_result(self._connection)
-
-    def received(self, frames: list[Frame]) -> None:
-        if frames:
-            raise PeerProtocolError(f"unexpected frame kind {frames[0].kind}")
-
-    def lost(self) -> None: ...
 
 
 class PeerTransport:
@@ -298,16 +95,16 @@ class PeerTransport:
         self._links: dict[int, PeerLink] = {}
         self._servers: list[asyncio.Server] = []
         self._meters: dict[int, PeerMeter] = {}
-        self.accepted: set[Acceptor] = set()
+        self.accepted: set[Connection] = set()
         self._incoming_connections: dict[int, Connection] = {}
         """The raft connection that each member has dialed, by member id."""
         self._two_way_peers: set[int] = set()
         """The members that also accept messages on the connection that they have dialed."""
-        self._invitations: dict[int, tuple[PeerHello, asyncio.Future[Connection]]] = {}  # by ticket
         self._tasks: set[asyncio.Task[None]] = set()
         self._unreachable_ids: set[int] = set()  # to be reported at the end of this event-loop iteration
         self._next_request = 1
         self._closed = False
+        self._snapshot_connections = SnapshotConnections(self)
 
     async def start(
         self, listen_urls: Sequence[str] = (), sockets: Sequence[tuple[socket.socket, bool]] = ()
@@ -509,7 +306,7 @@ class PeerTransport:
         self.accepted.add(acceptor)
         return acceptor
 
-    def admit(self, hello: PeerHello, connection: Acceptor) -> tuple[PeerWelcome, Channel | None]:
+    def admit(self, hello: PeerHello, connection: Connection) -> tuple[PeerWelcome, Channel | None]:
         """Handles a hello. Returns (welcome, channel). The channel is None if the connection is to be closed.
         If the welcome contains this member's hello, the channel opens only after the dialer has accepted that hello."""
         if hello.channel == "members" and hello.protocol == protocol.PROTOCOL:
@@ -522,7 +319,7 @@ class PeerTransport:
         if hello.channel == "snapshot" and self.callbacks.snapshot_channel is not None:
             return welcome, self.callbacks.snapshot_channel(hello, transport)
         if hello.channel == "fetch":
-            return self._admit_invited(hello, connection)
+            return self._snapshot_connections.admit_invited(hello, connection)
         if hello.channel == protocol.COPY and self.callbacks.on_copy is not None:
             if hello.from_id not in self._peers or not self._is_proven(hello.from_id, connection):
                 return PeerWelcome(refusal=NOT_PROVEN_TEXT, code="not-proven"), None
@@ -582,45 +379,8 @@ class PeerTransport:
     # Connections for snapshots
 
     async def connect(self, hello: PeerHello) -> Connection:
-        """Returns a new connection for sending a snapshot to the member `hello.to_id`. If this member cannot dial the
-        receiver, the receiver is invited to dial instead. Raises OSError, TimeoutError or PeerProtocolError."""
-        link = self._links.get(hello.to_id)
-        if link is not None and link.connected and not link.reached_at:
-            return await self._invite(hello)
-        urls = [link.reached_at] if link is not None and link.reached_at else self.urls(hello.to_id)
-        last_error: Exception = ConnectionError(f"member {hello.to_id:x} has no peer URL")
-        for url in urls:
-            try:
-                connection = await dial(url, hello, self.security)
-            except (OSError, TimeoutError, PeerProtocolError) as error:
-                last_error = error
-                continue
-            welcome = connection.welcome.result()
-            if not refused(welcome):
-                assert connection.transport is not None, "dialed without a transport"
-                keep_alive(connection.transport.get_extra_info("socket"), SNAPSHOT_UNACKNOWLEDGED_MS)
-                return connection
-            connection.abort()
-            raise PeerRefused(f"the peer refuses this member: {welcome.code}: {welcome.refusal}")
-        raise last_error
-
-    async def _invite(self, hello: PeerHello) -> Connection:
-        """Asks the member `hello.to_id` to dial this member, and returns that connection."""
-        ticket = 1 + int(self.entropy.random() * (1 << 53))  # never 0; random() has 53 bits
-        connection_future: asyncio.Future[Connection] = asyncio.get_running_loop().create_future()
-        self._invitations[ticket] = hello, connection_future
-        try:
-            self.notify(hello.to_id, PeerMessage.INVITE, ticket.to_bytes(8, "big"))
-            async with asyncio.timeout(INVITATION_S):
-                return await connection_future
-        finally:
-            del self._invitations[ticket]
-
-    def _admit_invited(self, hello: PeerHello, connection: Acceptor) -> tuple[PeerWelcome, Channel | None]:
-        snapshot_hello, connection_future = self._invitations.get(hello.ticket, (None, None))
-        if snapshot_hello is None or connection_future is None or snapshot_hello.to_id != hello.from_id:
-            return PeerWelcome(refusal="there is no invitation, or it has expired", code="not-invited"), None
-        return PeerWelcome(hello=snapshot_hello), InvitedChannel(connection, connection_future)
+        """Returns a new connection for sending a snapshot. See SnapshotConnections.connect()."""
+        return await self._snapshot_connections.connect(hello, self._links.get(hello.to_id))
 
     def invited(self, from_id: int, ticket: int) -> None:
         """Dials the member `from_id`, which has a snapshot for this member but cannot dial this member."""
@@ -629,24 +389,12 @@ class PeerTransport:
             return
         hello = self.hello(from_id, "fetch")
         hello.ticket = ticket
-        self._start(self._fetch(link.reached_at, hello))
+        self._start(self._snapshot_connections.fetch(link.reached_at, hello))
 
     def _start(self, work: Coroutine[object, None, None]) -> None:
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
-
-    async def _fetch(self, url: str, hello: PeerHello) -> None:
-        try:
-            connection = await dial(url, hello, self.security)
-        except (OSError, TimeoutError, PeerProtocolError) as error:
-            log.warn("cannot fetch a snapshot", remote_peer_id=f"{hello.to_id:x}", url=url, error=str(error))
-            return
-        make_channel = self.callbacks.snapshot_channel
-        if refused(connection.welcome.result()) or connection.hello is None or make_channel is None:
-            connection.abort()
-        elif self.accept_dialed(connection, hello.to_id) and connection.transport is not None:
-            connection.open(make_channel(connection.hello, connection.transport))
 
     async def close(self) -> None:
         """Closes all connections, allowing up to DIAL_TIMEOUT_S for queued messages to be sent."""
