@@ -26,7 +26,7 @@ WAITING_TESTS := -n $(shell expr 2 \* $$(nproc)) --dist worksteal
 
 VERIFY := simulation members bugs crash archive differential generated cluster operations conformance takeover abuse routing python console compiled previous speed containers packages minimal
 .PHONY: chaos help venv compiled wheel wheels deb release simulator site versions proto demo quick test check fix docs sim test-install test-wheel test-unprivileged coverage verify $(VERIFY:%=verify-%) programs bench \
-	ready-to-routed clean verify-ci mutants test-compiled test-routing containers bench-smoke
+	ready-to-routed clean
 
 # $(call describe,TITLE,TARGETS) prints the comments that follow ## in the targets' rules.
 describe = @echo '$1:'; for target in $2; do sed -n "s/^$$target:.*\#\# /  $$target\t/p" Makefile; done | expand -t 23
@@ -215,6 +215,7 @@ docs: $(STAMP)   ## regenerate the reference pages in docs/generated/
 	$(call generate,tools.metrics_page,metrics)
 	$(call generate,tools.python_page,python-reference)
 	$(call generate,tests.support.routing.behavior_page,proxies)
+	$(BIN)/python -m tests.verification.report
 
 sim: $(STAMP)    ## print one simulated schedule, event by event: make sim SEED=n
 	$(RUN) -m tests.verification simulation --first-seed $(or $(SEED),1) --trace
@@ -322,14 +323,6 @@ verify-packages: $(STAMP) ## test the units, the Debian package and cloud-init u
 
 verify-minimal: $(STAMP) ## run `make demo test` as an ordinary user on a minimal Debian 12; needs root; TESTS=… selects some
 	$(RUN) -m tests.system.minimal demo test $(if $(TESTS),TESTS="$$TESTS")
-
-# Former names.
-verify-ci: $(addprefix verify-,simulation members bugs crash differential)
-mutants: verify-bugs
-test-compiled: verify-compiled
-test-routing: verify-routing
-containers: verify-containers
-bench-smoke: verify-speed
 
 programs: $(STAMP) ## run Flask, FastAPI, a notebook, kubeadm (KUBEADM=PATH) and Patroni on kvstore; KUBERNETES=DIR adds its API servers; SERVER=etcd runs them on etcd, SERVER=succession on etcd and then kvstore
 	$(RUN) -m tests.compat.programs.frameworks

@@ -20,7 +20,7 @@ import uvloop
 from rich.console import Console
 
 from benchmarks.cases import archive, common_requests, fairness, large_store, leases
-from benchmarks.cases.routed import container, many_sites, new_sites, page_load, photos, ready, request_rate
+from benchmarks.cases.routed import container, many_sites, page_load, photos, ready, request_rate
 from benchmarks.cases.watches import rows as watches
 from benchmarks.cases.watches import scaling as watch_scaling
 from benchmarks.cases.workloads import client, compaction, defrag, kubernetes, large_values, restore
@@ -70,7 +70,6 @@ CASES = {
     "watch-scaling": Case(
         "the cost per event at ten times the watchers or the history", watch_scaling.measure, UNPUBLISHED
     ),
-    "new-sites": Case("certificates for 1,000 new sites; needs root", new_sites.measure, UNPUBLISHED),
     "archive": Case("puts with and without an archive", archive.measure, UNPUBLISHED),
 }
 
