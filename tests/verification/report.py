@@ -1,5 +1,7 @@
 """Records the counts of verification runs in docs/measurements/verification.json. Their sums are published in
-docs/explanation/verification.md, and the result for each seeded bug in tests/simulation/mutants/FOUND.md."""
+docs/explanation/verification.md, and the result for each seeded bug in tests/simulation/mutants/FOUND.md.
+
+`python -m tests.verification.report` rewrites the table, which is needed after a change of the version."""
 
 import datetime
 import json
@@ -7,6 +9,8 @@ import statistics
 import subprocess
 from collections import Counter
 from pathlib import Path
+
+from kvstore.version import VERSION
 
 DOCS = Path(__file__).parent.parent.parent / "docs"
 RECORD = DOCS / "measurements/verification.json"
@@ -34,6 +38,7 @@ def record(check, first_seed, count, seconds, counts, *, failed):
     """Adds a run to the record, and writes the two pages. `count` is the number of seeds or power failures."""
     run = {
         "check": check,
+        "version": VERSION,
         "commit": _git("rev-parse", "--short", "HEAD"),
         "date": datetime.date.today().isoformat(),
         "first_seed": first_seed,
@@ -44,22 +49,30 @@ def record(check, first_seed, count, seconds, counts, *, failed):
     }
     runs = [*recorded(), run]
     RECORD.write_text(json.dumps(runs, indent=1) + "\n")
-    before, _, rest = PAGE.read_text().partition(BEGIN)
-    PAGE.write_text(f"{before}{BEGIN}\n\n{figures(runs)}\n\n{END}{rest.partition(END)[2]}")
+    publish(runs)
     mutants = [run["counts"] for run in runs if run["check"] == "mutants" and run["counts"]]
     if mutants:
         SEEDED.write_text(_seeded_bugs(mutants[-1]["schedules"]))
 
 
+def publish(runs):
+    """Replaces the table of counts on the page."""
+    before, _, rest = PAGE.read_text().partition(BEGIN)
+    PAGE.write_text(f"{before}{BEGIN}\n\n{figures(runs)}\n\n{END}{rest.partition(END)[2]}")
+
+
 def figures(runs):
-    """Returns the table of counts. Runs of a check with different seeds are added up."""
-    rows = ["| Check | Volume | Unfixed violations | Last run |", "|---|---|---|---|"]
+    """Returns the table of counts, in which a row adds up a check's runs with one version: the last one tested."""
+    rows = ["| Check | Version | Volume | Unfixed violations |", "|---|---|---|---|"]
     for name, (title, summarize) in ROWS.items():
         check_runs = [run for run in runs if run["check"] == name and run["counts"]]
         if check_runs:
-            total = _total(check_runs)
+            version = check_runs[-1]["version"]
+            volume = summarize([run for run in check_runs if run["version"] == version])
+            total = _total(check_runs)  # A new version does not clear an earlier violation.
             unfixed = total["violations"] - total["mended"]
-            rows.append(f"| {title} | {summarize(check_runs)} | {unfixed} | {check_runs[-1]['date']} |")
+            label = version if version == VERSION else f"{version} (older)"
+            rows.append(f"| {title} | {label} | {volume} | {unfixed} |")
     return "\n".join(rows)
 
 
@@ -118,14 +131,9 @@ def _mutants(runs):
 
 
 def _chaos(runs):
-    """Summarizes the chaos runs of the most recently tested kvstore version."""
     names = {"runs": "runs", "operations": "operations", "watch_events": "watch events", "faults": "faults"}
     names |= {"requests": "requests through HAProxy and Envoy"}
-    version = runs[-1]["counts"]["version"]
-    runs = [run for run in runs if run["counts"]["version"] == version]
-    return (
-        f"kvstore {version}: {_counted(runs, names)}; {_total(runs)['upgrades']:,} of the runs with upgrades"
-    )
+    return f"{_counted(runs, names)}; {_total(runs)['upgrades']:,} of the runs with upgrades"
 
 
 ROWS = {
@@ -175,3 +183,7 @@ def _seeded_bugs(schedules):
             found = f"`{test}`" if test else schedules.get(mutant.__name__) or "survives"
             lines.append(f"| {' '.join(description.split())} | {row} | {found} |")
     return "\n".join(lines) + "\n"
+
+
+if __name__ == "__main__":
+    publish(recorded())

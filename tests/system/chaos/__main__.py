@@ -16,7 +16,6 @@ import time
 from collections import Counter
 from pathlib import Path
 
-from kvstore.version import VERSION
 from tests.system.chaos.campaign import campaign
 from tests.system.chaos.faults import FAULTS, MEMBERSHIP_FAULTS, Pattern
 from tests.system.chaos.findings import OPERATIONS_MIN
@@ -157,7 +156,7 @@ def _older_command(commit, shared_dir):
 
 def _record(options, totals):
     """Adds the counts to docs/measurements/verification.json and docs/explanation/verification.md."""
-    counts = {**totals.counts, "violations": totals.violation_kinds.total(), "version": VERSION}
+    counts = {**totals.counts, "violations": totals.violation_kinds.total()}
     if options.upgrade_from:
         counts["upgrades"] = totals.counts["runs"]
     seeds = totals.next_unused_seed - options.seed

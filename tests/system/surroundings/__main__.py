@@ -14,6 +14,7 @@ from pathlib import Path
 
 from kvstore.client import ClientError
 from kvstore.shared.instance import ROOT, Instance, encode
+from kvstore.version import VERSION
 from tests.system.chaos.machines import load_factor
 from tests.system.surroundings.changes import CHANGES
 from tests.system.surroundings.subjects import start
@@ -138,7 +139,7 @@ def main():
     if options.record:
         text = PAGE.read_text()
         start_at, end_at = text.index(BEGIN) + len(BEGIN), text.index(END)
-        PAGE.write_text(f"{text[:start_at]}\n{markdown}\n{text[end_at:]}")
+        PAGE.write_text(f"{text[:start_at]}\nMeasured with version {VERSION}:\n\n{markdown}\n{text[end_at:]}")
     return failed > 0
 
 
