@@ -9,6 +9,10 @@ permissions:
   contents: read
 jobs:
   ci:
+    strategy:
+      fail-fast: false
+      matrix:
+        job: [source, wheel]
     runs-on: ubuntu-24.04
     timeout-minutes: 45
     container:
@@ -20,4 +24,4 @@ jobs:
         with:
           fetch-depth: 0 # earlier releases are installed from the history
       - run: git config --global --add safe.directory "$PWD"
-      - run: bash .ci/run
+      - run: bash .ci/run ${{ matrix.job }}

@@ -9,8 +9,33 @@ permissions:
   contents: read
 jobs:
   verify:
+    strategy:
+      fail-fast: false
+      matrix:
+        suite: # VERIFY in the Makefile
+          - simulation
+          - members
+          - bugs
+          - crash
+          - archive
+          - differential
+          - generated
+          - cluster
+          - operations
+          - conformance
+          - takeover
+          - abuse
+          - routing
+          - python
+          - console
+          - compiled
+          - previous
+          - speed
+          - containers
+          - packages
+          - minimal
     runs-on: ubuntu-24.04
-    timeout-minutes: 360
+    timeout-minutes: 120
     container:
       image: debian:12
       options: --privileged --init # the tests start Docker engines and boot systemd
@@ -23,4 +48,4 @@ jobs:
           fetch-depth: 0 # earlier releases are installed from the history
       - run: git config --global --add safe.directory "$PWD"
       - run: tools/install-packages verify
-      - run: make --keep-going verify
+      - run: make verify-${{ matrix.suite }}

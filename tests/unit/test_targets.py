@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
+import yaml
 
 from tests.support import pages, skips
 from tests.support.programs import run_kvctl
@@ -40,6 +41,36 @@ def test_every_test_file_belongs_to_a_verify_target():
     covered = paths_run_in_full()
     files = (ROOT / "tests").rglob("test_*.py")
     assert [str(path.relative_to(ROOT)) for path in files if covered.isdisjoint({path, *path.parents})] == []
+
+
+def matrix_of(workflow):
+    jobs = yaml.safe_load((ROOT / f".github/workflows/{workflow}.yml").read_text())["jobs"]
+    return jobs[workflow]["strategy"]["matrix"]
+
+
+def test_the_nightly_workflow_has_a_job_for_every_verify_target():
+    suites = re.findall(r"^verify-(\w+):", (ROOT / "Makefile").read_text(), re.MULTILINE)
+    assert sorted(matrix_of("verify")["suite"]) == sorted(suites)
+
+
+def test_the_ci_jobs_share_only_the_environment_and_together_run_everything(tmp_path):
+    stubs = {"tools/install-packages": "#!/bin/sh\n", "bin/make": '#!/bin/sh\nprintf "%s\\n" "$@" >&2\n'}
+    for name, text in {**stubs, ".ci/run": (ROOT / ".ci/run").read_text()}.items():
+        (tmp_path / name).parent.mkdir()
+        (tmp_path / name).write_text(text)
+        (tmp_path / name).chmod(0o755)
+
+    def targets(*job):
+        environment = {"PATH": f"{tmp_path}/bin:{os.defpath}"}
+        result = subprocess.run(
+            [tmp_path / ".ci/run", *job], env=environment, capture_output=True, text=True, check=True
+        )
+        return {argument for argument in result.stderr.splitlines() if not argument.startswith("-")}
+
+    source, wheel = map(targets, matrix_of("ci")["job"])
+    assert "test-wheel" in wheel
+    assert source & wheel == {"venv"}
+    assert source | wheel == targets()
 
 
 def test_every_required_program_has_a_package():
