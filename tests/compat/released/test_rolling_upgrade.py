@@ -18,8 +18,8 @@ from tools.launcher.process import Process
 from tools.launcher.programs import KVCTL, KVSTORE
 from tools.launcher.waiting import wait_for
 
-RELEASES = {"0.1.0": "59827af6", "0.3.0": "040c5237"}
-"""The commits of the first and of the previous release."""
+RELEASES = {"0.1.0": "59827af6", "0.3.0": "040c5237", "0.4.0": "02b32844"}
+"""The commits of the first release, and of the last two."""
 HOSTS = {"n1": "127.0.0.1", "n2": "127.0.0.2", "n3": "127.0.0.3"}
 REQUESTS_PER_STEP = 100
 """The number of requests that every client completes before the first restart, and after each restart."""
