@@ -16,6 +16,7 @@ from pathlib import Path
 
 from benchmarks.reports.figures import KVSTORE, Figure
 from benchmarks.reports.report import COMPILED, SERVERS, UNCOMPILED, machine
+from kvstore.version import VERSION
 
 PAGE = Path("docs/explanation/performance.md")
 RECORD = Path("docs/measurements/figures.json")
@@ -49,7 +50,7 @@ def publish(builds_by_case, etcd, turns, resume):
         )
         return 1
     version = subprocess.check_output([etcd, "--version"], text=True).split()[2]
-    method = f"Measured on {datetime.date.today()} with etcd {version}, on {machine()}."
+    method = f"Measured on {datetime.date.today()} with kvstore {VERSION} and etcd {version}, on {machine()}."
     record = {"method": method} | {
         build: [figure.to_json() for figure in figures[build]] for build in figures
     }
