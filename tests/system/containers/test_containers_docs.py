@@ -1,4 +1,4 @@
-"""Runs the commands in docs/how-to/containers.md, and compares their output with the page."""
+"""Runs the commands in docs/how-to/image.md and containers.md, and compares their output with the pages."""
 
 import re
 
@@ -6,9 +6,11 @@ from kvstore.services.readiness.docker.labels import FIELDS, PREFIX, SERVICE
 from tests.support.containers import docker, until_announced
 from tests.support.pages import run
 from tests.system.containers.image import ROOT
+from tools.code_blocks import blocks
 from tools.launcher.ports import free_ports
 
 PAGE = ROOT / "docs/how-to/containers.md"
+REFERENCE = ROOT / "docs/reference/container-labels.md"
 
 
 def test_commands_print_the_output_on_the_page(clean_engine, tmp_path):
@@ -19,8 +21,9 @@ def test_commands_print_the_output_on_the_page(clean_engine, tmp_path):
     }
     endpoint = f"127.0.0.1:{free_ports(1)[0]}"
     run(
-        "docs/how-to/containers.md",
+        "docs/how-to/image.md",
         tmp_path,
+        more=PAGE.read_text(),  # uses the member that the first page starts
         replaced=replaced,
         endpoints=[endpoint],
         variables={"DOCKER_HOST": clean_engine.url},
@@ -29,7 +32,7 @@ def test_commands_print_the_output_on_the_page(clean_engine, tmp_path):
 
 async def test_custom_image_is_announced(clean_engine, env, tmp_path):
     """Builds the page's Dockerfile. The application must run with the base image's Python, which has its packages."""
-    (lines,) = re.findall(r"```dockerfile\n(.*?)```", PAGE.read_text(), re.DOTALL)
+    (lines,) = [block.text for block in blocks(PAGE.read_text()) if block.language == "dockerfile"]
     port = str(free_ports(1)[0])
     lines = lines.replace('"web"', f'"{env.service}"').replace("8000", port)
     (tmp_path / "Dockerfile").write_text(lines)
@@ -43,5 +46,5 @@ async def test_custom_image_is_announced(clean_engine, env, tmp_path):
 
 def test_page_documents_every_label():
     assert {SERVICE, *(PREFIX + field for field in FIELDS)} <= set(
-        re.findall(r"`(kvstore\.[a-z-]+)`", PAGE.read_text())
+        re.findall(r"`(kvstore\.[a-z-]+)`", REFERENCE.read_text())
     )

@@ -10,10 +10,11 @@ import pytest
 
 from tests.integration.routing.https.world import running_world
 from tests.support.routing.sites import site
+from tools.code_blocks import blocks
 from tools.launcher.programs import clean_environment, require_program
 from tools.launcher.waiting import until
 
-GUIDE = Path(__file__).parents[4] / "docs/how-to/https.md"
+GUIDE = Path(__file__).parents[4] / "docs/how-to/own-certificates.md"
 DNS_HOOK = r"""#!/bin/sh
 [ "$1" = present ] && action=set || action=clear
 exec curl -sf --noproxy '*' --data "{\"host\": \"$2\", \"value\": \"$3\"}" "$DNS_MANAGEMENT/$action-txt"
@@ -23,8 +24,8 @@ exec curl -sf --noproxy '*' --data "{\"host\": \"$2\", \"value\": \"$3\"}" "$DNS
 @pytest.mark.deep
 async def test_all_proxies_serve_the_wildcard_that_lego_obtains_and_renews(tmp_path):
     text = GUIDE.read_text().replace("/var/lib/lego", str(tmp_path / "lego")).replace("$PROVIDER", "exec")
-    obtain, renew = map(shlex.split, re.findall(r"^lego (--path .*)", text, re.MULTILINE))
-    [flags] = re.findall(r"^--tls-cert .*", text, re.MULTILINE)
+    obtain, renew = (shlex.split(block.text)[1:] for block in blocks(text) if block.label == "dns")
+    [flags] = re.findall(r"^ *--tls-cert /.*", text, re.MULTILINE)
     (hook := tmp_path / "hook").write_text(DNS_HOOK)
     hook.chmod(0o700)
 
