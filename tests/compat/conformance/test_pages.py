@@ -21,22 +21,23 @@ PAGES_WITH_PROXIES = (
     "deploy",
     "routes",
     "route-builtin",
-    "route-caddy",
     "route-dns",
     "route-envoy",
     "route-grpc",
     "route-haproxy",
 )
-PAGES_WITH_PROXIES += ("route-nginx", "route-traefik")
+PAGES_WITH_PROXIES += ("route-nginx", "route-traefik", "superseded")
 TESTED_ELSEWHERE = {
-    "from-etcd": "needs etcd's programs: test_moving_from_etcd_and_back",
+    **dict.fromkeys(("from-etcd", "to-etcd"), "needs etcd's programs: test_moving_from_etcd_and_back"),
     "python": "test_every_python_example_runs",
     "python-reference": "test_every_python_example_runs",
     **dict.fromkeys(
         ("python-celery", "python-django", "python-fastapi"),
         "needs the framework: tests/system/python/test_frameworks.py",
     ),
-    "containers": "needs a Docker engine: tests/system/containers/test_containers_docs.py",
+    **dict.fromkeys(
+        ("containers", "image"), "needs a Docker engine: tests/system/containers/test_containers_docs.py"
+    ),
     "disaster-recovery": "needs an S3 server: tests/integration/backup/test_disaster_recovery.py",
     "kvctl": "the tutorial: test_kvctl_tutorial; the reference has made-up names: tests/unit/cli/test_options.py",
 }
@@ -126,7 +127,8 @@ def test_moving_from_etcd_and_back(tmp_path):
     for name, script in (("etcdctl", ETCDCTL), ("etcd", ETCD)):
         (tmp_path / name).write_text(script.format(program=program_path(name)))
         (tmp_path / name).chmod(0o755)
-    *_, last_output = run("docs/how-to/from-etcd.md", tmp_path)
+    way_back = (ROOT / "docs/how-to/to-etcd.md").read_text()
+    *_, last_output = run("docs/how-to/from-etcd.md", tmp_path, more=way_back)
     assert last_output.endswith("greeting\nhello\n")
 
 
@@ -147,7 +149,7 @@ def test_every_python_example_runs(page):
 
 
 def test_replacements_for_other_clients_calls_exist():
-    """Every function in the last column of docs/how-to/python-migration.md exists."""
+    """Every function in the last column of docs/reference/python-migration.md exists."""
     known_names = {
         name
         for kind in (sync.Client, sync.Leased, sync.Watch, sync.Group, sync.Barrier, sync.Counter, sync.View)
@@ -155,7 +157,7 @@ def test_replacements_for_other_clients_calls_exist():
     }
     known_names |= {*dir(client), *dir(client.Compare), "Client"}
     rows = re.findall(
-        r"^\| .* \| (.*) \|$", (ROOT / "docs/how-to/python-migration.md").read_text(), re.MULTILINE
+        r"^\| .* \| (.*) \|$", (ROOT / "docs/reference/python-migration.md").read_text(), re.MULTILINE
     )
     documented_names = {
         name for row in rows for name in re.findall(r"\b([a-z_]+)\(", " ".join(re.findall(r"`([^`]+)`", row)))

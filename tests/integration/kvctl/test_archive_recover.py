@@ -134,7 +134,7 @@ def mutate(client, generator, keys, leases):
 
 
 def expected_state(archived_state, live_state, expired_lease, flags):
-    """Returns the expected state of the selected keys, according to the table in docs/how-to/recover-keys.md."""
+    """Returns the expected state of the selected keys, according to the table in docs/reference/key-history.md."""
     state = {
         key: pair
         for key, pair in live_state.items()

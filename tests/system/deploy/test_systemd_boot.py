@@ -1,6 +1,5 @@
 """Follows docs/how-to/systemd.md with a standalone member, on a machine whose PID 1 is a real systemd."""
 
-import re
 import shutil
 import time
 
@@ -10,12 +9,13 @@ from tests.system.containers.image import ROOT, wheels
 from tests.system.deploy.booted import booted
 from tests.system.deploy.fleet import block
 from tests.system.installed import copy_tracked
+from tools.code_blocks import blocks
 from tools.launcher.programs import require_root
 from tools.launcher.waiting import wait_for
 
 pytestmark = [pytest.mark.deep, pytest.mark.timeout(900)]
 PAGE = (ROOT / "docs/how-to/systemd.md").read_text()
-INSTALL, ANNOUNCE, ROUTE = re.findall(r"```sh root\n(.*?)```", PAGE, re.DOTALL)
+INSTALL, ANNOUNCE, ROUTE = [each.text for each in blocks(PAGE) if each.label == "root"]
 WEB_SERVER_UNIT = "[Service]\nExecStart=python3 -m http.server 8000\n"
 
 
@@ -92,7 +92,10 @@ def test_service_is_deregistered_before_it_stops(machine):
 
     wait_for(announced, "nginx to be announced", 60.0)
     machine.check_output(ROUTE)
-    request = "import urllib.request as u; print(u.urlopen('http://127.0.0.1:8080/').status)"
+    request = (
+        "import urllib.request as u; "
+        "print(u.urlopen(u.Request('http://127.0.0.1:8080/', headers={'Host': 'shop.example'})).status)"
+    )
     wait_for(
         lambda: machine.run(f'python3 -c "{request}"').stdout == "200\n", "the proxy to route to nginx", 60.0
     )

@@ -205,7 +205,8 @@ def test_a_year_of_operations(operator):
     fleet.add_site(3)
     newest = fleet.hosts[3].name
     fleet.wait(4, lambda: fleet.visit(4) == f"200 {newest}")
-    fleet.wait(4, lambda: newest in bystander.run("curl -s --noproxy '*' http://127.0.0.1:8080/").stdout)
+    request = "curl -s --noproxy '*' -H 'Host: shop.example' http://127.0.0.1:8080/"
+    fleet.wait(4, lambda: newest in bystander.run(request).stdout)
     identity = "/run/kvstore-up/router"
     files = f"--cacert {identity}/ca.crt --cert {identity}/client.crt --key {identity}/client.key"
     scrape = f"curl -sSf --noproxy '*' {files} https://10.0.0.1:2379/prometheus/targets"

@@ -1,4 +1,4 @@
-"""Runs the commands that docs/how-to/from-etcd.md gives for three hosts with TLS and users, exactly as written, while a
+"""Runs the commands of docs/how-to/etcd-three-hosts.md on three hosts with TLS and users, exactly as written, while a
 client writes."""
 
 import contextlib
@@ -21,7 +21,6 @@ from tools.launcher.process import Process
 from tools.launcher.programs import program_path
 from tools.launcher.waiting import wait_for
 
-HEADING = "## Example with three hosts and certificates"
 PASTED = "=== pasted ==="  # printed after each code block, with the exit status
 READY = "ready to serve client requests"
 SYSTEMCTL = """\
@@ -116,7 +115,7 @@ class Machine:
 
 def migrate_there_and_back(folder):
     """Migrates from etcd to kvstore and back."""
-    text = (ROOT / "docs/how-to/from-etcd.md").read_text().partition(HEADING)[2].partition("\n## ")[0]
+    text = (ROOT / "docs/how-to/etcd-three-hosts.md").read_text()
     settings, follow, status, stop_etcd, save, restore, cut_over, restore_addresses = blocks(text)
     authority = Authority(folder / "ca")
     client = authority.issue("client")
