@@ -305,16 +305,17 @@ class Caddy(Proxy):
 
 
 class Nginx(Proxy):
-    """nginx with the configuration from docs/how-to/route-nginx.md."""
+    """nginx with the configuration from docs/reference/superseded.md."""
 
     name = "nginx"
 
     def __init__(self, env: Environment, folder: Path) -> None:
         super().__init__(env, folder)
         self.output, self.template = folder / "web.conf", folder / "web.conf.j2"
-        page = {
-            block.label: block.text for block in blocks((env.tree / "docs/how-to/route-nginx.md").read_text())
-        }
+        path = env.tree / "docs/reference/superseded.md"
+        if not path.exists():  # the tree of a release before 0.5.0
+            path = env.tree / "docs/how-to/route-nginx.md"
+        page = {block.label: block.text for block in blocks(path.read_text())}
         self.template.write_text(page["web.conf.j2"])
         text = page["nginx.conf"].replace("/etc/nginx/kvstore", str(folder)).replace(":8080", f":{self.port}")
         kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
@@ -346,7 +347,7 @@ class Nginx(Proxy):
 
 
 class Traefik(Proxy):
-    """Traefik with the etcd provider, which reads the store directly, as in docs/how-to/route-traefik.md."""
+    """Traefik with the etcd provider, which reads the store directly, as in docs/reference/superseded.md."""
 
     name = "traefik"
     retries = False

@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from tests.support.pages import ROOT, path_of, run
-from tools.code_blocks import blocks
 from tools.launcher.programs import require_program
 
 BIN = Path(sys.executable).parent
@@ -22,7 +21,6 @@ BIN = Path(sys.executable).parent
         ("deploy", ["curl"]),
         ("routes", ["curl"]),
         ("route-builtin", ["curl", "openssl"]),
-        ("route-caddy", ["caddy"]),
         ("route-envoy", [str(BIN / "envoy")]),
         ("route-grpc", []),
         ("route-traefik", [str(BIN / "traefik")]),
@@ -31,16 +29,19 @@ BIN = Path(sys.executable).parent
 def test_commands_print_what_the_page_shows(page, programs, tmp_path):
     for program in programs:
         require_program(program)
-    (tmp_path / "Caddyfile").write_text(":8081\nreverse_proxy 127.0.0.1:1\n")
     run(path_of(page), tmp_path)
+
+
+def shipped_files(folder, *names):
+    """Returns blocks that make run() copy files of deploy/ to `folder`, with the same free ports as the page."""
+    (folder / "deploy").mkdir()
+    return "".join(f"\n```conf deploy/{name}\n{(ROOT / 'deploy' / name).read_text()}```\n" for name in names)
 
 
 @pytest.mark.deep
 def test_haproxy(tmp_path):
-    shipped_config = (ROOT / "deploy/haproxy-sites.cfg").read_text()
-    (tmp_path / "deploy").mkdir()
-    (tmp_path / "deploy/haproxy-sites.cfg").write_text(shipped_config.replace("/run/haproxy", str(tmp_path)))
-    run("docs/how-to/route-haproxy.md", tmp_path, replaced={"/run/haproxy": str(tmp_path)})
+    files = shipped_files(tmp_path, "haproxy-sites.cfg")
+    run("docs/how-to/route-haproxy.md", tmp_path, replaced={"/run/haproxy": str(tmp_path)}, more=files)
 
 
 UNBOUND_STEPS = """
@@ -78,13 +79,67 @@ def test_dns(program, more, tmp_path):
     """Unbound validates responses with the root zone's key, as a packaged Unbound does."""
     for name in ("dig", "haproxy", program):
         require_program(name)
+    more += shipped_files(tmp_path, "haproxy.cfg")
     run("docs/how-to/route-dns.md", tmp_path, replaced={"/run/haproxy": str(tmp_path)}, more=more)
+
+
+NGINX_CONFIG = """
+```nginx nginx.conf
+events {}
+http { include /etc/nginx/conf.d/routes*.conf; }
+```
+"""
 
 
 @pytest.mark.deep
 def test_nginx(tmp_path):
+    """The guide assumes that nginx is running, and that the reader has copied the template."""
+    replaced = {
+        "```sh root": "```sh",
+        "kvctl route template nginx": "nginx; kvctl route template deploy/nginx",
+        "/etc/nginx/conf.d": str(tmp_path),
+        "listen 8080": "listen 127.0.0.1:8080",
+    }
+    files = NGINX_CONFIG + shipped_files(tmp_path, "nginx-routes.conf.j2")
     with nginx(tmp_path):
-        run("docs/how-to/route-nginx.md", tmp_path, replaced={"/etc/nginx/kvstore": str(tmp_path)})
+        run("docs/how-to/route-nginx.md", tmp_path, replaced=replaced, more=files)
+
+
+def superseded_section(heading):
+    """Returns the text between this heading of the page and the next heading."""
+    text = (ROOT / path_of("superseded")).read_text()
+    return re.search(rf"^#+ {heading}\n(.*?)(?=^##|\Z)", text, re.DOTALL | re.MULTILINE)[1]
+
+
+REQUEST_STEPS = """
+```sh
+curl -sf --retry 9 --retry-all-errors http://127.0.0.1:8080/
+```
+```text
+web
+```
+"""
+
+
+@pytest.mark.deep
+@pytest.mark.parametrize("proxy", ["Built-in proxy", "HAProxy", "Envoy", "nginx", "Caddy"])
+def test_single_service_routers(proxy, tmp_path):
+    """The examples use the same port, so each runs alone."""
+    if proxy == "Envoy":
+        require_program(str(BIN / "envoy"))
+    steps = superseded_section("Single-service routers") + superseded_section(proxy) + REQUEST_STEPS
+    directories = dict.fromkeys(("/run/haproxy", "/etc/nginx/kvstore"), str(tmp_path))
+    for old, new in directories.items():
+        steps = steps.replace(old, new)
+    files = shipped_files(tmp_path, "haproxy.cfg", "caddy.json")
+    with nginx(tmp_path) if proxy == "nginx" else contextlib.nullcontext():
+        run(path_of("superseded"), tmp_path, replaced=directories, more=files, only=steps)
+
+
+@pytest.mark.deep
+def test_a_traefik_rule_works_alongside_routes(tmp_path):
+    require_program(str(BIN / "traefik"))
+    run(path_of("route-traefik"), tmp_path, more=superseded_section("Announcing with a Traefik rule"))
 
 
 SYSTEMCTL = """#!/bin/sh
@@ -176,15 +231,3 @@ def nginx(folder):
         pid = folder / "nginx.pid"
         if pid.exists() and pid.read_text():  # `nginx -t` creates an empty PID file
             os.kill(int(pid.read_text()), 15)
-
-
-@pytest.mark.parametrize(
-    ("page", "example"),
-    [("route-haproxy", "haproxy.cfg"), ("route-caddy", "caddy.json")],
-)
-def test_the_configuration_on_the_page_is_that_of_deploy(page, example):
-    (page_config,) = (
-        block.text for block in blocks((ROOT / path_of(page)).read_text()) if block.label == example
-    )
-    shipped_config = (ROOT / "deploy" / example).read_text().replace("# server-template", "server-template")
-    assert page_config.strip() == re.sub(r"(?m)^ *#.*\n", "", shipped_config).strip()

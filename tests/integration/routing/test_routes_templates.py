@@ -12,12 +12,10 @@ from aiohttp import web
 from kvstore.client import Client
 from kvstore.shared.instance import Instance, encode
 from kvstore.shared.routes import CLAIM_VALUE, ROUTES_ROOT, claim_key, parse_route
-from tests.support.pages import ROOT
 from tests.support.routing import sites
 from tests.support.routing.instances import name_responder, raw_responder
-from tests.support.routing.site_proxies import start_caddy, start_nginx
+from tests.support.routing.site_proxies import snippet, start_caddy, start_nginx
 from tests.support.tcp_server import tcp_server
-from tools.code_blocks import blocks
 from tools.launcher.certificates import Authority
 from tools.launcher.ports import free_ports
 from tools.launcher.routing import http_server
@@ -194,10 +192,9 @@ async def test_caddy_keeps_sessions_and_its_configuration_while_instances_change
 
 
 @pytest.mark.deep
-async def test_caddy_serves_a_wildcard_with_the_site_block_of_the_tutorial(env, client, tmp_path):
+async def test_caddy_serves_a_wildcard_with_the_site_block_of_the_manual(env, client, tmp_path):
     Authority(tmp_path).issue("apps", hosts=["*.apps.example"])
-    page = (ROOT / "docs/how-to/route-caddy.md").read_text()
-    (block,) = (candidate.text for candidate in blocks(page) if "*.apps.example" in candidate.text)
+    block = snippet("routers", "*.apps.example")
     async with (
         running_caddy(env, tmp_path, block.replace("/data", str(tmp_path)), "a.apps.example") as url,
         sites.site(client, "tenants", ["*.apps.example"]),

@@ -139,7 +139,7 @@ async def start_haproxy(env, folder, https=False, rules="", one_service=False, z
         (folder / "chroot").mkdir()
         haproxy.config.write_text(debian_default("/etc/haproxy/haproxy.cfg"))
         paths = {"deploy/": f"{env.tree}/deploy/", "/etc/haproxy/haproxy.cfg": haproxy.config}
-        append_command = snippet("route-haproxy", f"deploy/haproxy{'' if one_service else '-sites'}.cfg >>")
+        append_command = snippet("superseded" if one_service else "route-haproxy", ">> /etc/haproxy")
         await shell(env, replaced(append_command, paths))
         replacements = {
             "    bind 127.0.0.1:8080\n": snippet("route-haproxy", "bind :443") + rules,
@@ -163,12 +163,12 @@ async def start_haproxy(env, folder, https=False, rules="", one_service=False, z
 
 
 async def start_nginx(env, folder, https=False, one_service=False, zone=""):
-    """`one_service` selects the guide's configuration for the environment's service."""
+    """`one_service` selects the manual's configuration for the environment's service."""
     port, redirect_port = free_ports(2)
     text, ca_file = (env.tree / "deploy/nginx-routes.conf.j2").read_text(), None
     if one_service:
-        http_block = snippet("route-nginx", "events {}").partition("web.conf;\n")[2].removesuffix("}\n")
-        text = snippet("route-nginx", "upstream web") + http_block.replace("127.0.0.1:8080", "8080")
+        http_block = snippet("superseded", "events {}").partition("web.conf;\n")[2].removesuffix("}\n")
+        text = snippet("superseded", "upstream web") + http_block.replace("127.0.0.1:8080", "8080")
     (folder / "conf.d").mkdir()
     template, output = folder / "routes.j2", folder / "conf.d/routes.conf"
     kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
@@ -228,7 +228,7 @@ async def start_caddy(env, folder, https=False, more=""):
     config = output
     if https:
         output = folder / "sites.caddy"
-        first_line = replaced(snippet("route-caddy", "import /etc/caddy"), {"/etc/caddy": folder})
+        first_line = replaced(snippet("caddy-debian", "import /etc/caddy"), {"/etc/caddy": folder})
         default_site = replaced(debian_default("/etc/caddy/Caddyfile"), {"\n:80 {": f"\n:{redirect_port} {{"})
         config.write_text(first_line + default_site)
     server = await env.kvctl("dns", "route", "dns", "--zone=kv.internal", f"--listen=127.0.0.1:{dns}")

@@ -20,7 +20,7 @@ from kvstore.discovery import Instances, NobodyReady
 from kvstore.shared.instance import prefix
 from tests.compat.released import manuals
 from tests.support.http import fetch
-from tests.support.python_examples import examples
+from tools.code_blocks import blocks
 from tools.launcher.cluster import running_cluster
 from tools.launcher.ports import free_ports
 from tools.launcher.process import Process
@@ -154,11 +154,11 @@ class Deployment:
         if guide == "celery":
             (directory / "celeryconfig.py").write_text(CELERY_CONFIG)
             self.run(directory, "python", "-c", CREATE_CELERY_TABLES)
-        for name, source in re.findall(r"```python\n# (\S+)\n(.*?)```", text, re.DOTALL):
+        for name, source in python_files(text):
             (directory / name).write_text(source)
         job = "asynchronous" if guide == "fastapi" else "blocking"
         (directory / "jobs.py").write_text(JOBS.format(runs=str(self._runs), job=job))
-        command = shlex.split(re.search(r"```sh long\n(.*)", text)[1])
+        command = shlex.split(next(block.text for block in blocks(text) if block.label == "long"))
         return self.spawn(directory, *command, endpoint=f"127.0.0.1:{port}"), directory
 
     def run(self, directory, *command):
@@ -196,6 +196,12 @@ class Deployment:
         worker = self.runs()[-1]
         os.kill(worker, signal.SIGKILL)
         wait_for_runs(10, excluded_pid=worker)
+
+
+def python_files(guide_text):
+    """Returns the name and source of each Python block whose first line is a comment with a file name."""
+    sources = (block.text for block in blocks(guide_text) if block.language == "python")
+    return [match.groups() for source in sources if (match := re.match(r"# (\S+)\n(.*)", source, re.DOTALL))]
 
 
 def kill_with_workers(process):
@@ -334,7 +340,7 @@ def test_settings_and_exclusive_task_in_celery_workers(deployment, cluster, clie
 def test_guides_of_released_manuals_run_unchanged(release, guide, deployment, client):
     path = f"docs/how-to/python-{guide}.md"
     text = manuals.pages(release)[path]
-    if examples(text) == examples((manuals.ROOT / path).read_text()):
+    if python_files(text) == python_files((manuals.ROOT / path).read_text()):
         pytest.skip("the other tests of this module run the same files")
     server, directory = deployment.start(guide, text)
 

@@ -63,7 +63,7 @@ async def test_the_configuration_for_one_service(env, client, application, tmp_p
     env.service = HTTP_SERVICE
     proxy = await start_proxy(name, env, tmp_path)
     if name == "traefik":
-        script = replaced(snippet("route-traefik", "customrequestheaders/$"), {"/web/": f"/{HTTP_SERVICE}/"})
+        script = replaced(snippet("superseded", "customrequestheaders/$"), {"/web/": f"/{HTTP_SERVICE}/"})
         await shell(env, script.replace("kvctl", f"{BIN}/kvctl"), {"KVCTL_ENDPOINTS": env.endpoint})
     for instance in application.instances:
         for key, value in proxy.keys(instance).items():

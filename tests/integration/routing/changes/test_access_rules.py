@@ -97,7 +97,7 @@ async def check_deployments(client, url, private_paths=("/", "/api"), *, is_stic
 
 async def test_caddy_with_the_rules_of_the_guide(env, client, tmp_path):
     proxy, template = await start_caddy(env, tmp_path), tmp_path / "Caddyfile.j2"
-    rules = replaced(snippet("route-caddy", "remote_ip"), PLACEHOLDERS)
+    rules = replaced(snippet("restrict-access", "remote_ip"), PLACEHOLDERS)
     template.write_text(replaced(template.read_text(), {"# Add access rules here.": rules}))
     await until(lambda: OFFICE in (tmp_path / "Caddyfile").read_text(), "the rules to be rendered")
     await check_deployments(client, proxy.url)
@@ -106,7 +106,7 @@ async def test_caddy_with_the_rules_of_the_guide(env, client, tmp_path):
 async def test_traefik_with_the_rules_of_the_guide(env, client, tmp_path):
     port, inner_port = free_ports(2)
     inner, rules, static = {":8081": f":{inner_port}"}, tmp_path / "rules.yaml", tmp_path / "traefik.yaml"
-    rules.write_text(replaced(snippet("route-traefik", "ipAllowList"), PLACEHOLDERS | inner))
+    rules.write_text(replaced(snippet("restrict-access", "ipAllowList"), PLACEHOLDERS | inner))
     static.write_text(
         f"""
 global: {{checkNewVersion: false}}
@@ -116,7 +116,7 @@ providers:
   file: {{filename: {rules}}}
 entryPoints:
   websecure: {{address: "127.0.0.1:{port}", http: {{tls: {{}}}}}}
-{replaced(snippet("route-traefik", "trustedIPs"), inner)}"""
+{replaced(snippet("restrict-access", "trustedIPs"), inner)}"""
     )
     await client.put("traefik", "")
     await env.programs.start("traefik", [require_program("traefik"), f"--configfile={static}"])
