@@ -91,7 +91,7 @@ COMPARISON: dict[str, tuple[str, str]] = {
     ),
     "quota set": (OURS, "requires kvstore as the server; see [Quotas and rate limits](../how-to/quota.md)"),
     "defrag": (SAME, "`--data-dir` is not supported"),
-    "discard-history": (OURS, "see [A database is corrupt](../how-to/recovery.md#a-database-is-corrupt)"),
+    "discard-history": (OURS, "see [A database is corrupt](../reference/failures.md#a-database-is-corrupt)"),
     "downgrade validate": ("3.5", ""),
     "downgrade enable": ("3.5", ""),
     "downgrade cancel": ("3.5", ""),

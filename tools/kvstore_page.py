@@ -48,7 +48,7 @@ TAIL = """\
 
 | Variable | Description |
 |---|---|
-| `KVSTORE_HEALTH_URL` | The URL that the health check of the [container image](../how-to/containers.md#the-image) \
+| `KVSTORE_HEALTH_URL` | The URL that the health check of the [container image](../how-to/image.md) \
 requests. |
 | `KVSTORE_TRACE` | A file for the timestamps of each put, used by `python -m benchmarks.cases.hops`. Not for \
 production. |

@@ -91,7 +91,9 @@ def test_every_table_column_has_a_label_and_no_link_shows_a_file_name(page):
 
 
 def test_a_block_in_a_numbered_step_is_read_with_its_output():
-    page = "1. Write:\n\n    ```sh\n    a\n\n    kvctl b \\\n      c\n    ```\n\n    ```text\n    OK\n    ```\n"
+    page = (
+        "1. Write:\n\n    ```sh\n    a\n\n    kvctl b \\\n      c\n    ```\n\n    ```text\n    OK\n    ```\n"
+    )
     assert blocks(page) == [Block("sh", "", "a\n\nkvctl b \\\n  c\n", "OK\n")]
 
 
@@ -119,14 +121,14 @@ def test_every_flag_exists():
 
 
 def test_kvctl_has_each_counterpart_of_consuls_commands():
-    commands = re.findall(r"`(kvctl [^`]+)`", (ROOT / "docs/how-to/from-consul.md").read_text())
+    commands = re.findall(r"`(kvctl [^`]+)`", (ROOT / "docs/reference/consul.md").read_text())
     assert len(commands) > 20
     for command in commands:
         if command != "kvctl announce":  # the program, not a command
             parse(shlex.split(command))
 
 
-@pytest.mark.parametrize("page", ["members", "recovery", "troubleshooting"])
+@pytest.mark.parametrize("page", ["members", "failures", "troubleshooting"])
 def test_messages_are_quoted_as_the_product_prints_them(page):
     """Messages are in the first column of a table. The test compares the parts between "…", numbers and addresses."""
     product_source = source()

@@ -15,5 +15,5 @@ def pages(release):
     def git(*arguments):
         return subprocess.check_output(["git", *arguments], cwd=ROOT, text=True)
 
-    names = git("grep", "-l", "^```python$", RELEASES[release], "--", "README.md", "docs/*.md").split()
+    names = git("grep", "-l", "^ *```python$", RELEASES[release], "--", "README.md", "docs/*.md").split()
     return {name.partition(":")[2]: git("show", name) for name in names}
