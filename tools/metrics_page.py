@@ -71,7 +71,8 @@ def page() -> str:
         "",
         "## Built-in proxy",
         "",
-        "The [built-in proxy](../reference/builtin-proxy.md#status-and-metrics) serves `/metrics` on `--status-listen`. "
+        "The [built-in proxy](../reference/builtin-proxy.md#status-and-metrics) serves `/metrics` "
+        "on `--status-listen`. "
         f"The label `class` is a status class such as `2xx`, and `fault` is one of {faults}. "
         "A proxy with `--service` does not report `kvstore_route_unrouted_total`.",
         "",

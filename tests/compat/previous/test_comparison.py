@@ -49,11 +49,6 @@ def test_a_difference_is_intended_only_up_to_its_release(monkeypatch):
 
 
 def test_every_intended_difference_has_a_row_in_the_upgrade_guide():
-    rows = [
-        line
-        for page in ("docs/how-to/upgrade.md", "CHANGELOG.md")
-        for line in (ROOT / page).read_text().splitlines()
-        if line.startswith("|")
-    ]
+    rows = [line for line in (ROOT / "CHANGELOG.md").read_text().splitlines() if line.startswith("|")]
     quotations = [quotation for listed in INTENDED.values() for quotation in listed]
     assert [quotation for quotation in quotations if not any(quotation in row for row in rows)] == []

@@ -14,15 +14,12 @@ from pathlib import Path
 
 from kvstore.client import ClientError
 from kvstore.shared.instance import ROOT, Instance, encode
-from kvstore.version import VERSION
 from tests.system.chaos.machines import load_factor
 from tests.system.surroundings.changes import CHANGES
 from tests.system.surroundings.subjects import start
 from tests.system.surroundings.world import World
 from tools.launcher.hosts import CLIENT_ADDRESS, isolate
 
-PAGE = Path(__file__).parents[3] / "docs/explanation/verification.md"
-BEGIN, END = "<!-- written by python -m tests.system.surroundings --record -->", "<!-- end of the table -->"
 GIVE_UP_S = 20.0
 
 
@@ -95,9 +92,6 @@ def main():
     parser = argparse.ArgumentParser("python -m tests.system.surroundings", description=__doc__)
     parser.add_argument("--only", default="", help="run only the changes whose names contain this text")
     parser.add_argument("--limit", type=float, default=3.0, metavar="SECONDS", help="%(default)g by default")
-    parser.add_argument(
-        "--record", action="store_true", help="write the table to docs/explanation/verification.md"
-    )
     options = parser.parse_args()
     changes = {name: change for name, change in CHANGES.items() if options.only in name}
     if not changes:
@@ -134,12 +128,7 @@ def main():
                 if seconds > options.limit * load_factor():
                     failed += 1
                     print(f"{name}: {subject.name} took {seconds:.1f} s", flush=True)
-    markdown = table(rows)
-    print(markdown)
-    if options.record:
-        text = PAGE.read_text()
-        start_at, end_at = text.index(BEGIN) + len(BEGIN), text.index(END)
-        PAGE.write_text(f"{text[:start_at]}\nMeasured with version {VERSION}:\n\n{markdown}\n{text[end_at:]}")
+    print(table(rows))
     return failed > 0
 
 
