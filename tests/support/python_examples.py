@@ -10,6 +10,7 @@ import ast
 import contextlib
 import re
 import sys
+import textwrap
 from pathlib import Path
 
 from kvstore.client.sync import Client
@@ -24,7 +25,7 @@ NEED_FULL_DISTRIBUTION = ("running_member(", "from prometheus_client import")
 
 
 def examples(text):
-    return re.findall(r"```python\n(.*?)```", text, re.DOTALL)
+    return [textwrap.dedent(code) for code in re.findall(r"```python\n(.*?)```", text, re.DOTALL)]
 
 
 def run(page, endpoint, not_run=NOT_RUN, already_run=()):

@@ -128,11 +128,12 @@ def test_kvctl_has_each_counterpart_of_consuls_commands():
             parse(shlex.split(command))
 
 
-@pytest.mark.parametrize("page", ["members", "failures", "troubleshooting"])
+@pytest.mark.parametrize("page", ["failures", "troubleshooting"])
 def test_messages_are_quoted_as_the_product_prints_them(page):
     """Messages are in the first column of a table. The test compares the parts between "…", numbers and addresses."""
     product_source = source()
     cells = re.findall(r"^\| (.*?) \| ", (ROOT / path_of(page)).read_text(), re.MULTILINE)
+    assert cells
     for message in re.findall(r"`([^`]+)`", "\n".join(cells)):
         for piece in re.split(r"…|\b\d\S*", message):
             text = re.sub(r"^(etcdserver|kvstore): ", "", piece.strip(" ():"))

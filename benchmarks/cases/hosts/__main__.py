@@ -1,4 +1,4 @@
-"""Prints the figures of docs/explanation/scale.md."""
+"""Prints the costs of simulated clients, some of which docs/explanation/scale.md quotes."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ PARTS = {"costs": run_costs, "watchers": run_watchers, "arrival": run_arrival}
 def main():
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks.cases.hosts",
-        description="Measures what many hosts cost a cluster: the figures of docs/explanation/scale.md.",
+        description="Measures what many hosts cost a cluster.",
         epilog=EXAMPLES,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
