@@ -338,6 +338,7 @@ class SimulatedMember:
             process.schedule(0.001, lambda: done(ok))
 
         duration = os.path.getsize(path) / self.options.snapshot_bytes_per_s
+        self.recorder.transfers_end_at = max(self.recorder.transfers_end_at, self.simulator.now + duration)
         process.schedule(duration + self.random.uniform(0.01, 0.1), arrive)
 
     def _receive_snapshot(self, message, path):

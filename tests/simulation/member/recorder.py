@@ -23,6 +23,7 @@ class Recorder:
         self.reference = ReferenceModel(simulator, history)
         self.last_applied = 0  # the highest index that any member has applied
         self.elections = 0
+        self.transfers_end_at = 0.0  # when all snapshots that were sent will have been transferred
         self.snapshots_sent = 0
         self.hand_overs = 0  # leadership transfers by slow leaders
         self.snapshots_installed = Counter()  # by member

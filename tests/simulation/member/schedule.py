@@ -242,6 +242,9 @@ class Schedule:
         self.clients.is_stopping = True
         simulator.run_until(simulator.now + HEAL_S)
         if self.clients.running:
+            # A member responds only once it has its snapshot, which a slow link can delay for longer than HEAL_S.
+            simulator.run_until(max(simulator.now, self.recorder.transfers_end_at + HEAL_S))
+        if self.clients.running:
             text = f"{self.clients.running} clients still wait for a response after all faults were healed"
             raise Violation("progress", text)
         for stream in self.clients.streams:
