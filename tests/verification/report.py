@@ -96,7 +96,7 @@ def _total(runs):
 
 def _counted(runs, names):
     total = _total(runs)
-    return ", ".join(f"{total[name]:,} {text}" for name, text in names.items())
+    return ", ".join(f"{total[name]:,} {text}" for name, text in names.items() if total[name])
 
 
 def _simulation(runs):
