@@ -59,5 +59,13 @@ class MemoryGroup:
 
     def remove(self):
         """Waits until the processes of the group have exited, and removes it."""
-        wait_for(lambda: not (self.path / "cgroup.procs").read_text(), f"{self.path.name} to be empty")
+        # A killed member's database check runs to its end at the lowest priority, which is slow on a busy host.
+        wait_for(lambda: not self._commands(), lambda: f"the exit of {self._commands()}", timeout_s=300)
         self.path.rmdir()
+
+    def _commands(self):
+        commands = []
+        for pid in (self.path / "cgroup.procs").read_text().split():
+            with contextlib.suppress(OSError):  # The process has just exited.
+                commands.append(Path("/proc", pid, "cmdline").read_text().replace("\0", " "))
+        return commands

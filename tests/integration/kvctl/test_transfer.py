@@ -1,6 +1,7 @@
 """kvctl export and kvctl import against a real member."""
 
 import base64
+import contextlib
 import json
 import os
 import pty
@@ -144,9 +145,14 @@ def test_a_terminal_shows_progress_and_a_pipe_gets_only_the_export(store):
     controller, terminal = pty.openpty()
     command = [*KVCTL, "--endpoints", client.endpoints[0], "export", ""]
     environment = {**clean_environment(), "TERM": "xterm"}
-    output = subprocess.check_output(command, stderr=terminal, env=environment, timeout=60)
-    terminal_output = os.read(controller, 1 << 16)
-    os.close(controller)
-    os.close(terminal)
+    terminal_output = b""
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=terminal, env=environment) as kvctl:
+        os.close(terminal)
+        with contextlib.suppress(OSError):  # Linux reports a closed terminal as EIO.
+            while chunk := os.read(controller, 4096):
+                terminal_output += chunk
+        os.close(controller)
+        output = kvctl.stdout.read()
+    assert kvctl.returncode == 0
     assert json.loads(output) == {"k": "v"}
     assert b"exporting" in terminal_output and b"1/1" in terminal_output
