@@ -91,11 +91,13 @@ def test_every_required_program_has_a_package():
     ],
 )
 def test_a_release_rebuilds_a_compiled_wheel_if_one_of_its_files_was_edited(changed, is_rebuilt, tmp_path):
-    for stamp in (".got", ".light", ".built"):
-        (tmp_path / stamp).touch()
+    # The test has its own tree, because ROOT has no kvstore/ when the tests run on a wheel.
+    for name in (changed, "README.md", "setup.py", "pyproject.toml", ".got", ".light", ".built"):
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).touch()
     variables = ["VERSION=1", f"UV={tmp_path}", f"LIGHT={tmp_path}/.light", f"COMPILED={tmp_path}"]
-    command = ["make", "--dry-run", f"--what-if={changed}", "compiled", *variables]
-    assert ("uv build" in subprocess.check_output(command, cwd=ROOT, text=True)) == is_rebuilt
+    command = ["make", "-f", ROOT / "Makefile", "--dry-run", f"--what-if={changed}", "compiled", *variables]
+    assert ("uv build" in subprocess.check_output(command, cwd=tmp_path, text=True)) == is_rebuilt
 
 
 def test_verify_targets_require_all_programs():
