@@ -16,5 +16,6 @@ def test_counts_are_recorded(tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "argv", ["verification", "simulation", "--seeds=2", "--jobs=1", "--record"])
     assert program.main() == 0
     assert report.next_seed("simulation") == before + 2
-    counted = sum(run["count"] for run in report.recorded() if run["check"] == "simulation")
-    assert f"{counted:,} schedules" in report.PAGE.read_text()
+    current_runs = [run for run in report.recorded() if run["version"] == report.VERSION]
+    counted = sum(run["count"] for run in current_runs if run["check"] == "simulation")
+    assert f"| {report.VERSION} | {counted:,} schedules" in report.PAGE.read_text()

@@ -264,6 +264,7 @@ class RepairSchedule:
             leader_elected=lambda: None,
             installed=lambda *arguments: None,
             snapshots_sent=0,
+            transfers_end_at=0.0,
             hand_overs=0,
         )
         self.directory = directory
