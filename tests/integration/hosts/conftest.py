@@ -17,6 +17,7 @@ from kvstore.client.tls import from_directory
 from kvstore.hosts import channel, founding, invitations, joining, store
 from kvstore.hosts.records import IDENTITIES, MEMBER, PLAIN, STATUSES, HostStatus
 from kvstore.hosts.registrar import Registrar
+from kvstore.shared.system.durable import write_file
 from kvstore.version import VERSION
 from tests.support.programs import run_kvctl
 from tools.launcher.ports import free_ports
@@ -49,9 +50,9 @@ class Machine:
                 "member" if identity == "member" else "client",
             )
             directory.mkdir(parents=True, exist_ok=True)
-            (directory / "ca.crt").write_text(reply.trusted)
-            (directory / f"{kind}.crt").write_text(certificate)
-            (directory / f"{kind}.key").write_text(self.applicant.keys[identity])
+            write_file(directory / "ca.crt", reply.trusted.encode())
+            write_file(directory / f"{kind}.crt", certificate.encode())
+            write_file(directory / f"{kind}.key", self.applicant.keys[identity].encode())
         (self.path / "host.json").write_text(f'{{"id": "{self.id}"}}')
         if reply.cluster_secret:
             (self.path / "cluster.secret").write_text(reply.cluster_secret)
@@ -80,7 +81,7 @@ class Machine:
         """Takes the cluster's present CAs, and confirms them."""
         cluster = (await self.site.fleet()).cluster
         for path in self.path.glob("identity/*/ca.crt"):
-            path.write_text(cluster.bundle)
+            write_file(path, cluster.bundle.encode())
         if self.reply.issuer != cluster.signer:
             await self.renew()
         async with aio.Client(self.site.url, tls=self.tls("host")) as client:
