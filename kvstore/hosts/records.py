@@ -86,7 +86,7 @@ class Cluster(Record):
     trusted: tuple[str, ...] = ()  # one CA certificate each, in PEM
     signer: str = ""
     next_signer: str = ""  # the new CA, until the rotation ends
-    rotation_target: str = ""  # the stage up to which the rotation may advance
+    rotation_target: str = ""  # the stage up to which the rotation may advance; it is kept afterward
     client_port: int = 2379
     peer_port: int = 2380
     was_adopted: bool = True  # whether its hosts have ever shared certificates; 0.3.0 adopted every cluster

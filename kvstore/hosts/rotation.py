@@ -25,6 +25,11 @@ def stage(cluster: Cluster) -> str:
     return REISSUE if cluster.signer == cluster.next_signer else START
 
 
+def has_finished(cluster: Cluster) -> bool:
+    """Returns whether the cluster's only CA is the result of a rotation. Versions before 0.5.0 do not record that."""
+    return stage(cluster) == cluster.rotation_target == FINISH
+
+
 def started(cluster: Cluster, new_ca: str, target: str) -> Cluster:
     """Returns the record at the start of a rotation to the CA with this PEM certificate."""
     return replace(
@@ -61,4 +66,4 @@ def advanced(fleet: Fleet, obstacles: Sequence[str] = ()) -> Cluster | None:
     if stage(cluster) == START:
         return replace(cluster, signer=cluster.next_signer)
     trusted = tuple(ca for ca in cluster.trusted if fingerprint(ca) == cluster.signer)
-    return replace(cluster, trusted=trusted, next_signer="", rotation_target="")
+    return replace(cluster, trusted=trusted, next_signer="")

@@ -137,8 +137,15 @@ def _changes(
 ) -> dict[str, bytes]:
     cluster = fleet.managed()
     if not cluster.next_signer and new_ca_valid_for is None:
-        if target == rotation.FINISH and _is_old_ca_trusted(directory, fleet):
-            return {}  # The cluster has reached the last stage since the command was interrupted.
+        # The rotation continues after an interrupted `finish`, so a repeated command may find it complete.
+        if target == rotation.FINISH and (
+            rotation.has_finished(cluster) or _is_old_ca_trusted(directory, fleet)
+        ):
+            click.echo(
+                "The last rotation has already reached this stage. This command does not start another one.",
+                err=True,
+            )
+            return {}
         raise HostsError("no rotation is in progress: run `kvctl certs rotate-ca start` first")
     if target == rotation.FINISH and (labels := rotation.stranded(fleet, directory.revoked, time.time())):
         raise HostsError(

@@ -4,13 +4,14 @@ import asyncio
 import contextlib
 import json
 import shutil
+from dataclasses import replace
 
 import pytest
 
 from kvstore import client as aio
 from kvstore.client.tls import from_directory
 from kvstore.hosts import rotation, store
-from kvstore.hosts.records import MEMBER, HostsError, Refused
+from kvstore.hosts.records import CLUSTER_KEY, MEMBER, HostsError, Refused
 from kvstore.hosts.token import Token
 from tools.launcher.waiting import until
 
@@ -112,17 +113,27 @@ async def test_an_application_survives_a_staged_rotation(site):
     first, source, copy = site.first, site.first.path / "certs/clients/app", site.path / "app"
     for line in ("user add app --no-password", "certs create-client app", "certs renew app"):
         await first.kvctl(line)
+    for stage in ("reissue", "finish"):
+        assert "no rotation is in progress" in await error_of(first, f"certs rotate-ca {stage}")
     for stage in rotation.STAGES:
         shutil.copytree(source, copy, dirs_exist_ok=True)
         if stage != "finish":
             assert "clients/app" in await error_of(first, "certs rotate-ca")
-        await with_agents(site, [first], first.kvctl(f"certs rotate-ca {stage}"))
+        _, progress = await with_agents(site, [first], first.kvctl(f"certs rotate-ca {stage}"))
+        assert "already" not in progress
+        # An operator who has interrupted a stage cannot know whether it has completed, and repeats it.
+        cluster = (await site.fleet()).cluster
+        _, progress = await with_agents(site, [first], first.kvctl(f"certs rotate-ca {stage}"))
+        assert (await site.fleet()).cluster == cluster
+        assert ("already" in progress) == (stage == "finish")
         assert await is_accepted(site, copy)
-    # An interrupted `finish` leaves the old CA in the directory.
-    assert "no rotation is in progress" in await error_of(first, "certs rotate-ca finish")
-    shutil.copy(copy / "ca.crt", source)
-    await first.kvctl("certs rotate-ca finish")
-    assert (source / "ca.crt").read_text().count("BEGIN") == 1
+    assert "no rotation is in progress" in await error_of(first, "certs rotate-ca reissue")
+    # An interrupted `finish` can leave the old CA in the directory, and 0.4.0 clears the target when a rotation ends.
+    for target in ("finish", ""):
+        await site.admin.put(CLUSTER_KEY, replace(cluster, rotation_target=target).encode())
+        shutil.copy(copy / "ca.crt", source)
+        await first.kvctl("certs rotate-ca finish")
+        assert (source / "ca.crt").read_text().count("BEGIN") == 1
     await first.kvctl("certs status")
     assert {row["status"] for row in await rows(first, "certs list")} == {"ok"}
     assert not list(first.path.rglob("ca*.key"))

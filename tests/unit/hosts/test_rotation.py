@@ -85,8 +85,11 @@ class Model:
 @pytest.mark.parametrize("seed", range(scaled(20)))
 def test_all_hosts_always_accept_each_other_and_the_rotation_ends(seed):
     model = Model(Random(seed))
+    first_ca = model.fleet.cluster.signer
     for _ in range(2000):
         model.step()
+        cluster = model.fleet.cluster
+        assert rotation.has_finished(cluster) == (cluster.signer != first_ca and not cluster.next_signer)
         assert all(
             one.issuer in other.trusted for one in model.disks.values() for other in model.disks.values()
         )
