@@ -121,6 +121,27 @@ def test_member_restarts_with_other_flags(tmp_path):
         assert member.calls.range(b"a").kvs[0].value == b"b"
 
 
+def test_member_lists_its_new_address_before_it_has_published_it():
+    """Clients replace their endpoints with this list. Stopping the quorum holds the member in that state."""
+
+    def listed_by(member):
+        return {each.name: list(each.clientURLs) for each in member.calls.members()}
+
+    with running_cluster(size=3) as cluster:
+        moved, *others = cluster.members
+        urls = {member.name: [member.client_url] for member in cluster.members}
+        wait_for(lambda: listed_by(moved) == urls, "all members to publish their URLs")
+        for member in (*others, moved):
+            member.stop()
+        urls[moved.name] = [f"http://localhost:{port_of(moved.client_url)}"]
+        moved.set_flag("advertise-client-urls", *urls[moved.name])
+        moved.start()
+        wait_for(moved.status, "the member to respond")
+        assert listed_by(moved) == urls
+        others[0].serve()
+        wait_for(lambda: listed_by(others[0]) == urls, "the member to publish its new URL")
+
+
 def test_corrupt_log_prevents_the_start_and_the_database_can_be_saved(tmp_path):
     with running_cluster() as cluster:
         (member,) = cluster.members

@@ -145,7 +145,17 @@ class ClusterService:
         )
 
     def members(self) -> list[pb.Member]:
-        return listed_members(self._context.machine)
+        """Returns all members, and lists this member at the client URLs that it advertises now.
+
+        A member serves requests before it has published its URLs, so its record may be from an earlier start at another
+        address. A client that replaced its endpoints with that address could lose the cluster permanently."""
+        context = self._context
+        members = listed_members(context.machine)
+        for member in members:
+            # A member without URLs counts as unstarted until it has published them.
+            if member.ID == context.member_id and member.clientURLs:
+                member.clientURLs[:] = map(str, context.config.advertise_client_urls)
+        return members
 
     def _request(self, call: UnaryCall, change: MemberChange, done: Callable[[int], None]) -> None:
         """Requests the change after a read index, so that the caller's permission is checked against current state.
