@@ -59,8 +59,6 @@ class Follower:
     async def can_skip_round(self, client: Client, state: HostState) -> bool:
         """Returns whether the last round left a healthy plain host with nothing to do, and the cluster still says the
         same."""
-        if self._settled_view is None:
-            return False
         if self._settled_view is not None:
             with contextlib.suppress(ClientError, TimeoutError):
                 async with asyncio.timeout(SKIP_TIMEOUT_S):
