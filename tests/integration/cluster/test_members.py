@@ -121,6 +121,7 @@ def test_member_restarts_with_other_flags(tmp_path):
         assert member.calls.range(b"a").kvs[0].value == b"b"
 
 
+@pytest.mark.slow
 def test_member_lists_its_new_address_before_it_has_published_it():
     """Clients replace their endpoints with this list. Stopping the quorum holds the member in that state."""
 
