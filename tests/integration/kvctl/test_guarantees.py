@@ -84,12 +84,15 @@ def test_an_empty_prefix_is_refused():
 
 
 @pytest.mark.deep
+@pytest.mark.timeout(TRIES * 60)
 def test_a_known_bug_of_etcd_is_found():
-    with running_cluster("etcd", size=3) as cluster:
-        for _ in range(TRIES):
+    # A killed member of etcd 3.5.1 sometimes diverges from the others for good (etcd-io/etcd#13766). The checker then
+    # reports those violations instead, so each try has its own cluster.
+    for _ in range(TRIES):
+        with running_cluster("etcd", size=3) as cluster:
             result = check(cluster, "--for=10s", "--rate=1000")
-            if result.status:
-                break
+        if "VIOLATION: watch bookmark" in result.output:
+            break
     assert result.status == 1
     assert "VIOLATION: watch bookmark" in result.output
     assert "The shortest history that shows it" in result.output
