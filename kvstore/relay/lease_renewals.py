@@ -3,7 +3,8 @@
     client ─► RenewalStream ─┐
     client ─► RenewalStream ─┴► SharedStream ─► cluster
 
-If several clients renew the same lease concurrently, the cluster gets one request, and all of them get its response.
+At most one request per lease is in flight. Renewals that arrive meanwhile share the next request. They must not share
+the one in flight: a client counts the TTL from when it sent its renewal, and the leader may have restarted it earlier.
 """
 
 from __future__ import annotations
@@ -32,45 +33,55 @@ class SharedStream:
         self.clients: set[RenewalStream] = set()
         self.idle = IdleTimer()
         self._client = client
-        self._waiting_clients: dict[int, list[RenewalStream]] = {}  # the waiting clients, by lease ID
+        # The clients that wait for a response, and those whose request has yet to be sent, by lease ID.
+        self._in_flight: dict[int, list[RenewalStream]] = {}
+        self._unsent: dict[int, list[RenewalStream]] = {}
         self._stream: Stream[Any, Any] | None = None
         self._task = asyncio.get_running_loop().create_task(self._run())
 
     def renew(self, lease_id: int, client: RenewalStream) -> None:
-        waiting = self._waiting_clients.setdefault(lease_id, [])
-        waiting.append(client)
-        if len(waiting) == 1 and self._stream is not None:
-            self._send(self._stream, lease_id)
+        self._unsent.setdefault(lease_id, []).append(client)
+        self._send_next(lease_id)
 
-    def _send(self, stream: Stream[Any, Any], lease_id: int) -> None:
+    def _send_next(self, lease_id: int) -> None:
+        if self._stream is None or lease_id in self._in_flight or lease_id not in self._unsent:
+            return
+        self._in_flight[lease_id] = self._unsent.pop(lease_id)
         # If the stream has ended, _run() sends the request on the next one.
         with contextlib.suppress(ClientError):
-            stream.put(LeaseKeepAliveRequest(ID=lease_id))
+            self._stream.put(LeaseKeepAliveRequest(ID=lease_id))
 
     async def _run(self) -> None:
         backoff = Backoff(*BACKOFF_S)
         while True:
             try:
                 self._stream = await open_stream(self._client, LEASE_KEEP_ALIVE)
-                for lease_id in self._waiting_clients:
-                    self._send(self._stream, lease_id)
+                for lease_id in list(self._unsent):
+                    self._send_next(lease_id)
                 while True:
                     self._deliver_response(await self._stream.read(None))
                     backoff.reset()
             except Exception as error:
+                self._drop_stream()
                 client_error = as_client_error(error)
                 if not client_error.elsewhere:  # Retrying on another member would not help.
                     self._fail(client_error)
-            self._stream = None
             await asyncio.sleep(backoff.next_s())
+
+    def _drop_stream(self) -> None:
+        self._stream = None
+        for lease_id, clients in self._in_flight.items():
+            self._unsent[lease_id] = clients + self._unsent.get(lease_id, [])
+        self._in_flight.clear()
 
     def _deliver_response(self, response: LeaseKeepAliveResponse) -> None:
         encoded = response.SerializeToString()
-        for client in self._waiting_clients.pop(response.ID, ()):
+        for client in self._in_flight.pop(response.ID, ()):
             client.answer(encoded)
+        self._send_next(response.ID)
 
     def _fail(self, problem: ClientError) -> None:
-        waiting_clients, self._waiting_clients = self._waiting_clients, {}
+        waiting_clients, self._unsent = self._unsent, {}
         for client in {client for waiting in waiting_clients.values() for client in waiting}:
             client.fail(problem)
 
