@@ -20,7 +20,7 @@ from kvstore.certs.names import CertsError
 from kvstore.client import contexts
 from kvstore.shared.certs_layout import CA_CERT
 from kvstore.shared.disk_sync import sync_directory
-from kvstore.shared.system.durable import move_into_place, write_file
+from kvstore.shared.system.durable import move_into_place, unused_path, write_file
 from kvstore.up import layout
 from kvstore.up.kinds import identify
 from kvstore.up.managed.state import HostState
@@ -146,10 +146,11 @@ class HostFiles:
         """Renames the data of a member that has stopped. Returns the new path, or None if there is no data."""
         with contextlib.suppress(OSError):  # A log disk that has failed must not prevent a recovery.
             _vacate_log_directory(self.path / layout.MEMBER_DATA / layout.LOG_IN_DATA)
-        aside = self.path / f"{layout.MEMBER_DATA}.{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}"
+        data = str(self.path / layout.MEMBER_DATA)
+        aside = unused_path(f"{data}.{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}")
         with contextlib.suppress(FileNotFoundError):
-            move_into_place(str(self.path / layout.MEMBER_DATA), aside)
-            return aside
+            move_into_place(data, aside)
+            return Path(aside)
         return None
 
 

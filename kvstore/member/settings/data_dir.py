@@ -26,6 +26,7 @@ from dataclasses import dataclass
 from kvstore import log
 from kvstore.member.large_files import delete_in_background
 from kvstore.shared.disk_sync import sync_directory
+from kvstore.shared.system.durable import unused_path
 
 LOCK_TIMEOUT_S = 5.0
 _TRANSFERRED = re.compile(
@@ -86,7 +87,7 @@ class DataDir:
 
     def set_state_aside(self) -> str:
         """Renames the database, and returns its new path."""
-        new_path = f"{self.db}-{time.strftime('%Y%m%d-%H%M%S', time.gmtime())}"
+        new_path = unused_path(f"{self.db}-{time.strftime('%Y%m%d-%H%M%S', time.gmtime())}")
         os.rename(self.db, new_path)
         sync_directory(os.path.dirname(self.db))
         return new_path

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import itertools
 import os
 from collections.abc import Iterator
 from typing import BinaryIO
@@ -80,6 +81,13 @@ def move_into_place(source: str, path: str | os.PathLike[str], *, replace: bool 
         # A write-only directory cannot be opened, and some file systems cannot sync a directory.
         if error.errno not in (errno.EACCES, errno.EINVAL):
             raise
+
+
+def unused_path(path: str) -> str:
+    """Returns the first of PATH, PATH.1, PATH.2 and so on that does not exist. A timestamp alone does not make a name
+    unique, because an operation can be repeated within a second, and a clock can be set back."""
+    numbered = (f"{path}.{number}" for number in itertools.count(1))
+    return next(itertools.filterfalse(os.path.lexists, itertools.chain([path], numbered)))
 
 
 def _copy_owner(path: str | os.PathLike[str], descriptor: int) -> None:

@@ -3,8 +3,10 @@ disk.
 """
 
 import contextlib
+import functools
 import os
 import re
+import time
 from pathlib import Path
 
 import pytest
@@ -51,6 +53,16 @@ def test_state_is_set_aside_if_snap_was_moved_away(tmp_path):
     assert os.listdir(directory.db) == []
     assert Path(backup_dir, "state").read_text() == "old"
     os.close(directory.lock_fd)
+
+
+def test_states_that_are_set_aside_within_one_second_get_separate_names(tmp_path, monkeypatch):
+    monkeypatch.setattr(time, "gmtime", functools.partial(time.gmtime, 0))
+    directory, paths = DataDir(str(tmp_path), lock_fd=-1), []
+    for text in "abc":
+        directory.create()
+        Path(directory.db, "state").write_text(text)
+        paths.append(directory.set_state_aside())
+    assert [Path(path, "state").read_text() for path in paths] == list("abc")
 
 
 def test_corrupt_state_is_recognized(tmp_path):

@@ -1,11 +1,13 @@
 """A former member keeps only what no other host has, says so, and leaves its log disk to the next member."""
 
 import contextlib
+import functools
 import itertools
 import os
 import shutil
 import subprocess
 import tarfile
+import time
 from dataclasses import replace
 from pathlib import Path
 
@@ -134,3 +136,16 @@ def test_data_is_set_aside_although_its_log_disk_is_gone(tmp_path):
     shutil.rmtree(disk)
     assert files.set_member_data_aside().is_dir()
     assert not files.has_member_data and not disk.exists()
+
+
+def test_data_that_is_set_aside_within_one_second_gets_separate_names(tmp_path, monkeypatch):
+    monkeypatch.setattr(time, "gmtime", functools.partial(time.gmtime, 0))
+    files, paths = HostFiles(tmp_path), []
+    for text in "abc":
+        (tmp_path / layout.MEMBER_DATA).mkdir()
+        (tmp_path / layout.MEMBER_DATA / "state").write_text(text)
+        paths.append(files.set_member_data_aside())
+    assert [(path / "state").read_text() for path in paths] == list("abc")
+    assert paths[0].name == "member.etcd.19700101T000000Z"
+    assert sorted(tmp_path.glob("member.etcd.*")) == paths
+    assert files.set_member_data_aside() is None

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
 import os
 import re
 from datetime import UTC, datetime
@@ -21,6 +20,7 @@ from kvstore.cli.run import with_client, write
 from kvstore.cli.signals import interruptible
 from kvstore.cli.text import human_bytes
 from kvstore.client.endpoints import Endpoint
+from kvstore.shared.system.durable import unused_path
 
 if TYPE_CHECKING:
     from kvstore.backup import point_in_time
@@ -177,10 +177,9 @@ def _set_aside(path: str) -> None:
     """Renames the .corrupt file of an earlier run, if there is one, so that it is not overwritten. It may be
     the only copy of its data."""
     if os.path.lexists(path):
-        names = (f"{path}.{number}" for number in itertools.count(1))
-        unused_path = next(itertools.filterfalse(os.path.lexists, names))
-        os.rename(path, unused_path)
-        click.echo(f"Renamed {path} from an earlier run to {unused_path}", err=True)
+        new_path = unused_path(path)
+        os.rename(path, new_path)
+        click.echo(f"Renamed {path} from an earlier run to {new_path}", err=True)
 
 
 async def _receive(client: aio.Client, path: str, advance: Advance) -> None:
