@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from kvstore.client.errors import Unreachable
+from kvstore.client.errors import PermissionDenied, Unreachable
 from kvstore.pb.etcdserverpb_pb2 import LeaseKeepAliveResponse
 from kvstore.relay import lease_renewals
 from kvstore.relay.lease_renewals import SharedStream
@@ -36,8 +36,8 @@ class Cluster:
         self._incoming.put_nowait(self.unanswered.pop(0))
         await settle()
 
-    async def disconnect(self):
-        self._incoming.put_nowait(Unreachable("connection reset"))
+    async def disconnect(self, error=None):
+        self._incoming.put_nowait(error or Unreachable("connection reset"))
         await asyncio.sleep(0)
 
 
@@ -45,11 +45,14 @@ class Renewal:
     """A client's renewal, which records when each request that confirmed it was sent."""
 
     def __init__(self, cluster, shared, lease_id):
-        self.arrived_at, self.confirmed_by = next(cluster.clock), []
+        self.arrived_at, self.confirmed_by, self.errors = next(cluster.clock), [], []
         shared.renew(lease_id, self)
 
     def answer(self, encoded):
         self.confirmed_by.append(LeaseKeepAliveResponse.FromString(encoded).header.revision)
+
+    def fail(self, error):
+        self.errors.append(error)
 
 
 async def settle():
@@ -80,6 +83,17 @@ async def test_renewals_that_arrive_during_a_request_share_the_next_one(cluster,
     await cluster.respond()
     assert [len(renewal.confirmed_by) for renewal in renewals] == [1, 1, 1, 1]
     assert not cluster.unanswered
+
+
+async def test_a_final_error_fails_the_renewal_in_flight_and_the_one_that_waits(cluster, shared):
+    renewals, error = [Renewal(cluster, shared, lease_id=5) for _ in range(2)], PermissionDenied("denied")
+    await cluster.disconnect(error)
+    await settle()
+    assert not cluster.unanswered
+    later = Renewal(cluster, shared, lease_id=5)
+    await cluster.respond()
+    assert [(renewal.errors, renewal.confirmed_by) for renewal in renewals] == [([error], [])] * 2
+    assert later.confirmed_by and not later.errors
 
 
 @pytest.mark.parametrize("seed", range(20))
