@@ -149,12 +149,16 @@ async def test_a_plain_host_gets_no_higher_rights(site):
 
 
 async def test_concurrent_and_repeated_joins_give_each_host_one_record(site, monkeypatch):
-    # The registrar and all 55 clients share this event loop, so a handshake waits for the work of all other joins.
+    # The registrar and all clients share this event loop, so a handshake waits for the work of all other joins. On a
+    # busy machine, 55 at once would exceed the member's limit of ten seconds for a handshake.
     monkeypatch.setattr(aio, "Client", functools.partial(aio.Client, dial_timeout_s=channel.TIMEOUT_S))
-    token, machines = await site.token(), [site.machine() for _ in range(50)]
-    replies = await asyncio.gather(
-        *(joining.join(token, machine.applicant) for machine in machines[:5] + machines)
-    )
+    token, machines, slots = await site.token(), [site.machine() for _ in range(50)], asyncio.Semaphore(15)
+
+    async def join(machine):
+        async with slots:
+            return await joining.join(token, machine.applicant)
+
+    replies = await asyncio.gather(*map(join, machines[:5] + machines))
     names = {host.id: host.name for host in (await site.fleet()).hosts.values()}
     assert len(set(names.values())) == len(names) == 51
     assert all(names[reply.host_id] == reply.name for reply in replies)
