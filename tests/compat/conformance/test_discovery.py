@@ -63,7 +63,7 @@ def test_announcement_follows_the_listening_socket(endpoint):
 
 
 SERVER = """
-import signal, sys, time
+import select, signal, sys
 from kvstore.client.sync import Client
 from kvstore.discovery import announce
 
@@ -74,7 +74,9 @@ def stop(*_):
 signal.signal(signal.SIGTERM, stop)
 with announce("web", port=9, endpoints=sys.argv[1], ttl_s=600) as announced:
     print(announced.instance.key.decode(), flush=True)
-    sys.stdin.read()
+    # If a signal arrives just before a blocking call, Python runs the handler only when that call returns.
+    while not select.select([sys.stdin], [], [], 0.1)[0]:
+        pass
 """
 
 
