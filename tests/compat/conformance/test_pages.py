@@ -142,6 +142,7 @@ def test_every_command_on_a_page_is_in_a_block_that_is_run():
         )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("page", ["python.md", "python-reference.md"])
 def test_every_python_example_runs(page):
     with running_member() as member:

@@ -26,6 +26,7 @@ def pair(servers):
     return servers
 
 
+@pytest.mark.slow
 def test_generated_calls_are_answered_as_etcd_answers_them(pair):
     seed = 1
     while pair.calls.total() < CALLS:

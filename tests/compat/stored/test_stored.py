@@ -17,6 +17,7 @@ from tools.launcher.programs import KVCTL, program_path
 FORMATS = sorted(Path(__file__).parent.glob("format-*"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stored", FORMATS, ids=lambda path: path.name)
 def test_stored_data_is_read_completely(stored, tmp_path):
     expected = json.loads((stored / "held.json").read_text())

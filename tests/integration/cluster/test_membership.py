@@ -99,6 +99,7 @@ def test_cluster_grows_and_shrinks_under_load(tmp_path):
         assert len(cluster.hashes()) == 1
 
 
+@pytest.mark.slow
 def test_reconfiguration_steps_of_etcds_guide(tmp_path):
     """Grows a cluster from one member, replaces a failed member, and shrinks the cluster to one member again. The
     cluster must accept writes after every step."""

@@ -4,6 +4,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import grpc
+import pytest
 
 from tools.launcher.cluster import running_cluster
 from tools.launcher.ports import port_of
@@ -13,6 +14,7 @@ READS = 50
 READ_BYTES = 26  # minimum size of a read: two frame headers, the message prefix and a one-byte key
 
 
+@pytest.mark.slow
 def test_paused_leader_returns_no_stale_read():
     """The reads reach the paused leader's socket after the new leader has acknowledged a write. They are the first
     input that the old leader sees when it resumes, before it learns that it has lost its leadership."""

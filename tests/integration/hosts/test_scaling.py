@@ -2,6 +2,8 @@
 
 import random
 
+import pytest
+
 from kvstore.hosts import joining, store
 from kvstore.hosts.records import RECORDS, STATUSES, Fleet, Host, HostStatus
 from kvstore.up.agent import follower as followers
@@ -19,6 +21,7 @@ def record_calls(monkeypatch, owner, name):
     return calls
 
 
+@pytest.mark.slow
 async def test_an_enrollment_fetches_as_many_keys_in_a_large_fleet_as_in_a_small_one(site, monkeypatch):
     token, fetched = await site.token(), record_calls(monkeypatch, Fleet, "_add")
 
@@ -35,6 +38,7 @@ async def test_an_enrollment_fetches_as_many_keys_in_a_large_fleet_as_in_a_small
     assert await count_keys() == in_small_fleet > 0
 
 
+@pytest.mark.slow
 async def test_cached_records_follow_changes_deletions_and_invalid_values(site):
     cache, choices = store.RecordCache(), random.Random(1)
     for step in range(150):
@@ -44,6 +48,7 @@ async def test_cached_records_follow_changes_deletions_and_invalid_values(site):
         assert (await cache.load(site.admin, [])).hosts == (await site.fleet()).hosts
 
 
+@pytest.mark.slow
 async def test_an_agent_skips_a_few_rounds_but_only_while_nothing_happens(site, monkeypatch):
     files = HostFiles(site.path / "web")
     files.path.mkdir()

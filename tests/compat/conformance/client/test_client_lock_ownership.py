@@ -88,6 +88,7 @@ async def test_lock_agrees_with_asyncio_lock(client, seed):
     assert await play(seed, acquire_ours, release_ours, queue_of(client), *rules) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(scaled(3)))
 @pytest.mark.parametrize("pool_kind", ["a thread per caller", "executor", "multiprocessing"])
 async def test_lock_agrees_with_threading_lock(client, blocking, seed, pool_kind):

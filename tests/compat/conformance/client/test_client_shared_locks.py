@@ -27,6 +27,7 @@ def expecting_loss(is_lost):
     return pytest.raises(LeaseLost) if is_lost else contextlib.nullcontext()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(scaled(2)))
 @pytest.mark.parametrize("kind", KINDS)
 async def test_exactly_the_tasks_that_have_lost_nothing_pass_the_fence(client, kind, seed):
@@ -46,6 +47,7 @@ async def test_exactly_the_tasks_that_have_lost_nothing_pass_the_fence(client, k
     assert len(set(tokens)) == 20
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 def test_exactly_the_threads_that_have_lost_nothing_pass_the_fence(client, cluster, kind):
     def call(plan):

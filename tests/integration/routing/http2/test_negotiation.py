@@ -41,6 +41,7 @@ async def test_chromium_uses_http2_alongside_a_websocket(start):
     assert await asyncio.to_thread(visit) == ["h2", "echo", 200]
 
 
+@pytest.mark.slow
 async def test_node_uses_http2(start):
     site = await start()
     env = {**os.environ, "NODE_EXTRA_CA_CERTS": str(site.ca_file)}
