@@ -23,6 +23,7 @@ class Store(ServiceHarness):
         for number in range(KEY_COUNT):
             self.replica.put(b"k%06d" % number, b"")
         self.replica.machine.flush()
+        self.run()  # Jobs that the flush has left would delay the start of the first call.
         self.service = KvService(self.context)
 
     def ask(self, client="", **fields):
@@ -37,9 +38,9 @@ class Store(ServiceHarness):
         return call
 
 
-@pytest.fixture(scope="module")
-def store(tmp_path_factory):
-    store = Store(str(tmp_path_factory.mktemp("kv")))
+@pytest.fixture
+def store(tmp_path):
+    store = Store(str(tmp_path))
     yield store
     store.replica.machine.abandon()
 
@@ -48,13 +49,14 @@ def test_first_page_takes_several_iterations_and_the_next_one_is_immediate(store
     revision = store.replica.machine.revision
     first = store.ask(**PAGE)
     assert not first.sent
-    store.replica.put(b"k000000x", b"")  # a write in between is included in the response
+    store.replica.put(b"k000000x", b"")  # The read has begun, so its response omits this key.
     assert store.run() >= 2
     response = pb.RangeResponse.FromString(first.sent[0])
-    assert (len(response.kvs), response.count, response.more) == (10, KEY_COUNT + 1, True)
+    assert response.header.revision == revision
+    assert (len(response.kvs), response.count, response.more) == (10, KEY_COUNT, True)
     second = store.ask(**PAGE | {"key": response.kvs[-1].key + b"\0", "revision": revision})
     store.run()
-    assert pb.RangeResponse.FromString(second.sent[0]).count == KEY_COUNT - 9
+    assert pb.RangeResponse.FromString(second.sent[0]).count == KEY_COUNT - 10
     third = store.ask(**PAGE | {"key": b"k000100", "revision": revision})
     assert pb.RangeResponse.FromString(third.sent[0]).count == KEY_COUNT - 100, (
         "the counts from the second page are cached"
@@ -62,7 +64,6 @@ def test_first_page_takes_several_iterations_and_the_next_one_is_immediate(store
 
 
 def test_count_at_a_revision_that_is_compacted_meanwhile(store):
-    store.run()  # so that the call starts immediately
     before = store.replica.range(b"k", b"l", count_only=True).count
     keyspace = store.replica.machine.keyspace
     keyspace._counts = None
@@ -110,7 +111,6 @@ def test_a_transaction_of_long_ranges_is_read_at_one_revision_while_others_write
         WHOLE_RANGE | {"count_only": True},
     ]
     ranges = [pb.RequestOp(request_range=pb.RangeRequest(**fields)) for fields in range_fields]
-    store.run()
     call = store.transact(pb.TxnRequest(compare=[all_exist], success=ranges))
     iterations = 0
     while store.due:
