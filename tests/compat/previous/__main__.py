@@ -18,7 +18,7 @@ from tests.compat.previous import histories, old_tests
 from tests.compat.previous.builds import ROOT, install
 from tests.support.programs import argument_parser
 
-LAST_RELEASE = "02b32844"
+LAST_RELEASE = "60ddc0de"
 PARTS = {"tests": old_tests, "histories": histories, "costs": costs}
 INTENDED = tomllib.loads(Path(__file__).with_name("intended.toml").read_text())
 
