@@ -1,7 +1,8 @@
 """The network side of a watch, which uses one bidirectional stream at a time and replaces it when it breaks.
 
-There is no background task or queue. Reading the watch reads the stream, so a slow reader applies backpressure through
-HTTP/2 flow control and memory stays bounded. watch_state.py decides what to deliver and where to resume.
+Once the server has confirmed the watch, there is no background task or queue. Reading the watch reads the stream, so a
+slow reader applies backpressure through HTTP/2 flow control and memory stays bounded. watch_state.py decides what to
+deliver and where to resume.
 """
 
 from __future__ import annotations
@@ -15,11 +16,12 @@ from typing import Self
 
 from kvstore.client.arguments import to_text
 from kvstore.client.endpoints import Endpoint
-from kvstore.client.errors import ClientClosed, ClientError, InvalidAuthToken, WatchCanceled
+from kvstore.client.errors import ClientClosed, ClientError, InvalidAuthToken, Unreachable, WatchCanceled
 from kvstore.client.results import Header, WatchBatch, header
 from kvstore.client.rpc.caller import PAUSE_FIRST_S, PAUSE_LONGEST_S, Caller, summary
 from kvstore.client.rpc.methods import RANGE, WATCH
 from kvstore.client.rpc.reconnect import reconnecting
+from kvstore.client.threads.cancellation import spawn, stop
 from kvstore.client.threads.turns import Turn
 from kvstore.client.transport.stream import Stream
 from kvstore.client.watch_state import WatchState, replacement
@@ -28,6 +30,8 @@ from kvstore.shared.backoff import Backoff, delay_s
 
 log = logging.getLogger(__name__)
 PERMISSION_DENIED = "etcdserver: permission denied"
+_ENTRY_WAIT_S = 2.0
+"""The most seconds for which entering a block waits for a silent or leaderless store. Most elections take less."""
 WatchStream = Stream[pb.WatchRequest, pb.WatchResponse]
 
 
@@ -44,6 +48,11 @@ def end_on_resume() -> None:
 
 class Watch:
     """An iterator of `WatchBatch` objects. If several readers share the watch, each batch goes to one of them.
+
+    Entering the watch's block starts the watch, so it delivers every change that is made inside the block. Errors are
+    raised by the first read, never on entry. If the store is unreachable, or does not confirm the watch within 2
+    seconds, the block is entered anyway, and the watch starts in the background as soon as it can. Call `created()` to
+    wait for that. A watch with a `start_revision` already has its starting point, and connects when it is first read.
 
     The watch reconnects automatically, also in a forked process. While no member can serve it, it keeps retrying, and
     logs a warning after the client's `timeout_s`. `Compacted`, `StoreReplaced` and other permanent errors are raised.
@@ -66,6 +75,9 @@ class Watch:
         self._was_interrupted = False
         # Whether `wait_for_endpoints=False` also applies after the first connection, for readers that handle an outage.
         self._fails_fast = False
+        self._starting: asyncio.Task[None] | None = None  # runs from the entry until the confirmation
+        self._may_enter: asyncio.Event | None = None
+        self._start_error: Exception | None = None  # for the next read to raise
         self.on_resumed: Callable[[], None] = lambda: None  # called when a member serves the watch again
 
     @property
@@ -130,8 +142,24 @@ class Watch:
         self._batches.clear()
         self._notice_fork()
         await self._drop_stream()
+        if self._starting is not None and not self._starting.done():
+            await stop(self._starting)
 
     async def __aenter__(self) -> Self:
+        if self.next_revision or self._canceled:
+            return self
+        self._notice_fork()
+        if self._may_enter is None:
+            self._may_enter = asyncio.Event()
+            self._starting = spawn(self._start(), "start of a watch")
+        try:
+            async with asyncio.timeout(min(_ENTRY_WAIT_S, self._caller.settings.timeout_s)):
+                await self._may_enter.wait()
+        except TimeoutError:
+            self._let_enter()
+        except asyncio.CancelledError:
+            await self.cancel()  # __aexit__ will not be called.
+            raise
         return self
 
     async def __aexit__(self, kind: object, error: object, trace: object) -> None:
@@ -141,11 +169,28 @@ class Watch:
         if self._stream is not None:
             self._caller.drop(self._stream)
 
+    async def _start(self) -> None:
+        """Reads until the server has confirmed the watch, and leaves any error to the first read."""
+        try:
+            while not self.next_revision and not self._canceled:
+                await self._pump(lambda: self.next_revision > 0)
+        except Unreachable:
+            self._failure = None  # `wait_for_endpoints` is false, but the store may be up by the first read.
+        except Exception as error:
+            self._start_error = error
+        finally:
+            self._let_enter()
+
+    def _let_enter(self) -> None:
+        if self._may_enter is not None:
+            self._may_enter.set()
+
     def _notice_fork(self) -> None:
         """In a forked process, forgets the inherited stream without closing it, because the parent still uses it."""
         caller = self._caller.in_this_process()
         if caller is not self._caller:
             self._caller, self._stream, self._was_interrupted = caller, None, True
+            self._starting = self._may_enter = None
 
     async def _pump(self, is_satisfied: Callable[[], bool]) -> None:
         """Reads one response or replaces the stream, unless another reader has meanwhile made `is_satisfied` true.
@@ -157,6 +202,9 @@ class Watch:
                 return
             if self._failure is not None:
                 raise self._failure
+            if self._start_error is not None:
+                start_error, self._start_error = self._start_error, None
+                raise start_error
             try:
                 await self._read()
             except ClientError as error:
@@ -270,7 +318,10 @@ class Watch:
             if caller.given_up(failures) and (self._fails_fast or not has_connected):
                 raise summary(failures)
             self._was_interrupted = True
-            self._warn_if_disconnected(summary(failures))
+            reason = summary(failures)
+            if isinstance(reason, Unreachable):
+                self._let_enter()
+            self._warn_if_disconnected(reason)
             await asyncio.sleep(backoff.next_s())
 
         return await reconnecting(caller, create, pause, is_final=lambda error: not error.elsewhere)

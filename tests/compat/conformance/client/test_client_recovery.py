@@ -211,7 +211,7 @@ async def test_readers_notice_a_store_that_started_empty(cluster, new_writes):
             await client.put("config/gone")
             for _ in range(4):
                 await client.put("config/mode", "old")
-            await watch.created()
+                await watch.next(20)
             async with client.view("config/") as view:
                 # The event loop is blocked until the new store has its content, so the readers see no earlier state.
                 member.kill()
