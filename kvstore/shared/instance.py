@@ -228,6 +228,8 @@ def check_name(field: str, name: str) -> str:
 def split_address(address: str) -> tuple[str, int]:
     """Splits "10.0.0.5:8080" into ("10.0.0.5", 8080). An IPv6 host is returned without brackets. Raises
     InvalidInstance."""
+    if "://" in address:
+        raise InvalidInstance("address", f"{address!r} is not HOST:PORT: omit the scheme and any path")
     host, colon, port = address.rpartition(":")
     if not colon or not host or address.endswith("]"):
         raise InvalidInstance("address", f"{address!r} is not HOST:PORT")
@@ -404,6 +406,15 @@ def decode(key: bytes, value: bytes) -> Instance:
     if instance.key != key:
         raise InvalidInstance("id", f"the value says {instance.key!r}, the key is {key!r}")
     return instance
+
+
+def example_for(key: bytes) -> tuple[str, str]:
+    """Returns a valid key and a value with all required fields. The key is the given one, if that is valid."""
+    service, _, name = key.decode(errors="replace").removeprefix(ROOT).partition("/")
+    service = service if NAME.fullmatch(service) else "web"
+    name = name if NAME.fullmatch(name) else "one"
+    fields = {"version": VERSION, "service": service, "id": name, "address": f"{LOOPBACK}:9001"}
+    return f"{ROOT}{service}/{name}", _JSON.encode(fields)
 
 
 def _field(fields: dict[str, Any], name: str, kind: type, default: Any) -> Any:

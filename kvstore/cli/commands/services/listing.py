@@ -9,15 +9,17 @@ import sys
 import click
 
 from kvstore import client as aio
-from kvstore.cli.commands.services.options import output_format, service_root, tag_option
+from kvstore.cli.commands.services.options import output_format, service_of, service_root, tag_option
 from kvstore.cli.commands.services.records import Changes, records
 from kvstore.cli.commands.services.table import print_table, table_of
 from kvstore.cli.options import Command, Settings
 from kvstore.cli.run import with_client
 from kvstore.client.errors import PermissionDenied
 from kvstore.services.readiness.stored import follow_with_routes, load, load_routes
+from kvstore.shared.instance import example_for
 from kvstore.shared.instance_table import InstanceTable
 from kvstore.shared.routes import RouteTable
+from kvstore.shared.shares import sharing_service
 
 
 @click.command(
@@ -46,10 +48,23 @@ def show(settings: Settings, root: bytes, tag: str = "") -> None:
     instances, routes = with_client(settings, read)
     if form == "json":
         click.echo(json.dumps(records(instances, tag, routes), ensure_ascii=False))
+    elif instances.is_empty and (service := service_of(root)) and sys.stdout.isatty():
+        # Scripts may compare the text of an empty table, so only a terminal gets this one.
+        click.echo(f'no instance of "{service}" is announced; `kvctl services list` shows all services')
     else:
         print_table(table_of(instances, tag, routes, on_terminal=sys.stdout.isatty()))
     for key, reason in instances.invalid.items():
-        click.echo(f"{key.decode(errors='replace')} cannot be read: {reason}", err=True)
+        click.echo(_unreadable(key, reason), err=True)
+
+
+def _unreadable(key: bytes, reason: str) -> str:
+    """Returns the message for an invalid value. The reason names only the first problem, so an example follows it."""
+    problem = f"{key.decode(errors='replace')} cannot be read: {reason}"
+    if sharing_service(key) is not None:
+        return problem
+    valid_key, value = example_for(key)
+    other_key = "" if valid_key.encode() == key else f"a key such as {valid_key} and "
+    return f"{problem}; expected {other_key}a value such as '{value}'"
 
 
 @click.command(
